@@ -20,10 +20,10 @@ from acme_manager.domain.certificate import Certificate
 
 
 class Settings:
-    """The settings in use. Read what you need at the moment you need it: all of them change in one step.
+    """Holds the current configuration. Read each value when it is needed, because a reload replaces all at once.
 
-    `refused` says what is wrong with the files if they have changed but can't be applied; `postponed` lists the changes
-    that require a restart. At most one of the two is not empty. `replaced_keys` are those that storage knows.
+    `reload_error` says why changed files can't be applied; `pending_restart` lists the changes that require a restart.
+    At most one of the two is set. `replaced_keys` are the replaced API keys recorded in storage.
     """
 
     def __init__(self, config: Config) -> None:
@@ -33,16 +33,22 @@ class Settings:
 
     def go_by(self, config: Config) -> None:
         """Use this configuration from now on."""
-        self.config, self.common, self.issuers = config, config.common, config.issuers
-        self.vault, self.dns, self.environ = config.vault, config.dns, config.environ
+        self.config = config
+        self.common = config.common
+        self.issuers = config.issuers
+        self.vault = config.vault
+        self.dns = config.dns
+        self.environ = config.environ
 
     def issuer_for(self, present: Certificate | None) -> str:
-        """Return the issuer where nobody names one: that of the certificate that is there, else the first in the file.
+        """Return the default issuer: that of the existing certificate, otherwise the first in the configuration.
 
-        Who adds another one above it does not mean that everything shall come from that.
+        Adding an issuer at the top of the file must not move existing certificates to that issuer.
         """
-        known: tuple[str, ...] = (present.issuer, present.next_issuer) if present else ()  # a moved one keeps the first
-        return next(one for one in (*known, *self.issuers) if one in self.issuers)
+        preferred_issuers: tuple[str, ...] = (
+            (present.issuer, present.next_issuer) if present else ()
+        )  # a moved one keeps its CA
+        return next(issuer for issuer in (*preferred_issuers, *self.issuers) if issuer in self.issuers)
 
     def administrators(self, at: datetime) -> tuple[ApiKey, ...]:
         """The API keys that are valid at this time."""
@@ -78,7 +84,7 @@ class Follower(Reconfigurable):
 
 
 async def reconfigure(parts: Sequence[Reconfigurable], old: Config, new: Config) -> None:
-    """Switch to another configuration. Raises what a part raises; then nothing has changed."""
+    """Switch all parts to a new configuration. If a part raises an error, nothing has changed."""
     async with AsyncExitStack() as stack:
         steps = [await stack.enter_async_context(part.prepared(old, new)) for part in parts]
         for step in steps:

@@ -152,8 +152,8 @@ class Services:
     backup: LatestBackup
 
     # limits/
-    budgets: Budgets  # what the CAs allow
-    rate_limits: RateLimits  # what we allow
+    budgets: Budgets  # rate limits of the CAs
+    rate_limits: RateLimits  # rate limits of this server
 
     # alerts/
     surroundings: Surroundings
@@ -163,7 +163,7 @@ class Services:
     # renewal/
     plans: Plans
     renewals: Renewals
-    check_crls: Bell  # has the leader look for revoked certificates now, and renew them
+    check_crls: Bell  # makes the leader check for revoked certificates now, and renew them
 
     # Packages with a single service, and adapters
     acme_clients: AcmeClients
@@ -204,8 +204,8 @@ def make_base(
 ) -> Base:
     """Create the dependencies that all services share. Starts nothing."""
     runs = WorkerRuns(ring, context.clock, context.registry)
-    duties = Duties(runs, Dependencies(context.registry), state.loaded)
-    duties.follow(state.following)
+    tasks = Duties(runs, Dependencies(context.registry), state.loaded)
+    tasks.follow(state.following)
     # The index snapshot is only correct if every write of a certificate goes through the dirty log first.
     dirty_log = ChangeNotes(GuardedStorage(storage, ring.storage), context.settings.vault.certificate_prefix)
     return Base(
@@ -217,7 +217,7 @@ def make_base(
         solvers=solvers,
         state=state,
         jobs=Jobs(ring.leads),
-        duties=duties,
+        duties=tasks,
     )
 
 
@@ -255,7 +255,7 @@ def make_services(
     catalogue = make_catalogue(base, activity, renewal.plans)
     health = make_health(base, issuing.store, activity, storage_health, storage_denial, leader.rollbacks.findings)
     tlsa = make_tlsa_monitor(base, activity.reports, issuing.store, issuing.key_reuse)
-    problems = make_problems(
+    alerting = make_problems(
         base,
         health,
         activity,
@@ -309,9 +309,9 @@ def make_services(
         backup=health.backup,
         budgets=limits.budgets,
         rate_limits=limits.rate_limits,
-        surroundings=problems.surroundings,
-        alerts=problems.alerts,
-        forecasts=problems.forecasts,
+        surroundings=alerting.surroundings,
+        alerts=alerting.alerts,
+        forecasts=alerting.forecasts,
         plans=renewal.plans,
         renewals=renewal.renewals,
         check_crls=renewal.check_crls,
@@ -342,7 +342,7 @@ def make_services(
         private_cas=PrivateCas(
             base=base, store=issuing.store, revocations=revocations, check_managed_certificates=renewal.check_crls.ring
         ),
-        notifier=make_notifications(base, problems.alerts, renewal.plans, audit),
+        notifier=make_notifications(base, alerting.alerts, renewal.plans, audit),
         challenges=challenges,
         agent_packages=AgentPackages(context.flags.agent_packages),
         issuers=base.issuers,

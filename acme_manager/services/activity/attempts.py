@@ -1,7 +1,7 @@
-"""The latest attempts at each certificate: steps, DNS records, what servers showed, the CA's last answer.
+"""Records each certificate's latest attempts: steps, DNS records, name server responses and the CA's last response.
 
-The leader writes them to the shared map when an order ends, and before that if it takes longer than a moment, so that
-every node can show them. They contain no secrets: the values of TXT records were public for a while.
+The leader writes them to the shared map when an order ends, and earlier for slow orders, so that every node can show
+them. They contain no secrets: the values of TXT records were public for a while.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ Listener = Callable[[CertificateId, Step], None]
 
 
 class IssuanceProgress:
-    """A publisher of every step to its listeners, immediately and in order. They must neither block nor raise."""
+    """Passes each issuance step to its listeners, immediately and in order. Listeners must neither block nor raise."""
 
     def __init__(self) -> None:
         self._listeners: dict[CertificateId | None, list[Listener]] = {}  # None: of all certificates
@@ -56,23 +56,30 @@ class IssuanceProgress:
                 self._listeners.pop(id, None)
 
     def publish(self, id: CertificateId, step: Step) -> None:
-        """Log a step, and tell the listeners about it."""
+        """Log a step, and notify the listeners."""
         _log.debug("certificate " + step, key=id.key)
         for listener in (*self._listeners.get(None, ()), *self._listeners.get(id, ())):
             listener(id, step)
 
 
 PREFIX = "attempt/"  # followed by the certificate's key
-_MOST = 3  # attempts per certificate
-_MOST_RECORDS, _MOST_SERVERS, _LONGEST = 20, 8, 500  # per attempt; the last is the maximum length of a text
+_MOST = 3
+# Limits for each attempt:
+_MOST_RECORDS = 20
+_MOST_SERVERS = 8
+_LONGEST = 500
 _MOST_BYTES = 16 * 1024  # for all attempts at a certificate
-_MOMENT = 0.25  # seconds that an attempt stays at a step until others see it: most orders never do
-_PAUSE = 2.0  # seconds between writes about DNS records while an attempt is in progress
+_MOMENT = 0.25  # a step is published only if it lasts this long; most don't
+_PAUSE = 2.0  # while an attempt is in progress
 _KEPT = timedelta(days=14)
-_BEGAN = b'[{"began":"'  # how an entry starts: with the latest attempt
+_BEGAN = b'[{"began":"'  # an entry starts with the latest attempt
 
-RUNNING, ISSUED, DELETED, FAILED, INTERRUPTED = "running", "issued", "deleted", "failed", "interrupted"
-REMOVED = "removed"  # not an attempt, but why there is no certificate: somebody has removed it from storage
+RUNNING = "running"
+ISSUED = "issued"
+DELETED = "deleted"
+FAILED = "failed"
+INTERRUPTED = "interrupted"
+REMOVED = "removed"  # not an attempt: records that the certificate was manually removed from storage
 
 
 class _Open(msgspec.Struct):
@@ -81,17 +88,19 @@ class _Open(msgspec.Struct):
     record: dict[str, Any]
     earlier: list[dict[str, Any]]
     written: float  # trio.current_time() of the last write
-    steps: int = -1  # that it had; -1: there was none
+    steps: int = -1  # -1 before the first write
 
 
 class Attempts:
-    """Written by the leader, read by all nodes."""
+    """The latest attempts of each certificate, written by the leader and read by all nodes."""
 
     def __init__(self, shared: SharedMap, progress: IssuanceProgress, clock: Clock) -> None:
-        self._shared, self._progress, self._clock = shared, progress, clock
+        self._shared = shared
+        self._progress = progress
+        self._clock = clock
         self._entries = Entries(shared, PREFIX, _read)
         self._open: dict[str, _Open] = {}
-        self._stepped: dict[str, int] = {}  # how many steps an attempt had after its last one
+        self._stepped: dict[str, int] = {}  # by key, as of the attempt's last step
         self._news = Bell()
 
     def of(self, id: CertificateId) -> Sequence[Mapping[str, Any]]:
@@ -99,37 +108,39 @@ class Attempts:
         attempt = self._open.get(id.key)
         if attempt is None:
             return self._entries.get(id.key) or []
-        return [_without_keys(one) for one in (attempt.record, *attempt.earlier)]
+        return [_without_keys(record) for record in (attempt.record, *attempt.earlier)]
 
     def following(self) -> AbstractContextManager[None]:
         """Record the steps of attempts while the block runs."""
         return self._progress.watched_by(self._see_step)
 
     async def run(self) -> None:
-        """Show other nodes the steps of attempts in progress, forever."""
+        """Publish the steps of slow attempts to the other nodes. Never returns."""
         while True:
             await self._news.wait()
-            stepped, self._stepped = self._stepped, {}
+            step_counts = self._stepped
+            self._stepped = {}
             await trio.sleep(_MOMENT)
-            for key, steps in stepped.items():
+            for key, steps in step_counts.items():
                 attempt = self._open.get(key)
                 if attempt is not None and attempt.steps < len(attempt.record["steps"]) == steps:
                     self._write(key, attempt)
 
     def announce(self, id: CertificateId, reason: str) -> None:
-        """Show an attempt before `noted` records it, for callers that do not wait for the result."""
+        """Publish an attempt before `record_attempt` starts, for callers that do not wait for the result."""
         self._write(id.key, self._new(id, reason))
 
     @contextmanager
     def noted(
         self, id: CertificateId, reason: str, success: str = ISSUED, *, request: Certificate | None = None
     ) -> Iterator[None]:
-        """Record what happens in the block, and how it ends. A certificate has only one attempt at a time.
+        """Record the attempt in the block and its outcome. A certificate has only one attempt at a time.
 
-        `request` is what was requested, if there is no certificate that shows it: it is kept until there is one.
+        `request` describes the requested certificate if none exists yet, and is kept until one is issued.
         """
         attempt = self._open[id.key] = self._new(id, reason)
-        record, outcome = attempt.record, INTERRUPTED
+        record = attempt.record
+        outcome = INTERRUPTED
         if request is not None:
             record |= _request(request)
         try:
@@ -154,47 +165,48 @@ class Attempts:
             self._write(id.key, attempt)
 
     def note_removal(self, certificate: Certificate) -> None:
-        """Record that a certificate was removed from storage by hand, unless it had expired anyway."""
-        life = life_of(certificate)
-        if life is None or self._clock.now() < life.end:
-            gone = self._new(certificate.id, "no longer in storage")
-            gone.record |= {"ended": self.now(), "outcome": REMOVED, **_request(certificate)}
-            self._write(certificate.id.key, gone)
+        """Record that a certificate was manually removed from storage, unless it had expired anyway."""
+        validity = life_of(certificate)
+        if validity is None or self._clock.now() < validity.end:
+            removal = self._new(certificate.id, "no longer in storage")
+            removal.record |= {"ended": self.now(), "outcome": REMOVED, **_request(certificate)}
+            self._write(certificate.id.key, removal)
 
     def watch(self, id: CertificateId, issuer: str, solver: Solver) -> None:
         """From now on, record what the solver does for the current attempt, and the issuer that has the order."""
         if (attempt := self._open.get(id.key)) is None:
             return
-        attempt.record["issuer"], attempt.written = issuer, trio.current_time()  # it may have waited for its turn
+        attempt.record["issuer"] = issuer
+        attempt.written = trio.current_time()  # the attempt may have waited in a queue
         self._stepped[id.key] = len(attempt.record["steps"])  # the CA may be silent from the start
         self._news.ring()
         if isinstance(solver, DnsSolver):
             solver.observer = _Notes(self, id.key, attempt)
 
     async def interrupt(self, busy: Callable[[str], bool]) -> None:
-        """As a new leader, mark attempts left running by earlier leaders as interrupted, unless their key is `busy`.
+        """As a new leader, mark earlier leaders' running attempts as interrupted, unless a job for the key is running.
 
-        Private keys that the first release left in requests are removed, too.
+        Also removes private keys that the first release left in requests.
         """
         async for entry, value in Gently(self._shared.items(PREFIX)):
             if b'"running"' in value or b'"request"' in value:
                 key = entry.removeprefix(PREFIX)
-                found = self._entries.get(key) or []
-                interrupted = not busy(key) and _interrupt(found)
-                if interrupted or msgspec.json.encode(found) != value:
+                attempts = self._entries.get(key) or []
+                interrupted = not busy(key) and _interrupt(attempts)
+                if interrupted or msgspec.json.encode(attempts) != value:
                     with suppress(Unavailable):  # no longer the leader
-                        self._entries.put(key, found)
+                        self._entries.put(key, attempts)
 
     async def cut_off(self, reason: str, step: Step) -> Sequence[CertificateId]:
-        """Return the certificates whose latest attempt had that reason, and ended with its leader after that step."""
-        found = []
+        """Return the certificates whose latest attempt has this reason, and was interrupted after this step."""
+        ids = []
         async for entry, value in Gently(self._shared.items(PREFIX)):
             key = entry.removeprefix(PREFIX)
             latest = next(iter(self._entries.get(key) or ()), {}) if reason.encode() in value else {}
-            steps = {one.get("step") for one in latest.get("steps", ())}
+            steps = {step_record.get("step") for step_record in latest.get("steps", ())}
             if latest.get("reason") == reason and latest.get("outcome") in {RUNNING, INTERRUPTED} and step in steps:
-                found.append(CertificateId.from_key(key))
-        return found
+                ids.append(CertificateId.from_key(key))
+        return ids
 
     def forget(self, id: CertificateId) -> None:
         """As the leader, delete the attempts at a certificate. Raises NotLeader, NoQuorum."""
@@ -202,18 +214,18 @@ class Attempts:
 
     async def forget_old(self) -> None:
         """As the leader, delete attempts older than two weeks. Raises NotLeader, NoQuorum."""
-        before = rfc3339(self._clock.passed() - _KEPT)
-        old = _BEGAN + before.encode()
+        cutoff = rfc3339(self._clock.passed() - _KEPT)
+        cutoff_prefix = _BEGAN + cutoff.encode()
         async for entry, value in Gently(self._shared.items(PREFIX)):
-            if value.startswith(_BEGAN) and value >= old:
+            if value.startswith(_BEGAN) and value >= cutoff_prefix:
                 continue  # there may be one for each certificate, and reading them all would take long
             key = entry.removeprefix(PREFIX)
-            found = self._entries.get(key)
-            if not found or found[0].get("began", "") < before:
+            attempts = self._entries.get(key)
+            if not attempts or attempts[0].get("began", "") < cutoff:
                 self._entries.remove(key)
 
     def touch(self, key: str, attempt: _Open) -> None:
-        """Show other nodes the progress so far, unless they received an update just now."""
+        """Publish an attempt's progress, unless it was published just now."""
         if trio.current_time() - attempt.written >= _PAUSE:
             self._write(key, attempt)
 
@@ -223,8 +235,8 @@ class Attempts:
         if latest.get("outcome") == RUNNING and not (latest.get("steps") or latest.get("records")):
             del earlier[0]  # the announcement of this attempt
         _interrupt(earlier)
-        for one in earlier:
-            one.pop("request", None)
+        for earlier_attempt in earlier:
+            earlier_attempt.pop("request", None)
         record: dict[str, Any] = {"began": self.now(), "outcome": RUNNING, "reason": reason, "steps": [], "records": []}
         return _Open(record, earlier[: _MOST - 1], trio.current_time())
 
@@ -233,19 +245,22 @@ class Attempts:
             return
         attempt.record["steps"].append({"step": step.value, "at": self.now()})
         if step is Step.REVOKED:
-            self._write(id.key, attempt)  # at once: the next leader goes on from there, see `cut_off`
+            self._write(id.key, attempt)  # now: the next leader needs it (`find_interrupted_after_step`)
         else:
             self._stepped[id.key] = len(attempt.record["steps"])
             self._news.ring()
 
     def _write(self, key: str, attempt: _Open) -> None:
         record = attempt.record
-        attempt.written, attempt.steps = trio.current_time(), len(record["steps"])
-        while len(value := msgspec.json.encode([record, *attempt.earlier])) > _MOST_BYTES:
+        attempt.written = trio.current_time()
+        attempt.steps = len(record["steps"])
+        value = msgspec.json.encode([record, *attempt.earlier])
+        while len(value) > _MOST_BYTES:
             if attempt.earlier:
                 attempt.earlier.pop()
             else:
                 record = record | {"records": record["records"][: len(record["records"]) // 2]}
+            value = msgspec.json.encode([record, *attempt.earlier])
         with suppress(Unavailable):  # no longer the leader
             self._shared.put(PREFIX + key, value)
 
@@ -264,28 +279,31 @@ class _Notes(DnsObserver):
 
     @override
     def written(self, record: TxtRecord) -> None:
-        """A value that takes another turn is recorded only once."""
+        """Record a written TXT value, only once even if it is written again."""
         records = self.attempt.record["records"]
-        noted = {"name": record.name, "value": record.value, "provider": record.provider, "servers": []}
-        noted |= {"credentials": record.credentials} if record.credentials else {}
-        if len(records) < _MOST_RECORDS and not any(one | {"servers": []} == noted for one in records):
-            records.append(noted)
+        entry = {"name": record.name, "value": record.value, "provider": record.provider, "servers": []}
+        if record.credentials:
+            entry["credentials"] = record.credentials
+        if len(records) < _MOST_RECORDS and not any(existing | {"servers": []} == entry for existing in records):
+            records.append(entry)
         self.attempts.touch(self.key, self.attempt)
 
     @override
     def seen(self, name: str, server: object, answer: ServerAnswer) -> None:
-        """If a name has two values, its servers are recorded only once, with the first."""
-        record = next((one for one in self.attempt.record["records"] if one["name"] == name), None)
+        """Record a name server's response. If a name has two values, its servers are recorded only with the first."""
+        record = next((entry for entry in self.attempt.record["records"] if entry["name"] == name), None)
         if record is None:
             return
-        servers, text = record["servers"], str(server)
-        noted = next((one for one in servers if one["server"] == text), None)
-        if noted is None:
+        servers = record["servers"]
+        text = str(server)
+        server_entry = next((entry for entry in servers if entry["server"] == text), None)
+        if server_entry is None:
             if len(servers) >= _MOST_SERVERS:
                 return
-            servers.append(noted := {"server": text})
-        if noted.get("words") != answer.words:
-            noted |= {
+            server_entry = {"server": text}
+            servers.append(server_entry)
+        if server_entry.get("words") != answer.words:
+            server_entry |= {
                 "complete": answer.complete,
                 "words": shortened(answer.words, _LONGEST),
                 "since": self.attempts.now(),
@@ -294,16 +312,16 @@ class _Notes(DnsObserver):
 
 
 def _request(certificate: Certificate) -> dict[str, Any]:
-    """Return what an attempt has of the certificate that it is about."""
-    facts = certificate_to_json(certificate)
-    return {"request": facts} if len(msgspec.json.encode([facts])) < _MOST_BYTES // 2 else {}
+    """Return the attempt's `request` field for a certificate, or nothing if it would be too large."""
+    request = certificate_to_json(certificate)
+    return {"request": request} if len(msgspec.json.encode([request])) < _MOST_BYTES // 2 else {}
 
 
 def _interrupt(attempts: Sequence[dict[str, Any]]) -> bool:
     """Mark running attempts as interrupted, and return whether there were any."""
-    running = [one for one in attempts if one.get("outcome") == RUNNING]
-    for one in running:
-        one["outcome"] = INTERRUPTED
+    running = [attempt for attempt in attempts if attempt.get("outcome") == RUNNING]
+    for attempt in running:
+        attempt["outcome"] = INTERRUPTED
     return bool(running)
 
 
@@ -313,19 +331,19 @@ def _without_keys(attempt: dict[str, Any]) -> dict[str, Any]:
 
 
 def _read(_key: str, value: bytes) -> list[dict[str, Any]]:
-    return [_without_keys(one) for one in json.loads(value) if isinstance(one, dict)]
+    return [_without_keys(attempt) for attempt in json.loads(value) if isinstance(attempt, dict)]
 
 
 def open_attempts(shared: SharedMap) -> SharedTable[Attempt]:
-    """Return a table of the latest attempts, by the certificate's key, except for successful ones.
+    """Return a table of each certificate's latest attempt, by key, if that is running or has failed.
 
-    A certificate shows those.
+    A successful attempt is evident from the certificate itself.
     """
     return SharedTable(Entries(shared, PREFIX, _open_attempt))
 
 
 def _open_attempt(_key: str, value: bytes) -> Attempt | None:
     """Return the latest attempt of an entry, if it is running or has failed."""
-    found = json.loads(value)
-    attempt = attempt_from_json(found[0]) if found else None
+    attempts = json.loads(value)
+    attempt = attempt_from_json(attempts[0]) if attempts else None
     return attempt if attempt is not None and attempt.failed_at is not None else None

@@ -37,8 +37,8 @@ CREATED, RENEWED, REVOKED = EVENTS = ("created", "renewed", "revoked")
 
 Labels = tuple[str, str, str, str]  # issuer, owner, domain, name
 
-_PAUSE = 1.0  # seconds between writes of the same count: a burst of events costs one write each
-_SEEN = timedelta(hours=1)  # after its last change, how long a deleted certificate has counts of its own
+_PAUSE = 1.0  # a burst of events costs one write for each count
+_SEEN = timedelta(hours=1)  # after the last change; then the counts are added to a sum
 
 
 class Count(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -56,15 +56,17 @@ class Count(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def is_sum(self) -> bool:
-        """Whether it is for all deleted certificates that an owner had from an issuer."""
+        """Whether the counts are the sum for all deleted certificates of an owner and an issuer."""
         return not any(self.labels[2:])
 
 
 class Counters:
-    """Counts events by certificate, as published by `progress`. Enter `following`, and have `run` running."""
+    """Counts the events that `progress` publishes, by certificate. Enter `subscribed`, and run `flush_forever`."""
 
     def __init__(self, shared: SharedMap, state: State, progress: IssuanceProgress, clock: Clock) -> None:
-        self._state, self._progress, self._clock = state, progress, clock
+        self._state = state
+        self._progress = progress
+        self._clock = clock
         self._entries = Entries(shared, "counter/", _read)
         self._counts: dict[str, Count] = {}  # by key in the map
         self._pending: dict[Labels, Counter[str]] = {}
@@ -81,12 +83,12 @@ class Counters:
 
     @contextmanager
     def following(self) -> Iterator[None]:
-        """Follow the map and what happens while the block runs."""
+        """Follow the shared map and the issuance steps while the block runs."""
         with self._entries.watched_by(self._changed), self._progress.watched_by(self._see):
             yield
 
     async def run(self) -> None:
-        """Write new counts to the map: at once after a quiet time. Never returns."""
+        """Write new counts to the map, immediately after an idle period. Never returns."""
         try:
             while True:
                 await self._waiting.wait()
@@ -97,19 +99,19 @@ class Counters:
 
     async def add_up_gone(self) -> None:
         """As the leader, add the counts of deleted certificates to sums. Raises NotLeader, NoQuorum."""
-        before = milliseconds(self._clock.now() - _SEEN)
+        cutoff = milliseconds(self._clock.now() - _SEEN)
         async for key in Gently(tuple(self._counts)):
-            one = self._counts.get(key)
-            if one is not None and one.at < before and not one.is_sum and not self._there(one):
+            counts = self._counts.get(key)
+            if counts is not None and counts.at < cutoff and not counts.is_sum and not self._there(counts):
                 self._entries.remove(key)
-                self._put((*one.labels[:2], "", ""), one)
+                self._put((*counts.labels[:2], "", ""), counts)
 
     def _see(self, id: CertificateId, step: Step) -> None:
         if step is Step.REVOKED:
             self.add(REVOKED, id)
         elif step is Step.STORED:
-            kept = self._state.certificates.get(id.key)
-            self.add(RENEWED if kept is not None and kept.renewal_count else CREATED, id)
+            certificate = self._state.certificates.get(id.key)
+            self.add(RENEWED if certificate is not None and certificate.renewal_count else CREATED, id)
 
     def _there(self, one: Count) -> bool:
         issuer, owner, domain, name = one.labels
@@ -126,17 +128,19 @@ class Counters:
 
     def _put(self, labels: Labels, more: Counter[str] | Count) -> None:
         key = _key(labels)
-        known = self._counts.get(key) or Count(labels)
-        sums = {event: known[event] + more[event] for event in EVENTS}
+        current = self._counts.get(key) or Count(labels)
+        sums = {event: current[event] + more[event] for event in EVENTS}
         self._entries.put(key, Count(labels, milliseconds(self._clock.now()), **sums))
 
     def _changed(self, key: str, new: Count | None) -> None:
         if new is None:
             self._counts.pop(key, None)
             return
-        known = self._counts.get(key, new)
+        current = self._counts.get(key, new)
         # A leader that missed its predecessor's last write starts below it, but a counter must not decrease.
-        self._counts[key] = Count(known.labels, new.at, **{one: max(known[one], new[one]) for one in EVENTS})
+        self._counts[key] = Count(
+            current.labels, new.at, **{event: max(current[event], new[event]) for event in EVENTS}
+        )
 
 
 def _key(labels: Labels) -> str:
@@ -145,6 +149,6 @@ def _key(labels: Labels) -> str:
 
 
 def _read(_key: str, value: bytes) -> Count:
-    found = msgspec.json.decode(value, type=Count)
-    issuer, owner, domain, name = found.labels
-    return replace(found, labels=(intern(issuer), intern(owner), domain, name))
+    counts = msgspec.json.decode(value, type=Count)
+    issuer, owner, domain, name = counts.labels
+    return replace(counts, labels=(intern(issuer), intern(owner), domain, name))

@@ -1,9 +1,9 @@
-"""Who comes to the nodes: the last fetches of each certificate, and the last use of each token.
+"""Records the last downloads of each certificate, and the last use of each token.
 
-Any node answers reads, but only the leader writes to the shared map. So the other nodes publish their records as a fact
-about themselves: the ring carries such facts anyway, as securely as everything else in it, every node may publish them
-at any time, and a new leader finds them. This avoids a route that would need a secret of its own. Records are few: the
-same caller is recorded once in five minutes. Nothing depends on them, and any excess is dropped.
+Any node serves reads, but only the leader writes to the shared map. So the other nodes publish their records as a node
+attribute: gossip carries attributes anyway, as securely as everything else, every node may publish them at any time,
+and a new leader finds them. This avoids a route that would need its own secret. Records are few, because the same
+caller is recorded once in five minutes. Nothing depends on them, and any excess is dropped.
 """
 
 from __future__ import annotations
@@ -32,16 +32,18 @@ from acme_manager.util.concurrency import Gently
 _log = structlog.get_logger(__name__)
 
 FACT = "fetches"
-_MOST = 3  # callers per certificate
-_AGAIN = 300_000  # milliseconds until the same caller is recorded again
-_KEPT, _MONTH, _DAY = timedelta(days=90), timedelta(days=32), timedelta(days=1)
-_LONGEST = 90  # characters of a program's name, and of its address, with that of a proxy
-_MOST_WAITING = 20_000  # records on this node
-_MOST_BYTES = 48 * 1024  # per batch; a fact takes at most 64 KiB
-_PAUSE = 4.0  # seconds between runs
-_BETWEEN = 10.0  # seconds between batches of a node: gives the leader time to see the previous one
+_MOST = 3
+_AGAIN = 300_000  # for the same caller
+_KEPT = timedelta(days=90)
+_MONTH = timedelta(days=32)
+_DAY = timedelta(days=1)
+_LONGEST = 90  # of a program's name, and of its address including a proxy's
+_MOST_WAITING = 20_000  # on this node
+_MOST_BYTES = 48 * 1024  # a node attribute takes at most 64 KiB
+_PAUSE = 4.0
+_BETWEEN = 10.0  # gives the leader time to see a node's previous batch
 
-Note = tuple[str, "Fetch"]  # the certificate's key, and who fetched it
+Note = tuple[str, "Fetch"]  # the certificate's key, and its download
 
 
 class Fetch(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -63,21 +65,26 @@ class Fetch(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     @property
     def caller(self) -> tuple[str, str, str]:
-        """What identifies the caller."""
+        """The fields that identify the caller."""
         return self.by, self.address, self.program
 
     def is_before(self, issued_at: int) -> bool:
-        """Return whether it brought an earlier certificate than the one of that time."""
+        """Return whether the download was before the certificate issued at that time existed."""
         return self.at + _AGAIN < issued_at
 
 
 class Fetches:
-    """Recorded by any node, written by the leader, read by all. Enter `following` and start `run` before use."""
+    """Logs certificate downloads and token use. Any node records them, and the leader writes them to the shared map.
+
+    Enter `subscribed` and start `flush_forever` before use.
+    """
 
     def __init__(self, ring: RingPort, state: State, clock: Clock) -> None:
-        self._ring, self._state, self._clock = ring, state, clock
+        self._ring = ring
+        self._state = state
+        self._clock = clock
         self._waiting: dict[tuple[str, tuple[str, str, str]], Fetch] = {}  # by the certificate's key and the caller
-        self._shared = Entries(ring, "fetch/", lambda _, them: decode(them, type=list[Fetch]))  # by key
+        self._shared = Entries(ring, "fetch/", lambda _, value: decode(value, type=list[Fetch]))  # by key
         self._fact = Fact(ring, FACT)
         self._batches: dict[str, bytes] = {}  # the latest batch of each node
         self._next_batch = -math.inf  # trio.current_time() from which it may be sent
@@ -87,24 +94,26 @@ class Fetches:
         return self._shared.get(id.key) or ()
 
     def note(self, id: CertificateId, *, by: str, address: str, user_agent: str) -> None:
-        """Record that somebody has fetched that certificate. Never raises, and takes microseconds."""
+        """Record a download of a certificate. Never raises, and takes microseconds."""
         now = milliseconds(self._clock.now())
         self._note(id.key, Fetch(by=by, address=address[:_LONGEST], program=program_of(user_agent), at=now))
 
     def note_use(self, token: str) -> None:
-        """Record that somebody has come with that token, once a day. Never raises, and takes microseconds."""
+        """Record a use of a token, once a day. Never raises, and takes microseconds."""
         self._note(token, Fetch(by="", address="", program="", at=milliseconds(self._clock.now())))
 
     def last_use(self, token: str) -> datetime | None:
-        """Return when somebody came with that token, give or take a day; None if no monthly job did, either."""
+        """Return a token's last use, give or take a day; None if it was unused for longer than a monthly job's
+        interval.
+        """
         since = self._clock.passed() - _MONTH
-        return next((one.when for one in self._shared.get(token) or () if one.when > since), None)
+        return next((use.when for use in self._shared.get(token) or () if use.when > since), None)
 
     def _note(self, key: str, fetch: Fetch) -> None:
-        place = key, fetch.caller
-        known = self._shared.get(key) or ()
-        if place not in self._waiting and len(self._waiting) < _MOST_WAITING and _with(fetch, known):
-            self._waiting[place] = fetch
+        pending_key = key, fetch.caller
+        recorded = self._shared.get(key) or ()
+        if pending_key not in self._waiting and len(self._waiting) < _MOST_WAITING and _with(fetch, recorded):
+            self._waiting[pending_key] = fetch
 
     def following(self) -> AbstractContextManager[None]:
         """Receive the batches of other nodes while the block runs."""
@@ -118,11 +127,13 @@ class Fetches:
                 await self.look()
 
     async def look(self) -> None:
-        """Do one run. Raises NotLeader, NoQuorum."""
+        """Write the pending records as the leader, or publish them for the leader. Raises NotLeader, NoQuorum."""
         if self._ring.leads():
-            own, self._waiting = self._waiting, {}
-            batches, self._batches = self._batches, {}
-            await self._write((key, fetch) for (key, _), fetch in own.items())
+            pending = self._waiting
+            self._waiting = {}
+            batches = self._batches
+            self._batches = {}
+            await self._write((key, fetch) for (key, _), fetch in pending.items())
             for batch in batches.values():
                 await self._write(_decode_batch(batch))
         elif self._waiting and trio.current_time() >= self._next_batch:
@@ -130,9 +141,9 @@ class Fetches:
             self._hand_in()
 
     async def forget_old(self) -> None:
-        """As the leader, drop records older than 90 days, or of what is gone. Raises NotLeader, NoQuorum."""
-        before = milliseconds(self._clock.passed() - _KEPT)
-        await self._shared.tidy(lambda key, found: not found or found[0].at < before or not self._is_there(key))
+        """As the leader, drop records older than 90 days or of deleted objects. Raises NotLeader, NoQuorum."""
+        cutoff = milliseconds(self._clock.passed() - _KEPT)
+        await self._shared.tidy(lambda key, fetches: not fetches or fetches[0].at < cutoff or not self._is_there(key))
 
     def _is_there(self, key: str) -> bool:
         return (self._state.certificates if "/" in key else self._state.tokens).get(key) is not None
@@ -146,8 +157,8 @@ class Fetches:
             if size > _MOST_BYTES:
                 break
             records.append(record)
-        for place in tuple(islice(self._waiting, len(records))):
-            del self._waiting[place]
+        for pending_key in tuple(islice(self._waiting, len(records))):
+            del self._waiting[pending_key]
         self._fact.tell(b"[" + b",".join(records) + b"]")
 
     def _told(self, node: str, batch: bytes | None) -> None:
@@ -158,10 +169,13 @@ class Fetches:
 
     async def _write(self, notes: Iterable[Note]) -> None:
         async for key, fetch in Gently(notes):
-            known = self._shared.get(key) or ()
-            if self._is_there(key) and (found := _with(fetch, known)):
+            recorded = self._shared.get(key) or ()
+            if not self._is_there(key):
+                continue
+            merged = _with(fetch, recorded)
+            if merged:
                 with suppress(InvalidRequest):  # its key is too long for the map
-                    self._shared.put(key, found)
+                    self._shared.put(key, merged)
 
 
 def program_of(user_agent: str) -> str:
@@ -172,12 +186,12 @@ def program_of(user_agent: str) -> str:
 
 def _with(fetch: Fetch, known: Sequence[Fetch]) -> list[Fetch]:
     """Return the latest callers including this one; empty if there is nothing to update."""
-    again = _AGAIN if fetch.by else _DAY / timedelta(milliseconds=1)
-    if any(one.caller == fetch.caller and fetch.at < one.at + again for one in known):
+    min_interval_ms = _AGAIN if fetch.by else _DAY / timedelta(milliseconds=1)
+    if any(other.caller == fetch.caller and fetch.at < other.at + min_interval_ms for other in known):
         return []
-    others = [one for one in known if one.caller != fetch.caller]
-    found = sorted([fetch, *others], key=lambda one: one.at, reverse=True)[:_MOST]
-    return found if fetch in found else []
+    others = [other for other in known if other.caller != fetch.caller]
+    latest = sorted([fetch, *others], key=lambda entry: entry.at, reverse=True)[:_MOST]
+    return latest if fetch in latest else []
 
 
 def _decode_batch(batch: bytes) -> list[Note]:

@@ -1,9 +1,11 @@
-"""Reports of hosts about installed and served certificates, in the shared map so that every node has them.
+"""Hosts' reports about installed and served certificates, kept in the shared map so that every node has them.
 
-Reports are not verified: only what people are told, and what clean-up keeps, depends on them. A host's last report is
-kept until somebody dismisses it (`HostRecords` has it in storage), and tells people nothing while the host is silent.
+Reports are not verified: only alerts, pages and the cleanup's choice of what to keep depend on them. A host's last
+report is kept until a user removes the host (`HostReportPersister` stores it), and is ignored for alerts while the host
+is offline.
 
-A report replaces only what its sender may see: several agents on one host can have tokens for different names.
+A report replaces only the certificates that its sender may see, because several agents on one host can have tokens for
+different names.
 """
 
 from __future__ import annotations
@@ -42,31 +44,31 @@ from acme_manager.util.concurrency import Gently, included, together
 _log = structlog.get_logger(__name__)
 
 _PREFIX = "report/"  # followed by owner and host
-_MOST_HOSTS = 10_000  # per owner
+_MOST_HOSTS = 10_000
 _MOST_BYTES = 32 * 1024 * 1024  # of all reports: every node holds them in memory
-_LONGEST = 512 * 1024  # bytes per report: room for the most certificates that it may list
-_AGAIN = 3600 * 1000  # milliseconds; an unchanged report is stored only if the last one is older
-SILENT = timedelta(days=7)  # after its last report, a host is silent
-QUIET = timedelta(days=1)  # after that, nobody knows any more what its services show: agents report once an hour
-_DAY = 24 * 3600 * 1000  # milliseconds
-_REPEATED = 600 * 1000  # milliseconds in which agents hear that somebody wants another delivery
-_GLANCE = 3600.0  # seconds between two looks whether a host has become silent
-_MOST_SENDERS = 100  # per name
+_LONGEST = 512 * 1024  # enough for the maximum number of certificates
+_AGAIN = 3600 * 1000  # an unchanged report is stored only if the last one is older
+SILENT = timedelta(days=7)  # without a report
+QUIET = timedelta(days=1)  # without a report; agents report once an hour
+_DAY = 24 * 3600 * 1000
+_REPEATED = 600 * 1000  # how long agents are told of a redelivery request
+_GLANCE = 3600.0
+_MOST_SENDERS = 100
 
 
 class HostReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What a host has reported. `at` is when the latest report arrived, in Unix milliseconds.
+    """A host's latest report. `at` is its arrival time, in Unix milliseconds.
 
-    `redeliver` is when somebody last wanted its certificates to be delivered again; 0: never. `setbacks` are the last
-    two times at which a certificate was said to have been installed earlier than before. `senders` are the IDs of the
-    tokens that came with reports of this name, which several machines can have; empty: an earlier release took them.
+    `redeliver` is the time of the last redelivery request, or 0. `setbacks` are the last two times at which a reported
+    installation time went backwards. `senders` are the IDs of the tokens that sent reports for this host name, which
+    several machines can share; it is empty if an earlier release received the reports.
     """
 
     owner: str
     report: Report
     at: int
     size: int  # bytes in the shared map
-    earlier: Mapping[str, int] = {}  # when certificates were reported that the latest sender can't see, by their keys
+    earlier: Mapping[str, int] = {}  # report times, by key, of certificates that the latest sender can't see
     redeliver: int = 0
     setbacks: tuple[int, ...] = ()
     senders: tuple[str, ...] = ()
@@ -74,7 +76,7 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def key(self) -> str:
-        """Its key among the reports."""
+        """The key of the report: `<owner>/<host>`."""
         return f"{self.owner}/{self.report.host}"
 
     def reported(self, one: Installed) -> int:
@@ -83,7 +85,7 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HostsState(msgspec.Struct, frozen=True):
-    """The state of a certificate's hosts."""
+    """The numbers of a certificate's hosts that are not up to date."""
 
     outdated: int  # have an old certificate installed
     not_served: int  # were checked, and do not serve what they should
@@ -93,21 +95,23 @@ class Reports:
     """The hosts' reports, written by the leader and read by all nodes."""
 
     def __init__(self, shared: SharedMap, clock: Clock) -> None:
-        self._clock, self._revoked = clock, RevokedSerials(shared, clock)
+        self._clock = clock
+        self._revoked = RevokedSerials(shared, clock)
         self._entries = Entries(shared, _PREFIX, decode_report, encode_report)
         self._reports: dict[str, HostReport] = {}
-        self._installed: dict[str, dict[str, Installed]] = {}  # by the certificate's key, then as above
+        self._installed: dict[str, dict[str, Installed]] = {}  # by certificate key, then by report key
         self._hosts: Counter[str] = Counter()
-        self._silent, self._quiet = set[str](), set[str]()
-        self._redeliver: set[str] = set()  # where somebody wanted that
+        self._silent = set[str]()
+        self._quiet = set[str]()
+        self._redeliver: set[str] = set()
         self._bytes = 0
         self._listeners: list[Callable[[str], None]] = []
 
     @contextmanager
     def watched_by(self, listener: Callable[[str], None]) -> Iterator[None]:
-        """While the block runs, call `listener` with the key of each certificate that a host reports news about.
+        """Call `listener` with the key of each certificate whose report changes, while the block runs.
 
-        It must neither block nor raise.
+        The listener must neither block nor raise.
         """
         with included(listener, self._listeners):
             yield
@@ -119,86 +123,101 @@ class Reports:
     def take(
         self, owner: str, report: Report, *, sees: Callable[[Installed], bool] | None = None, sender: str = ""
     ) -> None:
-        """As the leader, store a report unless it says nothing new. Raises InvalidRequest, NotLeader, NoQuorum.
+        """As the leader, store a report unless it is unchanged. Raises InvalidRequest, NotLeader, NoQuorum.
 
-        `sees` tells which certificates the `sender` may report about. What is known about others stays as it is.
+        `can_see` selects the certificates that `sender` may report about. The state of other certificates is kept.
         """
         check_report(report)
         if sees is not None:
             report = attrs.evolve(report, certificates=tuple(filter(sees, report.certificates)))
         sent = new = HostReport(owner=owner, report=report, at=milliseconds(self._clock.now()), size=0)
         senders = (sender,) if sender else ()
-        if (known := self._reports.get(sent.key)) is not None:
-            seen = [sees is None or sees(one) for one in known.report.certificates]
-            if seen and not (report.certificates or any(seen) or report.crls or sender in known.crl_senders.values()):
+        previous = self._reports.get(sent.key)
+        if previous is not None:
+            visible = [sees is None or sees(installed) for installed in previous.report.certificates]
+            if visible and not (
+                report.certificates or any(visible) or report.crls or sender in previous.crl_senders.values()
+            ):
                 return  # the host is another agent's
-            new = _with(sent, list(compress(known.report.certificates, map(not_, seen))), known)
+            new = _with(sent, list(compress(previous.report.certificates, map(not_, visible))), previous)
             if sees is not None:
-                new = _with_crls_of_other_agents(new, known, sender)
-            last = min(map(known.reported, compress(known.report.certificates, seen)), default=known.at)
-            senders = tuple(dict.fromkeys((*known.senders, *senders)))[-_MOST_SENDERS:]
-            if (known.report.facts, known.senders) == (new.report.facts, senders) and abs(new.at - last) < _AGAIN:
+                new = _with_crls_of_other_agents(new, previous, sender)
+            oldest_report_time = min(
+                map(previous.reported, compress(previous.report.certificates, visible)), default=previous.at
+            )
+            senders = tuple(dict.fromkeys((*previous.senders, *senders)))[-_MOST_SENDERS:]
+            if (previous.report.facts, previous.senders) == (new.report.facts, senders) and abs(
+                new.at - oldest_report_time
+            ) < _AGAIN:
                 return
-            new = replace(new, redeliver=known.redeliver, setbacks=known.setbacks)
-            if _is_set_back(known.report, report):
-                new = replace(new, setbacks=(*known.setbacks[-1:], new.at))
+            new = replace(new, redeliver=previous.redeliver, setbacks=previous.setbacks)
+            if _is_set_back(previous.report, report):
+                new = replace(new, setbacks=(*previous.setbacks[-1:], new.at))
         _check_size(sent)
         crl_senders = {**new.crl_senders, **{crl.issuer: sender for crl in report.crls}}
         new = replace(new, senders=senders, crl_senders=crl_senders)
-        self._make_room(new.key, known, owner, len(encode_report(new)))
+        self._make_room(new.key, previous, owner, len(encode_report(new)))
         self.keep(new)
 
     def of(self, id: CertificateId) -> Sequence[tuple[HostReport, Installed]]:
         """Return the hosts that report a certificate with this id, sorted by name."""
-        found = self._installed.get(id.key, {})
-        return [(self._reports[key], found[key]) for key in sorted(found)]
+        installed_by_host = self._installed.get(id.key, {})
+        return [(self._reports[key], installed_by_host[key]) for key in sorted(installed_by_host)]
 
     def in_use(self, id: CertificateId) -> frozenset[str]:
-        """Return serial numbers and fingerprints of what hosts have or show, also silent ones: their services go on."""
-        found = [one for has in self._installed.get(id.key, {}).values() for one in (has, has.served) if one]
-        return frozenset(text for one in found for text in (plain_serial(one.serial), one.fingerprint) if text)
+        """Return the serial numbers and fingerprints that hosts have installed or serve.
+
+        Offline hosts count, because their services keep running.
+        """
+        copies = [
+            copy
+            for installed in self._installed.get(id.key, {}).values()
+            for copy in (installed, installed.served)
+            if copy
+        ]
+        return frozenset(text for copy in copies for text in (plain_serial(copy.serial), copy.fingerprint) if text)
 
     def all(self) -> Mapping[str, HostReport]:
-        """Return the last report of every host, also of silent ones, by its key."""
+        """Return the last report of every host, including offline hosts, by key."""
         return self._reports
 
     def of_host(self, owner: str, host: str) -> Sequence[HostReport]:
         """Return the last report of a host, if there is one."""
-        found = self._reports.get(f"{owner}/{host}")
-        return [found] if found else []
+        report = self._reports.get(f"{owner}/{host}")
+        return [report] if report else []
 
     def silent(self) -> Collection[HostReport]:
         """Return the hosts that have not reported for a week, or not all that they had reported before."""
         return [self._reports[key] for key in self._silent]
 
     def is_silent(self, host: HostReport, about: Iterable[Installed] = ()) -> bool:
-        """Return whether it is one of these, as far as one sees who knows only `about` some of its certificates."""
+        """Return whether a host is offline, judged only by `visible_certificates` if any are given."""
         if host.key not in self._silent:
             return False
         return min(map(host.reported, about), default=host.at) < self._week_ago()
 
     def undone(self) -> Collection[HostReport]:
-        """Return the hosts whose agent leaves something to people."""
+        """Return the hosts whose agent reports steps that an operator must do."""
         return [host for host in self._reports.values() if host.report.undone]
 
     def with_crls(self) -> Sequence[HostReport]:
-        """Return the hosts that have reported installed CRLs, also silent hosts."""
+        """Return the hosts that have reported installed CRLs, including offline hosts."""
         return [host for host in self._reports.values() if host.report.crls]
 
     def doubled(self) -> Collection[HostReport]:
-        """Return the hosts of which two machines report in turns, such as a clone and its original.
+        """Return the host names under which two machines report alternately, such as a clone and its original.
 
-        One machine can be set back once, by a backup or its clock, but not again within a day.
+        A backup or a clock change can roll one machine back once, but not twice within a day.
         """
         return [host for host in self._reports.values() if host.setbacks and self.is_doubled(host)]
 
     def is_doubled(self, host: HostReport) -> bool:
-        """Return whether it is one of these."""
+        """Return whether two machines report under this host's name."""
         times = (*host.setbacks, milliseconds(self._clock.now()))
-        return len(host.setbacks) > 1 and all(abs(later - one) < _DAY for one, later in pairwise(times))
+        return len(host.setbacks) > 1 and all(abs(later - earlier) < _DAY for earlier, later in pairwise(times))
 
     def hosts(self) -> Mapping[str, int]:
-        """Return the number of hosts that are not silent, by owner."""
+        """Return the number of hosts that are not offline, by owner."""
         return self._hosts - Counter(host.owner for host in self._gone())
 
     def _gone(self) -> Iterator[HostReport]:
@@ -213,29 +232,32 @@ class Reports:
         return self._installed.keys()
 
     def standing(self, certificate: Certificate) -> HostsState | None:
-        """Return the state of a certificate's hosts; None if no host reports it. Silent ones don't count."""
-        found = [(host, one) for host, one in self.of(certificate.id) if not self.is_silent(host, (one,))]
-        if not found:
+        """Return how many of a certificate's online hosts are not up to date, or None if no online host reports it."""
+        deployments = [
+            (host, installed) for host, installed in self.of(certificate.id) if not self.is_silent(host, (installed,))
+        ]
+        if not deployments:
             return None
         return HostsState(
             outdated=sum(
-                self.is_outdated(one, certificate) and not self._is_off(host, one, certificate) for host, one in found
+                self.is_outdated(installed, certificate) and not self._is_off(host, installed, certificate)
+                for host, installed in deployments
             ),
-            not_served=sum(self.is_not_served(one, certificate) for _, one in found),
+            not_served=sum(self.is_not_served(installed, certificate) for _, installed in deployments),
         )
 
     def uses(self, certificate: Certificate) -> Mapping[HostUse, Sequence[str]]:
-        """Return the names of a certificate's hosts, by how they use it. Silent ones don't count."""
-        found = defaultdict[HostUse, list[str]](list)
+        """Return the names of a certificate's online hosts, by deployment state."""
+        hosts_by_state = defaultdict[HostUse, list[str]](list)
         for host, installed in self.of(certificate.id):
             if not self.is_silent(host, (installed,)):
-                found[self.use_of(host, installed, certificate)].append(host.report.host)
-        return found
+                hosts_by_state[self.use_of(host, installed, certificate)].append(host.report.host)
+        return hosts_by_state
 
     def predecessor_end(self, certificate: Certificate) -> datetime | None:
         """Return the earliest expiry of the predecessors that hosts serve instead of a certificate, if reported."""
-        ends = (installed.served.end for _, installed in self._lagging(certificate) if installed.served is not None)
-        return min(filter(None, ends), default=None)
+        expiries = (installed.served.end for _, installed in self._lagging(certificate) if installed.served is not None)
+        return min(filter(None, expiries), default=None)
 
     def never_delivered(self, certificate: Certificate) -> Sequence[str]:
         """Return the destinations where the first delivery of a certificate has failed."""
@@ -251,21 +273,22 @@ class Reports:
                 yield host, installed
 
     def use_of(self, host: HostReport, installed: Installed, certificate: Certificate) -> HostUse:
-        """Return how a host uses a certificate: one with an old one installed can't show the current one."""
-        served, delivered = installed.served, host.report.redelivers or not installed.check  # which only agents look at
-        old = self.is_outdated(installed, certificate)
-        if old and not self._is_off(host, installed, certificate):
+        """Return a certificate's deployment state on a host. A host with an old one installed can't serve the new."""
+        served = installed.served
+        delivered = host.report.redelivers or not installed.check
+        outdated = self.is_outdated(installed, certificate)
+        if outdated and not self._is_off(host, installed, certificate):
             if served and served.why and delivered:
                 return HostUse.REFUSED
             return HostUse.NOT_SERVED if served and not served.shown else HostUse.NOT_INSTALLED
         if self.is_not_served(installed, certificate):
             return HostUse.OLD_SERVED if served and served.shown else HostUse.NOT_SERVED
-        if old or installed.unseen or (served and host.key in self._quiet):
+        if outdated or installed.unseen or (served and host.key in self._quiet):
             return HostUse.UNSEEN
         return HostUse.CURRENT if served else HostUse.INSTALLED
 
     def is_behind(self, certificate: Certificate) -> bool:
-        """Return whether a host that reports a certificate was not seen to have or serve it as it should."""
+        """Return whether any host that reports a certificate is not confirmed to have and serve it."""
         return any(use.wrong or use is HostUse.UNSEEN for use in self.uses(certificate))
 
     def is_outdated(self, installed: Installed, certificate: Certificate) -> bool:
@@ -273,13 +296,14 @@ class Reports:
         return installed.fingerprint != certificate.fingerprint and not self._fits(installed.serial, certificate)
 
     def _is_off(self, host: HostReport, installed: Installed, certificate: Certificate) -> bool:
-        """Return whether a host has said nothing since a certificate was renewed, and has one that is valid for weeks.
+        """Return whether a host has not reported since the renewal, and its old certificate is valid for weeks.
 
-        Until that ends, people hear that the host is silent.
+        The host is reported as offline before that certificate expires.
         """
-        issued, now = certificate.issued_at, milliseconds(self._clock.now())
-        late = host.reported(installed) < issued <= now - _AGAIN
-        return late and self._is_valid(installed.serial, certificate, issued + 14 * _DAY)
+        issued = certificate.issued_at
+        now = milliseconds(self._clock.now())
+        missed_renewal = host.reported(installed) < issued <= now - _AGAIN
+        return missed_renewal and self._is_valid(installed.serial, certificate, issued + 14 * _DAY)
 
     def is_not_served(self, installed: Installed, certificate: Certificate) -> bool:
         """Return whether a host was checked, and does not serve what it should."""
@@ -295,38 +319,40 @@ class Reports:
         return bool(certificate.acme_account) and self._is_valid(serial, certificate, now)
 
     def _is_valid(self, serial: str, certificate: Certificate, at: int) -> bool:
-        """Return whether a serial number is that of an other certificate of a record, which is valid at that time."""
+        """Return whether a serial number belongs to another certificate of this record that is valid at that time."""
         if not (serial and certificate.others):
             return False
-        serial, issuers = plain_serial(serial), {certificate.actual_issuer, certificate.issuer, certificate.next_issuer}
+        serial = plain_serial(serial)
+        issuers = {certificate.actual_issuer, certificate.issuer, certificate.next_issuer}
         return serial in others_in_use(certificate, at) and not self._revoked.has(serial, issuers)
 
     async def run(self) -> None:
-        """Notice silence. Never returns."""
+        """Periodically mark hosts that have stopped reporting. Never returns."""
         while True:
             self.notice_silence()
             await trio.sleep(_GLANCE)
 
     def notice_silence(self) -> None:
-        """Let hosts that have become quiet, or silent, count as that. Every node does this for itself."""
-        for key, known in self._reports.items():
-            if self._mark(key, known):
-                self._tell(known)
+        """Mark hosts that have stopped reporting as unverified or offline. Every node does this for itself."""
+        for key, host in self._reports.items():
+            if self._mark(key, host):
+                self._tell(host)
 
     def _mark(self, key: str, known: HostReport) -> bool:
-        """Note for how long a host has said nothing; return whether that is news."""
-        since, now = min(known.earlier.values(), default=known.at), self._clock.now()
-        news = [
+        """Mark a host as unverified or offline by the age of its report, and return whether that changed anything."""
+        since = min(known.earlier.values(), default=known.at)
+        now = self._clock.now()
+        sets_to_join = [
             marked
-            for marked, pause in ((self._quiet, QUIET), (self._silent, SILENT))
-            if since < milliseconds(now - pause) and key not in marked
+            for marked, max_age in ((self._quiet, QUIET), (self._silent, SILENT))
+            if since < milliseconds(now - max_age) and key not in marked
         ]
-        for marked in news:
+        for marked in sets_to_join:
             marked.add(key)
-        return bool(news)
+        return bool(sets_to_join)
 
     def keep(self, host: HostReport) -> None:
-        """As the leader, tell every node about a report. Raises NotLeader, NoQuorum."""
+        """As the leader, publish a report to every node. Raises NotLeader, NoQuorum."""
         self._entries.put(host.key, host)
 
     def dismiss(self, key: str) -> None:
@@ -334,43 +360,45 @@ class Reports:
         self._entries.remove(key)
 
     def redeliver(self, host: HostReport) -> None:
-        """As the leader, have its agent deliver to a destination again. Raises NotLeader, NoQuorum."""
+        """As the leader, ask the agent to deliver to a destination again. Raises NotLeader, NoQuorum."""
         self.keep(replace(host, redeliver=milliseconds(self._clock.now())))
 
     def to_redeliver(self, owner: str, sees: Callable[[Installed], bool]) -> Mapping[str, int]:
-        """Return the owner's destinations that shall get again what a token `sees`, with the time of that wish."""
+        """Return the redelivery request time of each of the owner's destinations with certificates that a token sees."""
         now = milliseconds(self._clock.now())
         return {
-            one.report.host: one.redeliver
-            for one in map(self._reports.__getitem__, self._redeliver)
-            if one.owner == owner and abs(now - one.redeliver) < _REPEATED and any(map(sees, one.report.certificates))
+            host.report.host: host.redeliver
+            for host in map(self._reports.__getitem__, self._redeliver)
+            if host.owner == owner
+            and abs(now - host.redeliver) < _REPEATED
+            and any(map(sees, host.report.certificates))
         }
 
     async def forget_unreadable(self) -> None:
-        """As the leader, remove what a node of another version has written. Raises NotLeader, NoQuorum."""
+        """As the leader, remove reports that a node of another version has written. Raises NotLeader, NoQuorum."""
         for key in tuple(self._entries.unreadable):
             self._entries.remove(key)
 
     def _make_room(self, key: str, known: HostReport | None, owner: str, size: int) -> None:
-        """Raise InvalidRequest if there is no room for a report, even without the hosts that are silent for longest."""
-        more = size - (known.size if known else 0)
+        """Evict the longest-offline hosts until a report fits the limits. Raises InvalidRequest if it can't."""
+        added_bytes = size - (known.size if known else 0)
         while known is None and self._hosts[owner] >= _MOST_HOSTS:
             self._displace(key, f"owner '{owner}' has reached the limit of {_MOST_HOSTS} reporting hosts", owner)
-        while self._bytes + more > _MOST_BYTES:
+        while self._bytes + added_bytes > _MOST_BYTES:
             self._displace(key, f"the reports of all hosts have reached the total limit of {_MOST_BYTES} bytes")
 
     def _displace(self, key: str, why: str, owner: str = "") -> None:
-        silent = (one for one in self._gone() if one.key != key and owner in {"", one.owner})
-        found = min(silent, key=attrgetter("at"), default=None)
-        if found is None:
+        candidates = (host for host in self._gone() if host.key != key and owner in {"", host.owner})
+        oldest = min(candidates, key=attrgetter("at"), default=None)
+        if oldest is None:
             raise InvalidRequest(f"{why}: on the Hosts page, remove hosts that no longer exist", "host")
         _log.warning(
             "the limit on the number of hosts or on the total size of their status reports was reached, so an "
             "offline host was removed from the list. On the Hosts page, remove hosts that no longer exist",
-            host=found.report.host,
-            owner=found.owner,
+            host=oldest.report.host,
+            owner=oldest.owner,
         )
-        self.dismiss(found.key)
+        self.dismiss(oldest.key)
 
     def _changed(self, key: str, new: HostReport | None) -> None:
         old = self._reports.get(key)
@@ -378,40 +406,46 @@ class Reports:
         self._tell(*filter(None, (old, new)))
 
     def _tell(self, *hosts: HostReport) -> None:
-        for touched in {one.key(host.owner): None for host in hosts for one in host.report.certificates}:
+        for certificate_key in {
+            installed.key(host.owner): None for host in hosts for installed in host.report.certificates
+        }:
             for listener in self._listeners:
-                listener(touched)
+                listener(certificate_key)
 
     def _replace(self, key: str, new: HostReport | None) -> None:
         for marked in (self._silent, self._quiet, self._redeliver):
             marked.discard(key)
-        if (old := self._reports.pop(key, None)) is not None:
+        old = self._reports.pop(key, None)
+        if old is not None:
             self._hosts[old.owner] -= 1
             if not self._hosts[old.owner]:
                 del self._hosts[old.owner]
             self._bytes -= old.size
-            for one in old.report.certificates:
-                of_certificate = self._installed.get(one.key(old.owner), {})
-                of_certificate.pop(key, None)
-                if not of_certificate:
-                    self._installed.pop(one.key(old.owner), None)
+            for installed in old.report.certificates:
+                installed_by_host = self._installed.get(installed.key(old.owner), {})
+                installed_by_host.pop(key, None)
+                if not installed_by_host:
+                    self._installed.pop(installed.key(old.owner), None)
         if new is None:
             return
         self._reports[key] = new
         self._mark(key, new)
-        self._redeliver |= {key} if new.redeliver else set()
+        if new.redeliver:
+            self._redeliver.add(key)
         self._hosts[new.owner] += 1
         self._bytes += new.size
-        for one in new.report.certificates:
-            self._installed.setdefault(one.key(new.owner), {})[key] = one
+        for installed in new.report.certificates:
+            self._installed.setdefault(installed.key(new.owner), {})[key] = installed
 
 
 def _check_size(new: HostReport) -> None:
     """Raise InvalidRequest if a report is too large."""
-    if len(f"{new.owner}{new.report.host}".encode()) > (most := KEY - len(f"{_PREFIX}/")):
-        told = f"the owner name and the host name together exceed {most} bytes: use a shorter host name"
-        raise InvalidRequest(told, "host")
-    if (size := len(encode_report(new))) > _LONGEST:
+    max_name_bytes = KEY - len(f"{_PREFIX}/")
+    if len(f"{new.owner}{new.report.host}".encode()) > max_name_bytes:
+        message = f"the owner name and the host name together exceed {max_name_bytes} bytes: use a shorter host name"
+        raise InvalidRequest(message, "host")
+    size = len(encode_report(new))
+    if size > _LONGEST:
         raise InvalidRequest(
             f"the agent's status report has {size} bytes; at most {_LONGEST} are allowed per host: configure fewer "
             "certificates in this host's agent",
@@ -420,12 +454,14 @@ def _check_size(new: HostReport) -> None:
 
 
 def _with(new: HostReport, others: Sequence[Installed], known: HostReport) -> HostReport:
-    """Return a report with what is known about certificates that its sender can't see."""
+    """Return the new report plus the previously reported certificates that its sender can't see."""
     if not others:
         return new
-    certificates = sorted((*new.report.certificates, *others), key=lambda one: one.key(new.owner))
+    certificates = sorted((*new.report.certificates, *others), key=lambda installed: installed.key(new.owner))
     report = attrs.evolve(new.report, certificates=tuple(certificates))
-    return replace(new, report=report, earlier={one.key(new.owner): known.reported(one) for one in others})
+    return replace(
+        new, report=report, earlier={installed.key(new.owner): known.reported(installed) for installed in others}
+    )
 
 
 def _with_crls_of_other_agents(new: HostReport, known: HostReport, sender: str) -> HostReport:
@@ -448,46 +484,57 @@ def _with_crls_of_other_agents(new: HostReport, known: HostReport, sender: str) 
 
 
 def _is_set_back(known: Report, new: Report) -> bool:
-    """Return whether a certificate is said to have been installed earlier than it was known to be."""
-    before = {(one.key(""), one.fingerprint): one.installed_at for one in known.certificates if one.installed_at}
-    times = ((before.get((one.key(""), one.fingerprint)), one.installed_at) for one in new.certificates)
+    """Return whether a certificate's reported installation time is earlier than in the previous report."""
+    previous_times = {
+        (installed.key(""), installed.fingerprint): installed.installed_at
+        for installed in known.certificates
+        if installed.installed_at
+    }
+    times = (
+        (previous_times.get((installed.key(""), installed.fingerprint)), installed.installed_at)
+        for installed in new.certificates
+    )
     return any(
-        datetime.fromisoformat(now) < datetime.fromisoformat(then)
-        for then, now in times
-        if then and now and then != now
+        datetime.fromisoformat(new_time) < datetime.fromisoformat(previous_time)
+        for previous_time, new_time in times
+        if previous_time and new_time and previous_time != new_time
     )
 
 
 def encode_report(host: HostReport) -> bytes:
     """Return a report as it is shared and stored."""
     record = {"at": host.at, "report": report_to_json(host.report)}
-    others = {name: getattr(host, name) for name in ("earlier", "redeliver", "setbacks", "senders", "crl_senders")}
-    return json.dumps(record | {name: value for name, value in others.items() if value}, separators=(",", ":")).encode()
+    optional_fields = {
+        name: getattr(host, name) for name in ("earlier", "redeliver", "setbacks", "senders", "crl_senders")
+    }
+    return json.dumps(
+        record | {name: value for name, value in optional_fields.items() if value}, separators=(",", ":")
+    ).encode()
 
 
 def decode_report(key: str, value: bytes | str) -> HostReport:
     """Parse a report. Raises ValueError."""
     owner, _, host = key.partition("/")
     record = msgspec.json.decode(value, type=dict[str, Any])
-    found = msgspec.convert({**record, "owner": owner, "size": len(value)}, HostReport)
-    return replace(found, report=attrs.evolve(found.report, host=host))
+    host_report = msgspec.convert({**record, "owner": owner, "size": len(value)}, HostReport)
+    return replace(host_report, report=attrs.evolve(host_report.report, host=host))
 
 
-HOSTS = "hosts"  # the worker that reads them at the start of a term
+HOSTS = "hosts"  # reads the stored reports at the start of a term
 _AT_ONCE = 8
-_STORED_AGAIN = 86400 * 1000  # milliseconds
+_STORED_AGAIN = 86400 * 1000
 
 
 @attrs.define(eq=False, kw_only=True)
 class HostRecords:
-    """The hosts' last reports in storage, written by the leader: they come back after a restart of all nodes.
+    """Stores the hosts' last reports, so that they survive a restart of all nodes. Runs on the leader.
 
-    If nothing else has changed, the time of the last report is written once a day. `begin` with each term.
+    If nothing else has changed, the time of the last report is written once a day. Call `begin_term` in each term.
     """
 
     base: Base
     reports: Reports
-    forget: Callable[[str, str], None]  # what else is known of a host, by its owner and name
+    forget: Callable[[str, str], None]  # receives the owner and the host name
     _stored: dict[str, HostReport] | None = attrs.field(default=None, init=False)  # by key in the map; None: not read
     _one_at_a_time: trio.Lock = attrs.field(factory=trio.Lock, init=False)
 
@@ -496,28 +543,33 @@ class HostRecords:
         return self.base.records(keys.HOST, lambda record: str(record.get("last")), lambda last: {"last": last})
 
     def begin(self) -> None:
-        """Forget what is in storage: other leaders may have changed it."""
+        """Drop the cache of stored reports, because other leaders may have changed storage."""
         self._stored = None
 
     async def run_once(self) -> dict[str, int]:
-        """Write what is new. Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum."""
+        """Store changed reports and delete removed ones.
+
+        Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum.
+        """
         async with self._one_at_a_time:
             if self._stored is None:
                 self._stored = await self._read()
-            hosts, changed = tuple(self.reports.all().values()), list[HostReport]()
-            async for one in Gently(hosts):
-                if _differs(one, stored := self._stored.get(one.key)):
-                    changed.append(one)
-                elif stored is not None and stored.report is not one.report:
-                    self._stored[one.key] = replace(one, at=stored.at)  # so that the next comparison is quick
-            there = self.reports.all()
-            gone = [one for key, one in self._stored.items() if key not in there]
+            hosts = tuple(self.reports.all().values())
+            changed = list[HostReport]()
+            async for host in Gently(hosts):
+                stored = self._stored.get(host.key)
+                if _differs(host, stored):
+                    changed.append(host)
+                elif stored is not None and stored.report is not host.report:
+                    self._stored[host.key] = replace(host, at=stored.at)  # so that the next comparison is quick
+            current = self.reports.all()
+            removed = [host for key, host in self._stored.items() if key not in current]
             await together(self._write, changed, at_once=_AT_ONCE)
-            await together(self._remove, gone, at_once=_AT_ONCE)
-        return {"hosts": len(hosts), "changed": len(changed) + len(gone)}
+            await together(self._remove, removed, at_once=_AT_ONCE)
+        return {"hosts": len(hosts), "changed": len(changed) + len(removed)}
 
     async def dismiss(self, hosts: Collection[HostReport]) -> None:
-        """Forget hosts until they report again. Raises as `run_once` does."""
+        """Remove hosts until they report again. Raises the errors of `sync_to_storage`."""
         async with self._one_at_a_time:
             await together(self._remove, hosts, at_once=_AT_ONCE)
             for host in hosts:
@@ -526,11 +578,11 @@ class HostRecords:
 
     async def _read(self) -> dict[str, HostReport]:
         """Read all reports, and share those that only storage has."""
-        found = dict[str, HostReport]()
-        for path, last in (await self._records.all()).items():
+        reports = dict[str, HostReport]()
+        for path, encoded in (await self._records.all()).items():
             try:
-                host = decode_report(path.removeprefix(f"{keys.HOST.at(self.base.prefix)}/"), last)
-                found[host.key] = host
+                host = decode_report(path.removeprefix(f"{keys.HOST.at(self.base.prefix)}/"), encoded)
+                reports[host.key] = host
             except ValueError as error:
                 _log.warning(
                     "ignoring a stored host report that can't be decoded; the agent's next report replaces it. No "
@@ -538,10 +590,10 @@ class HostRecords:
                     key=path,
                     error=str(error),
                 )
-        for key, host in found.items():
+        for key, host in reports.items():
             if key not in self.reports.all():
                 self.reports.keep(host)
-        return found
+        return reports
 
     async def _write(self, host: HostReport) -> None:
         try:

@@ -15,50 +15,55 @@ from acme_manager.ports.clock import Clock
 from acme_manager.services.state.state import State
 from acme_manager.util.concurrency import Gently, Waits
 
-_MOST_DIGESTS = 10_000  # kinds of access to one owner for which the digest is kept up to date, as long as nobody waits
+_MOST_DIGESTS = 10_000  # beyond that, digests without a waiting agent are dropped
 _Subject = Access | str
-"""What somebody waits for: the certificates that it has access to, one of them by its key, or a token's ID."""
+"""The subject of a wait: all accessible certificates, one certificate's key, or a token's ID."""
 
 
 class _Digests:
-    """The weights of an owner's certificates for each kind of access that somebody has asked with."""
+    """The summed weights of an owner's certificates, for each access scope that agents have used."""
 
     def __init__(self, counted: dict[str, Certificate]) -> None:
         self.counted = counted  # by key
         self.totals: dict[Access, int] = {}
-        self._by_place: dict[str, set[Access]] = {}  # by endings of names, or by keys
+        self._by_place: dict[str, set[Access]] = {}
 
     def add(self, access: Access, total: int) -> None:
         self.totals[access] = total
-        for place in access.keys or access.endings:
-            self._by_place.setdefault(place, set()).add(access)
+        for suffix_or_key in access.keys or access.endings:
+            self._by_place.setdefault(suffix_or_key, set()).add(access)
 
     def remove(self, access: Access) -> None:
         del self.totals[access]
-        for place in access.keys or access.endings:
-            self._by_place[place].discard(access)
-            if not self._by_place[place]:
-                del self._by_place[place]
+        for suffix_or_key in access.keys or access.endings:
+            self._by_place[suffix_or_key].discard(access)
+            if not self._by_place[suffix_or_key]:
+                del self._by_place[suffix_or_key]
 
     def with_certificate(self, certificate: Certificate) -> Iterator[Access]:
-        """Yield each access that covers a certificate. Those for other names are not looked at."""
+        """Yield each access scope that covers a certificate, without examining scopes for other names."""
         if len(self.totals) == 1 and not next(iter(self.totals)).limited:  # of all that the owner has
             return iter(self.totals)
         name = compared_name(certificate)
-        places = (certificate.key, *(name[start:] for start in range(len(name) + 1)))
-        near = (self._by_place.get(place, ()) for place in places)
-        return (one for one in {access for some in near for access in some} if one.covers(certificate))
+        lookup_keys = (certificate.key, *(name[start:] for start in range(len(name) + 1)))
+        candidate_sets = (self._by_place.get(lookup_key, ()) for lookup_key in lookup_keys)
+        return (
+            candidate
+            for candidate in {access for accesses in candidate_sets for access in accesses}
+            if candidate.covers(certificate)
+        )
 
 
 class Changes:
-    """Notifies agents that wait for changes of an owner's certificates. Enter `following` before use.
+    """Wakes agents that wait for changes of an owner's certificates. Enter `subscribed` before use.
 
-    A change wakes only those who see it, and costs one hash however many certificates or tokens there are.
+    A change wakes only the agents that can see it, and costs one hash however many certificates or tokens exist.
     """
 
     def __init__(self, state: State, clock: Clock) -> None:
-        self._state, self._clock = state, clock
-        self._digests: dict[str, _Digests] = {}  # by owner, once an agent asks: nobody needs those of all at a start
+        self._state = state
+        self._clock = clock
+        self._digests: dict[str, _Digests] = {}  # by owner; built on first use, to keep the start fast
         self._listings: dict[Access, tuple[Certificate, ...]] = {}
         self._waits = Waits[_Subject]()
         self.close_when = self._waits.close_when
@@ -74,7 +79,7 @@ class Changes:
             yield
 
     async def prepare(self, access: Access) -> None:
-        """Do what `digest` and `listing` need for all of these in small steps: otherwise they do so at once."""
+        """Precompute the digest and the listing in small steps. Otherwise they are computed without yielding."""
         if access in self._listings:
             return
         await self._state.named.prepare(access)
@@ -82,44 +87,50 @@ class Changes:
         if access in totals:
             return
         async with self._preparing:
-            if access in totals:  # somebody else needed the same
+            if access in totals:  # another task has prepared it
                 return
             changed = set[str]()
             with self._state.certificates.watched_by(changed.add):
-                weights = {one.key: weight(one) async for one in Gently(self._state.named.find(access))}
+                weights = {
+                    certificate.key: weight(certificate) async for certificate in Gently(self._state.named.find(access))
+                }
             for key in changed:
                 weights[key] = sum(map(weight, self.listing(access, (key,))))
             self._track(access, sum(weights.values()))
 
     def digest(self, access: Access, among: Collection[str] = ()) -> str:
-        """Return the digest of an owner's visible certificates; nodes with the same ones agree.
+        """Return the digest of the accessible certificates, optionally limited to `only_keys`.
 
-        `among` are the keys of some of them.
+        Nodes with the same certificates compute the same digest.
         """
         if among:
             return digest_text(sum(map(weight, self.listing(access, among))))
         return digest_text(self._tracked(access).totals[access])
 
     def listing(self, access: Access, among: Collection[str] = ()) -> tuple[Certificate, ...]:
-        """Return an owner's visible certificates, looked up once per change, or those `among` them."""
+        """Return the accessible certificates, cached until the next change, optionally limited to `only_keys`."""
         if among:
-            found = map(self._state.certificates.get, among)
-            return tuple(one for one in found if one is not None and access.covers(one))
+            candidates = map(self._state.certificates.get, among)
+            return tuple(
+                certificate for certificate in candidates if certificate is not None and access.covers(certificate)
+            )
         self._tracked(access)
         if access not in self._listings:
             self._listings[access] = tuple(self._state.named.find(access))
         return self._listings[access]
 
     async def wait(self, caller: Token, known: str, seconds: float, among: Collection[str] = ()) -> str:
-        """Return the digest of what the caller sees once it differs from `known`, after `seconds` at the latest.
+        """Return the caller's digest once it differs from `last_digest`, or after `timeout` seconds.
 
         Returns earlier if the token changes, is revoked or expires, or if the server stops, but not for a change that
-        the caller does not see.
+        the caller can't see.
         """
-        tokens, access = self._state.tokens, caller.read_access
+        tokens = self._state.tokens
+        access = caller.read_access
         if not among:
             await self.prepare(access)
-        token, subjects = tokens.get(caller.id), (caller.id, *(among or (access,)))
+        token = tokens.get(caller.id)
+        subjects = (caller.id, *(among or (access,)))
         with trio.move_on_after(min(seconds, self._left(caller))):
             while self.digest(access, among) == known and tokens.get(caller.id) is token and not self._waits.closed:
                 await self._waits.for_change(*subjects)
@@ -137,7 +148,7 @@ class Changes:
         return self._digests[owner]
 
     def _tracked(self, access: Access) -> _Digests:
-        """Return the digests of its owner's certificates. From now on, they include that for this access."""
+        """Start tracking the digest of an access scope if necessary, and return its owner's digests."""
         digests = self._digests_of(access.owner or "")
         if access not in digests.totals:
             self._listings[access] = tuple(self._state.named.find(access))
@@ -147,9 +158,11 @@ class Changes:
     def _track(self, access: Access, total: int) -> None:
         digests = self._digests_of(access.owner or "")
         if len(digests.totals) >= _MOST_DIGESTS:
-            for one in [one for one in digests.totals if one.limited and one not in self._waits]:
-                digests.remove(one)
-                self._listings.pop(one, None)
+            for idle_access in [
+                idle_access for idle_access in digests.totals if idle_access.limited and idle_access not in self._waits
+            ]:
+                digests.remove(idle_access)
+                self._listings.pop(idle_access, None)
         digests.add(access, total)
 
     def _certificate_changed(self, key: str) -> None:
@@ -157,7 +170,9 @@ class Changes:
         digests = self._digests.get(key.partition("/")[0])
         if digests is None:
             return
-        before, after, changed = digests.counted.pop(key, None), self._state.certificates.get(key), dict[Access, int]()
+        before = digests.counted.pop(key, None)
+        after = self._state.certificates.get(key)
+        changed = dict[Access, int]()
         if after is not None:
             digests.counted[key] = after
         for certificate, sign in ((before, -1), (after, 1)):

@@ -17,22 +17,24 @@ from acme_manager.ports.cluster import RingPort
 from acme_manager.services.settings import Settings
 from acme_manager.services.state.tables import Fact
 
-_EVERY = 10.0  # seconds
-_MOST_WARNED = 20  # lines of which other nodes hear
-_KEPT = 7  # samples: rates cover the last minute
-_DIGITS = 12  # of each digest
+_EVERY = 10.0
+_MOST_WARNED = 20
+_KEPT = 7  # rates cover the last minute
+_DIGITS = 12
 
 
 class NodeWatch:
-    """Traffic rates of this node, and what all nodes tell of their configuration, to compare it, and of their logs."""
+    """Measures this node's traffic rates, and exchanges configuration digests and log warnings with all nodes."""
 
     def __init__(self, ring: RingPort, settings: Settings) -> None:
-        self._ring, self._settings, self._shown = ring, settings, Fact(ring, "config")
+        self._ring = ring
+        self._settings = settings
+        self._shown = Fact(ring, "config")
         self._warned = Fact(ring, "warned")
         self._samples = deque[tuple[float, Mapping[str, int]]](maxlen=_KEPT)
 
     async def run(self) -> None:
-        """Sample the traffic and publish what others compare. Never returns."""
+        """Sample the traffic, and publish the configuration digests and warnings. Never returns."""
         while True:
             self._samples.append((trio.current_time(), dict(self._ring.statistics().get("traffic", {}))))
             self._shown.tell(self._fact())
@@ -43,22 +45,24 @@ class NodeWatch:
         """Return rates per second, by the names in the statistics' `traffic`; empty until there are two samples."""
         if len(self._samples) < 2:
             return {}
-        (before, first), (now, last) = self._samples[0], self._samples[-1]
-        return {name: (count - first.get(name, 0)) / (now - before) for name, count in last.items()}
+        first_time, first_counts = self._samples[0]
+        last_time, last_counts = self._samples[-1]
+        elapsed = last_time - first_time
+        return {name: (count - first_counts.get(name, 0)) / elapsed for name, count in last_counts.items()}
 
     def warned(self) -> Mapping[str, Sequence[Warned]]:
-        """Return what the log of each node has warned of, the latest first. It may name certificates of all owners."""
-        found = {self._ring.name: memory.latest()}
-        for node, told in self._warned.others().items():
+        """Return each node's log warnings, the latest first. They may name certificates of any owner."""
+        warnings = {self._ring.name: memory.latest()}
+        for node, encoded in self._warned.others().items():
             with suppress(msgspec.DecodeError):  # it has another version
-                found[node] = msgspec.json.decode(told, type=tuple[Warned, ...])
-        return found
+                warnings[node] = msgspec.json.decode(encoded, type=tuple[Warned, ...])
+        return warnings
 
     def _fact(self) -> bytes:
         """Return the configuration's digest, which is all that earlier releases write and read, and the issuers."""
-        urls = {name: one.ca_dir_url.encode(errors="replace") for name, one in self._settings.issuers.items()}
+        urls = {name: issuer.ca_dir_url.encode(errors="replace") for name, issuer in self._settings.issuers.items()}
         issuers = {name: hashlib.sha256(url).hexdigest()[:_DIGITS] for name, url in urls.items()}
-        return (self.configuration.encode() + json.dumps(issuers).encode())[:ENTRY]  # a list that is cut says nothing
+        return (self.configuration.encode() + json.dumps(issuers).encode())[:ENTRY]  # a truncated list is ignored
 
     @property
     def configuration(self) -> str:
@@ -66,7 +70,7 @@ class NodeWatch:
         return self._settings.config.digest[:_DIGITS]
 
     def configuration_of(self, member: str) -> str:
-        """Return the same digest for any member; empty if it has not published one."""
+        """Return a member's configuration digest; empty if it has not published one."""
         return (self._shown.of(member) or b"").decode(errors="replace")[:_DIGITS]
 
     def issuers_of(self, member: str) -> Mapping[str, str]:

@@ -20,12 +20,12 @@ _MAX_FIELD_LENGTH = 90  # characters of a client address or an owner
 _CALLER_RETENTION = timedelta(days=1)
 
 
-_MOST_CALLERS = 300  # callers that a node remembers; a fact takes at most 64 KiB
-_EVERY = 10.0  # seconds
+_MOST_CALLERS = 300  # per node; a node attribute takes at most 64 KiB
+_EVERY = 10.0
 
 
 class PlainCaller(msgspec.Struct, frozen=True, array_like=True):
-    """Who has come without TLS. `owner` is that of the token, if there was one; `at` is in Unix milliseconds."""
+    """A client that connected without TLS. `owner` is the token's owner, if any; `at` is in Unix milliseconds."""
 
     address: str
     owner: str
@@ -37,16 +37,17 @@ class PlainCaller(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PlainHttp:
-    """Whether strangers could read requests without TLS, and who still comes without it where it is on.
+    """Tracks whether the API is exposed without TLS, and which clients use plain HTTP although TLS is enabled.
 
-    Each node knows who has come to it. The API keeps `exposed` and `beside_tls` up to date.
+    Each node records its own clients. The API keeps `exposed` and `serves_plain_with_tls` up to date.
     """
 
-    exposed = False  # there is no TLS, other hosts reach the API, and nobody has said that this is right
-    since: datetime | None = None  # when requests without TLS began to be served beside those with it
+    exposed = False  # no TLS, reachable from other hosts, and not declared as intended
+    since: datetime | None = None  # when the node began to serve plain HTTP in addition to TLS
 
     def __init__(self, ring: RingPort, clock: Clock, registry: CollectorRegistry) -> None:
-        self._clock, self._fact = clock, Fact(ring, "plain")
+        self._clock = clock
+        self._fact = Fact(ring, "plain")
         self._seen: dict[tuple[str, str, str], int] = {}
         self._told: Sequence[tuple[str, str, str]] = ()
         Gauge(
@@ -68,16 +69,16 @@ class PlainHttp:
         return self.since is not None
 
     def serve_beside_tls(self, yes: bool) -> None:
-        """Change that."""
+        """Record whether plain HTTP is served in addition to TLS."""
         self.since = (self.since or self._clock.now()) if yes else None
 
     @property
     def is_left_over(self) -> bool:
-        """Whether nobody has come without TLS for as long as callers are remembered."""
+        """Whether no client has used plain HTTP during the whole retention period."""
         return self.since is not None and self.since < self._clock.now() - _CALLER_RETENTION and not self.callers()
 
     def note(self, address: str, owner: str, user_agent: str) -> None:
-        """Record that somebody has come without TLS."""
+        """Record that a client has connected without TLS."""
         if not self.beside_tls:
             return
         caller = address[:_MAX_FIELD_LENGTH], owner[:_MAX_FIELD_LENGTH], program_of(user_agent)
@@ -85,29 +86,32 @@ class PlainHttp:
             self._seen[caller] = milliseconds(self._clock.now())
 
     def _recent(self) -> list[PlainCaller]:
-        """Forget who has not come for a day, and return the others."""
+        """Drop the clients that were not seen for a day, and return the others."""
         since = milliseconds(self._clock.now() - _CALLER_RETENTION) if self.beside_tls else None
-        self._seen = {one: at for one, at in self._seen.items() if since is not None and at > since}
-        return [PlainCaller(*one, at) for one, at in self._seen.items()]
+        self._seen = {caller: at for caller, at in self._seen.items() if since is not None and at > since}
+        return [PlainCaller(*caller, at) for caller, at in self._seen.items()]
 
     async def run(self) -> None:
-        """Publish who comes to this node, whenever there is a change. Never returns."""
+        """Publish this node's plain HTTP clients whenever they change. Never returns."""
         while True:
-            found = self._recent()
-            if self._told != (callers := sorted(self._seen)):
-                self._fact.tell(msgspec.json.encode(found))
+            recent = self._recent()
+            callers = sorted(self._seen)
+            if self._told != callers:
+                self._fact.tell(msgspec.json.encode(recent))
                 self._told = callers
             await trio.sleep(_EVERY)
 
     def callers(self) -> Sequence[PlainCaller]:
-        """Return who has come without TLS to any node within a day, each once, the latest first."""
-        found = dict[tuple[str, str, str], PlainCaller]()
-        for one in sorted((*self._recent(), *self._of_others()), key=lambda one: -one.at):
-            found.setdefault((one.address, one.owner, one.program), one)
-        return list(found.values())
+        """Return the distinct clients that used plain HTTP on any node within a day, the latest first."""
+        latest = dict[tuple[str, str, str], PlainCaller]()
+        for caller in sorted((*self._recent(), *self._of_others()), key=lambda caller: -caller.at):
+            latest.setdefault((caller.address, caller.owner, caller.program), caller)
+        return list(latest.values())
 
     def _of_others(self) -> Iterator[PlainCaller]:
         since = milliseconds(self._clock.now() - _CALLER_RETENTION)
-        for told in self._fact.others(alive=False).values():
+        for encoded in self._fact.others(alive=False).values():
             with suppress(ValueError):  # written by a node of another version
-                yield from (one for one in msgspec.json.decode(told, type=list[PlainCaller]) if one.at > since)
+                yield from (
+                    caller for caller in msgspec.json.decode(encoded, type=list[PlainCaller]) if caller.at > since
+                )

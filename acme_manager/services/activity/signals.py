@@ -25,19 +25,21 @@ CERTIFICATES, ATTEMPTS, OPERATIONS, TOKENS, CLUSTER, ISSUERS, REPORTS, AUDIT, AP
     "certificates", "attempts", "operations", "tokens", "cluster", "issuers", "reports", "audit", "approvals",
 )  # fmt: skip
 
-_GLANCE = 1.0  # seconds between two checks of what does not report changes itself
+_GLANCE = 1.0  # for state that does not announce its changes
 _EVERYBODY = ""
-_MOST = 5000  # latest changes of single certificates: who does not see all is told only of visible ones
+_MOST = 5000  # remembered, so that restricted users are told only of visible changes
 
 Notices = Callable[[str], bool]
-"""Whether somebody notices a change of the certificate with that key."""
+"""Returns whether a user may see changes of the certificate with this key."""
 
 
 class Signals:
     """The last change of each topic, by owner. An owner's page is not woken by changes to what others own."""
 
     def __init__(self, state: State, ring: RingPort, findings: IssuerFindings) -> None:
-        self._state, self._ring, self._findings = state, ring, findings
+        self._state = state
+        self._ring = ring
+        self._findings = findings
         self.epoch = secrets.token_hex(4)  # numbers of another node, or of an earlier process, mean nothing here
         self._number = 0
         self._last: dict[str | None, dict[str, int]] = {}  # by topic, for each owner and for administrators
@@ -52,13 +54,14 @@ class Signals:
 
     @property
     def mark(self) -> str:
-        """What a client can ask with later what has changed since."""
+        """A cursor with which a client can later ask what has changed."""
         return f"{self.epoch}-{self.now()}"
 
     @contextmanager
     def following(self) -> Iterator[None]:
         """Record changes while the block runs."""
-        state, watch = self._state, self._ring.watch
+        state = self._state
+        watch = self._ring.watch
         with ExitStack() as stack:
             for table, topic in ((state.certificates, CERTIFICATES), (state.renewals, CERTIFICATES)):
                 stack.enter_context(table.watched_by(partial(self._owned, topic)))
@@ -73,17 +76,22 @@ class Signals:
             yield
 
     def announce(self, topic: str) -> None:
-        """Record a change of a topic that concerns everybody."""
+        """Record a change of a topic that concerns all owners."""
         self._note(topic, _EVERYBODY)
 
     async def run(self) -> None:
-        """Regularly check what does not report changes itself. Never returns."""
-        cluster, issuers = self._cluster_now(), self._issuers_now()
+        """Poll the state that does not announce its changes. Never returns."""
+        cluster = self._cluster_now()
+        issuers = self._issuers_now()
         while True:
             await trio.sleep(_GLANCE)
-            if cluster != (cluster := self._cluster_now()):
+            previous_cluster = cluster
+            cluster = self._cluster_now()
+            if cluster != previous_cluster:
                 self._note(CLUSTER, _EVERYBODY)
-            if issuers != (issuers := self._issuers_now()):
+            previous_issuers = issuers
+            issuers = self._issuers_now()
+            if issuers != previous_issuers:
                 self._note(ISSUERS, _EVERYBODY)
 
     @property
@@ -94,24 +102,25 @@ class Signals:
     async def wait(
         self, known: int, owner: str | None, seconds: float, notices: Notices | None = None
     ) -> tuple[int, set[str]]:
-        """Return the topics changed since `known` for an owner, or for an administrator (None), and the new number.
+        """Return the new sequence number and the topics changed after `since`, for an owner or an administrator (None).
 
-        Returns as soon as there is one, or after `seconds` with none. `notices` is for those who don't see all
-        certificates of their owner.
+        Returns as soon as a topic has changed, or with no topics after `timeout` seconds. Pass `is_visible` for users
+        who don't see all certificates of their owner.
         """
         topics = set[str]()
         with trio.move_on_after(seconds):
             while not (self.closed or topics):
-                topics, known = self._since(known, owner, notices), self.now()
+                topics = self._since(known, owner, notices)
+                known = self.now()
                 if not topics:
                     await self._waits.for_change(None)
         return known, topics
 
     def _since(self, known: int, owner: str | None, notices: Notices | None) -> set[str]:
         if notices is not None:
-            later = takewhile(lambda one: one[0] > known, reversed(self._single))
-            found = {topic for _, topic, key in later if key.startswith(f"{owner}/") and notices(key)}
-            return found | self._of(_EVERYBODY, known)
+            later = takewhile(lambda change: change[0] > known, reversed(self._single))
+            topics = {topic for _, topic, key in later if key.startswith(f"{owner}/") and notices(key)}
+            return topics | self._of(_EVERYBODY, known)
         return self._of(None, known) if owner is None else self._of(_EVERYBODY, known) | self._of(owner, known)
 
     def _of(self, whose: str | None, known: int) -> set[str]:
@@ -119,8 +128,8 @@ class Signals:
 
     def _note(self, topic: str, owner: str, _key: str = "") -> None:
         number = self.now()
-        for whose in (owner, None):
-            self._last.setdefault(whose, {})[topic] = number
+        for audience in (owner, None):
+            self._last.setdefault(audience, {})[topic] = number
         self._waits.wake(None)
 
     def _owned(self, topic: str, key: str) -> None:
@@ -128,7 +137,7 @@ class Signals:
         self._single.append((self._number, topic, key))
 
     def _told_by_member(self, key: str, _value: bytes | None) -> None:
-        # A state that a page has caught may be over at the next check.
+        # Polling is not enough: a state that a page has shown may be over by the next poll.
         if not key.endswith((f"/{fetches.FACT}", f"/{CLOCK}")):
             self._note(CLUSTER, _EVERYBODY)
 
@@ -136,9 +145,9 @@ class Signals:
         return lambda key, _value: self._owned(topic, key.removeprefix(prefix))
 
     def _cluster_now(self) -> object:
-        shown = ("name", "state", "status", "incarnation", "voter")
-        members = [tuple(map(one.get, shown)) for one in self._ring.members()]
+        fields = ("name", "state", "status", "incarnation", "voter")
+        members = [tuple(map(member.get, fields)) for member in self._ring.members()]
         return self._ring.leader(), members
 
     def _issuers_now(self) -> object:
-        return {name: (found.ok, found.error) for name, found in self._findings.all().items()}
+        return {name: (finding.ok, finding.error) for name, finding in self._findings.all().items()}

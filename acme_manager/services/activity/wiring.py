@@ -1,4 +1,4 @@
-"""Makes the parts of this package, and says what a node does with them by itself."""
+"""Creates the activity services, and registers their background tasks."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from acme_manager.services.discovery.wiring import make_sightings
 from acme_manager.services.runtime.background_tasks import WorkerRuns
 from acme_manager.services.runtime.dependencies import Base
 
-_HOSTS_INTERVAL = 60.0  # seconds
+_HOSTS_INTERVAL = 60.0
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class ActivityServices:
-    """What has happened lately, and who wants to hear of it."""
+    """The services that record recent events and notify subscribers."""
 
     progress: IssuanceProgress
     attempts: Attempts
@@ -39,10 +39,16 @@ class ActivityServices:
 
 
 def make_activity(base: Base) -> ActivityServices:
-    """Make everything that records what happens on this node and others."""
-    context, ring, state, duties = base.context, base.ring, base.state, base.duties
-    clock, progress = context.clock, IssuanceProgress()
-    reports, worker_runs, sightings = Reports(ring, clock), duties.runs, make_sightings(base)
+    """Create the services that record events on this node and on others."""
+    context = base.context
+    ring = base.ring
+    state = base.state
+    tasks = base.duties
+    clock = context.clock
+    progress = IssuanceProgress()
+    reports = Reports(ring, clock)
+    worker_runs = tasks.runs
+    discovery = make_sightings(base)
     services = ActivityServices(
         progress=progress,
         attempts=Attempts(ring, progress, clock),
@@ -50,27 +56,37 @@ def make_activity(base: Base) -> ActivityServices:
         changes=Changes(state, clock),
         signals=Signals(state, ring, context.findings),
         reports=reports,
-        host_records=HostRecords(base=base, reports=reports, forget=sightings.forget),
+        host_records=HostRecords(base=base, reports=reports, forget=discovery.forget),
         worker_runs=worker_runs,
         fetches=Fetches(ring, state, clock),
         node_watch=NodeWatch(ring, context.settings),
         plain=PlainHttp(ring, clock, context.registry),
-        sightings=sightings,
+        sightings=discovery,
     )
 
-    async def keep_reports() -> None:
+    async def persist_host_reports() -> None:
         services.host_records.begin()
-        await duties.leading.worker(_HOSTS_INTERVAL, HOSTS, services.host_records.run_once)()
+        await tasks.leading.worker(_HOSTS_INTERVAL, HOSTS, services.host_records.run_once)()
 
-    records = (services.attempts, services.counters, services.changes, services.signals, reports, services.fetches)
-    duties.follow(*(one.following for one in records))
-    duties.always.run(
-        *(one.run for one in (services.attempts, services.counters, services.signals, worker_runs, services.fetches)),
+    tasks.follow(
+        services.attempts.following,
+        services.counters.following,
+        services.changes.following,
+        services.signals.following,
+        reports.following,
+        services.fetches.following,
+    )
+    tasks.always.run(
+        services.attempts.run,
+        services.counters.run,
+        services.signals.run,
+        worker_runs.run,
+        services.fetches.run,
         reports.run,
         services.plain.run,
         services.node_watch.run,
     )
-    duties.leading.run(keep_reports)
-    duties.upkeep += (services.counters.add_up_gone, services.attempts.forget_old, services.fetches.forget_old)
-    duties.upkeep += (reports.forget_unreadable, worker_runs.forget_old)
+    tasks.leading.run(persist_host_reports)
+    tasks.upkeep += (services.counters.add_up_gone, services.attempts.forget_old, services.fetches.forget_old)
+    tasks.upkeep += (reports.forget_unreadable, worker_runs.forget_old)
     return services

@@ -1,1 +1,1 @@
-"""What is wrong, why, and what to do about it: for pages, metrics and messages."""
+"""Alerts with their causes and remedies, for pages, metrics and notifications."""

@@ -1,4 +1,4 @@
-"""What somebody has to do something about, for messages: no problem that ends without them."""
+"""Computes the alerts for notifications: only problems that won't resolve without a person."""
 
 from __future__ import annotations
 
@@ -48,21 +48,21 @@ from acme_manager.services.discovery.inventory import Sightings
 from acme_manager.services.limits.budgets import Budgets, report
 from acme_manager.services.runtime.dependencies import Base
 
-_MOST = 10_000  # certificates with a problem to look at
-_NAMED = 10  # certificates to name for each cause
-_CAUSES = 5  # to tell of in one message
-_TRIES = 3  # failures in a row before a cause that may pass needs somebody; that takes two hours
-_PASSING = frozenset({"leader", "storage"})  # the leader can't see these: services/notifications/dispatcher.py
-_COVERED = frozenset({"ca_unavailable", "private_ca", "account"})  # causes that are problems of their issuer
+_MOST = 10_000
+_NAMED = 10
+_CAUSES = 5
+_TRIES = 3  # consecutive failures before an alert; that takes two hours
+_PASSING = frozenset({"leader", "storage"})  # the leader can't see these: see dispatcher.py
+_COVERED = frozenset({"ca_unavailable", "private_ca", "account"})  # covered by the issuer's alert
 _RENEWAL = frozenset({Code.EXPIRED, Code.FAILING, Code.LATE, Code.WAITING})
-_OWN = frozenset({Code.REQUEST_FAILED, Code.HELD})  # whoever did that knows
+_OWN = frozenset({Code.REQUEST_FAILED, Code.HELD})  # the user who caused these already knows
 
 Mine = Callable[[str], bool]
-"""Returns whether an owner's problems are of interest."""
+"""Returns whether an owner's alerts are included."""
 
 
 class Snapshot(msgspec.Struct, frozen=True):
-    """All certificates with a problem, and all such hosts; with many receivers, they are looked at once."""
+    """The certificates and hosts with problems, collected once for all receivers."""
 
     overview: Overview
     hosts: Sequence[Host]
@@ -70,13 +70,13 @@ class Snapshot(msgspec.Struct, frozen=True):
 
     @property
     def complete(self) -> bool:
-        """Whether there are no more certificates with a problem."""
+        """Whether the snapshot contains every certificate that has a problem."""
         return self.overview.wrong_total <= len(self.overview.wrong)
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Alerts:
-    """Finds it out, from all that can have a problem."""
+    """Computes the active alerts from certificates, hosts, tokens, rate limits and cluster health."""
 
     base: Base
     around: Surroundings
@@ -93,7 +93,7 @@ class Alerts:
     fetches: Fetches
 
     async def look(self) -> Snapshot:
-        """Look at everything. Raises StorageUnavailable."""
+        """Collect all certificates and hosts with problems, and the forecast. Raises StorageUnavailable."""
         return Snapshot(
             await self.catalogue.overview(EVERYTHING, most=_MOST),
             await self.hosts.wrong(EVERYTHING),
@@ -101,101 +101,124 @@ class Alerts:
         )
 
     def of(self, seen: Snapshot, mine: Mine | None) -> dict[str, Trouble]:
-        """Return what the owners that are `mine` have to know, or an administrator, by key.
+        """Return the alerts for the owners that match `owner_filter`, or for an administrator (None), by key.
 
-        What nodes know of themselves comes from them: see `of_nodes`.
+        Alerts that nodes detect about themselves are not included: see `merge_node_alerts`.
         """
-        wrong = [one for one in seen.overview.wrong if mine is None or mine(one.certificate.owner)]
-        found = [*_hosts(seen.hosts, mine, seen.forecast), *self._tokens(seen, mine)]
-        found += self.tlsa.alerts(lambda certificate: mine is None or mine(certificate.owner))
-        found += self.shared_names.troubles(lambda key: mine is None or mine(key.partition("/")[0]))
-        found += strangers(self.sightings.news(mine), seen.overview.at)
-        found += approval_alerts(self.approvals, self.approvals.all(), mine, seen.overview.at)
+        problem_entries = [entry for entry in seen.overview.wrong if mine is None or mine(entry.certificate.owner)]
+        alerts = [*_hosts(seen.hosts, mine, seen.forecast), *self._tokens(seen, mine)]
+        alerts += self.tlsa.alerts(lambda certificate: mine is None or mine(certificate.owner))
+        alerts += self.shared_names.troubles(lambda key: mine is None or mine(key.partition("/")[0]))
+        alerts += strangers(self.sightings.news(mine), seen.overview.at)
+        alerts += approval_alerts(self.approvals, self.approvals.all(), mine, seen.overview.at)
         if mine is None:
-            around = troubles(self.around, report(self.budgets), all=True, admin=True)
-            elsewhere = _PASSING | {PLAIN} | {one.key for one in own_troubles(self.around)}
-            found += [one for one in around if one.until is None and one.key not in elsewhere]
-            found += unrestricted_ca_alerts(self.base)
-            found += _forgotten(self.forecasts.state.open_operations, seen.overview.at)
-            ill = {name for name, one in self.around.issuer_findings.all().items() if one.warning or not one.ok}
-            wrong = [it for it in wrong if it.certificate.next_issuer not in ill or it.condition.cause not in _COVERED]
-        found = [one if one.by else replace(one, by=seen.forecast.by([one.key])) for one in found]
-        found += _certificates(wrong, seen.forecast)
-        return {one.key: one for one in found}
+            system_alerts = troubles(self.around, report(self.budgets), all=True, admin=True)
+            excluded_keys = _PASSING | {PLAIN} | {alert.key for alert in own_troubles(self.around)}
+            alerts += [alert for alert in system_alerts if alert.until is None and alert.key not in excluded_keys]
+            alerts += unrestricted_ca_alerts(self.base)
+            alerts += _forgotten(self.forecasts.state.open_operations, seen.overview.at)
+            unhealthy_issuers = {
+                name for name, finding in self.around.issuer_findings.all().items() if finding.warning or not finding.ok
+            }
+            problem_entries = [
+                entry
+                for entry in problem_entries
+                if entry.certificate.next_issuer not in unhealthy_issuers or entry.condition.cause not in _COVERED
+            ]
+        alerts = [alert if alert.by else replace(alert, by=seen.forecast.by([alert.key])) for alert in alerts]
+        alerts += _certificates(problem_entries, seen.forecast)
+        return {alert.key: alert for alert in alerts}
 
     def _tokens(self, seen: Snapshot, mine: Mine | None) -> Iterator[Trouble]:
-        """Yield tokens that run out soon, unless another one with the same rights has taken their place."""
-        tokens = [one for one in self.tokens.list() if mine is None or mine(one.username)]
+        """Yield an alert for each token that expires soon, unless another token with the same rights has replaced it."""
+        tokens = [token for token in self.tokens.list() if mine is None or mine(token.username)]
         for token in tokens:
-            key, end = f"token {token.id}", end_of(token.expires)
-            if not ends_soon(beginning_of(token, end), end, seen.overview.at):
+            key = f"token {token.id}"
+            expires_at = end_of(token.expires)
+            if not ends_soon(beginning_of(token, expires_at), expires_at, seen.overview.at):
                 continue
-            used, clients = self.fetches.last_use(token.id), self.acme_clients.accounts_of_token(token.id)
-            others = (one for one in tokens if one.username == token.username and end_of(one.expires) > end)
-            if clients or not any(_stands_in(one, token, used) for one in others):
-                title = f"A token of {token.username} expires on {end:%-d %b %Y}"
+            last_used = self.fetches.last_use(token.id)
+            clients = self.acme_clients.accounts_of_token(token.id)
+            successors = (
+                other for other in tokens if other.username == token.username and end_of(other.expires) > expires_at
+            )
+            if clients or not any(_stands_in(other, token, last_used) for other in successors):
+                title = f"A token of {token.username} expires on {expires_at:%-d %b %Y}"
                 name = f" ({token.purpose})" if token.purpose else ""
                 detail = f"After that date, requests with {key}{name} are rejected. {_remedy(token, clients)}"
-                yield Trouble(key=key, tone=Tone.WARN, title=title, detail=detail, until=end, page="tokens")
+                yield Trouble(key=key, tone=Tone.WARN, title=title, detail=detail, until=expires_at, page="tokens")
 
 
 def _forgotten(operations: Iterable[Operation], now: datetime) -> Iterator[Trouble]:
-    """Yield bulk actions that have been paused for a day: certificates that they hold back expire in the end."""
-    for one in operations:
-        since = from_milliseconds(one.since)
-        if one.state is OperationState.PAUSED and now - since >= timedelta(days=1):
-            title, page = f"Bulk operation {one.id} is paused", address("operation", id=one.id)
+    """Yield an alert for each bulk operation paused for a day: the certificates that it holds eventually expire."""
+    for operation in operations:
+        since = from_milliseconds(operation.since)
+        if operation.state is OperationState.PAUSED and now - since >= timedelta(days=1):
+            title = f"Bulk operation {operation.id} is paused"
+            page = address("operation", id=operation.id)
             detail = (
                 "Resume or abort the operation. Until then, the certificates that it revokes or rekeys are not renewed."
             )
-            yield Trouble(key=f"operation {one.id}", tone=Tone.WARN, title=title, detail=detail, since=since, page=page)
+            yield Trouble(
+                key=f"operation {operation.id}", tone=Tone.WARN, title=title, detail=detail, since=since, page=page
+            )
 
 
 def _certificates(wrong: Iterable[CatalogueEntry], forecast: Forecast) -> Iterator[Trouble]:
-    """Yield one problem for each place: a CA, or a zone at a CA. Its text has the causes as the home page has them.
+    """Yield one alert for each CA, or zone at a CA, that lists the causes like the home page.
 
-    The same certificate can fail for one reason now and for another in its next attempt, and expire meanwhile: so a
-    cause can't tell whether people know of a problem. Where one cause has several places, they are told together.
+    Alerts are not keyed by cause, because a certificate can fail for a different reason in each attempt, and expire
+    meanwhile. Alerts that share a single cause are sent together.
     """
-    places: dict[tuple[str, ...], list[Case]] = defaultdict(list)
-    for one in wrong:
-        said = one.condition
-        if said.code in OF_HOSTS or said.code in _OWN:
+    groups: dict[tuple[str, ...], list[Case]] = defaultdict(list)
+    for entry in wrong:
+        condition = entry.condition
+        if condition.code in OF_HOSTS or condition.code in _OWN:
             continue
-        passing = said.cure != Cure.PERSON and (said.failures < _TRIES or said.runbook_key in _COVERED)
-        if said.cause and passing and said.tone is not Tone.BAD:
+        is_transient = condition.cure != Cure.PERSON and (
+            condition.failures < _TRIES or condition.runbook_key in _COVERED
+        )
+        if condition.cause and is_transient and condition.tone is not Tone.BAD:
             continue
-        issuer, what = one.certificate.next_issuer, "renewal" if said.code in _RENEWAL else said.code
-        places[at_issuer(said, issuer) or (what, issuer, zone_of(one.certificate.domain))].append(case_of(one))
-    for (what, issuer, *zones), found in places.items():
-        trouble = _at(" ".join(("certificates", what, issuer, *zones)), issuer, "".join(zones), found)
-        yield replace(trouble, by=forecast.by((), (case.id.key for case in found)))
+        issuer = entry.certificate.next_issuer
+        kind = "renewal" if condition.code in _RENEWAL else condition.code
+        group_key = at_issuer(condition, issuer) or (kind, issuer, zone_of(entry.certificate.domain))
+        groups[group_key].append(case_of(entry))
+    for (kind, issuer, *zones), cases in groups.items():
+        alert = _at(" ".join(("certificates", kind, issuer, *zones)), issuer, "".join(zones), cases)
+        yield replace(alert, by=forecast.by((), (case.id.key for case in cases)))
 
 
 def _at(key: str, issuer: str, zone: str, found: Sequence[Case]) -> Trouble:
     causes = by_cause(found)
     first = causes[0]
-    alike = sum(one.condition.code is first.condition.code for one in found)
-    many = f"{alike:,} certificates" + f" in {zone}" * bool(zone) if alike > 1 else first.first.title
-    others = f", and {len(found) - alike:,} more with other problems" if len(found) > alike else ""
-    told = [_in_words(one, issuer, alone=len(found) == 1) for one in causes[:_CAUSES]]
-    told += [f"Further causes, not listed here: {len(causes) - _CAUSES}."] if len(causes) > _CAUSES else []
-    all_of_them = address("certificates", condition=first.condition.code, issuer=issuer)
+    same_code_count = sum(case.condition.code is first.condition.code for case in found)
+    if same_code_count > 1:
+        in_zone = f" in {zone}" if zone else ""
+        subject = f"{same_code_count:,} certificates{in_zone}"
+    else:
+        subject = first.first.title
+    others = f", and {len(found) - same_code_count:,} more with other problems" if len(found) > same_code_count else ""
+    paragraphs = [_in_words(group, issuer, alone=len(found) == 1) for group in causes[:_CAUSES]]
+    if len(causes) > _CAUSES:
+        paragraphs.append(f"Further causes, not listed here: {len(causes) - _CAUSES}.")
+    list_page = address("certificates", condition=first.condition.code, issuer=issuer)
     return Trouble(
         key=key,
         tone=first.condition.tone,
-        title=f"{many}: {_TITLES.get(first.condition.code, 'needs attention')}{others}",
-        detail="\n\n".join(told),
-        worse=max((at for one in found if (at := one.expired) is not None), default=None),
-        page=of_certificate(first.first.about) if len(found) == 1 else all_of_them,
+        title=f"{subject}: {_TITLES.get(first.condition.code, 'needs attention')}{others}",
+        detail="\n\n".join(paragraphs),
+        worse=max((expired_at for case in found if (expired_at := case.expired) is not None), default=None),
+        page=of_certificate(first.first.about) if len(found) == 1 else list_page,
         cause=" ".join(first.first.cause) if len(causes) == 1 else "",
         runbook_key=first.condition.runbook_key,
     )
 
 
 def _in_words(group: CaseGroup, issuer: str, *, alone: bool) -> str:
-    names = [one.title for one in group.cases[:_NAMED]]
-    names += [f"{group.count - _NAMED:,} more"] if group.count > _NAMED else []
+    names = [case.title for case in group.cases[:_NAMED]]
+    if group.count > _NAMED:
+        names.append(f"{group.count - _NAMED:,} more")
     listed = "" if alone else f"\n\nCertificates from {issuer}: {', '.join(names)}"
     # A notification has no page around it that says which certificate "it" is.
     expired = f"{group.count:,} certificates have expired." if group.count > 1 else f"{names[0]} has expired."
@@ -216,21 +239,21 @@ _TITLES = {
 
 
 def _hosts(hosts: Iterable[Host], mine: Mine | None, forecast: Forecast) -> Iterator[Trouble]:
-    """Yield the problems of each host alone, so that they stay the same while others are mended."""
+    """Yield separate alerts for each host, so that they stay the same while other hosts are fixed."""
     for host in hosts:
         if mine is None or mine(host.owner):
-            for one in host_troubles([host], forecast):
-                yield one if one.key.startswith(host.trouble) else replace(one, key=host.trouble)
+            for alert in host_troubles([host], forecast):
+                yield alert if alert.key.startswith(host.trouble) else replace(alert, key=host.trouble)
 
 
 def _stands_in(other: Token, token: Token, used: datetime | None) -> bool:
-    """Return whether a token was probably replaced by another one, and not `used` a day after that was made.
+    """Return whether `candidate` probably replaced `token`, which was not used a day after the candidate's creation.
 
-    One that its holder renews is not replaced: the others are those of other hosts.
+    A token that its holder renews is never replaced: similar tokens belong to other hosts.
     """
-    same = other.domains in {(), token.domains} and other.issuers in {(), token.issuers}
-    gone = used is None or used - timedelta(days=1) < beginning_of(other, end_of(other.expires))
-    return gone and token.renewal is None and same and set(other.scope) >= set(token.scope)
+    covers_same_names = other.domains in {(), token.domains} and other.issuers in {(), token.issuers}
+    is_unused = used is None or used - timedelta(days=1) < beginning_of(other, end_of(other.expires))
+    return is_unused and token.renewal is None and covers_same_names and set(other.scope) >= set(token.scope)
 
 
 def _remedy(token: Token, clients: Collection[str]) -> str:
@@ -244,11 +267,11 @@ def _remedy(token: Token, clients: Collection[str]) -> str:
 
 
 def of_nodes(told: Iterable[tuple[str, Sequence[Trouble]]]) -> Iterator[Trouble]:
-    """Yield what nodes have noticed about themselves: one problem, whichever of them have it."""
+    """Merge the alerts that nodes report about themselves into one alert for each key, which names the nodes."""
     by_key: dict[str, list[tuple[str, Trouble]]] = defaultdict(list)
-    for name, found in told:
-        for one in found:
-            by_key[one.key].append((name, one))
-    for same in by_key.values():
-        names = ", ".join(sorted(name for name, _ in same))
-        yield replace(same[0][1], title=f"{same[0][1].title} ({names})")
+    for name, alerts in told:
+        for alert in alerts:
+            by_key[alert.key].append((name, alert))
+    for reports in by_key.values():
+        names = ", ".join(sorted(name for name, _ in reports))
+        yield replace(reports[0][1], title=f"{reports[0][1].title} ({names})")

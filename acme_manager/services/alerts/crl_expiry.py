@@ -45,10 +45,10 @@ def crl_outages(host: HostReport, now: datetime, unavailable_issuers: Collection
 
 
 def explain_crl_outage(outage: Outage, known: Iterable[Trouble], now: datetime) -> Trouble:
-    """Return the alert that explains an outage, preferably one of the `known` alerts."""
+    """Return the alert that explains an outage, preferably one of `active_alerts`."""
     expires_at = datetime.fromtimestamp(outage.at, UTC)
     alert = _alert(outage.obstacle, outage.crl_issuer, [outage.host], expires_at, expired=expires_at <= now)
-    return next((trouble for trouble in known if trouble.key == alert.key), alert)
+    return next((active for active in known if active.key == alert.key), alert)
 
 
 def _alert(host_key: str, issuer: str, hosts: Sequence[str], expires_at: datetime, *, expired: bool) -> Trouble:

@@ -1,4 +1,4 @@
-"""When visitors see the first error if nobody does anything."""
+"""Forecasts when visitors will see the first certificate error if no operator intervenes."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from acme_manager.util.concurrency import Gently
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Forecasts:
-    """Makes forecasts from what this node knows."""
+    """Computes outage forecasts from this node's state."""
 
     around: Surroundings
     state: State
@@ -57,38 +57,43 @@ class Forecasts:
         return await self.make(await self.catalogue.kept(access), access)
 
     async def make(self, kept: Iterable[Kept], access: Access = EVERYTHING) -> Forecast:
-        """Return the forecast for these certificates: all that are visible."""
-        at, unseen = self.around.clock.now(), 0
-        now = at.timestamp()
-        found = _Outages(now + HORIZON)
-        there = Obstacles.now(self.around, self.tokens, self.fetches, self.budgets)
-        queues = Queues(self.budgets, there.alone, at)
-        async for one in Gently(kept):
-            queues.add(one)
-            certificate, expires = one.certificate, one.expires
-            unseen += not one.seen
-            obstacles = there.of(one)
-            if certificate.revoked_at or obstacles is None or self._is_stuck(one, now):
-                found.add(certificate.revoked_at / 1000 or expires, certificate.key)
+        """Return the forecast for these certificates, which must be all that `access` can see."""
+        current_time = self.around.clock.now()
+        unverified_count = 0
+        now = current_time.timestamp()
+        outages = _Outages(now + HORIZON)
+        blockers = Obstacles.now(self.around, self.tokens, self.fetches, self.budgets)
+        renewal_queues = Queues(self.budgets, blockers.alone, current_time)
+        async for managed in Gently(kept):
+            renewal_queues.add(managed)
+            certificate = managed.certificate
+            expires = managed.expires
+            if not managed.seen:
+                unverified_count += 1
+            certificate_blockers = blockers.of(managed)
+            if certificate.revoked_at or certificate_blockers is None or self._is_stuck(managed, now):
+                outages.add(certificate.revoked_at / 1000 or expires, certificate.key)
                 continue
-            if obstacles and (life := life_of(certificate)) is not None:
-                term = Term(expires, one.due, life.length.total_seconds())
-                for obstacle, works in obstacles.items():
-                    found.add(term.lasts(works, now), certificate.key, obstacle)
-        if access != EVERYTHING and queues.counted:
-            await queues.fill(await self.catalogue.kept(EVERYTHING))
-        for outage in await queues.outages(access):
-            found.add(outage.at, outage.certificate, outage.obstacle)
-        await self._look_at_hosts(access, at, found)
-        return Forecast.of(now, found.first.values(), unseen)
+            validity = life_of(certificate) if certificate_blockers else None
+            if validity is not None:
+                term = Term(expires, managed.due, validity.length.total_seconds())
+                for blocker, works_until in certificate_blockers.items():
+                    outages.add(term.lasts(works_until, now), certificate.key, blocker)
+        if access != EVERYTHING and renewal_queues.counted:
+            await renewal_queues.fill(await self.catalogue.kept(EVERYTHING))
+        for outage in await renewal_queues.outages(access):
+            outages.add(outage.at, outage.certificate, outage.obstacle)
+        await self._look_at_hosts(access, current_time, outages)
+        return Forecast.of(now, outages.first.values(), unverified_count)
 
     async def why(self, outage: Outage, known: Iterable[Trouble]) -> Trouble:
-        """Return what leads to an outage, and what helps; `known` are the problems that people see already."""
+        """Return the alert that explains an outage and its remedy, preferably one of `active_alerts`."""
         if outage.crl_issuer:
             return explain_crl_outage(outage, known, self.around.clock.now())
         key = outage.obstacle
-        if found := next((one for one in known if one.key == key), None):
-            return found
+        existing = next((alert for alert in known if alert.key == key), None)
+        if existing:
+            return existing
         if outage.host:
             title = f"The agent on {outage.host} is offline, or a service on that host serves an old certificate"
             if self.state.certificates.get(outage.certificate) is None:
@@ -108,15 +113,19 @@ class Forecasts:
             title = "This server can't renew the certificate at the moment"
             detail = "Contact your administrator, who can see the cause on the Overview page."
             return Trouble(key=key, tone=Tone.WARN, title=title, detail=detail)
-        said = (await self.catalogue.entry(CertificateId.from_key(outage.certificate))).condition
+        condition = (await self.catalogue.entry(CertificateId.from_key(outage.certificate))).condition
         page = of_certificate(CertificateId.from_key(outage.certificate))
-        return Trouble(key=outage.certificate, tone=said.tone, title=said.sentence, detail=said.advice, page=page)
+        return Trouble(
+            key=outage.certificate, tone=condition.tone, title=condition.sentence, detail=condition.advice, page=page
+        )
 
     def _is_stuck(self, one: Kept, now: float) -> bool:
         """Return whether a certificate has expired, or its renewal is late, fails, or waits for a person."""
         certificate = one.certificate
-        known = self.state.renewals.get(certificate.key)  # most have none
-        if min(one.expires, one.late) <= now or (known is not None and known.of(certificate.fingerprint).error):
+        renewal_state = self.state.renewals.get(certificate.key)  # most have none
+        if min(one.expires, one.late) <= now or (
+            renewal_state is not None and renewal_state.of(certificate.fingerprint).error
+        ):
             return True
         return bool(self.state.open_operations and self.state.demands_on(certificate).held)
 
@@ -137,42 +146,50 @@ class Forecasts:
         return {name for name, finding in self.around.issuer_findings.all().items() if not finding.ok}
 
     def _look_at_host(self, host: HostReport, access: Access, now: datetime, found: _Outages) -> None:
-        """Find what a host goes on serving although there is a newer one, or doesn't serve at all."""
+        """Add an outage for each certificate that a host doesn't serve, or keeps serving despite a newer one."""
         for installed in host.report.certificates:
-            key, served, at = installed.key(host.owner), installed.served, None
-            trouble = host_trouble(host.owner, host.report.host)
-            certificate, end = self.state.certificates.get(key), served.end if served else None
-            silent = host.reported(installed) < milliseconds(now - QUIET)
+            key = installed.key(host.owner)
+            served = installed.served
+            outage_at = None
+            alert_key = host_trouble(host.owner, host.report.host)
+            certificate = self.state.certificates.get(key)
+            served_expiry = served.end if served else None
+            is_report_stale = host.reported(installed) < milliseconds(now - QUIET)
             if certificate is None:
-                fine = access.limited or (not silent and (requested_by(installed) or now) > now)
-                if served and not fine and shows_deleted(self.state, self.reports, host, installed):
-                    at, trouble = end or (None if served.ok else now), f"{trouble} {key}"
-            elif access.covers(certificate) and (life := life_of(certificate)) is not None:
-                facts = ConditionFacts(life=life, plan=self.plans.readable_plan(certificate, now))
+                can_ignore = access.limited or (not is_report_stale and (requested_by(installed) or now) > now)
+                if served and not can_ignore and shows_deleted(self.state, self.reports, host, installed):
+                    outage_at = served_expiry or (None if served.ok else now)
+                    alert_key = f"{alert_key} {key}"
+            elif access.covers(certificate) and (validity := life_of(certificate)) is not None:
+                facts = ConditionFacts(life=validity, plan=self.plans.readable_plan(certificate, now))
                 use = self.reports.use_of(host, installed, certificate)
                 if use is HostUse.NOT_SERVED:
-                    at = now
+                    outage_at = now
                 elif use.old or self.reports.is_outdated(installed, certificate):
                     serial = (served.serial if served else "") or installed.serial
-                    at = end or _expiry(serial, certificate, facts)
-                    if not (silent or facts.has_settled(now) or (end is not None and end <= now)):
-                        at = None  # the current one is on its way
-                elif silent:
-                    at = life.end
-            if at is not None:
-                found.add(at.timestamp(), key, trouble, host.report.host)
+                    outage_at = served_expiry or _expiry(serial, certificate, facts)
+                    if not (
+                        is_report_stale
+                        or facts.has_settled(now)
+                        or (served_expiry is not None and served_expiry <= now)
+                    ):
+                        outage_at = None  # the current certificate is being deployed
+                elif is_report_stale:
+                    outage_at = validity.end
+            if outage_at is not None:
+                found.add(outage_at.timestamp(), key, alert_key, host.report.host)
 
 
 def _expiry(serial: str, certificate: Certificate, facts: ConditionFacts) -> datetime:
     """Return when an older version of a certificate expires, as far as that is known."""
-    for one in others_of(certificate):
-        if one.serial == plain_serial(serial):
-            return from_milliseconds(one.expires_at)
+    for other in others_of(certificate):
+        if other.serial == plain_serial(serial):
+            return from_milliseconds(other.expires_at)
     return facts.predecessor_gone or datetime.min.replace(tzinfo=UTC)
 
 
 class _Outages:
-    """Keeps the first outage that each obstacle, or each certificate, leads to."""
+    """Keeps the earliest outage that each blocker, or each certificate, leads to."""
 
     def __init__(self, horizon: float) -> None:
         self._horizon = horizon
@@ -180,75 +197,82 @@ class _Outages:
 
     def add(self, at: float, certificate: str, obstacle: str = "", host: str = "") -> None:
         key = obstacle, "" if obstacle else certificate
-        known = self.first.get(key)
-        if at < (self._horizon if known is None else known.at):
+        earliest = self.first.get(key)
+        if at < (self._horizon if earliest is None else earliest.at):
             self.first[key] = Outage(at=at, certificate=certificate, obstacle=obstacle, host=host)
 
     def keep(self, outage: Outage) -> None:
-        """Add an outage that has an obstacle."""
+        """Record an outage that has a blocker, if it is that blocker's earliest."""
         key = outage.obstacle, ""
-        known = self.first.get(key)
-        if outage.at < (self._horizon if known is None else known.at):
+        earliest = self.first.get(key)
+        if outage.at < (self._horizon if earliest is None else earliest.at):
             self.first[key] = outage
 
 
 Ends = Mapping[str, float]
-"""Until when something works that certificates need (Unix seconds), by the key of the problem (Trouble.key)."""
+"""The time (Unix seconds) until which each prerequisite of certificates works, by alert key."""
 
 BROKEN = -math.inf
-TOKEN, EXPIRY = "token ", "expiry "  # how keys of problems begin
+# Prefixes of alert keys:
+TOKEN = "token "  # noqa: S105 a key prefix
+EXPIRY = "expiry "
 ENDING = ("secret id", "expiry server certificate")
-"""What ends at a known time, although nobody has to do anything yet."""
-_DNS, _HOOK, _RENEWAL = "dns ", "plugin ", "renewal"
+"""Dependencies that expire at a known time, even if no action is needed yet."""
+_DNS = "dns "
+_HOOK = "plugin "
+_RENEWAL = "renewal"
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Obstacles:
-    """What is in the way of renewals and deliveries, or will be from a known time on. Make it with `now`."""
+    """The conditions that block renewals and deliveries, now or from a known time. Create with `collect`."""
 
     around: Surroundings
     fetches: Fetches
-    _of_issuers: Mapping[str, Ends]  # also what concerns all certificates
-    alone: Collection[str]  # issuers without another one that takes over
-    _pauses: Mapping[str, float]  # until when issuers want no orders
+    _of_issuers: Mapping[str, Ends]  # by issuer; includes blockers of all certificates
+    alone: Collection[str]  # no healthy fallback CA
+    _pauses: Mapping[str, float]  # until when each issuer accepts no orders
     _of_tokens: Mapping[str, Ends]  # by owner
-    _of_choices: Mapping[tuple[str, str], str]  # keys of problems by what has been chosen for certificates
+    _of_choices: Mapping[tuple[str, str], str]  # alert keys, by profile or DNS provider
 
     @classmethod
     def now(cls, around: Surroundings, tokens: Tokens, fetches: Fetches, budgets: Budgets) -> Obstacles:
-        """Look for all of them."""
-        at, for_all = around.clock.now(), _for_all(around)
-        alone = [name for name in around.settings.issuers if not _has_substitute(around, name)]
-        pauses = {name: paused_until(budgets.ledger(name), ACCOUNT, at) for name in alone}
-        own = {name: _of_issuer(around, name) for name in alone}
+        """Collect the current blockers."""
+        at = around.clock.now()
+        global_blockers = _for_all(around)
+        without_fallback = [name for name in around.settings.issuers if not _has_substitute(around, name)]
+        paused_until_by_issuer = {name: paused_until(budgets.ledger(name), ACCOUNT, at) for name in without_fallback}
+        issuer_blockers = {name: _of_issuer(around, name) for name in without_fallback}
         return cls(
             around=around,
             fetches=fetches,
-            of_issuers={name: {**for_all, **own.get(name, {})} for name in around.settings.issuers},
-            alone=alone,
-            pauses={name: until.timestamp() for name, until in pauses.items() if until > at},
+            of_issuers={name: {**global_blockers, **issuer_blockers.get(name, {})} for name in around.settings.issuers},
+            alone=without_fallback,
+            pauses={name: until.timestamp() for name, until in paused_until_by_issuer.items() if until > at},
             of_tokens=_ending_tokens(tokens, at.timestamp()),
             of_choices=_refused(around),
         )
 
     def of(self, one: Kept) -> Ends | None:
-        """Return what is in the way of one certificate; None if its issuer is not configured."""
-        certificate, issuer = one.certificate, one.certificate.next_issuer
-        found = self._of_issuers.get(issuer)
-        if found is None:
+        """Return the blockers of a certificate, or None if its issuer is not configured."""
+        certificate = one.certificate
+        issuer = one.certificate.next_issuer
+        blockers = self._of_issuers.get(issuer)
+        if blockers is None:
             return None
         if certificate.owner in self._of_tokens:
-            found = {**found, **self._of_callers(certificate, self._of_tokens[certificate.owner])}
+            blockers = {**blockers, **self._of_callers(certificate, self._of_tokens[certificate.owner])}
         if self._pauses.get(issuer, 0.0) >= one.expires:
-            found = {**found, f"{LIMITS}{issuer}": BROKEN}
+            blockers = {**blockers, f"{LIMITS}{issuer}": BROKEN}
         if self._of_choices:
             refused = (self._of_choices.get(chosen) for chosen in self._choices(certificate))
-            found = {**found, **dict.fromkeys(filter(None, refused), BROKEN)}
-        return found
+            blockers = {**blockers, **dict.fromkeys(filter(None, refused), BROKEN)}
+        return blockers
 
     def _choices(self, certificate: Certificate) -> Iterator[tuple[str, str]]:
-        """Yield its profile at its issuer, and its DNS provider after an empty text."""
-        config, issuer = self.around.settings.config, certificate.next_issuer
+        """Yield a certificate's lookup keys: (issuer, profile), then an empty string and the DNS provider."""
+        config = self.around.settings.config
+        issuer = certificate.next_issuer
         yield issuer, "" if certificate.moved_to else certificate.profile
         challenge = certificate.dns_challenge
         if not (challenge or certificate.http_challenge) and issuer in config.issuers:
@@ -258,93 +282,103 @@ class Obstacles:
         yield "", name if credentials is None else credentials.provider
 
     def _of_callers(self, certificate: Certificate, tokens: Ends) -> Ends:
-        """Return those tokens with which programs have fetched a certificate last."""
+        """Return the subset of `tokens` with which clients last downloaded a certificate."""
         fetches = reversed(self.fetches.of(certificate.id))
         latest = {(fetch.address, fetch.program.partition("/")[0]): fetch.by for fetch in fetches}
         return {by: tokens[by] for by in latest.values() if by in tokens}
 
 
 def _for_all(around: Surroundings) -> Ends:
-    """Return what stops orders at every CA, or deliveries to every host."""
-    ends, now = around.dependencies.ends, around.clock.now()
-    workers = [one for one in around.worker_runs.all() if one.worker == _RENEWAL and (one.error or one.late(now))]
+    """Return the blockers of orders at every CA, or of deliveries to every host."""
+    expiry_times = around.dependencies.ends
+    now = around.clock.now()
+    workers = [run for run in around.worker_runs.all() if run.worker == _RENEWAL and (run.error or run.late(now))]
     hooks = [part for part in _not_working(around) if part.startswith(_HOOK)]
-    broken = [*(one.key for one in halting(around)), *(f"worker {one.worker}" for one in workers), *hooks]
-    return {part: ends[part] for part in ENDING if part in ends} | dict.fromkeys(broken, BROKEN)
+    broken = [alert.key for alert in halting(around)]
+    broken += [f"worker {run.worker}" for run in workers]
+    broken += hooks
+    return {part: expiry_times[part] for part in ENDING if part in expiry_times} | dict.fromkeys(broken, BROKEN)
 
 
 def _of_issuer(around: Surroundings, name: str) -> Ends:
-    """Return what stops orders at one CA."""
-    ends, finding = dict[str, float](), around.issuer_findings.get(name)
-    if (part := f"{EXPIRY}issuer.{name}.ca_bundle") in around.dependencies.ends:
-        ends[part] = around.dependencies.ends[part]
+    """Return the blockers of orders at one CA."""
+    deadlines = dict[str, float]()
+    finding = around.issuer_findings.get(name)
+    part = f"{EXPIRY}issuer.{name}.ca_bundle"
+    if part in around.dependencies.ends:
+        deadlines[part] = around.dependencies.ends[part]
     if finding is not None and not finding.ok:
-        ends[f"issuer {name}"] = BROKEN
-    return ends
+        deadlines[f"issuer {name}"] = BROKEN
+    return deadlines
 
 
 def _has_substitute(around: Surroundings, name: str) -> bool:
     """Return whether another CA takes over if one can't be used."""
     findings = map(around.issuer_findings.get, around.settings.issuers[name].fallback)
-    return any(one is not None and one.ok for one in findings)
+    return any(finding is not None and finding.ok for finding in findings)
 
 
 def _refused(around: Surroundings) -> Mapping[tuple[str, str], str]:
-    """Return which choices nothing can be ordered with any more, as `_choices` has them."""
-    found = {("", part.removeprefix(_DNS)): part for part in _not_working(around) if part.startswith(_DNS)}
+    """Return the alert key of each unusable profile and DNS provider, by `_profile_and_dns_provider_keys`."""
+    alert_keys = {("", part.removeprefix(_DNS)): part for part in _not_working(around) if part.startswith(_DNS)}
     for name, finding in around.issuer_findings.all().items():
-        found |= {(name, profile): f"account at {name}" for profile in finding.withdrawn}
-    return found
+        alert_keys |= {(name, profile): f"account at {name}" for profile in finding.withdrawn}
+    return alert_keys
 
 
 def _not_working(around: Surroundings) -> Iterator[str]:
-    return (part for part, wrong in around.dependencies.all().items() if wrong)
+    return (part for part, error in around.dependencies.all().items() if error)
 
 
 def _ending_tokens(tokens: Tokens, now: float) -> Mapping[str, Ends]:
-    """Return the tokens that end within the horizon, and can't be renewed by whoever uses them, by owner."""
-    found = defaultdict[str, dict[str, float]](dict)
+    """Return the tokens that expire within the horizon and that their holders can't renew, by owner."""
+    expiring = defaultdict[str, dict[str, float]](dict)
     for token in tokens.list():
-        if (end := _last_end(token)) < now + HORIZON:
-            found[token.username][f"{TOKEN}{token.id}"] = end
-    return found
+        end = _last_end(token)
+        if end < now + HORIZON:
+            expiring[token.username][f"{TOKEN}{token.id}"] = end
+    return expiring
 
 
 def _last_end(token: Token) -> float:
-    """Return when nobody can use a token any more, if its holder renews it as long as that is allowed."""
+    """Return when a token finally expires if its holder renews it for as long as allowed."""
     until: datetime = end_of(token.expires)
     if token.renewal is not None and token.renewal.until:
         until = max(until, end_of(token.renewal.until))
     return until.timestamp()
 
 
-LIMITS = "limits of "  # how keys of problems begin
+LIMITS = "limits of "
 _KINDS = (LimitKind.ORDERS, LimitKind.DOMAIN)
 _Renewals = Sequence[tuple[Term, Certificate]]
 
 
 class Queues:
-    """The renewals that count towards the limits of CAs: each waits for those before it."""
+    """Simulates the renewals that count towards the CAs' rate limits, each waiting for those before it."""
 
     def __init__(self, budgets: Budgets, issuers: Collection[str], at: datetime) -> None:
-        self._budgets, self._at, self._now = budgets, at, at.timestamp()
+        self._budgets = budgets
+        self._at = at
+        self._now = at.timestamp()
         limits = {name: budgets.limits(name) for name in issuers}
-        self._limits = {name: one for name, one in limits.items() if any(map(one.of, _KINDS))}
+        self._limits = {
+            name: issuer_limits for name, issuer_limits in limits.items() if any(map(issuer_limits.of, _KINDS))
+        }
         self._kept = defaultdict[str, list[Kept]](list)
 
     @property
     def counted(self) -> bool:
-        """Whether any renewal counts."""
+        """Whether any renewal counts towards a rate limit."""
         return bool(self._kept)
 
     async def fill(self, kept: Iterable[Kept]) -> None:
-        """Take note of these certificates instead: those of all owners, who wait for each other."""
+        """Replace the certificates with those of all owners, because all owners share the limits."""
         self._kept.clear()
-        async for one in Gently(kept):
-            self.add(one)
+        async for managed in Gently(kept):
+            self.add(managed)
 
     def add(self, one: Kept) -> None:
-        """Take note of a certificate, if its renewals count."""
+        """Add a certificate if its renewals count towards a rate limit."""
         certificate = one.certificate
         issuer = certificate.next_issuer
         limits = self._limits.get(issuer)
@@ -355,50 +389,52 @@ class Queues:
 
     async def outages(self, access: Access) -> Sequence[Outage]:
         """Return the first visible certificate that expires while it waits, for each limit."""
-        found = list[Outage | None]()
-        for issuer, kept in self._kept.items():
-            pause = paused_until(self._budgets.ledger(issuer), ACCOUNT, self._at).timestamp()
-            shortest = min(one.expires - max(one.due, pause) for one in kept)
+        outages = list[Outage | None]()
+        for issuer, certificates in self._kept.items():
+            resume_at = paused_until(self._budgets.ledger(issuer), ACCOUNT, self._at).timestamp()
+            shortest = min(managed.expires - max(managed.due, resume_at) for managed in certificates)
             for kind in _KINDS:
                 limit = self._limits[issuer].of(kind)
-                if limit is None or has_room(len(kept), shortest, limit):
+                if limit is None or has_room(len(certificates), shortest, limit):
                     continue
-                renewals = await _renewals(kept)
-                for bucket, some in (await _by_bucket(kind, renewals)).items():
-                    found.append(await self._first(issuer, bucket, limit, some, pause, access))
-        return [one for one in found if one is not None]
+                renewals = await _renewals(certificates)
+                for bucket, bucket_renewals in (await _by_bucket(kind, renewals)).items():
+                    outages.append(await self._first(issuer, bucket, limit, bucket_renewals, resume_at, access))
+        return [outage for outage in outages if outage is not None]
 
     async def _first(
         self, issuer: str, bucket: Bucket, limit: Limit, renewals: _Renewals, pause: float, access: Access
     ) -> Outage | None:
-        full = self._budgets.ledger(issuer).get(bucket.key, self._at)
-        full = full if full <= limit.latest(self._at) else self._at
+        refilled_at = self._budgets.ledger(issuer).get(bucket.key, self._at)
+        refilled_at = refilled_at if refilled_at <= limit.latest(self._at) else self._at
         terms = [term for term, _ in renewals]
-        end, late = self._now + HORIZON, ""
-        async for at, error, number in Gently(order_times(terms, limit, full.timestamp(), pause)):
-            if error < end and access.covers(renewals[number][1]):
-                end, late = error, renewals[number][1].key
+        end = self._now + HORIZON
+        late_key = ""
+        async for at, outage_at, index in Gently(order_times(terms, limit, refilled_at.timestamp(), pause)):
+            if outage_at < end and access.covers(renewals[index][1]):
+                end = outage_at
+                late_key = renewals[index][1].key
             if at >= end:
                 break
-        return Outage(at=end, certificate=late, obstacle=f"{LIMITS}{issuer}") if late else None
+        return Outage(at=end, certificate=late_key, obstacle=f"{LIMITS}{issuer}") if late_key else None
 
 
 async def _renewals(kept: Iterable[Kept]) -> _Renewals:
     return [
-        (Term(one.expires, one.due, life.length.total_seconds()), one.certificate)
-        async for one in Gently(kept)
-        if (life := life_of(one.certificate)) is not None
+        (Term(managed.expires, managed.due, life.length.total_seconds()), managed.certificate)
+        async for managed in Gently(kept)
+        if (life := life_of(managed.certificate)) is not None
     ]
 
 
 async def _by_bucket(kind: LimitKind, renewals: _Renewals) -> Mapping[Bucket, _Renewals]:
     if kind is LimitKind.ORDERS:
         return {ACCOUNT: renewals}
-    found = defaultdict[Bucket, list[tuple[Term, Certificate]]](list)
-    async for one in Gently(renewals):
+    by_bucket = defaultdict[Bucket, list[tuple[Term, Certificate]]](list)
+    async for renewal in Gently(renewals):
         try:
-            for bucket in bucket_of(kind, one[1].identifiers):
-                found[bucket].append(one)
+            for bucket in bucket_of(kind, renewal[1].identifiers):
+                by_bucket[bucket].append(renewal)
         except InvalidRequest:  # a record of another program, with names that can't be ordered
             continue
-    return found
+    return by_bucket

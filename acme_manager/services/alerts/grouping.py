@@ -1,4 +1,4 @@
-"""Problems grouped by cause, of certificates and of hosts: a thousand failures may need just one fix. Pure."""
+"""Groups the alerts of certificates and hosts by cause, because a thousand failures may need one fix. Does no I/O."""
 
 from __future__ import annotations
 
@@ -39,69 +39,70 @@ _ELSEWHERE = frozenset(
         "internal",
     }
 )
-# Causes that are mended once for a whole zone, whoever issues.
+# Causes that are fixed once for a whole zone, regardless of the issuer.
 _OF_ZONES = frozenset({"unknown_zone", "dns", "caa"})
 OF_HOSTS = frozenset({Code.NOT_SERVED, Code.OLD_SERVED, Code.NOT_INSTALLED})
 _NUMBER = re.compile(r"\d+")
 
 
 class Case(msgspec.Struct, frozen=True, kw_only=True):
-    """A certificate with a problem, or (`kept` is false) a failed request that has left no certificate."""
+    """A certificate with a problem, or a failed request that has left no certificate."""
 
     id: CertificateId
     kept: bool
-    about: Certificate  # without names if a request has not told them
+    about: Certificate  # has no names if the request did not record them
     condition: Condition
 
     @property
     def domain(self) -> str:
-        """Its first name, as far as that is known."""
+        """The first name, if known."""
         return self.about.domain or self.id.domain
 
     @property
     def title(self) -> str:
-        """Its title on pages."""
+        """The title on pages."""
         return title_of(self.about) or title_of(self.id)
 
     @property
     def expired(self) -> datetime | None:
-        """When it has expired, if it has."""
+        """The expiry time, if the certificate has expired."""
         return parse_time(self.about.expires) if self.condition.code is Code.EXPIRED else None
 
     @property
     def issuer(self) -> str:
-        """The one that renews it, or was to issue it."""
+        """The issuer that renews the certificate, or was to issue it."""
         return self.about.next_issuer or self.id.issuer
 
     @property
     def cause(self) -> tuple[str, ...]:
-        """What has to be mended. What an issuer refuses for different reasons is told apart by its errors."""
-        said, issuer = self.condition, self.issuer
-        if said.cause in _OF_ZONES:
-            return said.cause, zone_of(self.domain)
+        """The grouping key of the cause. An issuer's refusals are distinguished by their error messages."""
+        condition = self.condition
+        issuer = self.issuer
+        if condition.cause in _OF_ZONES:
+            return condition.cause, zone_of(self.domain)
         names = (self.id.domain, self.about.domain, self.id.name, *self.about.san.split(","))
-        reason = without_names(said.error or said.sentence, names)
-        return at_issuer(said, issuer) or (said.cause or said.code, issuer, reason)
+        reason = without_names(condition.error or condition.sentence, names)
+        return at_issuer(condition, issuer) or (condition.cause or condition.code, issuer, reason)
 
 
 class CaseGroup(msgspec.Struct, frozen=True, kw_only=True):
-    """Cases with the same cause, the most urgent first. `cases` is never empty."""
+    """Problems with the same cause, the most urgent first. `cases` is never empty."""
 
     cases: Sequence[Case]
 
     @property
     def first(self) -> Case:
-        """The case that is shown for all."""
+        """The case that represents the group."""
         return self.cases[0]
 
     @property
     def of_server(self) -> bool:
-        """Whether it is about a certificate of the server itself."""
+        """Whether the group is about a certificate of the server itself."""
         return is_own(self.first.about)
 
     @property
     def condition(self) -> Condition:
-        """The condition of that case."""
+        """The condition of the first case."""
         return self.first.condition
 
     @property
@@ -111,7 +112,7 @@ class CaseGroup(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def next_try(self) -> datetime | None:
-        """When the first of them is retried automatically."""
+        """The time of the earliest automatic retry."""
         return min((case.condition.next_try for case in self.cases if case.condition.next_try), default=None)
 
     @property
@@ -121,7 +122,7 @@ class CaseGroup(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def zone(self) -> str:
-        """The zone that has the problem; empty if something else has."""
+        """The DNS zone that has the problem; empty if the cause is not a zone."""
         return zone_of(self.first.domain) if self.condition.cause in _OF_ZONES else ""
 
     @property
@@ -131,7 +132,7 @@ class CaseGroup(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def kept(self) -> Sequence[Case]:
-        """The cases that are certificates."""
+        """The cases that have a certificate."""
         return [case for case in self.cases if case.kept]
 
     @property
@@ -148,7 +149,7 @@ class CaseGroup(msgspec.Struct, frozen=True, kw_only=True):
 
 def grouped(overview: Overview) -> Sequence[CaseGroup]:
     """Group all problems in an overview, the most urgent group first; without those of hosts, see hosts.py."""
-    cases = [case_of(one) for one in overview.wrong if one.condition.code not in OF_HOSTS]
+    cases = [case_of(entry) for entry in overview.wrong if entry.condition.code not in OF_HOSTS]
     cases += [
         Case(id=work.id, kept=False, about=work.about, condition=work.condition)
         for work in overview.requests
@@ -158,11 +159,13 @@ def grouped(overview: Overview) -> Sequence[CaseGroup]:
 
 
 def by_cause(cases: Iterable[Case]) -> Sequence[CaseGroup]:
-    """Group cases by what has to be mended, the most urgent group first."""
+    """Group problems by cause, the most urgent group first."""
     groups: dict[object, list[Case]] = {}
     for case in cases:
         groups.setdefault(case.cause, []).append(case)
-    return sorted((CaseGroup(cases=found) for found in groups.values()), key=lambda group: group.condition.urgency)
+    return sorted(
+        (CaseGroup(cases=group_cases) for group_cases in groups.values()), key=lambda group: group.condition.urgency
+    )
 
 
 def case_of(one: CatalogueEntry) -> Case:
@@ -171,8 +174,8 @@ def case_of(one: CatalogueEntry) -> Case:
 
 
 def worst(tones: Iterable[Tone]) -> Tone:
-    """Return the worst tone; good if there are none."""
-    return min(tones, key=lambda tone: tone.rank, default=Tone.GOOD)
+    """Return the worst severity; GOOD if there are none."""
+    return min(tones, key=lambda severity: severity.rank, default=Tone.GOOD)
 
 
 def at_issuer(said: Condition, issuer: str) -> tuple[str, ...]:
@@ -187,60 +190,66 @@ def without_names(sentence: str, names: Iterable[str]) -> str:
     return _NUMBER.sub("#", sentence)
 
 
-SILENT, UNSEEN = "silent", "not verified"  # find these hosts on their page
+# Search terms that find these hosts on the Hosts page.
+SILENT = "silent"
+UNSEEN = "not verified"
 _SOURCES = 10
 _REVIEW_DISCOVERED = "On the Discovery page, replace each with a managed certificate, or ignore it."
-_REASONS = 3  # in one problem; their page has all
+_REASONS = 3  # the Hosts page has all
 
 
 def host_troubles(hosts: Sequence[Host], forecast: Forecast = NOTHING) -> list[Trouble]:
-    """Return the problems of these hosts, the worst first, with the time at which visitors notice by the forecast.
+    """Return the alerts of these hosts, the most severe first, with the forecast time at which visitors are affected.
 
-    There is one for each host, or for all that are behind with the same certificates.
+    There is one alert for each host, or for all hosts on which the same certificates are outdated.
     """
-    behind = defaultdict[object, list[Host]](list)
+    outdated_groups = defaultdict[object, list[Host]](list)
     for host in hosts:
         if host.wrong and not host.silent:
-            behind[tuple((one.id.key, one.use) for one in host.wrong)].append(host)
-    found = [_behind(same, forecast) for same in behind.values()]
-    found += [_deleted(host, one) for host in hosts for one in host.deleted if not host.silent]
-    found += _silent([host for host in hosts if host.silent and host.has_ours], forecast)
-    left = defaultdict[str, list[Host]](list)
+            outdated_groups[tuple((certificate.id.key, certificate.use) for certificate in host.wrong)].append(host)
+    alerts = [_behind(group, forecast) for group in outdated_groups.values()]
+    alerts += [_deleted(host, certificate) for host in hosts for certificate in host.deleted if not host.silent]
+    alerts += _silent([host for host in hosts if host.silent and host.has_ours], forecast)
+    hosts_by_manual_steps = defaultdict[str, list[Host]](list)
     for host in hosts:
         if host.undone and not host.silent:
-            left["; ".join(host.undone[:_REASONS])].append(host)
+            hosts_by_manual_steps["; ".join(host.undone[:_REASONS])].append(host)
         if host.doubled:
-            found.append(known_trouble(f"{host.trouble} twice", "twice", host.name, page=_page(host.name)))
-    for why, same in left.items():  # hosts with one configuration have the same mistakes
-        names, page = listed(host.name for host in same), _page(same[0].name) if len(same) == 1 else "hosts"
-        found.append(known_trouble(f"{same[0].trouble} undone", "undone", names, why=why, page=page, cause=why))
-    found += crl_troubles(hosts)
-    found += _blind([host for host in hosts if host.blind and not host.silent])
-    return sorted(found, key=lambda one: one.tone.rank)
+            alerts.append(known_trouble(f"{host.trouble} twice", "twice", host.name, page=_page(host.name)))
+    for reason, group in hosts_by_manual_steps.items():  # hosts with one configuration have the same mistakes
+        names = listed(host.name for host in group)
+        page = _page(group[0].name) if len(group) == 1 else "hosts"
+        alerts.append(known_trouble(f"{group[0].trouble} undone", "undone", names, why=reason, page=page, cause=reason))
+    alerts += crl_troubles(hosts)
+    alerts += _blind([host for host in hosts if host.blind and not host.silent])
+    return sorted(alerts, key=lambda alert: alert.tone.rank)
 
 
 def _behind(hosts: Sequence[Host], forecast: Forecast) -> Trouble:
-    first, alone = hosts[0], len(hosts) == 1
-    old = sum(one.shown_as.old for one in first.wrong)
-    if old:
-        does = "serves" if alone else "serve"
-        what = "an old certificate" if old == 1 else f"{old} old certificates"
+    first = hosts[0]
+    is_single_host = len(hosts) == 1
+    old_count = sum(certificate.shown_as.old for certificate in first.wrong)
+    if old_count:
+        verb = "serves" if is_single_host else "serve"
+        subject = "an old certificate" if old_count == 1 else f"{old_count} old certificates"
     else:
-        does = "does not serve" if alone else "do not serve"
-        what = "a certificate" if len(first.wrong) == 1 else f"{len(first.wrong)} certificates"
+        verb = "does not serve" if is_single_host else "do not serve"
+        subject = "a certificate" if len(first.wrong) == 1 else f"{len(first.wrong)} certificates"
     names = listed(host.name for host in hosts)
-    shown = (one.installed.served for host in hosts for one in host.wrong)
-    reasons = list(dict.fromkeys(served.why.rstrip(".") for served in shown if served is not None and served.why))
-    certificates = listed(one.title for one in first.wrong)
+    served_results = (certificate.installed.served for host in hosts for certificate in host.wrong)
+    reasons = list(
+        dict.fromkeys(served.why.rstrip(".") for served in served_results if served is not None and served.why)
+    )
+    certificates = listed(certificate.title for certificate in first.wrong)
     reported = f"The agent reports: {'; '.join(reasons[:_REASONS])}. " if reasons else ""
     return Trouble(
-        key=first.trouble if alone else f"hosts with {first.wrong[0].id.key}",
-        tone=worst(one.tone for host in hosts for one in host.wrong),
-        title=f"{names} {does} {what}",
-        detail=f"Affected: {certificates}. {reported}{advice_on({one.use for one in first.wrong})}",
-        by=forecast.by(one.trouble for one in hosts),
-        page=_page(first.name if alone else first.wrong[0].title),
-        cause=" ".join(f"{one.use} {one.id.key}" for one in first.wrong),
+        key=first.trouble if is_single_host else f"hosts with {first.wrong[0].id.key}",
+        tone=worst(certificate.tone for host in hosts for certificate in host.wrong),
+        title=f"{names} {verb} {subject}",
+        detail=f"Affected: {certificates}. {reported}{advice_on({certificate.use for certificate in first.wrong})}",
+        by=forecast.by(host.trouble for host in hosts),
+        page=_page(first.name if is_single_host else first.wrong[0].title),
+        cause=" ".join(f"{certificate.use} {certificate.id.key}" for certificate in first.wrong),
         runbook_key=first.wrong[0].use.value,
     )
 
@@ -261,9 +270,10 @@ def _deleted(host: Host, one: HostCertificate) -> Trouble:
 
 def _silent(hosts: Sequence[Host], forecast: Forecast) -> Iterator[Trouble]:
     if hosts:
-        since, by = min(host.reported for host in hosts), forecast.by(one.trouble for one in hosts)
+        since = min(host.reported for host in hosts)
+        deadline = forecast.by(host.trouble for host in hosts)
         names = listed(host.name for host in hosts)
-        yield known_trouble("silent hosts", "silent", names, since=since, by=by, page=_page(SILENT))
+        yield known_trouble("silent hosts", "silent", names, since=since, by=deadline, page=_page(SILENT))
 
 
 def _blind(hosts: Sequence[Host]) -> Iterator[Trouble]:
@@ -273,32 +283,39 @@ def _blind(hosts: Sequence[Host]) -> Iterator[Trouble]:
 
 
 def strangers(news: News, now: datetime) -> Iterator[Trouble]:
-    """Yield what is new about certificates of others, and what clients get of them, but not for long: one of each.
+    """Yield alerts for newly discovered, expiring, and expired but still served certificates: at most one of each.
 
-    Each day has its own, or each week: so people hear of what comes later, and nobody is told that a day is over.
+    An alert covers one day or one week. So later discoveries cause a new notification, and the end of a period is not
+    reported as a resolution.
     """
-    at, today = now.timestamp(), now.replace(hour=0, minute=0, second=0, microsecond=0)
-    expiring = [one for one in news.ending if one.about.ends > at]
-    expired = [one for one in news.ending if one.about.ends <= at and one.served]
-    for found, days, key, title in (  # the keys are stored with sent notifications, so they must not change
+    timestamp = now.timestamp()
+    today = now.replace(hour=0, minute=0, second=0, microsecond=0)
+    expiring = [discovered for discovered in news.ending if discovered.about.ends > timestamp]
+    expired = [discovered for discovered in news.ending if discovered.about.ends <= timestamp and discovered.served]
+    for certificates, days, key, title in (  # the keys are stored with sent notifications, so they must not change
         (news.new, 1, "unknown {} for your domains since yesterday", "unmanaged {} discovered since yesterday"),
         (expiring, 7, "{} seen elsewhere will end soon", "discovered {} will expire soon"),
         (expired, 7, "expired {} still served elsewhere", "discovered {} expired but still being served"),
     ):
-        if found:
+        if certificates:
             day = today - timedelta(days=today.weekday() if days > 1 else 0)
             sources = defaultdict[str, list[str]](list)
-            for one in found:
-                seen = datetime.fromtimestamp(one.about.seen, now.tzinfo)  # a scan may be weeks old
-                where = f"{one.names[0]}{' at ' * bool(one.served)}{listed(one.served)}"
-                sources[f"{one.about.by} on {seen:%-d %b}"].append(where)
-            # Those with few come first: somebody's flood must not hide them.
-            told = sorted(sources.items(), key=lambda it: len(it[1]))[:_SOURCES]
+            for discovered in certificates:
+                seen = datetime.fromtimestamp(discovered.about.seen, now.tzinfo)  # a scan may be weeks old
+                separator = " at " if discovered.served else ""
+                where = f"{discovered.names[0]}{separator}{listed(discovered.served)}"
+                sources[f"{discovered.about.by} on {seen:%-d %b}"].append(where)
+            # Sources with few certificates come first, so that a flood from one source can't hide them.
+            listed_sources = sorted(sources.items(), key=lambda item: len(item[1]))[:_SOURCES]
             yield Trouble(
                 key=f"{key} {day:%Y-%m-%d}",
                 tone=Tone.WARN,
-                title=f"{len(found):,} {title.format('certificate' if len(found) == 1 else 'certificates')}",
-                detail=" ".join((*(f"Found by {by}: {listed(names)}." for by, names in told), _REVIEW_DISCOVERED)),
+                title=(
+                    f"{len(certificates):,} {title.format('certificate' if len(certificates) == 1 else 'certificates')}"
+                ),
+                detail=" ".join(
+                    (*(f"Found by {by}: {listed(names)}." for by, names in listed_sources), _REVIEW_DISCOVERED)
+                ),
                 until=day + timedelta(days=days),
                 page="findings",
             )

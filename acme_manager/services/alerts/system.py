@@ -1,4 +1,4 @@
-"""Problems of the node, its cluster and its CAs in plain words, for the home page and for messages."""
+"""Computes the alerts of the node, its cluster and its CAs, for the home page and for notifications."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ from acme_manager.services.settings import Settings
 from acme_manager.services.state.tables import Entries
 from acme_manager.storage.embedded.decisions import CLUSTER, is_about
 
-LEADER = "leader"  # the key of the problem that nobody leads
+LEADER = "leader"
 _READ_ONLY = "Without a leader, certificates can be downloaded, but not requested, renewed or changed."
-PLAIN = "plain callers"  # the key of a problem that people know about, as they are mending it
+PLAIN = "plain callers"  # operators know of this alert, since they are migrating to TLS
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Surroundings:
-    """Everything around certificates that can have a problem."""
+    """The inputs from which system alerts are computed."""
 
     cluster: Cluster
     settings: Settings
@@ -66,41 +66,44 @@ class Surroundings:
 
 
 def troubles(around: Surroundings, budgets: Mapping[str, IssuerBudget], *, all: bool, admin: bool) -> list[Trouble]:
-    """Return the problems, the worst first. Owners get those that affect their certificates, unless they see `all`."""
-    found = [*halting(around, for_owner=not all), *_issuers(around, for_owner=not all)]
+    """Return the system alerts, the most severe first.
+
+    Without `sees_all`, only alerts that affect an owner's certificates are included.
+    """
+    alerts = [*halting(around, for_owner=not all), *_issuers(around, for_owner=not all)]
     if all:
-        found += [*_restored(around), *_members(around), *_dependencies(around)]
-        found += [*_workers(around), *_budgets(budgets), *_backup(around), *_windows(around)]
+        alerts += [*_restored(around), *_members(around), *_dependencies(around)]
+        alerts += [*_workers(around), *_budgets(budgets), *_backup(around), *_windows(around)]
     if admin:
-        found += [*identity_alerts(around.identity_reports.latest()), *_from_before(around)]
-        found += [*_configuration(around), *_plain_http(around), *_callers(around), *_logs(around)]
-    return sorted(found, key=lambda one: one.tone.rank)
+        alerts += [*identity_alerts(around.identity_reports.latest()), *_from_before(around)]
+        alerts += [*_configuration(around), *_plain_http(around), *_callers(around), *_logs(around)]
+    return sorted(alerts, key=lambda alert: alert.tone.rank)
 
 
 def halting(around: Surroundings, *, for_owner: bool = False) -> Iterator[Trouble]:
-    """Yield the alerts that stop all orders and renewals. For `for_owner`, see `known_trouble`."""
+    """Yield the alerts that stop all orders and renewals. `for_owner` selects the wording for non-administrators."""
     yield from _leader(around, for_owner=for_owner)
     yield from _store(around, for_owner=for_owner)
 
 
 def _leader(around: Surroundings, *, for_owner: bool = False) -> Iterator[Trouble]:
-    why = trouble_of(around.cluster)
-    if why is None or _leads_elsewhere(around):
+    error = trouble_of(around.cluster)
+    if error is None or _leads_elsewhere(around):
         return
-    if isinstance(why, WrongStorage):
+    if isinstance(error, WrongStorage):
         key = f"storage of {around.cluster.name}"
-        yield known_trouble(key, why.runbook_key, "This node", why=why, tone=Tone.BAD, for_owner=for_owner)
+        yield known_trouble(key, error.runbook_key, "This node", why=error, tone=Tone.BAD, for_owner=for_owner)
         return
-    runbook_key = "cluster without storage" if isinstance(why, StorageUnavailable) else why.runbook_key or "cluster"
-    detail = f"{as_sentence(why)} {_READ_ONLY}"
+    runbook_key = "cluster without storage" if isinstance(error, StorageUnavailable) else error.runbook_key or "cluster"
+    detail = f"{as_sentence(error)} {_READ_ONLY}"
     yield known_trouble(LEADER, runbook_key, why=detail, tone=Tone.BAD, page="cluster", for_owner=for_owner)
 
 
 def _store(around: Surroundings, *, for_owner: bool) -> Iterator[Trouble]:
-    wrong = around.health.latest.get("storage")
-    if wrong:
+    error = around.health.latest.get("storage")
+    if error:
         detail = (
-            f"{as_sentence(wrong)} Until storage works again, no certificate can be saved, and server-generated "
+            f"{as_sentence(error)} Until storage works again, no certificate can be saved, and server-generated "
             "private keys can't be downloaded. Only certificates in this node's memory can be downloaded."
         )
         denial = around.storage_denial()
@@ -134,19 +137,23 @@ def _issuer_runbook_key(config: IssuerConfig | None, finding: IssuerFinding) -> 
 def _from_before(around: Surroundings) -> Iterator[Trouble]:
     for name, finding in around.issuer_findings.all().items():
         if finding.from_before and finding.new_ca_since is not None:
-            whose = "A certificate" if finding.from_before == 1 else f"{finding.from_before} certificates"
+            subject = "A certificate" if finding.from_before == 1 else f"{finding.from_before} certificates"
             detail = f"Issued before {finding.new_ca_since:%Y-%m-%d %H:%M} UTC."
             since = finding.new_ca_since
             yield known_trouble(
-                f"other CA of {name}", "other CA", whose, name, why=detail, since=since, page="operations"
+                f"other CA of {name}", "other CA", subject, name, why=detail, since=since, page="operations"
             )
 
 
 def _storage_without(around: Surroundings) -> str:
-    """Return what embedded storage says of the nodes that are down, if it misses no other: that is one problem."""
-    down = [one["address"] for one in around.cluster.members() if one.get("state") == "Unhealthy" and "address" in one]
-    said = around.dependencies.all().get(CLUSTER) or ""
-    return said if is_about(said, [parse_seed(one).host for one in down]) else ""
+    """Return embedded storage's error if it concerns only nodes that are down, so that both become one alert."""
+    down = [
+        member["address"]
+        for member in around.cluster.members()
+        if member.get("state") == "Unhealthy" and "address" in member
+    ]
+    error = around.dependencies.all().get(CLUSTER) or ""
+    return error if is_about(error, [parse_seed(member_address).host for member_address in down]) else ""
 
 
 def _members(around: Surroundings) -> Iterator[Trouble]:
@@ -154,14 +161,16 @@ def _members(around: Surroundings) -> Iterator[Trouble]:
     _, _, storage = _storage_without(around).partition(": ")
     for member in members:
         if member.get("trouble") and member["name"] != around.cluster.name:
-            key, name = f"storage of {member['name']}", f"Node {member['name']}"
+            key = f"storage of {member['name']}"
+            name = f"Node {member['name']}"
             yield known_trouble(key, "wrong storage", name, why=member["trouble"], tone=Tone.BAD, page="cluster")
         if member.get("state") == "Unhealthy":
-            key, detail = f"node {member['name']}", storage and f"Embedded storage reports: {storage}"
+            key = f"node {member['name']}"
+            detail = storage and f"Embedded storage reports: {storage}"
             yield known_trouble(key, "node", member["name"], why=detail, since=member.get("heartbeat"), page="cluster")
-    there = {member["name"] for member in members}
-    if gone := [name for name in around.cluster.statistics().get("voters", ()) if name not in there]:
-        yield known_trouble("voters", "node", listed(gone), page="cluster")
+    member_names = {member["name"] for member in members}
+    if missing_voters := [name for name in around.cluster.statistics().get("voters", ()) if name not in member_names]:
+        yield known_trouble("voters", "node", listed(missing_voters), page="cluster")
 
 
 def _leads_elsewhere(around: Surroundings) -> bool:
@@ -173,26 +182,28 @@ def _dependencies(around: Surroundings) -> Iterator[Trouble]:
     if _leads_elsewhere(around):
         detail = f"{as_sentence(around.cluster.why_not())} Write requests to this node fail."
         yield known_trouble("leader elsewhere", "forwarding", why=detail, page="cluster")
-    for part, wrong in around.dependencies.all().items():
-        if wrong and wrong != _storage_without(around):
-            yield known_trouble(part, part, part.partition(" ")[2], why=wrong)
+    for part, error in around.dependencies.all().items():
+        if error and error != _storage_without(around):
+            yield known_trouble(part, part, part.partition(" ")[2], why=error)
 
 
 def _workers(around: Surroundings) -> Iterator[Trouble]:
-    now, led = around.clock.now(), around.cluster.leader() is not None
-    for one in around.worker_runs.all():
-        if one.error or (one.late(now) and (led or not one.leader_only)):
-            why, since = (one.error, one.succeeded) if one.error else ("Its next run is overdue", one.ended)
+    now = around.clock.now()
+    has_leader = around.cluster.leader() is not None
+    for run in around.worker_runs.all():
+        if run.error or (run.late(now) and (has_leader or not run.leader_only)):
+            reason = run.error or "Its next run is overdue"
+            since = run.succeeded if run.error else run.ended
             yield known_trouble(
-                f"worker {one.worker}", "worker", one.title, one.node, why=why, since=since, page="cluster"
+                f"worker {run.worker}", "worker", run.title, run.node, why=reason, since=since, page="cluster"
             )
 
 
 def _backup(around: Surroundings) -> Iterator[Trouble]:
-    note = around.backup.note
-    if note is not None and note.late(around.clock.now()):
-        why = "The scheduled backup is overdue" if note.last else "No backup has succeeded yet"
-        yield known_trouble("backup", "backup", why=why, since=note.last)
+    status = around.backup.note
+    if status is not None and status.late(around.clock.now()):
+        reason = "The scheduled backup is overdue" if status.last else "No backup has succeeded yet"
+        yield known_trouble("backup", "backup", why=reason, since=status.last)
 
 
 def _windows(around: Surroundings) -> Iterator[Trouble]:
@@ -215,8 +226,8 @@ def _configuration(around: Surroundings) -> Iterator[Trouble]:
         yield known_trouble("config.yml", "config.yml", why=around.settings.refused)
     if around.settings.postponed:
         yield known_trouble("restart", "restart", why=around.settings.postponed)
-    if trouble := around.settings.config.locked_out:
-        yield known_trouble("locked out", "locked out", why=f"{trouble.where} {trouble.message}", tone=Tone.BAD)
+    if lockout := around.settings.config.locked_out:
+        yield known_trouble("locked out", "locked out", why=f"{lockout.where} {lockout.message}", tone=Tone.BAD)
 
 
 def _plain_http(around: Surroundings) -> Iterator[Trouble]:
@@ -225,32 +236,38 @@ def _plain_http(around: Surroundings) -> Iterator[Trouble]:
 
 
 def _callers(around: Surroundings) -> Iterator[Trouble]:
-    if (found := around.plain.callers()) or around.plain.is_left_over:
-        rare = "No client has used plain HTTP for a day. Also check jobs that run only weekly or monthly"
-        why = f"These clients use plain HTTP: {listed(found)}" if found else rare
-        yield known_trouble(PLAIN, "plain callers", why=why)
+    callers = around.plain.callers()
+    if callers or around.plain.is_left_over:
+        unused_message = "No client has used plain HTTP for a day. Also check jobs that run only weekly or monthly"
+        reason = f"These clients use plain HTTP: {listed(callers)}" if callers else unused_message
+        yield known_trouble(PLAIN, "plain callers", why=reason)
 
 
 def _logs(around: Surroundings) -> Iterator[Trouble]:
-    """Yield what only logs tell, once for all nodes that say the same. What may have passed already has an end."""
-    found, now = defaultdict[str, dict[str, Warned]](dict), around.clock.now()
-    for node, warned in sorted(around.node_watch.warned().items()):
-        for one in warned:
-            if now < one.until:
-                found[one.text][node] = one
-    for text, said in found.items():
-        last = max(said.values(), key=attrgetter("last"))
-        more: dict[str, Any] = {"since": last.first, "until": None if last.goes_on else last.until, "page": "cluster"}
-        row = last.row if last.row in runbook() else "log"  # a later release may know more
-        yield known_trouble(f"log {text}", row, listed(said), text, why=last.about, **more)
+    """Yield an alert for each warning that only logs report, merged across nodes. Transient warnings have an end."""
+    warnings_by_text = defaultdict[str, dict[str, Warned]](dict)
+    now = around.clock.now()
+    for node, warnings in sorted(around.node_watch.warned().items()):
+        for warning in warnings:
+            if now < warning.until:
+                warnings_by_text[warning.text][node] = warning
+    for text, warnings_by_node in warnings_by_text.items():
+        last = max(warnings_by_node.values(), key=attrgetter("last"))
+        details: dict[str, Any] = {
+            "since": last.first,
+            "until": None if last.goes_on else last.until,
+            "page": "cluster",
+        }
+        runbook_key = last.row if last.row in runbook() else "log"  # a later release may know more
+        yield known_trouble(f"log {text}", runbook_key, listed(warnings_by_node), text, why=last.about, **details)
 
 
 def _budgets(budgets: Mapping[str, IssuerBudget]) -> Iterator[Trouble]:
-    """Yield exhausted rate limits that block all orders at a CA, or all for a domain: one problem per CA."""
+    """Yield one alert for each CA whose exhausted rate limits block all orders, or all orders for a domain."""
     for name, budget in budgets.items():
-        if full := list(_full(budget)):
-            detail = " ".join(detail for detail, _until in full)
-            until = max((until for _detail, until in full if until is not None), default=None)
+        if exhausted := list(_full(budget)):
+            detail = " ".join(detail for detail, _until in exhausted)
+            until = max((until for _detail, until in exhausted if until is not None), default=None)
             yield known_trouble(f"limits of {name}", "rate_limit", name, why=detail, until=until, page="issuers")
 
 
@@ -268,11 +285,11 @@ def _full(budget: IssuerBudget) -> Iterator[tuple[str, datetime | None]]:
 
 
 def leaderless(around: Surroundings) -> Trouble | None:
-    """Return the problem that nobody leads, with what all nodes call it; None if somebody does."""
-    found = next((one for one in _leader(around) if one.key == LEADER), None)
-    return found and replace(found, episode=str(around.cluster.statistics().get("leader_since") or ""))
+    """Return the alert for a cluster without a leader, with an episode ID that all nodes share, or None."""
+    alert = next((candidate for candidate in _leader(around) if candidate.key == LEADER), None)
+    return alert and replace(alert, episode=str(around.cluster.statistics().get("leader_since") or ""))
 
 
 def own_troubles(around: Surroundings) -> Sequence[Trouble]:
-    """Return what only this node can know about itself."""
+    """Return the alerts that only this node can detect about itself."""
     return [*_dependencies(around), *_configuration(around), *_plain_http(around)]

@@ -1,4 +1,4 @@
-"""The alert for a private CA from which tokens can get any identity, although nobody has granted that to them."""
+"""The alert for a private CA from which tokens can get any identity without an explicit grant."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ def unrestricted_ca_alerts(base: Base) -> Iterator[Trouble]:
         return
     unlimited = [token for _, token in base.state.tokens.items() if _may_request_any_name(base, token)]
     for issuer in exposed:
-        entrances = _issuers_leading_to(issuer, issuers)
-        tokens = [token for token in unlimited if any(_may_use(base, token, name) for name in entrances)]
+        usable_via = _issuers_leading_to(issuer, issuers)
+        tokens = [token for token in unlimited if any(_may_use(base, token, name) for name in usable_via)]
         if tokens:
             details = f"These tokens are not limited to specific names: {listed(sorted(map(_describe, tokens)))}"
             yield known_trouble(f"unrestricted CA {issuer}", "unrestricted CA", issuer, why=details, page="tokens")

@@ -24,7 +24,7 @@ from acme_manager.services.runtime.dependencies import Base
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class ProblemServices:
-    """What is wrong, for pages and for messages."""
+    """The services that compute alerts for pages and notifications."""
 
     surroundings: Surroundings
     alerts: Alerts
@@ -43,10 +43,10 @@ def make_problems(  # noqa: PLR0913, PLR0917 one parameter for each source of al
     tlsa: TlsaMonitor,
     acme_clients: AcmeClients,
 ) -> ProblemServices:
-    """Make what finds problems, from all that can have one."""
+    """Create the alert services from all sources of alerts."""
     context = base.context
     context.registry.register(ManualUrlMetric(context.settings, base.ring))
-    surroundings = Surroundings(
+    alert_context = Surroundings(
         cluster=base.ring,
         settings=context.settings,
         clock=context.clock,
@@ -62,7 +62,7 @@ def make_problems(  # noqa: PLR0913, PLR0917 one parameter for each source of al
         identity_reports=IdentityReports(base.ring),
     )
     forecasts = Forecasts(
-        around=surroundings,
+        around=alert_context,
         state=base.state,
         catalogue=catalogue.catalogue,
         tokens=access.tokens,
@@ -73,7 +73,7 @@ def make_problems(  # noqa: PLR0913, PLR0917 one parameter for each source of al
     )
     alerts = Alerts(
         base=base,
-        around=surroundings,
+        around=alert_context,
         tokens=access.tokens,
         budgets=budgets,
         catalogue=catalogue.catalogue,
@@ -86,4 +86,4 @@ def make_problems(  # noqa: PLR0913, PLR0917 one parameter for each source of al
         approvals=access.approvals,
         fetches=activity.fetches,
     )
-    return ProblemServices(surroundings=surroundings, alerts=alerts, forecasts=forecasts)
+    return ProblemServices(surroundings=alert_context, alerts=alerts, forecasts=forecasts)

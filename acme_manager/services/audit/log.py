@@ -1,7 +1,8 @@
-"""The audit log (who did what): the leader writes to the shared map at once, and moves entries to storage in seconds.
+"""The audit log: the leader writes entries to the shared map immediately, and to storage within seconds.
 
-Every node shows the newest thousand entries from its copy of the map, even while storage is unavailable; older ones are
-read from storage. A new leader stores what the previous one has not; a node that was killed, what is still on its disk.
+Every node shows the newest thousand entries from its copy of the map, even while storage is unavailable. Older entries
+are read from storage. A new leader stores the entries that its predecessor has not, and a node that was killed recovers
+the entries on its disk.
 """
 
 from __future__ import annotations
@@ -50,22 +51,24 @@ _STORED = _PREFIX + "stored"  # the number of the newest entry in storage
 _SLOTS = 1000
 _REFILL = 100  # segments read to fill the map when a cluster first starts
 _PAUSES = Pauses(3.0, 30.0)  # between writes to storage; they grow with consecutive failures
-_TICK = 15.0  # seconds between checks whether a minute of refusals is over
-_AFTERWARDS = 60.0  # seconds for which a former leader keeps entries it could not write: it may lead again
-_PATIENCE = 30.0  # seconds for one run
-_LAST_CHANCE = 3.0  # seconds to store pending entries when the node stops
-_MOST_VERIFIED = 10_000  # segments per check
-_NEVER = 2**62  # milliseconds
-_DELIVERED, _FEW = 500, 200  # entries of others to add at a time, and of one's own that may wait meanwhile
+_TICK = 15.0  # between checks whether a minute of counted refusals is over
+_AFTERWARDS = 60.0  # a former leader keeps unwritten entries, since it may lead again
+_PATIENCE = 30.0  # for one run
+_LAST_CHANCE = 3.0
+_MOST_VERIFIED = 10_000
+_NEVER = 2**62
+# Inbox entries to add at a time, and the leader's own entries that may be pending meanwhile.
+_DELIVERED = 500
+_FEW = 200
 
 
 _REMEMBERED = 1000
 
 
 class ObjectOwners:
-    """Knows whose the objects of entries are, so that owners also hear what others do with what is theirs.
+    """Resolves the owner of an entry's object, so that owners can see what others do with their objects.
 
-    It remembers what has just been removed: the entry about that comes later.
+    Recently removed objects are remembered, because the entry about a removal is written afterwards.
     """
 
     def __init__(self, state: State, owner_of_account: Callable[[str], str]) -> None:
@@ -88,10 +91,10 @@ class ObjectOwners:
 
     def owner_of(self, action: str, object: str) -> str:
         """Return the owner of an entry's object; empty if it has none."""
-        finder = self._finders.get(action.partition(".")[0])
-        return finder(object) if finder else ""
+        resolver = self._finders.get(action.partition(".")[0])
+        return resolver(object) if resolver else ""
 
-    # An object may be what a stranger has put into an address, so only what there is has an owner.
+    # An object name may come from an unauthenticated URL, so only existing objects have an owner.
 
     def _of_certificate(self, key: str) -> str:
         return (self._removed.get(key) or "") if self._state.certificates.get(key) is None else _before_slash(key)
@@ -126,7 +129,8 @@ class AuditMetrics:
     """Metrics of the audit log, updated where the events happen."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        name, counter = f"{PREFIX}_audit", partial(Counter, registry=registry)
+        name = f"{PREFIX}_audit"
+        counter = partial(Counter, registry=registry)
         self.noted = counter(f"{name}_entries", "Number of audit log entries recorded, by action", ["action"])
         self.lost = counter(
             f"{name}_entries_lost",
@@ -138,31 +142,39 @@ class AuditMetrics:
             "Failed attempts to store audit log entries. If the number keeps rising, check that storage is reachable "
             "and unsealed",
         )
-        told = "Audit log entries that are not in storage yet"
-        self.waiting = Gauge(f"{name}_entries_waiting", told, registry=registry)
+        help_text = "Audit log entries that are not in storage yet"
+        self.waiting = Gauge(f"{name}_entries_waiting", help_text, registry=registry)
 
 
 class Audit:
-    """Written by the leader, read by all nodes. Enter `following` before use; the leader must also run `__call__`."""
+    """The audit log, written by the leader and read by all nodes.
+
+    Enter `subscribed` before use. The leader must also run `__call__`.
+    """
 
     def __init__(self, base: Base, metrics: AuditMetrics, owners: ObjectOwners) -> None:
-        """Keep beside the certificates what storage can't accept yet."""
-        kept_at, node = base.context.settings.common.rootpath_certificate, base.ring.name
-        self._ring, self._clock, self._metrics, self.owners = base.ring, base.clock, metrics, owners
-        self._segments, self._inbox = AuditSegments(base.storage, base.prefix), AuditInbox(base.storage, base.prefix)
-        self._journal = AuditJournal(kept_at, node)
-        self.outbox = AuditOutbox(self._inbox, outbox_journal(kept_at, node), metrics.failures)
+        """Create the log. Entries that storage can't accept yet are buffered in the local certificate directory."""
+        buffer_dir = base.context.settings.common.rootpath_certificate
+        node = base.ring.name
+        self._ring = base.ring
+        self._clock = base.clock
+        self._metrics = metrics
+        self.owners = owners
+        self._segments = AuditSegments(base.storage, base.prefix)
+        self._inbox = AuditInbox(base.storage, base.prefix)
+        self._journal = AuditJournal(buffer_dir, node)
+        self.outbox = AuditOutbox(self._inbox, outbox_journal(buffer_dir, node), metrics.failures)
         self._repeats = RepeatThrottle()
-        self._unfinished: Sequence[AuditRecord] = ()  # what an earlier process has left on disk
+        self._unfinished: Sequence[AuditRecord] = ()  # left by an earlier process
         self._queue: deque[AuditRecord] = deque()  # not in the map yet
         self._slots: dict[str, AuditRecord] = {}  # by key in the map
         self._newest: int | None = None  # the number of the newest entry; None until it is known
         self._stored = 0
         self._bell = Bell()
         self._writing = trio.Lock()
-        self._left = -math.inf  # trio.current_time() when this node last stopped leading
-        self._look_at = -math.inf  # trio.current_time() when to look for entries of others again
-        self._doubtful = True  # whether some of them may be in the log already
+        self._left = -math.inf  # monotonic
+        self._look_at = -math.inf  # monotonic
+        self._doubtful = True  # whether inbox entries may be in the log already
         metrics.waiting.set_function(lambda: len(self._queue) + len(self._waiting()) + len(self.outbox))
 
     @contextmanager
@@ -173,10 +185,10 @@ class Audit:
             yield
 
     def note(self, *, for_anybody: bool = False, **facts: Any) -> None:
-        """Record an action that has just happened; `facts` are the fields of an AuditRecord. Never raises.
+        """Record an action that has just happened. `fields` are those of an AuditRecord. Never raises.
 
-        Without an `owner`, the entry is that of its object's owner. Repeated failed attempts are counted, and recorded
-        once a minute (domain/audit.py). So is what is `for_anybody`: strangers can do it as often as they like.
+        Without an `owner`, the entry belongs to its object's owner. Repeated failures are counted, and recorded once a
+        minute (domain/audit.py). So are `is_unauthenticated` actions, which anyone can repeat at will.
         """
         if not facts.get("owner"):
             facts["owner"] = self.owners.owner_of(facts["action"], facts.get("object", ""))
@@ -185,12 +197,15 @@ class Audit:
             self._take(entry)
 
     def note_own(self, action: str, object: str, *, detail: str = "") -> None:
-        """As the leader, record something that this program did automatically."""
+        """As the leader, record an action that the server took automatically."""
         if self._ring.leads():
             self.note(actor=SYSTEM, action=action, object=object, detail=detail)
 
     async def run(self) -> None:
-        """On every node: hand over to the leader what this one has done, and record what was counted. Never returns."""
+        """Deliver this node's entries to the leader, and record throttled entries.
+
+        Runs on every node; never returns.
+        """
         async with background(self.outbox.run):
             try:
                 while True:
@@ -201,13 +216,13 @@ class Audit:
                 self._take_repeated(stopping=True)
 
     def _take_repeated(self, *, stopping: bool = False) -> None:
-        """Record what was only counted, once its time is over, or if the node stops."""
+        """Record the counted repetitions whose period is over, or all of them if the node stops."""
         for entry in self._repeats.due(_NEVER if stopping else milliseconds(self._clock.now())):
             self._take(entry)
 
     def recent(self, action: str) -> Sequence[AuditRecord]:
-        """Return what this node knows of an action: of the newest entries, those about it."""
-        return [one for one in self._slots.values() if one.action == action]
+        """Return the entries with this action among the newest entries in the shared map."""
+        return [entry for entry in self._slots.values() if entry.action == action]
 
     async def search(self, query: AuditSearch, *, limit: int, before: str = "") -> AuditPage:
         """Return a page of matches, newest first; `before` is the cursor of the last page. Raises InvalidRequest.
@@ -222,27 +237,28 @@ class Audit:
         return await self._segments.verify(begin, most)
 
     async def forget_old(self, keep: float) -> None:
-        """As the leader, delete entries from storage that are older than `keep` seconds.
+        """As the leader, delete stored entries that are older than `retention_seconds`.
 
         Raises StorageUnavailable, StorageDenied, StaleVersion.
         """
         if self._ring.leads():
-            before = milliseconds(self._clock.passed() - timedelta(seconds=keep))
+            cutoff = milliseconds(self._clock.passed() - timedelta(seconds=keep))
             async with self._writing:
-                gone = await self._segments.purge(before)
-            if gone:
-                _log.info("old audit log entries removed", segments=gone)
+                purged_count = await self._segments.purge(cutoff)
+            if purged_count:
+                _log.info("old audit log entries removed", segments=purged_count)
 
     async def __call__(self, _term: int) -> None:
         """As the leader, store pending entries for as long as this node leads. Never returns."""
-        pauses, self._doubtful = iter(_PAUSES), True
+        delays = iter(_PAUSES)
+        self._doubtful = True
         try:
             while True:
                 stored = await self._tried()
                 if stored is not None:
-                    pauses = iter(_PAUSES)
+                    delays = iter(_PAUSES)
                 if stored != 0:  # after its first entry, a burst is stored together
-                    await trio.sleep(next(pauses))
+                    await trio.sleep(next(delays))
                 if stored is not None:
                     with trio.move_on_after(_TICK):
                         await self._bell.wait()
@@ -274,14 +290,14 @@ class Audit:
         with suppress(Unavailable):
             while self._queue and self._newest is not None:
                 entry = attrs.evolve(self._queue[0], number=self._newest + 1)
-                there = self._slots.get(_slot(entry))
+                overwritten = self._slots.get(_slot(entry))
                 self._put(entry)
                 self._queue.popleft()
-                if there is not None and there.number > self._stored:
-                    self._drop(there)
+                if overwritten is not None and overwritten.number > self._stored:
+                    self._drop(overwritten)
 
     def _drop(self, entry: AuditRecord) -> None:
-        """Give up an entry, since too many are waiting."""
+        """Log and count an entry that is lost because too many are waiting."""
         self._metrics.lost.inc()
         _log.error(
             "audit log entry dropped before it was stored: too many entries are waiting for storage. This log line "
@@ -290,7 +306,7 @@ class Audit:
         )
 
     async def _tried(self) -> int | None:
-        """Do one run; return how many entries it stored, or None if it failed."""
+        """Store the pending entries, and return their number, or None on failure."""
         try:
             async with self._writing:
                 return await self._turn()
@@ -312,24 +328,24 @@ class Audit:
 
     async def _turn(self) -> int:
         self._take_repeated()
-        delivered = await self._delivered()
-        if self._newest is not None and not (delivered or self._unfinished or self._queue or self._waiting()):
+        inbox_batches = await self._delivered()
+        if self._newest is not None and not (inbox_batches or self._unfinished or self._queue or self._waiting()):
             return 0
-        done = 0
+        stored_count = 0
         with trio.fail_after(_PATIENCE):
             await self._ring.confirm()
             head = await self._segments.head()
             await self._catch_up(head)
             self._stored = min(self._stored, head.entry)  # storage may have gone back in time
             if self._unfinished:
-                lost = await self._recover(head, self._unfinished)
+                recovered = await self._recover(head, self._unfinished)
                 self._unfinished = ()
-                if lost:
-                    told = "found unsaved audit log entries from before the restart on disk, storing them now"
-                    _log.warning(told, entries=len(lost))
-            for one in reversed(delivered):  # each goes before the others
-                for entry in await self._recover(head, one.entries, doubtful=self._doubtful or one.again):
-                    if not entry.node:  # then no node has logged it: it is about a command
+                if recovered:
+                    message = "found unsaved audit log entries from before the restart on disk, storing them now"
+                    _log.warning(message, entries=len(recovered))
+            for batch in reversed(inbox_batches):  # each goes before the others
+                for entry in await self._recover(head, batch.entries, doubtful=self._doubtful or batch.again):
+                    if not entry.node:  # a command's entry, which no node has logged
                         self._tell(entry)
             self._publish()
             packed = self._ring.format() >= formats.COMPACT
@@ -343,23 +359,23 @@ class Audit:
                         self._give_up(waiting[0], error)
                         continue
                 self._settle(waiting, stored, head.entry)
-                done += len(stored)
-            await self._inbox.remove(delivered)
+                stored_count += len(stored)
+            await self._inbox.remove(inbox_batches)
         self._doubtful = False
-        return done
+        return stored_count
 
     async def _delivered(self) -> Sequence[LeftEntries]:
-        """Return what others have left for the log, if it is time to look, and there is room for it."""
+        """Return batches from the inbox, if a read is due and few of the leader's own entries are pending."""
         if trio.current_time() < self._look_at or len(self._queue) + len(self._waiting()) > _FEW:
             return ()
-        found: Sequence[LeftEntries] = ()
+        batches: Sequence[LeftEntries] = ()
         with trio.move_on_after(_PATIENCE):
-            found = await self._inbox.find(_DELIVERED)
+            batches = await self._inbox.find(_DELIVERED)
         self._look_at = trio.current_time() + _TICK
-        if sum(len(one.entries) for one in found) >= _DELIVERED:  # there are more
+        if sum(len(batch.entries) for batch in batches) >= _DELIVERED:  # there are more
             self._look_at = trio.current_time()
             self._bell.ring()
-        return found
+        return batches
 
     def _give_up(self, entry: AuditRecord, error: RecordTooLarge) -> None:
         """Leave out an entry that storage will never accept, so that it does not hold up the others."""
@@ -388,7 +404,7 @@ class Audit:
                 entries = entries[: len(entries) // 2]
 
     async def _catch_up(self, head: Head) -> None:
-        """Learn what is in storage; when a cluster first starts, fill the map with the newest entries."""
+        """Update the newest entry number from storage. After a cold start, fill the map with the newest entries."""
         if not self._slots and head.entry:
             for entry in (await self._segments.newest(head, head.entry - _SLOTS, _REFILL))[-_SLOTS:]:
                 self._put(entry)
@@ -398,23 +414,23 @@ class Audit:
     async def _recover(
         self, head: Head, entries: Sequence[AuditRecord], *, doubtful: bool = True
     ) -> Sequence[AuditRecord]:
-        """Queue entries, without those that are in storage, or in the map on its way there; return the others."""
+        """Queue and return the entries that are not yet in storage, in the map or in the queue."""
         if doubtful and entries:
             times = [entry.at for entry in entries]
             stored = await self._segments.around(head, min(times), max(times))
-            known = {attrs.evolve(entry, number=0) for entry in (*stored, *self._slots.values(), *self._queue)}
-            entries = [entry for entry in entries if attrs.evolve(entry, number=0) not in known]
+            existing = {attrs.evolve(entry, number=0) for entry in (*stored, *self._slots.values(), *self._queue)}
+            entries = [entry for entry in entries if attrs.evolve(entry, number=0) not in existing]
         self._queue.extendleft(reversed(entries))
         return entries
 
     def _settle(self, waiting: Sequence[AuditRecord], stored: Sequence[AuditRecord], upto: int) -> None:
         """Mark numbers up to `upto` as stored; an entry that has one of them but is not in storage gets a new one."""
-        there = {entry.number: entry for entry in stored}
+        stored_by_number = {entry.number: entry for entry in stored}
         for entry in waiting:
-            if entry.number <= upto and there.get(entry.number) != entry:
+            if entry.number <= upto and stored_by_number.get(entry.number) != entry:
                 self._queue.append(attrs.evolve(entry, number=0))
-                if entry.number in there:
-                    self._put(there[entry.number])
+                if entry.number in stored_by_number:
+                    self._put(stored_by_number[entry.number])
                 else:
                     self._ring.remove(_slot(entry))
         self._mark(upto)

@@ -1,7 +1,4 @@
-"""Entries on their way to the audit log: on this node's disk, and from those who can't write it.
-
-These are commands, and nodes that don't lead. The leader adds their entries.
-"""
+"""Buffers audit entries on this node's disk, and delivers those of commands and followers to the leader."""
 
 from __future__ import annotations
 
@@ -39,16 +36,16 @@ _log = structlog.get_logger(__name__)
 
 
 class AuditJournal:
-    """What is not in storage yet, on disk (`common.rootpath_certificate`), so that a killed node loses nothing.
+    """Buffers unstored entries on disk (`common.rootpath_certificate`), so that a killed node loses none.
 
-    The shared map has the same entries, but it is gone with the last node. The file is readable only by the server's
-    user, with one entry a line. Disk errors are only logged. Nothing waits for the disk itself: a power cut can still
+    The shared map has the same entries, but is lost with the last node. The file has one entry per line, and is
+    readable only by the server's user. Disk errors are only logged. Writes are not synced, so a power cut can still
     lose the entries of the last seconds.
     """
 
     def __init__(self, root: Path | None, node: str) -> None:
         self._path = None if root is None else root / ".acme-manager" / f"audit-{quote(node, safe='')}.jsonl"
-        self.holds = 0  # entries
+        self.holds = 0
 
     def add(self, entry: AuditRecord) -> None:
         """Append an entry."""
@@ -56,16 +53,16 @@ class AuditJournal:
             self.holds += 1
 
     def keep(self, entries: Collection[AuditRecord]) -> None:
-        """Drop everything but these entries."""
+        """Replace the file's content with these entries."""
         if self._path is None or not (entries or self.holds):
             return
-        beside = self._path.with_suffix(".new")
+        temporary_path = self._path.with_suffix(".new")
         try:
-            beside.unlink(missing_ok=True)
+            temporary_path.unlink(missing_ok=True)
             if not entries:
                 self._path.unlink(missing_ok=True)
-            elif self._written(beside, entries):
-                beside.replace(self._path)
+            elif self._written(temporary_path, entries):
+                temporary_path.replace(self._path)
             else:
                 return
             self.holds = len(entries)
@@ -78,14 +75,14 @@ class AuditJournal:
             )
 
     def read(self) -> Sequence[AuditRecord]:
-        """Return what an earlier process has left."""
+        """Return the entries that an earlier process has left in the file."""
         if self._path is None:
             return ()
-        found = []
+        entries = []
         try:
             for line in self._path.read_bytes().splitlines():
                 try:
-                    found.append(entry_from_json(json.loads(line)))
+                    entries.append(entry_from_json(json.loads(line)))
                 except (ValueError, TypeError) as error:  # the last line may have been cut off
                     _log.warning(
                         "an entry in the local buffer file of the audit log can't be read and was skipped; a crash "
@@ -102,8 +99,8 @@ class AuditJournal:
                 path=str(self._path),
                 error=str(error),
             )
-        self.holds = len(found)
-        return found
+        self.holds = len(entries)
+        return entries
 
     def _written(self, path: Path, entries: Iterable[AuditRecord]) -> bool:
         """Append entries to a file, all or none; return whether that worked."""
@@ -125,15 +122,16 @@ class AuditJournal:
         return True
 
 
-_TOGETHER = 5.0  # seconds for which entries are collected
-_PAUSE = 30.0  # seconds after storage did not take them
-_MOST = 200  # entries in a delivery
+_TOGETHER = 5.0
+_PAUSE = 30.0
+_MOST = 200
 _MOST_WAITING = 10_000
-_PATIENCE, _LAST_CHANCE = 30.0, 3.0  # seconds for storage to answer: usually, and when the node stops
+_PATIENCE = 30.0
+_LAST_CHANCE = 3.0
 
 
 class LeftEntries(msgspec.Struct, frozen=True):
-    """Entries that were left together, and where. `again`: they may have been left before."""
+    """A batch of entries in the inbox, and its storage key. A `redelivered` batch may contain duplicates."""
 
     key: str
     entries: Sequence[AuditRecord]
@@ -142,62 +140,64 @@ class LeftEntries(msgspec.Struct, frozen=True):
 
 @attrs.frozen(eq=False, repr=False)
 class AuditInbox:
-    """Entries that commands and nodes that don't lead leave in storage, where the leader finds them.
+    """A folder in storage where commands and followers put audit entries for the leader.
 
-    `prefix` is that of certificates. All methods raise what storage does, unless they say otherwise.
+    `prefix` is the storage path of certificates. Methods raise the errors of Storage, unless they say otherwise.
     """
 
     storage: Storage
     prefix: str
 
     async def leave(self, entries: Sequence[AuditRecord], *, again: bool = False) -> None:
-        """Leave entries for the leader; `again` if it may have got them already."""
+        """Store entries for the leader. Set `redelivered` if the leader may have received them already."""
         key = keys.AUDIT_INBOX.at(self.prefix, f"{entries[0].at}-{secrets.token_hex(8)}")  # the oldest first
         record = {"owner": RECORD_OWNER, "again": again, "entries": [entry_to_json(entry) for entry in entries]}
         await self.storage.put(key, record, expected=0)
 
     async def find(self, most: int) -> Sequence[LeftEntries]:
-        """Return the oldest deliveries, until they have `most` entries or more in all. Never raises."""
-        found: list[LeftEntries] = []
+        """Return the oldest batches, until they contain at least `max_entries` entries. Never raises."""
+        batches: list[LeftEntries] = []
         try:
             for key in sorted(await self.storage.list(keys.AUDIT_INBOX.at(self.prefix))):
                 record = (await self.storage.get(key)).value or {}
-                found.append(LeftEntries(key, entries_of(record), bool(record.get("again"))))
-                most -= len(found[-1].entries)
+                batches.append(LeftEntries(key, entries_of(record), bool(record.get("again"))))
+                most -= len(batches[-1].entries)
                 if most <= 0:
                     break
         except Unavailable as error:  # they are safe where they are
             _log.debug("can't read audit log entries from other nodes and commands, will retry", error=str(error))
-        return found
+        return batches
 
     async def remove(self, deliveries: Sequence[LeftEntries]) -> None:
-        """Remove what is in the log now."""
-        for one in deliveries:
-            await self.storage.purge(one.key)
+        """Delete batches that are in the log now."""
+        for batch in deliveries:
+            await self.storage.purge(batch.key)
 
 
 def outbox_journal(root: Path | None, node: str) -> AuditJournal:
-    """Return what a node has on disk to deliver. Others may add to it while its server is stopped."""
+    """Return the disk buffer of a node's outbox. Commands may append to it while the server is stopped."""
     return AuditJournal(root, f"{node}-outbox")
 
 
 class AuditOutbox:
-    """Delivers what a node has done without leading, such as handing out a private key, to the leader's inbox.
+    """Delivers a follower's audit entries, such as downloads of private keys, to the leader's inbox.
 
-    Until then, it is also on this node's disk.
+    Until then, the entries are also buffered on this node's disk.
     """
 
     def __init__(self, inbox: AuditInbox, journal: AuditJournal, failures: Counter) -> None:
-        self.inbox, self._journal, self._failures = inbox, journal, failures
+        self.inbox = inbox
+        self._journal = journal
+        self._failures = failures
         self._waiting: deque[AuditRecord] = deque()
-        self._again = 0  # how many of them may have been delivered already
+        self._again = 0  # of the first pending entries
         self._bell = Bell()
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def add(self, entry: AuditRecord) -> bool:
-        """Deliver an entry soon. Returns False if there is no room for it."""
+        """Queue an entry for delivery. Return False if the queue is full."""
         if len(self._waiting) >= _MOST_WAITING:
             return False
         self._waiting.append(entry)
@@ -206,27 +206,29 @@ class AuditOutbox:
         return True
 
     async def run(self) -> None:
-        """Deliver what an earlier process has left, and then all that comes. Never returns."""
+        """Deliver the entries that an earlier process has left, and then all new entries. Never returns."""
         new = set(self._waiting)
-        left = [entry for entry in self._journal.read() if entry not in new]
-        self._waiting.extendleft(reversed(left))
-        self._again = len(left)
+        recovered = [entry for entry in self._journal.read() if entry not in new]
+        self._waiting.extendleft(reversed(recovered))
+        self._again = len(recovered)
         try:
             while True:
                 if not self._waiting:
                     await self._bell.wait()
-                await trio.sleep(_TOGETHER if await self._deliver(_PATIENCE) else _PAUSE)
+                delivered = await self._deliver(_PATIENCE)
+                await trio.sleep(_TOGETHER if delivered else _PAUSE)
         finally:
             with trio.CancelScope(shield=True):
                 await self._deliver(_LAST_CHANCE)
 
     async def _deliver(self, patience: float) -> bool:
-        """Deliver everything; return whether that worked."""
+        """Deliver all pending entries, and return whether that succeeded."""
         try:
             with trio.fail_after(patience):
                 while batch := list(islice(self._waiting, _MOST)):
-                    again, self._again = self._again > 0, max(self._again, len(batch))
-                    await self.inbox.leave(batch, again=again)
+                    redelivered = self._again > 0
+                    self._again = max(self._again, len(batch))
+                    await self.inbox.leave(batch, again=redelivered)
                     self._again -= len(batch)
                     for _ in batch:
                         self._waiting.popleft()
@@ -244,21 +246,23 @@ class AuditOutbox:
         return True
 
 
-_LOGIN = Path("/proc/self/loginuid")  # who has logged in, whoever they have become since
+_LOGIN = Path("/proc/self/loginuid")  # the user who logged in, even after su or sudo
 _NOBODY = 2**32 - 1
 _BEFORE = ("SUDO_USER", "DOAS_USER")
 _FAILED = 500
-_STORAGE_STARTS, _GLANCE = 20.0, 0.5  # seconds
+_STORAGE_STARTS = 20.0
+_GLANCE = 0.5
 
 
 def user(environ: Mapping[str, str], login: Path = _LOGIN) -> str:
-    """Return who runs this program, and who they were before they became that user."""
+    """Return the user who runs this program, preceded by the original user after su, sudo or doas."""
     uid = os.getresuid()[2]  # commands of root act as the server's user, and keep theirs as the saved one
-    before = next((environ[name] for name in _BEFORE if environ.get(name)), "")
+    original_user = next((environ[name] for name in _BEFORE if environ.get(name)), "")
     with suppress(OSError, ValueError):
-        if (logged_in := int(login.read_text())) != _NOBODY:
-            before = _name(logged_in)
-    return _name(uid) if before in {"", _name(uid)} else f"{before} as {_name(uid)}"
+        login_uid = int(login.read_text())
+        if login_uid != _NOBODY:
+            original_user = _name(login_uid)
+    return _name(uid) if original_user in {"", _name(uid)} else f"{original_user} as {_name(uid)}"
 
 
 def _name(uid: int) -> str:
@@ -270,7 +274,7 @@ def _name(uid: int) -> str:
 
 @attrs.frozen
 class HostCommand:
-    """A command, like `backup`, and what it does."""
+    """Describes a server command, such as `backup`, for the audit log."""
 
     command: str
     action: str
@@ -294,7 +298,7 @@ class HostCommand:
 
 @asynccontextmanager
 async def noted(vault: VaultConfig, command: HostCommand) -> AsyncIterator[None]:
-    """Have the audit log say what the block does, also if it fails. If that can't be noted, only a line says so."""
+    """Record the command in the block in the audit log, even if it fails. A failure to record is only logged."""
     try:
         yield
     except Exception as error:
@@ -304,20 +308,20 @@ async def noted(vault: VaultConfig, command: HostCommand) -> AsyncIterator[None]
 
 
 async def leave(vault: VaultConfig, entry: AuditRecord) -> None:
-    """Leave an entry for the leader, as soon as storage takes it: one that was just restored needs a moment."""
-    trouble = ""
+    """Put an entry into the leader's inbox, with retries: storage that was just restored needs a moment to start."""
+    last_error = ""
     with trio.move_on_after(_STORAGE_STARTS):
         while True:
             try:
                 async with open_vault(vault, CollectorRegistry()) as storage:
-                    await AuditInbox(storage, vault.certificate_prefix).leave([entry], again=bool(trouble))
+                    await AuditInbox(storage, vault.certificate_prefix).leave([entry], again=bool(last_error))
                     return
             except AcmeManagerError as error:
-                trouble = str(error)
+                last_error = str(error)
             await trio.sleep(_GLANCE)
     _log.error(
         "can't record this command in the audit log: storage did not accept the entry. Check that storage is "
         "reachable and unsealed, and record the command manually if you need a complete audit trail",
         action=entry.action,
-        error=trouble,
+        error=last_error,
     )

@@ -28,10 +28,10 @@ from acme_manager.util.concurrency import together
 _log = structlog.get_logger(__name__)
 
 _AT_ONCE = 4
-_BATCH = 32  # segments in memory at a time
-_MOST_REPEATED = 64  # segments searched for entries that an earlier leader may have stored
-_SLACK = 60_000  # milliseconds by which the clocks of two leaders may differ
-_MOST_PURGED = 200  # per step; a leader that dies during a step may leave as many behind for the next one to remove
+_BATCH = 32  # in memory at a time
+_MOST_REPEATED = 64  # searched for entries that an earlier leader may have stored
+_SLACK = 60_000
+_MOST_PURGED = 200  # per step; a leader that dies in a step may leave as many to its successor
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,30 +47,34 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AuditSegments:
-    """Any node may read; only the leader writes. All methods raise StorageUnavailable and StorageDenied."""
+    """Stores the audit log as a hash chain of segments.
+
+    Any node may read; only the leader writes. All methods raise StorageUnavailable and StorageDenied.
+    """
 
     def __init__(self, storage: Storage, prefix: str) -> None:
-        self._storage, self._prefix = storage, prefix
+        self._storage = storage
+        self._prefix = prefix
 
     async def head(self) -> Head:
-        """Return which segments there are."""
-        found = await self._storage.get(keys.AUDIT_HEAD.at(self._prefix))
+        """Return the head record, which says which segments exist."""
+        secret = await self._storage.get(keys.AUDIT_HEAD.at(self._prefix))
         try:
-            if found.value is not None:
-                return replace(head_from_json(found.value), version=found.version)
+            if secret.value is not None:
+                return replace(head_from_json(secret.value), version=secret.version)
         except ValueError as error:
             _log.error(
                 "the index of the audit log is unreadable, and is being rebuilt from the stored entries. No action is "
                 "needed unless this recurs",
                 error=str(error),
             )
-        return replace(await self._listed(), version=found.version)
+        return replace(await self._listed(), version=secret.version)
 
     async def append(self, head: Head, entries: Sequence[AuditRecord]) -> tuple[Head, Sequence[AuditRecord]]:
-        """Store entries as the next segment; return the new head, and the entries in that segment.
+        """Store entries as the next segment, and return the new head and the entries in that segment.
 
-        These differ if an earlier leader wrote the segment but did not update the head. Raises StaleVersion if somebody
-        else has changed the head in the meantime.
+        The entries differ if an earlier leader wrote the segment but did not update the head. Raises StaleVersion if
+        another writer has changed the head in the meantime.
         """
         number = head.last + 1
         record: Mapping[str, Any] = segment_of(number, head.digest, entries)
@@ -78,24 +82,25 @@ class AuditSegments:
         try:
             await self._storage.put(key, record, expected=0)
         except StaleVersion:
-            found = (await self._storage.get(key)).value
-            tell = _log.info if found else _log.warning  # usual after a crash, unless somebody has deleted it
-            tell("segment of the audit log already exists, using its entries", segment=number)
-            record, entries = found or {}, entries_of(found)
+            existing = (await self._storage.get(key)).value
+            log = _log.info if existing else _log.warning  # usual after a crash, unless it was deleted
+            log("segment of the audit log already exists, using its entries", segment=number)
+            record = existing or {}
+            entries = entries_of(existing)
         newest = max((entry.number for entry in entries), default=0)
-        sealed = digest(record) if record else head.digest
-        new = await self._write(replace(head, last=number, digest=sealed, entry=max(head.entry, newest)))
-        _log.info("audit log stored", segment=new.last, digest=new.digest, entries=len(entries))
-        return new, entries
+        segment_digest = digest(record) if record else head.digest
+        new_head = await self._write(replace(head, last=number, digest=segment_digest, entry=max(head.entry, newest)))
+        _log.info("audit log stored", segment=new_head.last, digest=new_head.digest, entries=len(entries))
+        return new_head, entries
 
     async def newest(self, head: Head, down_to: int, most: int = _MOST_REPEATED) -> Sequence[AuditRecord]:
-        """Return the newest segments' entries, in order: back to number `down_to`, but from at most `most` segments."""
-        found: list[AuditRecord] = []
+        """Return the newest entries in order, back to number `down_to`, from at most `max_segments` segments."""
+        entries: list[AuditRecord] = []
         number = head.last
-        while number >= max(head.first, head.last - most + 1) and (not found or found[0].number > down_to):
-            found = [*await self.entries(number), *found]
+        while number >= max(head.first, head.last - most + 1) and (not entries or entries[0].number > down_to):
+            entries = [*await self.entries(number), *entries]
             number -= 1
-        return found
+        return entries
 
     async def entries(self, number: int) -> Sequence[AuditRecord]:
         """Return the entries of one segment; none if it no longer exists."""
@@ -112,8 +117,12 @@ class AuditSegments:
         return [entry for entries in await self.page(newest, max(oldest, head.first)) for entry in entries]
 
     async def locate(self, head: Head, fits: Callable[[AuditRecord], bool]) -> int:
-        """Return the last segment whose first entry fits (fitting ones come first); below `head.first` if none does."""
-        low, high = head.first, head.last
+        """Return the last segment whose first entry satisfies `predicate`; a number below `head.first` if none does.
+
+        Segments that satisfy the predicate must precede all others.
+        """
+        low = head.first
+        high = head.last
         while low <= high:
             middle = (low + high) // 2
             entries = await self.entries(middle)
@@ -124,7 +133,7 @@ class AuditSegments:
         return high
 
     async def verify(self, begin: int, most: int) -> Verdict:
-        """Check the chain from segment `begin` on, for at most `most` segments."""
+        """Check the hash chain from `first_segment` on, for at most `max_segments` segments."""
         await self._storage.get_current(keys.AUDIT_HEAD.at(self._prefix))  # else the newest could seem to be missing
         head = await self.head()
         begin = max(begin, head.first)
@@ -146,25 +155,27 @@ class AuditSegments:
             segments=check.segments,
             entries=check.entries,
             next=0 if end == head.last else end + 1,
-            breaks=tuple(one for one in check.breaks if one.segment >= first),
+            breaks=tuple(chain_break for chain_break in check.breaks if chain_break.segment >= first),
             digest=head.digest,
         )
 
     async def purge(self, before: int) -> int:
         """Remove segments that only have entries from before that time (Unix milliseconds); return how many."""
         head = await self.head()
-        number, sealed = head.first, head.before
+        number = head.first
+        chain_digest = head.before
         while number < min(head.last, head.first + _MOST_PURGED):  # the last one stays: the next one is chained to it
             record = await self._record(number)
             if any(entry.at >= before for entry in entries_of(record)):
                 break
-            number, sealed = number + 1, "" if record is None else digest(record)
+            number += 1
+            chain_digest = "" if record is None else digest(record)
         if number == head.first:
             return 0
         # Update the head first, so that purged segments are never reported as missing.
-        await self._write(replace(head, first=number, before=sealed))
-        doomed = range(max(1, head.first - _MOST_PURGED), number)
-        await together(self._storage.purge, list(map(self._key, doomed)), at_once=_AT_ONCE)
+        await self._write(replace(head, first=number, before=chain_digest))
+        obsolete = range(max(1, head.first - _MOST_PURGED), number)
+        await together(self._storage.purge, list(map(self._key, obsolete)), at_once=_AT_ONCE)
         return number - head.first
 
     async def _record(self, number: int) -> Mapping[str, Any] | None:
@@ -182,13 +193,16 @@ class AuditSegments:
         )
 
     async def _listed(self) -> Head:
-        """Derive the head from the segments, if it is unreadable or missing: not written yet, or removed by hand."""
-        own = keys.AUDIT_HEAD.at(self._prefix)
-        found = [key for key in await self._storage.list(keys.AUDIT_SEGMENT.at(self._prefix)) if key != own]
-        numbers = sorted(int(name) for key in found if (name := key.rpartition("/")[2]).isdecimal())
+        """Derive the head from the segments, if it is unreadable, not written yet, or was manually removed."""
+        head_path = keys.AUDIT_HEAD.at(self._prefix)
+        segment_paths = [
+            key for key in await self._storage.list(keys.AUDIT_SEGMENT.at(self._prefix)) if key != head_path
+        ]
+        numbers = sorted(int(name) for key in segment_paths if (name := key.rpartition("/")[2]).isdecimal())
         if not numbers:
             return Head()
-        oldest, newest = await self._record(numbers[0]), await self._record(numbers[-1])
+        oldest = await self._record(numbers[0])
+        newest = await self._record(numbers[-1])
         return Head(
             first=numbers[0],
             before=str((oldest or {}).get("before", "")),
@@ -199,9 +213,9 @@ class AuditSegments:
 
 
 _SEGMENTS_AT_ONCE = 16
-_MOST_SEGMENTS = 128  # read by one search
-_MORE_SLACK = 3600 * 1000  # likewise, so that a search misses nothing
-_RUN = 100  # entries; fewer may be older than those before them, if their node was away before it stored them
+_MOST_SEGMENTS = 128
+_MORE_SLACK = 3600 * 1000  # allows for clock skew, so that a search misses nothing
+_RUN = 100  # a shorter run of old entries may come from a node that stored them late
 
 Place = tuple[int, int]  # an entry's number and time: after lost writes, a number may occur twice
 
@@ -224,7 +238,9 @@ class _Search:
     """The progress of one search."""
 
     def __init__(self, query: AuditSearch, limit: int, before: str) -> None:
-        self._query, self._limit, self._before = query, limit, before
+        self._query = query
+        self._limit = limit
+        self._before = before
         self._end = _place(before)
         self.found: list[AuditRecord] = []
         self._last: AuditRecord | None = None  # the last entry examined
@@ -232,7 +248,9 @@ class _Search:
     @property
     def number(self) -> float:
         """The highest entry number that is still to be examined."""
-        return self._last.number if self._last is not None else self._end[0] if self._end else float("inf")
+        if self._last is not None:
+            return self._last.number
+        return self._end[0] if self._end else float("inf")
 
     def look_at(self, entries: Iterable[AuditRecord]) -> bool:
         """Collect the matches among entries, newest first, and return whether the page is full."""
@@ -249,10 +267,15 @@ class _Search:
     def result(self, *, complete: bool, trouble: str = "") -> AuditPage:
         """Return the page as collected so far."""
         last = self._last
-        cursor = "" if complete else self._before if last is None else f"{last.number}.{last.at}"
+        if complete:
+            cursor = ""
+        elif last is None:
+            cursor = self._before
+        else:
+            cursor = f"{last.number}.{last.at}"
         back_to = 0 if last is None else last.at
         # Entries of other nodes are numbered when they arrive here.
-        entries = sorted(self.found, key=lambda one: (one.at, one.number), reverse=True)
+        entries = sorted(self.found, key=lambda entry: (entry.at, entry.number), reverse=True)
         return AuditPage(entries=entries, cursor=cursor, complete=complete, back_to=back_to, trouble=trouble)
 
 
@@ -260,19 +283,19 @@ async def search(
     recent: Sequence[AuditRecord], segments: AuditSegments, query: AuditSearch, *, limit: int, before: str
 ) -> AuditPage:
     """Search `recent` entries, newest first, and then storage. Raises InvalidRequest."""
-    on_its_way = _Search(query, limit, before)
-    if on_its_way.look_at(recent):
-        return on_its_way.result(complete=False)
+    progress = _Search(query, limit, before)
+    if progress.look_at(recent):
+        return progress.result(complete=False)
     if recent and (recent[-1].number == 1 or _all_earlier(recent[-_RUN:], query)):
-        return on_its_way.result(complete=True)
+        return progress.result(complete=True)
     try:
-        return await _search_storage(on_its_way, segments, query, recent[-1].number if recent else float("inf"))
+        return await _search_storage(progress, segments, query, recent[-1].number if recent else float("inf"))
     except (StorageUnavailable, StorageDenied) as error:
-        return on_its_way.result(complete=False, trouble=str(error))
+        return progress.result(complete=False, trouble=str(error))
 
 
 async def _search_storage(on_its_way: _Search, segments: AuditSegments, query: AuditSearch, known: float) -> AuditPage:
-    """Search storage for entries with numbers below `known`; the others have been examined already."""
+    """Search storage for entries with numbers below `below_number`. Newer entries have been examined already."""
     head = await segments.head()
     number = await _start(on_its_way, segments, query, head, known)
     end = max(head.first, number - _MOST_SEGMENTS + 1)
@@ -304,7 +327,7 @@ def _place(cursor: str) -> Place | None:
     if not cursor:
         return None
     number, dot, at = cursor.partition(".")
-    if not (dot and all(one.isascii() and one.isdigit() and len(one) < 20 for one in (number, at))):
+    if not (dot and all(field.isascii() and field.isdigit() and len(field) < 20 for field in (number, at))):
         raise InvalidRequest(
             "'cursor' must come from an earlier response: send that response's 'cursor' unchanged, or omit 'cursor' "
             "for the first page",

@@ -8,16 +8,17 @@ from acme_manager.ports.acme_clients import AcmeClients
 from acme_manager.services.audit.log import Audit, AuditMetrics, ObjectOwners
 from acme_manager.services.runtime.dependencies import Base
 
-_UPKEEP_INTERVAL = 3600.0  # seconds
+_UPKEEP_INTERVAL = 3600.0
 
 
 def make_audit(base: Base, acme_clients: AcmeClients) -> Audit:
-    """Make the log."""
-    context, duties = base.context, base.duties
+    """Create the audit log, and register its background tasks."""
+    context = base.context
+    tasks = base.duties
     owners = ObjectOwners(base.state, acme_clients.owner_of_account)
     audit = Audit(base, AuditMetrics(context.registry), owners)
-    duties.follow(audit.following)
-    forget_old = partial(audit.forget_old, context.flags.audit_keep)
-    duties.always.run(audit.run, duties.leading.worker(_UPKEEP_INTERVAL, "audit upkeep", forget_old))
-    duties.terms.append(audit)
+    tasks.follow(audit.following)
+    purge_expired = partial(audit.forget_old, context.flags.audit_keep)
+    tasks.always.run(audit.run, tasks.leading.worker(_UPKEEP_INTERVAL, "audit upkeep", purge_expired))
+    tasks.terms.append(audit)
     return audit

@@ -1,4 +1,4 @@
-"""Looks whether this node works, with its plugins and DNS providers, and has everything that it watches looked at."""
+"""Checks this node's plugins and DNS providers, and registers the monitors of storage and of the clock."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from acme_manager.services.runtime.readiness import (
 )
 from acme_manager.storage.login import SecretIdLife
 
-_SHORT_INTERVAL = 10.0  # for looks that ask nobody
+_SHORT_INTERVAL = 10.0  # for probes without network requests
 _INTERVAL = 60.0
 _SECRET_ID_INTERVAL = 3600.0
 
@@ -55,28 +55,35 @@ class Plugins(msgspec.Struct, frozen=True):
 
 @attrs.frozen(eq=False, repr=False)
 class ProviderWatch:
-    """Every node looks, as each may have to lead."""
+    """Checks the DNS providers and plugins. Runs on every node, because each may become the leader."""
 
     base: Base
 
     async def look(self) -> Findings:
-        """Return the parts `dns <provider>` and `plugin <name>` of `/ready`."""
-        found: dict[str, str | None] = {}
+        """Return the components `dns <provider>` and `plugin <name>` of `/ready`."""
+        results: dict[str, str | None] = {}
         for plugin in self.base.context.settings.common.plugins:
             part = f"{'dns' if plugin.type == DNS else 'plugin'} {plugin.name}"
-            found[part] = await self.base.context.plugins.refusal(plugin) or None
+            results[part] = await self.base.context.plugins.refusal(plugin) or None
         for use in await self._uses():
             part = f"dns {use.provider}"
-            found[part] = found.get(part) or await self._trouble(use)
-        return found
+            results[part] = results.get(part) or await self._trouble(use)
+        return results
 
     async def _uses(self) -> Sequence[Use]:
-        """Return what the configuration uses, and what certificates have chosen themselves."""
-        config, certificates = self.base.context.settings.config, self.base.state.certificates
-        chosen = {one.dns_challenge: one.key async for one in certificates.each() if one.dns_challenge}
+        """Return the DNS providers that the configuration uses, and those that individual certificates select."""
+        config = self.base.context.settings.config
+        certificates = self.base.state.certificates
+        chosen = {
+            certificate.dns_challenge: certificate.key
+            async for certificate in certificates.each()
+            if certificate.dns_challenge
+        }
         named = ((key, provider_in(challenge, config.dns_credentials)) for challenge, key in chosen.items())
-        own = (Use(("certificate", key, "dns_challenge"), name, config.environ) for key, name in named if name)
-        return (*uses_of(config), *own)
+        certificate_uses = (
+            Use(("certificate", key, "dns_challenge"), name, config.environ) for key, name in named if name
+        )
+        return (*uses_of(config), *certificate_uses)
 
     async def _trouble(self, use: Use) -> str | None:
         try:
@@ -93,16 +100,17 @@ class ProviderWatch:
 def watch_external_storage(
     base: Base, life_of_secret_id: Callable[[], Awaitable[SecretIdLife | None]], *looks: Look
 ) -> None:
-    """Look whether the storage that people keep themselves needs them soon."""
-    context, duties = base.context, base.duties
-    ending = partial(monitors.secret_id, life_of_secret_id, context.clock, duties.dependencies.ends)
-    left = partial(monitors.left_storage, context.flags.config_path, base.state.certificates)
-    duties.watch(_SECRET_ID_INTERVAL, "secret ID", ending)
-    duties.watch(_SHORT_INTERVAL, "deletions", *looks)
-    duties.watch(_INTERVAL, "storage move", left, once_loaded=True)
+    """Register the monitors for a Vault that the operator runs."""
+    context = base.context
+    tasks = base.duties
+    check_secret_id = partial(monitors.secret_id, life_of_secret_id, context.clock, tasks.dependencies.ends)
+    check_abandoned_storage = partial(monitors.left_storage, context.flags.config_path, base.state.certificates)
+    tasks.watch(_SECRET_ID_INTERVAL, "secret ID", check_secret_id)
+    tasks.watch(_SHORT_INTERVAL, "deletions", *looks)
+    tasks.watch(_INTERVAL, "storage move", check_abandoned_storage, once_loaded=True)
 
 
 def look_after_clock(base: Base, storage: StorageClock, jumped: Callable[[], None]) -> None:
-    """Compare this node's clock with that of storage and others, and call `jumped` when it was set."""
-    watch = ClockWatch(base.context.clock, storage, base.ring, jumped)
-    base.duties.watch(_SHORT_INTERVAL, "clock", watch.look)
+    """Compare this node's clock with those of storage and other nodes, and call `on_jump` when it jumps."""
+    monitor = ClockWatch(base.context.clock, storage, base.ring, jumped)
+    base.duties.watch(_SHORT_INTERVAL, "clock", monitor.look)

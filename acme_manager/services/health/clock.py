@@ -18,53 +18,59 @@ from acme_manager.services.state.tables import Fact
 from acme_manager.util.clock import SystemClock
 
 _log = structlog.get_logger(__name__)
-_TELL_EVERY = 60.0  # seconds between two of these
+_TELL_EVERY = 60.0
 _SHAPE = re.compile(rb"\d{1,11}")
-_FRESH = 180.0  # seconds for which one counts: then its node is gone, or too busy
+_FRESH = 180.0  # after that, the node is gone or too busy
 
 StorageClock = Callable[[float], datetime | None]
-"""What storage's clock shows, if storage has answered within so many seconds."""
+"""Returns storage's current time, if storage has responded within the given number of seconds."""
 
 
 class _Told(msgspec.Struct, frozen=True):
-    """What another node has published. `at` is the monotonic time at which it came; None: it may be old."""
+    """A time published by another node. `at` is monotonic; None means that the reading may be old."""
 
     text: bytes
     at: float | None = None
 
 
 class ClockWatch:
-    """Compares this node's clock with the monotonic one, which nobody can set, with storage's, and with other nodes'.
+    """Compares this node's wall clock with the monotonic clock, with storage's clock, and with other nodes' clocks.
 
-    A wrong clock is not corrected here. What it has done by then is undone where dates are read (domain/clock_skew.py),
-    and nothing is destroyed on its word alone (`Clock.passed`). `jumped` is called when the clock was set, or
-    the machine has slept.
+    A wrong clock is not corrected here. Its effects are undone where dates are read (domain/clock_skew.py), and nothing
+    is deleted on the wall clock's evidence alone (`Clock.passed`). `on_jump` is called when the clock was set, or the
+    machine was suspended.
     """
 
     def __init__(self, clock: SystemClock, storage: StorageClock, ring: RingPort, jumped: Callable[[], None]) -> None:
-        self._clock, self._storage, self._shown = clock, storage, Fact(ring, CLOCK)
+        self._clock = clock
+        self._storage = storage
+        self._shown = Fact(ring, CLOCK)
         self._steps = ClockSteps()
         self._looked = self._told = float("-inf")
         self._nodes: dict[str, _Told] = {}
         self._jumped = jumped
 
     async def look(self) -> Findings:
-        """Return the part `clock` of `/ready`, which is there only if somebody has to do something."""
-        now, at, since = trio.current_time(), self._clock.now(), self._looked
+        """Return the component `clock` of `/ready`, which exists only if the clock is skewed."""
+        now = trio.current_time()
+        wall_time = self._clock.now()
+        since = self._looked
         self._looked = now
         if now >= self._told + _TELL_EVERY:
             self._told = now
-            self._shown.tell(b"%d" % at.timestamp())
-        if step := self._steps.step(at.timestamp(), now):
+            self._shown.tell(b"%d" % wall_time.timestamp())
+        if step := self._steps.step(wall_time.timestamp(), now):
             self._jump(step)
-            since = now  # what others have said before a sleep is old
+            since = now  # readings from before a suspend are stale
         others = dict(self._others(now, since))
         self._clock.look(now, others.values())
-        off = {name: (at - other).total_seconds() for name, other in others.items()}
-        said = [f"{_in_words(seconds)} the clock of {name}" for name, seconds in off.items() if abs(seconds) > SKEW]
-        if not said:
+        offsets = {name: (wall_time - other).total_seconds() for name, other in others.items()}
+        descriptions = [
+            f"{_in_words(seconds)} the clock of {name}" for name, seconds in offsets.items() if abs(seconds) > SKEW
+        ]
+        if not descriptions:
             return {}
-        return {CLOCK: f"this node's clock is {', and '.join(said)}"}
+        return {CLOCK: f"this node's clock is {', and '.join(descriptions)}"}
 
     def _jump(self, step: float) -> None:
         _log.warning(
@@ -79,17 +85,17 @@ class ClockWatch:
         self._jumped()
 
     def _others(self, now: float, since: float) -> Iterator[tuple[str, datetime]]:
-        """Yield the names of other clocks, and what they show now."""
+        """Yield the name and the current time of each other clock."""
         if (storage := self._storage(now - since)) is not None:
             yield "storage", storage
-        shown = {name: text for name, text in self._shown.others().items() if _SHAPE.fullmatch(text)}
-        self._nodes = {name: told for name, told in self._nodes.items() if name in shown}
-        for name, text in shown.items():
-            told = self._nodes.setdefault(name, _Told(text))
-            if told.text != text:
-                told = self._nodes[name] = _Told(text, now)
-            if told.at is not None and now < told.at + _FRESH:
-                yield name, datetime.fromtimestamp(int(text) + now - told.at, UTC)
+        published = {name: text for name, text in self._shown.others().items() if _SHAPE.fullmatch(text)}
+        self._nodes = {name: reading for name, reading in self._nodes.items() if name in published}
+        for name, text in published.items():
+            reading = self._nodes.setdefault(name, _Told(text))
+            if reading.text != text:
+                reading = self._nodes[name] = _Told(text, now)
+            if reading.at is not None and now < reading.at + _FRESH:
+                yield name, datetime.fromtimestamp(int(text) + now - reading.at, UTC)
 
 
 def _in_words(seconds: float) -> str:

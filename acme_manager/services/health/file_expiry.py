@@ -24,35 +24,40 @@ from acme_manager.util.files import state_of_files
 from acme_manager.util.pki_files import PkiFile, leaf_first
 
 _PART = "expiry "
-_SERVER, _VAULT = "server certificate", "storage.vault.url"
+_SERVER = "server certificate"
+_VAULT = "storage.vault.url"
 Shown = Callable[[], bytes]
-_NOTICE = timedelta(days=60)  # for a CA: everything that it has issued has to be replaced before
-_MANY = 10  # CAs in a file: one that has more is a collection, of which nobody uses all
+_NOTICE = timedelta(days=60)  # everything that the CA has issued must be replaced first
+_MANY = 10  # a file with more is a bundle, whose CAs are not all in use
 
 
 def _certificate_files(config: Config, flags: Flags) -> Iterator[tuple[str, Path]]:
-    """Yield all files with certificates that a server reads, each after the setting that names it."""
+    """Yield the setting and the path of each certificate file that a server reads."""
     tls = config.tls.with_flags(flags)
-    own = {_SERVER: tls.cert_file, "CA of clients": tls.client_ca_file, "storage.vault.ca_file": config.vault.ca_file}
-    yield from ((name, file) for name, file in own.items() if file is not None)
+    server_files = {
+        _SERVER: tls.cert_file,
+        "CA of clients": tls.client_ca_file,
+        "storage.vault.ca_file": config.vault.ca_file,
+    }
+    yield from ((name, file) for name, file in server_files.items() if file is not None)
     for steps, file in trusted_files(config.issuers, config.ui):
         yield ".".join(map(str, steps)), file
-    for one in filter(None, config.environ.get("LEGO_CA_CERTIFICATES", "").split(os.pathsep)):
-        yield "LEGO_CA_CERTIFICATES", Path(one)
+    for path in filter(None, config.environ.get("LEGO_CA_CERTIFICATES", "").split(os.pathsep)):
+        yield "LEGO_CA_CERTIFICATES", Path(path)
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
 class ExpiryWatch:
-    """Reads the certificates in configured files, the server's own and the CAs that it trusts, and what Vault shows.
+    """Monitors the expiry of the server's certificate, the trusted CAs, and the certificate that Vault presents.
 
-    A file that can't be read is reported by whoever uses it.
+    An unreadable file is reported by the component that uses it.
     """
 
     settings: Settings
     flags: Flags
     clock: Clock
     registry: CollectorRegistry
-    ends: dict[str, float]  # Dependencies.ends
+    ends: dict[str, float]  # shared with DependencyHealthTracker
     vault: Shown
     _ends: Gauge = attrs.field(init=False)
 
@@ -63,10 +68,11 @@ class ExpiryWatch:
         return Gauge(name, help, ["setting"], registry=self.registry)
 
     async def look(self) -> Findings:
-        """Return a part `expiry <setting>` of `/ready` for each file that somebody has to do something about."""
-        found, now = dict[str, str | None](), self.clock.now()
+        """Return a component `expiry <setting>` of `/ready` for each file with an expiring or expired certificate."""
+        results = dict[str, str | None]()
+        now = self.clock.now()
         self._ends.clear()
-        for part in [one for one in self.ends if one.startswith(_PART)]:
+        for part in [name for name in self.ends if name.startswith(_PART)]:
             del self.ends[part]
         for setting, path in (*_certificate_files(self.settings.config, self.flags), (_VAULT, None)):
             if path is None:
@@ -75,22 +81,26 @@ class ExpiryWatch:
                 certificates = await trio.to_thread.run_sync(_certificates_in, setting, path, state_of_files(path))
             if not certificates:
                 continue
-            last = max(one.not_valid_after_utc for one in certificates)
-            self._ends.labels(setting).set(last.timestamp())
-            self.ends[_PART + setting] = last.timestamp()
+            latest_expiry = max(certificate.not_valid_after_utc for certificate in certificates)
+            self._ends.labels(setting).set(latest_expiry.timestamp())
+            self.ends[_PART + setting] = latest_expiry.timestamp()
             notice = SOON if setting in {_SERVER, _VAULT} else _NOTICE
-            if ending := [one for one in certificates if _is_due(one, certificates, now, notice)]:
+            if expiring := [
+                certificate for certificate in certificates if _is_due(certificate, certificates, now, notice)
+            ]:
                 where = (
                     f"in {path}" if path else "and without this certificate of Vault, nothing can be stored or renewed"
                 )
-                found[_PART + setting] = f"{', '.join(_end_of(one, now) for one in ending)}, {where}"
-        return found
+                results[_PART + setting] = (
+                    f"{', '.join(_end_of(certificate, now) for certificate in expiring)}, {where}"
+                )
+        return results
 
 
-@lru_cache(64)  # it is read anew when its `_state` has changed
+@lru_cache(64)  # a changed `_state` makes it read the file again
 def _certificates_in(setting: str, path: Path, _state: object) -> tuple[x509.Certificate, ...]:
-    found = _read(path.read_bytes)
-    return tuple(leaf_first(found)[:1]) if setting == _SERVER else found
+    certificates = _read(path.read_bytes)
+    return tuple(leaf_first(certificates)[:1]) if setting == _SERVER else certificates
 
 
 def _read(source: Shown) -> tuple[x509.Certificate, ...]:
@@ -101,7 +111,7 @@ def _read(source: Shown) -> tuple[x509.Certificate, ...]:
 
 
 def _is_due(one: x509.Certificate, among: Sequence[x509.Certificate], now: datetime, notice: timedelta) -> bool:
-    """Return whether a certificate ends soon or has ended, unless a collection has others that are valid."""
+    """Return whether a certificate expires soon or has expired, unless it is in a large bundle with valid others."""
     if len(among) > _MANY and any(other.not_valid_after_utc > now + _NOTICE for other in among):
         return False
     end = one.not_valid_after_utc
@@ -109,6 +119,7 @@ def _is_due(one: x509.Certificate, among: Sequence[x509.Certificate], now: datet
 
 
 def _end_of(one: x509.Certificate, now: datetime) -> str:
-    names, end = one.subject.get_attributes_for_oid(NameOID.COMMON_NAME), one.not_valid_after_utc
+    names = one.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    end = one.not_valid_after_utc
     subject = str(names[0].value) if names else one.subject.rfc4514_string()
     return f"'{subject}' {'expires' if end > now else 'expired'} on {end:%-d %b %Y}"

@@ -1,6 +1,6 @@
-"""The issuer health checker: is each CA available, and is our account there valid?
+"""Checks that each CA is available, and that the account there is valid.
 
-It also warns of what the CA is going to refuse: a profile that it has withdrawn is noticed long before the renewals.
+Also warns of orders that the CA will refuse: a withdrawn profile is detected long before the renewals.
 """
 
 from __future__ import annotations
@@ -25,21 +25,30 @@ from acme_manager.util.concurrency import Bell, ending_after
 
 _log = structlog.get_logger(__name__)
 
-_PATIENCE = 60.0  # seconds for one CA
+_PATIENCE = 60.0
 
 
 class IssuerHealth:
-    """The checks of all CAs, on every node. An unavailable CA delays neither the other checks nor any other work."""
+    """Checks all CAs, on every node. An unavailable CA delays neither the other checks nor any other work."""
 
     def __init__(self, issuers: Issuers, findings: IssuerFindings, store: CertificateStore, changed: Bell) -> None:
-        self._issuers, self._findings, self._store, self._state = issuers, findings, store, store.state
-        self._changed, self.asking = changed, False  # what rings for another check; whether one is under way
-        self.unfinished = False  # whether a check needed our account there, and storage was unavailable
-        self._counted = store.state.certificates.changes  # when they were last counted
+        self._issuers = issuers
+        self._findings = findings
+        self._store = store
+        self._state = store.state
+        # triggers another check
+        self._changed = changed
+        self.asking = False
+        self.unfinished = False  # a check needed the account while storage was unavailable
+        self._counted = store.state.certificates.changes
 
     async def check_all(self) -> None:
-        """Check all CAs in parallel, until one has changed: the next run is not to wait for those that are away."""
-        self.unfinished, self.asking = False, True
+        """Check all CAs in parallel.
+
+        A change of the issuers cancels the run, so the next need not wait for timeouts.
+        """
+        self.unfinished = False
+        self.asking = True
         try:
             with trio.CancelScope() as self._changed.interrupts:
                 async with trio.open_nursery() as nursery:
@@ -49,20 +58,23 @@ class IssuerHealth:
             self.asking = False
 
     async def recount(self) -> None:
-        """Count the certificates again that findings warn of, if any has changed. That asks no CA."""
-        changed, self._counted = self._state.certificates.changes != self._counted, self._state.certificates.changes
-        for name, before in self._findings.all().items() if changed else ():
-            if not (before.withdrawn or before.from_before or before.own_end):
+        """Update the certificate counts in issuer warnings if a certificate has changed, without contacting a CA."""
+        changed = self._state.certificates.changes != self._counted
+        self._counted = self._state.certificates.changes
+        if not changed:
+            return
+        for name, previous in self._findings.all().items():
+            if not (previous.withdrawn or previous.from_before or previous.own_end):
                 continue
-            used, from_before, own_end = await self._look_through(name, before.new_ca_since)
-            withdrawn = {profile: used[profile] for profile in before.withdrawn if used[profile]}
-            now = replace(before, withdrawn=withdrawn, from_before=from_before, own_end=own_end)
-            if self._findings.get(name) is before:  # else it was checked meanwhile
-                self._findings.put(name, now)
+            profile_counts, from_before, own_end = await self._look_through(name, previous.new_ca_since)
+            withdrawn = {profile: profile_counts[profile] for profile in previous.withdrawn if profile_counts[profile]}
+            updated = replace(previous, withdrawn=withdrawn, from_before=from_before, own_end=own_end)
+            if self._findings.get(name) is previous:  # else it was checked meanwhile
+                self._findings.put(name, updated)
 
     async def _check(self, name: str, issuer: Issuer) -> None:
         error: AcmeManagerError | None = None
-        needs = dict[str, Any]()
+        details = dict[str, Any]()
         try:
             with ending_after(
                 _PATIENCE,
@@ -73,54 +85,67 @@ class IssuerHealth:
                 await issuer.check(scope.deadline)
                 facts = await issuer.facts(scope.deadline)
                 since = from_milliseconds(facts.new_ca_since) if facts.new_ca_since else None
-                used, from_before, own_end = await self._look_through(name, since)
+                profile_counts, from_before, own_end = await self._look_through(name, since)
                 # A CA that lists no profiles at all may accept them nevertheless.
-                withdrawn = {one: used[one] for one in used if facts.profiles and one not in facts.profiles}
-                needs = {"from_before": from_before, "new_ca_since": since, "own_end": own_end, "withdrawn": withdrawn}
+                withdrawn = {
+                    profile: profile_counts[profile]
+                    for profile in profile_counts
+                    if facts.profiles and profile not in facts.profiles
+                }
+                details = {
+                    "from_before": from_before,
+                    "new_ca_since": since,
+                    "own_end": own_end,
+                    "withdrawn": withdrawn,
+                }
         except StorageUnavailable:
             self.unfinished = True  # which says nothing about the CA
             return
-        except AcmeManagerError as found:
-            error = found
+        except AcmeManagerError as check_error:
+            error = check_error
         if self._issuers.has(name, issuer):  # else it was replaced meanwhile: the result is not about its successor
-            before = self._findings.get(name)
-            known, warned = (before.error, before.warning) if before else ("", "")
-            now = self._findings.note(name, error, **needs)
-            if now.error not in {"", known}:
+            previous = self._findings.get(name)
+            previous_error = previous.error if previous else ""
+            previous_warning = previous.warning if previous else ""
+            current = self._findings.note(name, error, **details)
+            if current.error not in {"", previous_error}:
                 _log.warning(
                     "issuer unavailable: its certificates can't be issued or renewed. Fix the cause shown in the "
                     "error field; the Issuers page shows the issuer's status",
                     issuer=name,
-                    error=now.error,
-                    told=now.cause,
+                    error=current.error,
+                    told=current.cause,
                 )
-            if known and now.ok:
+            if previous_error and current.ok:
                 _log.info("issuer healthy again", issuer=name)
-            if now.warning not in {"", warned}:
+            if current.warning not in {"", previous_warning}:
                 _log.warning(
                     "renewals with this issuer will fail; fix the cause given in 'reason'",
                     issuer=name,
-                    reason=now.warning,
-                    told=now.warning_key,
+                    reason=current.warning,
+                    told=current.warning_key,
                 )
 
     async def _look_through(self, name: str, since: datetime | None) -> tuple[Counter[str], int, datetime | None]:
-        """Look through an issuer's certificates; `since` is when it began to use this CA, if there was another before.
+        """Scan an issuer's certificates. `new_ca_since` is when the issuer switched to this CA, if it did.
 
-        Return the profiles that they have, with their numbers; how many are from the CA before; and when the CA's own
-        certificate expires, if that has cut the newest certificate from it short.
+        Return the certificate count of each profile, the number of certificates from the previous CA, and the expiry of
+        the CA's own certificate if that shortened the newest certificate.
         """
-        profiles, from_before, newest = Counter[str](), 0, None
-        began = 0 if since is None else milliseconds(since)
-        async for one in self._state.certificates.each():
-            if one.issuer == one.next_issuer == name and one.profile:
-                profiles[one.profile] += 1
-            if one.actual_issuer == name:
-                from_before += one.issued_at < began
-                if newest is None or one.issued_at > newest.issued_at:
-                    newest = one
-        if newest is not None and newest.issued_at >= began:
+        profiles = Counter[str]()
+        previous_ca_count = 0
+        newest = None
+        switched_at = 0 if since is None else milliseconds(since)
+        async for certificate in self._state.certificates.each():
+            if certificate.issuer == certificate.next_issuer == name and certificate.profile:
+                profiles[certificate.profile] += 1
+            if certificate.actual_issuer == name:
+                if certificate.issued_at < switched_at:
+                    previous_ca_count += 1
+                if newest is None or certificate.issued_at > newest.issued_at:
+                    newest = certificate
+        if newest is not None and newest.issued_at >= switched_at:
             with suppress(AcmeManagerError, ValueError):
                 stored = await self._store.read(newest.id)
-                return profiles, from_before, cut_short(stored.cert + stored.ca_issuer)
-        return profiles, from_before, None
+                return profiles, previous_ca_count, cut_short(stored.cert + stored.ca_issuer)
+        return profiles, previous_ca_count, None

@@ -29,14 +29,14 @@ from acme_manager.services.runtime.readiness import (
 )
 
 _MONITOR_INTERVAL_SECONDS = 60.0
-_HEALTH_INTERVAL = 5.0  # seconds; pages show the latest result
-_UNWELL = timedelta(minutes=1)  # until a CA that was unavailable is asked again
+_HEALTH_INTERVAL = 5.0  # pages show the latest result
+_UNWELL = timedelta(minutes=1)
 _BACKUP_INTERVAL = 300.0  # a run reads one record
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class HealthServices:
-    """What works, and what does not."""
+    """The services that report the health of this node."""
 
     health: Health
     storage_denial: LatestDenial
@@ -53,46 +53,58 @@ def make_health(
     storage_denial: LatestDenial,
     restored: Look,
 ) -> HealthServices:
-    """Make the checks. `restored` tells whether storage was restored from a snapshot."""
-    context, ring, state, duties = base.context, base.ring, base.state, base.duties
-    settings, findings, changed = context.settings, context.findings, context.issuers_changed
-    always = duties.always
+    """Create the health checks. `rollback_probe` reports whether storage was restored from a snapshot."""
+    context = base.context
+    ring = base.ring
+    state = base.state
+    tasks = base.duties
+    settings = context.settings
+    findings = context.findings
+    issuers_changed = context.issuers_changed
+    node_tasks = tasks.always
 
-    async def of_storage() -> Findings:
+    async def probe_storage() -> Findings:
         return {"storage": await in_time(storage_health)}
 
-    async def others() -> Findings:
-        issuer_findings = {f"issuer {name}": found.error or None for name, found in findings.all().items()}
-        return {**describe_ring(ring), **duties.dependencies.told(), **issuer_findings}
+    async def probe_cluster_and_dependencies() -> Findings:
+        issuer_findings = {f"issuer {name}": finding.error or None for name, finding in findings.all().items()}
+        return {**describe_ring(ring), **tasks.dependencies.told(), **issuer_findings}
 
-    health = Health({"state": state.health, "ring": partial(check_ring, ring)}, [of_storage, others, restored])
-    issuers = IssuerHealth(base.issuers, findings, store, changed)
+    health = Health(
+        {"state": state.health, "ring": partial(check_ring, ring)},
+        [probe_storage, probe_cluster_and_dependencies, restored],
+    )
+    issuers = IssuerHealth(base.issuers, findings, store, issuers_changed)
 
     backup = LatestBackup(context.registry, base.storage, base.prefix)
 
-    async def look_at_health() -> None:
-        before = health.latest.get("storage", "not known yet")
+    async def refresh_health() -> None:
+        previous_storage_error = health.latest.get("storage", "not known yet")
         if await health.look():
             activity.signals.announce(CLUSTER)
         await issuers.recount()
         now = context.clock.now()
-        unwell = [one for one in findings.all().values() if not one.ok and now >= one.checked_at + _UNWELL]
-        if (unwell and not issuers.asking) or (before and issuers.unfinished and not health.latest["storage"]):
-            changed.ring()
+        due_for_recheck = [
+            finding for finding in findings.all().values() if not finding.ok and now >= finding.checked_at + _UNWELL
+        ]
+        if (due_for_recheck and not issuers.asking) or (
+            previous_storage_error and issuers.unfinished and not health.latest["storage"]
+        ):
+            issuers_changed.ring()
 
-    always.every(_HEALTH_INTERVAL, "health", look_at_health)
-    always.every(context.flags.check_issuer_interval, "issuer health", issuers.check_all, changed)
-    duties.again.append(changed)
-    duties.watch(_MONITOR_INTERVAL_SECONDS, "DNS providers", ProviderWatch(base).look)
+    node_tasks.every(_HEALTH_INTERVAL, "health", refresh_health)
+    node_tasks.every(context.flags.check_issuer_interval, "issuer health", issuers.check_all, issuers_changed)
+    tasks.again.append(issuers_changed)
+    tasks.watch(_MONITOR_INTERVAL_SECONDS, "DNS providers", ProviderWatch(base).look)
     absent = partial(monitors.absent_members, settings, ring, Lasting(ABSENT))
     differing = partial(monitors.differing_issuers, ring, activity.node_watch, Lasting(ROLLOUT))
-    duties.watch(_MONITOR_INTERVAL_SECONDS, "members", absent, differing, partial(monitors.encryption, ring))
-    duties.watch(_MONITOR_INTERVAL_SECONDS, "strangers", partial(monitors.strangers, ring))
-    always.run(duties.once_loaded(always.worker(_BACKUP_INTERVAL, "last backup", backup.look)))
+    tasks.watch(_MONITOR_INTERVAL_SECONDS, "members", absent, differing, partial(monitors.encryption, ring))
+    tasks.watch(_MONITOR_INTERVAL_SECONDS, "strangers", partial(monitors.strangers, ring))
+    node_tasks.run(tasks.once_loaded(node_tasks.worker(_BACKUP_INTERVAL, "last backup", backup.look)))
     return HealthServices(
         health=health,
         storage_denial=storage_denial,
-        dependencies=duties.dependencies,
+        dependencies=tasks.dependencies,
         plugins=Plugins(context),
         backup=backup,
     )

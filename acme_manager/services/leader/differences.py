@@ -1,4 +1,4 @@
-"""Differences found by a comparison with storage: as a value, as metrics, and for a day after a restored snapshot."""
+"""Reports the differences between storage and the shared map: as a result, as metrics, and as a rollback notice."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ _log = structlog.get_logger(__name__)
 
 _KEY = "setback"
 _SHOWN = timedelta(days=1)
-_MOST = 20  # keys in each list: all lists must fit into one entry of the shared map
-_NAMED = 3  # of them, in a sentence
+_MOST = 20  # all lists must fit into one entry of the shared map
+_NAMED = 3
 _WORDS = {
     "back": "that reappeared after deletion or revocation",
     "older": "reverted to an older version",
@@ -32,9 +32,9 @@ _WORDS = {
 
 
 class Resync(msgspec.Struct, kw_only=True):
-    """One comparison: how much is in storage, what of it the shared map did not know, and how long it took.
+    """The result of one comparison with storage: record counts, differences from the shared map, and duration.
 
-    Certificates are listed by key (`owner/issuer/domain`, `owner/name`), tokens by id.
+    Certificates are listed by key (`owner/issuer/domain`, `owner/name`), tokens by ID.
     """
 
     certificates: int = 0
@@ -47,17 +47,17 @@ class Resync(msgspec.Struct, kw_only=True):
 
     @property
     def kinds(self) -> Iterator[tuple[str, int, list[str], list[str]]]:
-        """Each kind of record: how many there are, which were changed, and which are gone."""
+        """For each kind of record: its name, its count, the changed keys and the deleted keys."""
         yield "certificate", self.certificates, self.certificates_changed, self.certificates_gone
         yield "token", self.tokens, self.tokens_changed, self.tokens_gone
 
     @property
     def figures(self) -> dict[str, int]:
-        """What people are told about it."""
-        found = dict[str, int]()
-        for kind, there, changed, gone in self.kinds:
-            found |= {f"{kind}s": there, f"{kind}s that differed": len(changed) + len(gone)}
-        return found
+        """The result as statistics for display."""
+        stats = dict[str, int]()
+        for kind, count, changed, deleted in self.kinds:
+            stats |= {f"{kind}s": count, f"{kind}s that differed": len(changed) + len(deleted)}
+        return stats
 
 
 class ResyncMetrics:
@@ -65,9 +65,10 @@ class ResyncMetrics:
 
     def __init__(self, registry: CollectorRegistry) -> None:
         prefix = "acme_manager_storage_resync"
-        gauge, counter = partial(Gauge, registry=registry), partial(Counter, registry=registry)
-        told = "Unix time at which this node, as the leader, last compared the cluster state with storage"
-        self._last = gauge(f"{prefix}_last_success_timestamp_seconds", told)
+        gauge = partial(Gauge, registry=registry)
+        counter = partial(Counter, registry=registry)
+        help_text = "Unix time at which this node, as the leader, last compared the cluster state with storage"
+        self._last = gauge(f"{prefix}_last_success_timestamp_seconds", help_text)
         self._seconds = gauge(
             f"{prefix}_duration_seconds",
             "Seconds taken by the last check of the in-memory certificates and tokens against storage",
@@ -77,26 +78,26 @@ class ResyncMetrics:
             "Secrets covered by the last check of the in-memory certificates and tokens against storage",
             ["kind"],
         )
-        told = "Times that storage went back to an older state, for example because a snapshot was restored"
-        self.rollbacks = counter("acme_manager_storage_setbacks", told)
-        told = "Differences between storage and the cluster state that were found and resolved"
-        self._changes = counter(f"{prefix}_changes", told, ["kind", "change"])
+        help_text = "Times that storage went back to an older state, for example because a snapshot was restored"
+        self.rollbacks = counter("acme_manager_storage_setbacks", help_text)
+        help_text = "Differences between storage and the cluster state that were found and resolved"
+        self._changes = counter(f"{prefix}_changes", help_text, ["kind", "change"])
 
     def note(self, done: Resync) -> None:
         """Record a successful comparison."""
         self._last.set_to_current_time()
         self._seconds.set(done.seconds)
-        for kind, there, changed, gone in done.kinds:
-            self._found.labels(kind).set(there)
+        for kind, count, changed, deleted in done.kinds:
+            self._found.labels(kind).set(count)
             self._changes.labels(kind, "changed").inc(len(changed))
-            self._changes.labels(kind, "gone").inc(len(gone))
+            self._changes.labels(kind, "gone").inc(len(deleted))
 
 
 class DifferingKeys(msgspec.Struct, frozen=True, kw_only=True):
-    """How many records of a kind differ in one way, and the first of them: certificates by key, tokens by id."""
+    """The number of records of a kind that differ in one way, and the first certificate keys or token IDs."""
 
     kind: str  # certificate, token
-    change: str  # a key of _WORDS
+    change: str  # a key of _CHANGE_DESCRIPTIONS
     count: int
     keys: tuple[str, ...]
 
@@ -106,7 +107,7 @@ class DifferingKeys(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StorageRollback(msgspec.Struct, frozen=True, kw_only=True):
-    """One time that storage went back."""
+    """A detected rollback of storage, with the records that differ."""
 
     at: datetime
     found: tuple[DifferingKeys, ...]
@@ -117,42 +118,43 @@ class StorageRollback(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StorageRollbacks:
-    """The latest rollback of storage, in the shared map."""
+    """Keeps the latest rollback of storage in the shared map."""
 
     def __init__(self, shared: SharedMap, clock: Clock) -> None:
         self._entries = Entries(shared, _KEY, StorageRollback)
         self._clock = clock
 
     async def report(self, known: Mapping[str, Collection[str]], done: Resync) -> None:
-        """As the leader, tell everybody what a comparison has found. `known`: the keys before it, by kind."""
-        found = tuple(_differences(known, done))
-        first = tuple(replace(some, keys=some.keys[:_MOST]) for some in found)
-        rollback = StorageRollback(at=self._clock.now(), found=first)
+        """As the leader, log and publish a rollback. `previous_keys` are the keys before the comparison, by kind."""
+        differences = tuple(_differences(known, done))
+        truncated = tuple(replace(difference, keys=difference.keys[:_MOST]) for difference in differences)
+        rollback = StorageRollback(at=self._clock.now(), found=truncated)
         _log.warning(
             "storage went back to an older state, probably through a snapshot restore. The following log lines list "
             "the changed records: check each of them",
             result=str(rollback),
         )
-        for some in found:
-            async for key in Gently(some.keys):
+        for difference in differences:
+            async for key in Gently(difference.keys):
                 _log.warning(
                     "record changed because storage went back to an older state. Check the item that the kind and "
                     "key fields identify, and repeat any change that was lost",
-                    kind=some.kind,
+                    kind=difference.kind,
                     key=key,
-                    change=some.change,
+                    change=difference.change,
                 )
         self._entries.put("", rollback)
 
     def latest(self) -> StorageRollback | None:
-        """Return the latest one, if it is recent."""
+        """Return the latest rollback, if it is recent."""
         if (rollback := self._entries.get("")) is None:
             return None
-        until, now = rollback.at + _SHOWN, self._clock.now()
+        until = rollback.at + _SHOWN
+        now = self._clock.now()
         return rollback if waits(until.timestamp(), now.timestamp(), _SHOWN.total_seconds()) else None
 
     async def findings(self) -> Findings:
-        """Return it as a part of `/ready`, which is only there when there is something to say."""
+        """Return the component `restored` of `/ready`, which exists only after a recent rollback."""
         rollback = self.latest()
         if rollback is None:
             return {}
@@ -160,8 +162,9 @@ class StorageRollbacks:
 
 
 def _differences(known: Mapping[str, Collection[str]], done: Resync) -> Iterator[DifferingKeys]:
-    for kind, _, changed, gone in done.kinds:
-        back, older = set(changed) - set(known[kind]), set(changed) & set(known[kind])
-        for change, keys in zip(_WORDS, (back, older, gone), strict=True):
+    for kind, _, changed, deleted in done.kinds:
+        reappeared = set(changed) - set(known[kind])
+        reverted = set(changed) & set(known[kind])
+        for change, keys in zip(_WORDS, (reappeared, reverted, deleted), strict=True):
             if keys:
                 yield DifferingKeys(kind=kind, change=change, count=len(keys), keys=tuple(sorted(keys)))

@@ -23,18 +23,16 @@ from acme_manager.storage.records import Records
 _log = structlog.get_logger(__name__)
 
 
-_MOST = SECRET - 16 * 1024  # bytes
+_MOST = SECRET - 16 * 1024
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
 class KeptEntries:
-    """Entries of the shared map that decide who may do what, but change too often for a record each.
+    """Persists shared map entries that control permissions, but change too often for one record each.
 
-    The map lasts as long as any node runs. So the leader writes them into a single record, at most twice a minute and
-    when the node stops, and the first leader of a cluster that starts anew reads that before it takes orders. A crash
-    of all nodes can lose the last half minute.
-
-    `prefixes` say which entries it keeps.
+    The map lasts only as long as a node runs. So the leader writes the entries below `prefixes` into a single record,
+    at most twice a minute and at shutdown. After a cold start, the first leader restores them before it accepts orders.
+    A crash of all nodes can lose the last half minute.
     """
 
     base: Base
@@ -50,14 +48,14 @@ class KeptEntries:
         )
 
     async def restore(self) -> None:
-        """Share what storage has, if this is a new cluster's first leader. Raises NotLeader, NoQuorum."""
-        found, _ = await retry_forever(self._records.get)
-        for key, value in (found or {}).items():
+        """Publish the stored entries, as the first leader after a cold start. Raises NotLeader, NoQuorum."""
+        stored, _ = await retry_forever(self._records.get)
+        for key, value in (stored or {}).items():
             if key.startswith(tuple(self.prefixes)) and self.base.ring.get(key) is None:
                 self.base.ring.put(key, value.encode())
 
     async def save(self) -> None:
-        """Write them if they have changed. Raises StorageUnavailable, StorageDenied."""
+        """Write the entries if they have changed. Raises StorageUnavailable, StorageDenied."""
         entries = self._entries()
         while entries != self._written:
             with suppress(StaleVersion):
@@ -65,12 +63,13 @@ class KeptEntries:
                 self._written = entries
 
     async def lasting(self, saving: Callable[[], Awaitable[None]]) -> None:
-        """Run the loop that saves them regularly, and save them once more if the node stops. Never returns."""
+        """Run the periodic save loop, and save once more if the node stops. Never returns."""
         self._written = None  # another leader may have written since
         await saved_at_the_end(self.base.ring, self.save, saving)
 
     def _entries(self) -> Mapping[str, str]:
-        found, size = dict[str, str](), 0
+        entries = dict[str, str]()
+        size = 0
         for prefix in self.prefixes:
             for key, value in sorted(self.base.ring.items(prefix)):
                 size += len(json.dumps([key, value.decode()])) + 2
@@ -78,8 +77,8 @@ class KeptEntries:
                     _log.warning(
                         "cluster state (such as the list of revoked keys) is too large to save completely. No restart "
                         "is needed, but never stop all nodes at once, or the unsaved part is lost",
-                        stored=len(found),
+                        stored=len(entries),
                     )
-                    return found
-                found[key] = value.decode()
-        return found
+                    return entries
+                entries[key] = value.decode()
+        return entries

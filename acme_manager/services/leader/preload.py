@@ -28,23 +28,24 @@ from acme_manager.util.concurrency import Gently, together
 
 _log = structlog.get_logger(__name__)
 
-_AT_ONCE, _BATCH = 8, 50
+_AT_ONCE = 8
+_BATCH = 50
 
 
-_PATIENCE = 5.0  # seconds; a cluster that works has a leader by then
+_PATIENCE = 5.0  # a healthy cluster has a leader by then
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class StatePreload:
-    """Reads all certificates and tokens once. What storage has but should not is for a leader to put in order."""
+    """Reads all certificates and tokens once. Cleaning up invalid records is left to the leader."""
 
     base: Base
     picture: Picture
     teams: Teams
 
     async def run(self) -> None:
-        """Return once this node has its state, from whom ever."""
-        told = Told(
+        """Return once this node has its state, from a leader or from storage."""
+        error_log = Told(
             _log,
             "can't load certificates and tokens from storage, will retry. Check that storage is reachable and unsealed",
         )
@@ -55,19 +56,20 @@ class StatePreload:
                 try:
                     await self.read()
                 except AcmeManagerError as error:
-                    told.say(error, retry_in=_PATIENCE)
+                    error_log.say(error, retry_in=_PATIENCE)
 
     async def read(self) -> None:
-        """Read everything. Raises StorageUnavailable, StorageDenied."""
-        certificates, places = list[Certificate](), await places_of_tokens(self.base)
-        found = await self.picture.read() or await self.picture.everything()
-        self.base.state.expect(len(found.entries) + len(found.unread), certificates)
-        async for text in Gently(found.entries.values()):
+        """Load all certificates, tokens and teams. Raises StorageUnavailable, StorageDenied."""
+        certificates = list[Certificate]()
+        token_paths = await places_of_tokens(self.base)
+        content = await self.picture.read() or await self.picture.everything()
+        self.base.state.expect(len(content.entries) + len(content.unread), certificates)
+        async for text in Gently(content.entries.values()):
             with suppress(ValueError):  # written by a node of another version
                 certificates.append(certificate_from_text(text)[0])
-        await together(partial(self._certificate, certificates), found.unread, at_once=_AT_ONCE)
-        read = await together(lambda one: read_token(self.base, *one), list(places.items()), at_once=_AT_ONCE)
-        tokens = [token for _, _, token in read if token is not None]
+        await together(partial(self._certificate, certificates), content.unread, at_once=_AT_ONCE)
+        results = await together(lambda item: read_token(self.base, *item), list(token_paths.items()), at_once=_AT_ONCE)
+        tokens = [token for _, _, token in results if token is not None]
         teams = await self.teams.stored()
         if not self.base.state.loaded.is_set():
             for owner, team in teams.items():

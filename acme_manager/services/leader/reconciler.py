@@ -1,4 +1,4 @@
-"""The comparison of the shared map with storage, the source of truth, which also resumes unfinished orders."""
+"""Reconciles the shared map with storage, the source of truth, and resumes unfinished orders."""
 
 from __future__ import annotations
 
@@ -38,17 +38,18 @@ from acme_manager.util.concurrency import Checkpoints, Gently, together
 
 _log = structlog.get_logger(__name__)
 
-_AT_ONCE, _BATCH = 8, 50
-_REST = 2.0  # times as long as it has taken to read a secret, a gentle comparison then waits
+_AT_ONCE = 8
+_BATCH = 50
+_REST = 2.0  # a throttled comparison sleeps this multiple of each read's duration
 
 
 class _Awaited(Exception):
-    """Somebody waits for a comparison while one goes gently."""
+    """A caller is waiting for a comparison while a throttled one is running."""
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
 class Reconciler:
-    """The leader's comparison of the shared map with storage. It skips certificates that a job is working on."""
+    """Makes the shared map equal to storage. Runs on the leader, and skips certificates that a job is working on."""
 
     base: Base
     lifecycle: CertificateServices
@@ -60,15 +61,16 @@ class Reconciler:
     metrics: ResyncMetrics
     rollbacks: StorageRollbacks
     _one_at_a_time: trio.Lock = attrs.field(factory=trio.Lock, init=False)
-    _begun: int = attrs.field(default=0, init=False)  # how many comparisons have begun
-    _latest: Resync = attrs.field(factory=Resync, init=False)  # what has begun last
-    # What has ended last, and its number:
+    _begun: int = attrs.field(default=0, init=False)  # of comparisons
+    _latest: Resync = attrs.field(factory=Resync, init=False)  # of the comparison that started last
+    # The number and the result of the comparison that finished last:
     _complete: tuple[int, Resync] = attrs.field(factory=lambda: (0, Resync()), init=False)
 
     async def take_over(self) -> bool:
-        """Take over as the new leader. While storage is unavailable, keep trying and log it.
+        """Load the state and resume orders as the new leader. Retries and logs while storage is unavailable.
 
-        Return whether every secret has been read; otherwise most are from a picture, and have yet to be compared.
+        Return whether every secret was read. If not, most entries come from the index snapshot and still have to be
+        compared.
         """
         for load in (self.picture.begin, self.operations.load, self.teams.load, *self.base.duties.loaders):
             await retry_forever(load)
@@ -76,7 +78,7 @@ class Reconciler:
         await retry_forever(self.lifecycle.removal.resume_deletions)
         for record in open_orders:
             if self.base.jobs.busy(record.certificate.id.key):
-                continue  # somebody has just dismissed it, or it is being deleted
+                continue  # the order was just dismissed, or the certificate is being deleted
             _log.info(
                 "order resumed: this node continues an unfinished certificate order at the CA. No action is needed",
                 key=record.certificate.id.key,
@@ -97,42 +99,46 @@ class Reconciler:
         return compared
 
     async def _compare_first(self, key: str) -> None:
-        """Compare a certificate that somebody asks for: the last leader may have stored it without telling anybody."""
-        with suppress(InvalidRequest):  # of a key that can't be: whoever checks the request says why
+        """Reconcile a requested certificate early: the previous leader may have stored it without publishing it."""
+        with suppress(InvalidRequest):  # an invalid key is reported by the request's validation
             keys.check_key(key)
             await self._compare_certificate(Resync(), self.picture.path_of(key))
 
     async def _load(self) -> bool:
         if self.picture.notes.on and not await self.base.ring.storage.is_behind():
             async with self._one_at_a_time:
-                await self._compare_tokens(done := Resync())
-                if (found := await self.picture.resume()) is not None:
-                    await self._compare(done, found)
+                result = Resync()
+                await self._compare_tokens(result)
+                content = await self.picture.resume()
+                if content is not None:
+                    await self._compare(result, content)
                     return False
         await self.picture.discard()
         await self.run_once()
         return True
 
     async def run_once(self, *, gently: bool = False) -> Resync:
-        """Compare everything as it is from now on. `gently` takes several times as long.
+        """Compare all records with storage, starting no earlier than this call.
 
-        While another comparison is under way, all who wait share the next one. A gentle one begins again for them at
-        full speed. Raises StorageUnavailable, StorageDenied, OutcomeUnknown.
+        `throttled` takes several times as long.
+
+        Callers that arrive during a comparison share the next one. A throttled comparison restarts for them at full
+        speed. Raises StorageUnavailable, StorageDenied, OutcomeUnknown.
         """
-        before = self._begun
+        started_before_call = self._begun
         async with self._one_at_a_time:
-            if self._complete[0] <= before:
-                done = Resync()
+            if self._complete[0] <= started_before_call:
+                result = Resync()
                 try:
-                    await self._compare_all(done, gently=gently)
+                    await self._compare_all(result, gently=gently)
                 except _Awaited:
-                    await self._compare_all(done, gently=False)
-                self.metrics.note(done)
-                self._complete = self._begun, done
+                    await self._compare_all(result, gently=False)
+                self.metrics.note(result)
+                self._complete = self._begun, result
             return self._complete[1]
 
     def so_far(self) -> Mapping[str, int]:
-        """Return how far the comparison under way is, for people."""
+        """Return the progress of the current comparison, for display."""
         return {
             "certificates compared so far": self._latest.certificates,
             "certificates in total": len(self.base.state.certificates),
@@ -140,80 +146,85 @@ class Reconciler:
 
     async def _compare_all(self, done: Resync, *, gently: bool) -> None:
         self._begun += 1
-        self._latest, done.certificates, done.tokens = done, 0, 0
-        began = trio.current_time()
-        behind, known = await self.base.ring.storage.is_behind(), dict[str, set[str]]()
-        if behind:
+        self._latest = done
+        done.certificates = 0
+        done.tokens = 0
+        started_at = trio.current_time()
+        rolled_back = await self.base.ring.storage.is_behind()
+        previous_keys = dict[str, set[str]]()
+        if rolled_back:
             for load in (self.teams.load, *self.base.duties.loaders):
                 await load()
             await self.picture.discard()
-            there = {"certificate": self.base.state.certificates.keys(), "token": self.base.state.tokens.keys()}
-            known = {kind: set(ones) for kind, ones in there.items()}
+            keys_by_kind = {"certificate": self.base.state.certificates.keys(), "token": self.base.state.tokens.keys()}
+            previous_keys = {kind: set(kind_keys) for kind, kind_keys in keys_by_kind.items()}
         await self._compare_tokens(done)
-        await self._compare(done, await self.picture.everything(), gently=gently and not behind)
-        done.seconds = round(trio.current_time() - began, 3)
-        if behind:
+        await self._compare(done, await self.picture.everything(), gently=gently and not rolled_back)
+        done.seconds = round(trio.current_time() - started_at, 3)
+        if rolled_back:
             self.metrics.rollbacks.inc()
-            await self.rollbacks.report(known, done)
+            await self.rollbacks.report(previous_keys, done)
             self.base.ring.storage.caught_up()
 
     async def _compare_tokens(self, done: Resync) -> None:
-        with suppress(StaleVersion):  # somebody has just replaced that token
-            await self.tokens.settle()  # otherwise a secret that nobody has would replace one that works
+        with suppress(StaleVersion):  # the token has just been replaced
+            await self.tokens.settle()  # otherwise an undelivered secret would replace a working one
         await TokenReconciler(self.base).compare(done, at_once=_AT_ONCE)
         self.base.state.arrival.tokens.set()
 
     async def _compare(self, done: Resync, found: StorageContent, *, gently: bool = False) -> None:
-        """Bring the map in line with what has been found; the rest of it is checked against storage one by one."""
-        arrival = self.base.state.arrival
+        """Make the map match `content`, and check all other entries against storage one by one."""
+        progress = self.base.state.arrival
         self.base.state.expect(len(found.entries) + len(found.unread))
-        unread, keys = await arrival.expect(map(self._below, found.unread), found.entries)
-        read = dict[str, None]()  # not a set: garbage collection goes through each member of that
+        unread, keys = await progress.expect(map(self._below, found.unread), found.entries)
+        read_keys = dict[str, None]()  # not a set: garbage collection goes through each member of that
 
-        async def certificate(key: str) -> None:
-            read[key] = None
+        async def reconcile_key(key: str) -> None:
+            read_keys[key] = None
             await self._compare_certificate(done, self.picture.path_of(key))
-            arrival.came([key])
+            progress.came([key])
 
-        await self._each(certificate, unread, gently=gently)  # few, unless there is no picture
-        await self._each(certificate, await self._publish(found.entries, keys), gently=gently)
-        known = Gently(tuple(self.base.state.certificates.keys()))
-        rest = [key async for key in known if key not in found.entries and key not in read]
-        await self._each(partial(self._withdraw_if_gone, done), rest, gently=gently)
+        await self._each(reconcile_key, unread, gently=gently)  # few, if there is a snapshot
+        await self._each(reconcile_key, await self._publish(found.entries, keys), gently=gently)
+        current_keys = Gently(tuple(self.base.state.certificates.keys()))
+        unmatched_keys = [key async for key in current_keys if key not in found.entries and key not in read_keys]
+        await self._each(partial(self._withdraw_if_gone, done), unmatched_keys, gently=gently)
 
     async def _publish(self, entries: Mapping[str, bytes], keys: Iterable[str]) -> list[str]:
-        """Put entries of the picture into the map. Return the keys of those that may have changed in this term."""
-        left, turns, keys = list[str](), Checkpoints(), iter(keys)
+        """Put snapshot entries into the map. Return the skipped keys, which may have changed in this term."""
+        skipped_keys = list[str]()
+        checkpoints = Checkpoints()
+        keys = iter(keys)
         while batch := {key: entries[key] for key in islice(keys, _BATCH)}:
             for key in [key for key in batch if self.picture.notes.changed(self.picture.path_of(key))]:
                 del batch[key]
-                left.append(key)
+                skipped_keys.append(key)
             self.base.state.publish_texts(batch)
             self.picture.has(batch)
             self.base.state.arrival.came(batch)
-            await turns.take()
-        return left
+            await checkpoints.take()
+        return skipped_keys
 
     async def _each(self, read: Callable[[str], Awaitable[None]], items: Collection[str], *, gently: bool) -> None:
-        async def slowly(item: str) -> None:
+        async def process_throttled(item: str) -> None:
             if self._one_at_a_time.statistics().tasks_waiting:
                 raise _Awaited
-            began = trio.current_time()
+            started_at = trio.current_time()
             await read(item)
-            await trio.sleep(_REST * (trio.current_time() - began))
+            await trio.sleep(_REST * (trio.current_time() - started_at))
 
-        await together(slowly if gently else read, items, at_once=1 if gently else _AT_ONCE)
+        await together(process_throttled if gently else read, items, at_once=1 if gently else _AT_ONCE)
 
     async def _compare_certificate(self, done: Resync, key: str) -> None:
-        known = self.base.state.certificates.get(self._below(key))
+        current = self.base.state.certificates.get(self._below(key))
         value = (await self.base.storage.get(key)).value
         if not value or not value.get("cert"):  # deleted, or an agent's key backup
-            self._withdraw(done, self._below(key), known)
+            self._withdraw(done, self._below(key), current)
             return
         done.certificates += 1
         try:
             stored = stored_from_json(value)
-            proper = keys.certificate_key(self.base.prefix, stored.certificate.id)
+            expected_path = keys.certificate_key(self.base.prefix, stored.certificate.id)
         except (ValueError, AcmeManagerError) as error:
             _log.warning(
                 "ignoring a secret in storage that is not a valid certificate record. Correct the secret, or move it "
@@ -224,25 +235,27 @@ class Reconciler:
             return
         if without_pasted_keys(value) is not value:
             self.lifecycle.pasted_keys.found(key, stored.certificate.id)
-        if key != proper:
+        if key != expected_path:
             if keys.old_named_id_from_key(self.base.prefix, key) != stored.certificate.id:
                 _log.warning(
                     "ignoring a certificate that is stored at the wrong path. To have it managed, move the secret to "
                     "the path in the 'belongs' field",
                     key=key,
-                    belongs=proper,
+                    belongs=expected_path,
                 )
                 return
-            await self._migrate(key, proper, stored)
+            await self._migrate(key, expected_path, stored)
         id = stored.certificate.id.key
-        shared = (
-            known is not None
-            and self.base.state.certificates.is_shared(known.key)
+        is_published = (
+            current is not None
+            and self.base.state.certificates.is_shared(current.key)
             and id not in self.base.state.unclean
         )
         # An order that was resumed, and has not stored anything yet, hides no earlier certificate.
-        new = known is None and self.base.state.certificates.get(id) is None and not self.picture.notes.changed(key)
-        if (new or self._untouched(id, known)) and (known != stored.certificate or not shared):
+        is_new = (
+            current is None and self.base.state.certificates.get(id) is None and not self.picture.notes.changed(key)
+        )
+        if (is_new or self._untouched(id, current)) and (current != stored.certificate or not is_published):
             try:
                 self.base.state.publish(stored.certificate)
             except InvalidRequest as error:
@@ -257,12 +270,12 @@ class Reconciler:
 
     async def _withdraw_if_gone(self, done: Resync, key: str) -> None:
         """Withdraw a certificate that storage does not have."""
-        known = self.base.state.certificates.get(key)
-        if known is None:
+        current = self.base.state.certificates.get(key)
+        if current is None:
             return
-        stored = (await self.base.storage.get(keys.certificate_key(self.base.prefix, known.id))).value
+        stored = (await self.base.storage.get(keys.certificate_key(self.base.prefix, current.id))).value
         if not stored:
-            self._withdraw(done, key, known)
+            self._withdraw(done, key, current)
 
     def _withdraw(self, done: Resync, key: str, known: Certificate | None) -> None:
         if known is not None and self._untouched(key, known):

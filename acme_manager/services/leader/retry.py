@@ -21,16 +21,16 @@ _PAUSES = Pauses(0.5, 10.0)
 
 async def retry_forever(step: Callable[[], Awaitable[T]]) -> T:
     """Run a step until it succeeds. Log each AcmeManagerError, and retry with backoff."""
-    pauses = iter(_PAUSES)
+    delays = iter(_PAUSES)
     while True:
         try:
             return await step()
         except AcmeManagerError as error:
-            pause = next(pauses)
+            delay = next(delays)
             _log.error(
                 "can't load certificates and tokens from storage, will retry. Check that storage is reachable and "
                 "unsealed",
                 error=error,
-                retry_in=pause,
+                retry_in=delay,
             )
-            await trio.sleep(pause)
+            await trio.sleep(delay)

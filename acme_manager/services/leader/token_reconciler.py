@@ -28,34 +28,40 @@ _log = structlog.get_logger(__name__)
 
 @attrs.frozen(eq=False, repr=False)
 class TokenReconciler:
-    """The comparison of tokens. Each belongs below its username: who can write there must not create others' tokens."""
+    """Makes the shared map's tokens equal to those in storage.
+
+    A token must be stored below its username, so that write access to one path can't create other owners' tokens.
+    """
 
     base: Base
 
     async def compare(self, done: Resync, *, at_once: int) -> None:
         """Compare every token once. Raises StorageUnavailable, StorageDenied, OutcomeUnknown."""
-        places = await places_of_tokens(self.base)
-        await together(partial(self._compare_token, done), list(places.items()), at_once=at_once)
-        orphans = [token for id, token in self.base.state.tokens.items() if id not in places]
+        paths_by_id = await places_of_tokens(self.base)
+        await together(partial(self._compare_token, done), list(paths_by_id.items()), at_once=at_once)
+        orphans = [token for id, token in self.base.state.tokens.items() if id not in paths_by_id]
         await together(partial(self._withdraw_if_gone, done), orphans, at_once=at_once)
 
     async def _compare_token(self, done: Resync, places: tuple[str, Sequence[str]]) -> None:
-        known = self.base.state.tokens.get(places[0])
-        (key, *older), secret, stored = await read_token(self.base, *places)
-        if self.base.state.tokens.get(places[0]) is not known:
-            return  # it has just been replaced or revoked
+        current = self.base.state.tokens.get(places[0])
+        (key, *older_paths), secret, stored = await read_token(self.base, *places)
+        if self.base.state.tokens.get(places[0]) is not current:
+            return  # the token has just been replaced or revoked
         if not secret.value:
-            self._withdraw(done, known, key)
+            self._withdraw(done, current, key)
         else:
             done.tokens += 1
-            if stored is None or (token := self._publish(done, known, stored)) is None:
+            if stored is None:
+                return
+            token = self._publish(done, current, stored)
+            if token is None:
                 return
             if token.limits_reading and not secret.value.get("limits_reading"):
                 await self._restore_limit(key, token, secret.version)
-        await self._delete(older)
+        await self._delete(older_paths)
 
     async def _restore_limit(self, key: str, token: Token, version: int) -> None:
-        """Limit a token's reading again: while releases mixed, a leader of the first one has replaced it."""
+        """Restore a token's read limit, which a leader of the first release dropped during a rolling upgrade."""
         with suppress(StaleVersion):  # the next comparison does it
             await self.base.storage.put(key, token_to_secret(token), expected=version)
             _log.info(
@@ -65,11 +71,13 @@ class TokenReconciler:
             )
 
     def _publish(self, done: Resync, known: Token | None, stored: Token) -> Token | None:
-        """Publish a token if it has changed, and return it as it is then; None if it can't be shared."""
+        """Publish a token if it has changed. Return the resulting token, or None if it can't be shared."""
         token = self.base.state.still_limited(stored)
         # Older records don't say when a token was made.
-        same = known is not None and attrs.evolve(known, updated_at=token.updated_at and known.updated_at) == token
-        if not same or not self.base.state.tokens.is_shared(token.id):
+        is_unchanged = (
+            known is not None and attrs.evolve(known, updated_at=token.updated_at and known.updated_at) == token
+        )
+        if not is_unchanged or not self.base.state.tokens.is_shared(token.id):
             try:
                 self.base.state.tokens.publish(token.id, token)
             except InvalidRequest as error:
@@ -90,7 +98,7 @@ class TokenReconciler:
                 continue
             try:
                 await self.base.storage.delete(key)
-            except StorageDenied as error:  # the latest one counts in any case
+            except StorageDenied as error:  # the latest secret takes precedence anyway
                 _log.warning(
                     "storage denied deleting a token's previous secret; check the Vault policy, which must allow the "
                     "server to delete token secrets",
@@ -119,21 +127,23 @@ class TokenReconciler:
 
 async def places_of_tokens(base: Base) -> Mapping[str, Sequence[str]]:
     """Return the paths of all secrets of each token, by its ID."""
-    found = defaultdict[str, list[str]](list)
+    paths_by_id = defaultdict[str, list[str]](list)
     for key in await base.storage.list(base.token_prefix):
-        found[key.rpartition("/")[2]].append(key)
-    return found
+        paths_by_id[key.rpartition("/")[2]].append(key)
+    return paths_by_id
 
 
 async def read_token(base: Base, id: str, places: Sequence[str]) -> tuple[Sequence[str], Versioned, Token | None]:
-    """Return where a token is, the latest place first, what is there, and the token unless that has to be ignored."""
+    """Return a token's paths (latest first), its latest secret, and the token, or None if the secret is invalid."""
     places = await latest_first(base.storage, places)
-    secret, token = await base.storage.get(places[0]), None
+    secret = await base.storage.get(places[0])
+    token = None
     try:
         if secret.value:
             token = token_from_json(id, secret.value)
-            if places[0] != (proper := keys.token_key(base.token_prefix, token.username, id)):
-                raise ValueError(f"the token should be stored at {proper}")
+            expected_path = keys.token_key(base.token_prefix, token.username, id)
+            if places[0] != expected_path:
+                raise ValueError(f"the token should be stored at {expected_path}")
     except (ValueError, InvalidRequest) as error:
         _log.warning(
             "ignoring a secret in storage that is not a valid token record. Correct the secret, or move it out of the "

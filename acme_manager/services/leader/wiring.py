@@ -18,12 +18,12 @@ from acme_manager.services.orders.issuing import Issuing
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.state.index_snapshot import SNAPSHOT_INTERVAL_SECONDS, Picture
 
-_KEPT_INTERVAL = 30.0  # seconds; a run without a change writes nothing
+_KEPT_INTERVAL = 30.0  # a run without a change writes nothing
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class LeaderParts:
-    """What a new leader begins with."""
+    """The services that a new leader runs at the start of its term."""
 
     reconciler: Reconciler
     rollbacks: StorageRollbacks
@@ -38,14 +38,16 @@ def make_leader_parts(
     tokens: Tokens,
     teams: Teams,
 ) -> LeaderParts:
-    """Make what keeps storage and the shared map equal."""
-    context, ring, duties = base.context, base.ring, base.duties
+    """Create the services that keep storage and the shared map consistent."""
+    context = base.context
+    ring = base.ring
+    tasks = base.duties
     rollbacks = StorageRollbacks(ring, context.clock)
 
     def has_active_jobs() -> bool:
         return any(not base.jobs.delayed(key) for key in base.jobs.running())
 
-    picture = Picture(
+    snapshot = Picture(
         storage=base.storage,
         prefix=base.prefix,
         state=base.state,
@@ -60,13 +62,15 @@ def make_leader_parts(
         operations=operations,
         tokens=tokens,
         teams=teams,
-        picture=picture,
+        picture=snapshot,
         metrics=ResyncMetrics(context.registry),
         rollbacks=rollbacks,
     )
-    kept = KeptEntries(base=base, prefixes=duties.kept)
-    duties.always.run(StatePreload(base=base, picture=picture, teams=teams).run)
-    duties.leading.run(picture.notes.run)
-    duties.leading.run(partial(kept.lasting, duties.leading.worker(_KEPT_INTERVAL, "limits", kept.save)))
-    duties.leading.every(SNAPSHOT_INTERVAL_SECONDS, "storage picture", picture.update)
-    return LeaderParts(reconciler=reconciler, rollbacks=rollbacks, kept=kept)
+    persisted_entries = KeptEntries(base=base, prefixes=tasks.kept)
+    tasks.always.run(StatePreload(base=base, picture=snapshot, teams=teams).run)
+    tasks.leading.run(snapshot.notes.run)
+    tasks.leading.run(
+        partial(persisted_entries.lasting, tasks.leading.worker(_KEPT_INTERVAL, "limits", persisted_entries.save))
+    )
+    tasks.leading.every(SNAPSHOT_INTERVAL_SECONDS, "storage picture", snapshot.update)
+    return LeaderParts(reconciler=reconciler, rollbacks=rollbacks, kept=persisted_entries)

@@ -1,1 +1,1 @@
-"""Messages to people about problems, and digests."""
+"""Notifications about alerts, and monthly digests."""

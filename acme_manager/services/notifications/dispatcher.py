@@ -1,8 +1,8 @@
-"""Tells people about problems: the leader does, and without one, the first node that can.
+"""Sends notifications about alerts: from the leader, or without a leader from the first node that can.
 
-The leader keeps what it has told in storage (domain/alerts.py). Without a leader nobody can write there, so each node
-keeps its own notes and publishes them: the nodes take turns, and one that has seen another's notes stays silent. The
-next leader takes these notes over, and says when the cluster works again.
+The leader stores which notifications were sent (domain/alerts.py). Without a leader no node can write to storage, so
+each node keeps its own state and publishes it: the nodes take turns, and a node that sees another's notification stays
+silent. The next leader adopts that state, and reports that the cluster has recovered.
 """
 
 from __future__ import annotations
@@ -57,46 +57,47 @@ from acme_manager.util.concurrency import together
 
 _log = structlog.get_logger(__name__)
 
-_TURN = 60.0  # seconds that a node waits for the one before it, when there is no leader
-_LOOK_UP = 600.0  # seconds between two looks at addresses that are stored elsewhere
-_LONGEST = 500_000  # characters in storage: OpenBao's Raft takes twice as much
-_LOG = Receiver(name="", to="", after=60.0)  # stands for the audit log; configured ones have names
+_TURN = 60.0  # how long each node waits for the node before it
+_LOOK_UP = 600.0  # for receiver addresses that are stored as secrets
+_LONGEST = 500_000  # OpenBao's Raft accepts twice as much
+_LOG = Receiver(name="", to="", after=60.0)  # configured receivers have names
 T = TypeVar("T")
 
 Ledgers = dict[str, Ledger]
-"""By the receiver's name."""
+"""The notification state of each receiver, by name."""
 
 Letter = tuple[str, Message]
-"""A message, and the target that it is for; empty: all of the address that are not apart."""
+"""A target and its message. An empty target means all targets of the address that aren't tracked separately."""
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
 class Teller:
-    """A worker that runs on every node."""
+    """Sends the notifications that are due. Runs as a worker on every node."""
 
     alerts: Alerts
     plans: Plans
     notifier: Notifier
     base: Base
-    log: Callable[[Message], None]  # notes in the audit log what an administrator would be told
+    log: Callable[[Message], None]  # receives the notifications for administrators
     _ledgers: Ledgers = attrs.field(factory=dict)
-    _stored: str = ""  # what storage has of them
+    _stored: str = ""  # the states as they are in storage
     _version: int | None = None  # of that record; None: this node does not lead, or has to read it
-    _notes: Ledgers = attrs.field(factory=dict)  # what receivers know of the problem that nobody leads
+    _notes: Ledgers = attrs.field(factory=dict)  # only about the no-leader alert
     _looked_up: float = -_LOOK_UP
     _told: Fact = attrs.field(init=False)
     _troubles: Fact = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._told, self._troubles = Fact(self.base.ring, "told"), Fact(self.base.ring, "troubles")
+        self._told = Fact(self.base.ring, "told")
+        self._troubles = Fact(self.base.ring, "troubles")
 
     @property
     def around(self) -> Surroundings:
-        """The node, its cluster and its CAs."""
+        """The inputs of system alerts: the node, its cluster and its CAs."""
         return self.alerts.around
 
     async def run_once(self) -> None:
-        """Send what is due. Raises StorageUnavailable, StorageDenied."""
+        """Send the notifications that are due. Raises StorageUnavailable, StorageDenied."""
         if trio.current_time() - self._looked_up >= _LOOK_UP:
             self._looked_up = trio.current_time()
             await self.notifier.look_up()
@@ -112,61 +113,78 @@ class Teller:
 
     async def _lead(self) -> None:
         if self._version is None:
-            found = await self.base.storage.get_current(keys.NOTIFICATIONS.at(self.base.prefix))
-            self._version, self._stored = found.version, (found.value or {}).get("ledgers", "{}")
+            secret = await self.base.storage.get_current(keys.NOTIFICATIONS.at(self.base.prefix))
+            self._version = secret.version
+            self._stored = (secret.value or {}).get("ledgers", "{}")
             self._ledgers = _ledgers(self._stored)
-        ledgers, letters = dict[str, Ledger](), dict[str, Sequence[Letter]]()
-        seen = await self.alerts.look()
+        states = dict[str, Ledger]()
+        outgoing = dict[str, Sequence[Letter]]()
+        snapshot = await self.alerts.look()
         for receiver in (_LOG, *self.notifier.receivers):
             name = receiver.name
-            ledgers[name], letters[name] = await self._plan(seen, receiver, self._ledgers.get(name))
-        await self._keep(ledgers)
-        for _, message in letters[_LOG.name]:
+            states[name], outgoing[name] = await self._plan(snapshot, receiver, self._ledgers.get(name))
+        await self._keep(states)
+        for _, message in outgoing[_LOG.name]:
             self.log(message)
-            ledgers[_LOG.name] = arrived(ledgers[_LOG.name], message, self._now())
-        await self._deliver(ledgers, letters)
-        await self._keep(ledgers)
-        self._share(ledgers)
+            states[_LOG.name] = arrived(states[_LOG.name], message, self._now())
+        await self._deliver(states, outgoing)
+        await self._keep(states)
+        self._share(states)
 
     async def _plan(self, seen: Snapshot, receiver: Receiver, known: Ledger | None) -> tuple[Ledger, Sequence[Letter]]:
         address = await self.notifier.address_mark(receiver, known.address if known else "")
-        renamed = (one for one in self._ledgers.values() if address and one.address == address)
-        ledger = (known or next(renamed, Ledger())).at(address)
-        at, now, calendar = self.around.clock.now(), self._now(), _quiet(receiver)
-        mine = Patterns(receiver.owners).cover if receiver.owners else None
-        incidents, is_dismissed = self.notifier.keeps_incidents(receiver), self.alerts.hosts.is_dismissed
-        troubles = self.alerts.of(seen, mine)
-        told = {name: _read(value, list[Trouble]) or [] for name, value in self._troubles.all(alive=False).items()}
-        if mine is None:
-            troubles |= {one.key: one for one in of_nodes((name, told[name]) for name in self._troubles.all())}
-            ledger = adopt(ledger, self._notes_for(receiver), now, leads=True)
-        if receiver.name in self.notifier.tested:  # somebody has mended something, and wants to see that it works
+        same_address = (other for other in self._ledgers.values() if address and other.address == address)
+        state = (known or next(same_address, Ledger())).at(address)
+        current_time = self.around.clock.now()
+        now = self._now()
+        calendar = _quiet(receiver)
+        owner_filter = Patterns(receiver.owners).cover if receiver.owners else None
+        incidents = self.notifier.keeps_incidents(receiver)
+        is_dismissed = self.alerts.hosts.is_dismissed
+        alerts = self.alerts.of(seen, owner_filter)
+        alerts_by_node = {
+            name: _read(value, list[Trouble]) or [] for name, value in self._troubles.all(alive=False).items()
+        }
+        if owner_filter is None:
+            alerts |= {
+                alert.key: alert for alert in of_nodes((name, alerts_by_node[name]) for name in self._troubles.all())
+            }
+            state = adopt(state, self._notes_for(receiver), now, leads=True)
+        if receiver.name in self.notifier.tested:  # a test has succeeded, so retry failed notifications now
             self.notifier.tested.discard(receiver.name)
-            ledger = replace(ledger, attempts={})
-        ledger = first_digest(ledger, at, calendar.zone)
-        last = {one.key for found in told.values() for one in found}  # a node that is down still has them
-        ledger = caught_up(advance(ledger, troubles, now, receiver.after, last if seen.complete else ledger.problems))
-        if calendar.against(at) is not None:
-            return ledger, ()
-        letters = list[Letter]()
-        for target, own in {"": ledger, **ledger.apart}.items():
-            messages = due(own, troubles, now, receiver.after, self._link(), is_dismissed, incidents=incidents)
-            letters += ((target, one) for one in messages)
-            month = digest_due(own, at, calendar.zone) if receiver.digest and not incidents else ""
-            if month and not rests(own, DIGEST, now):
-                lines = await digest_lines(self.base.state, self.plans, at, mine, month, calendar.zone, troubles)
-                letters.append((target, digest(month, lines, receiver.name)))
-        return attempted(ledger, (one for target, one in letters if not target), now), letters
+            state = replace(state, attempts={})
+        state = first_digest(state, current_time, calendar.zone)
+        node_alert_keys = {
+            alert.key for node_alerts in alerts_by_node.values() for alert in node_alerts
+        }  # also of nodes that are down
+        state = caught_up(
+            advance(state, alerts, now, receiver.after, node_alert_keys if seen.complete else state.problems)
+        )
+        if calendar.against(current_time) is not None:
+            return state, ()
+        outgoing = list[Letter]()
+        for target, target_state in {"": state, **state.apart}.items():
+            messages = due(target_state, alerts, now, receiver.after, self._link(), is_dismissed, incidents=incidents)
+            outgoing += ((target, message) for message in messages)
+            month = digest_due(target_state, current_time, calendar.zone) if receiver.digest and not incidents else ""
+            if month and not rests(target_state, DIGEST, now):
+                lines = await digest_lines(
+                    self.base.state, self.plans, current_time, owner_filter, month, calendar.zone, alerts
+                )
+                outgoing.append((target, digest(month, lines, receiver.name)))
+        return attempted(state, (message for target, message in outgoing if not target), now), outgoing
 
     async def _keep(self, ledgers: Ledgers) -> None:
-        """Write the ledgers to storage, if they have changed."""
+        """Write the notification states to storage, if they have changed."""
         self._ledgers = dict(ledgers)
         text = msgspec.json.encode(ledgers).decode()
         if self.around.cluster.format() < formats.DELIVERIES or len(text) > _LONGEST:
-            text = msgspec.json.encode({name: plain(one) for name, one in ledgers.items()}).decode()
+            text = msgspec.json.encode({name: plain(state) for name, state in ledgers.items()}).decode()
         if text == self._stored:
             return
-        expected, self._version = self._version or 0, None  # if this fails, they have to be read again
+        # If the write fails, the states must be read again.
+        expected = self._version or 0
+        self._version = None
         record = {"owner": RECORD_OWNER, "ledgers": text}
         self._version = await self.base.storage.put(keys.NOTIFICATIONS.at(self.base.prefix), record, expected=expected)
         self._stored = text
@@ -174,63 +192,65 @@ class Teller:
     # --- without a leader ----------------------------------------------------------------------------------------
 
     async def _follow(self) -> None:
-        """Tell that there is no leader, unless another node does."""
-        trouble = leaderless(self.around)
-        if trouble is None and not self._notes:
+        """Notify receivers that the cluster has no leader, unless another node does."""
+        alert = leaderless(self.around)
+        if alert is None and not self._notes:
             return
-        troubles = {} if trouble is None else {trouble.key: trouble}
-        turn, now = self._turn() if trouble else 0.0, self._now()
-        notes, letters = dict[str, Ledger](), dict[str, Sequence[Letter]]()
+        alerts = {} if alert is None else {alert.key: alert}
+        delay = self._turn() if alert else 0.0
+        now = self._now()
+        states = dict[str, Ledger]()
+        outgoing = dict[str, Sequence[Letter]]()
         for receiver in self.notifier.receivers:
             name = receiver.name
             if receiver.owners:
                 continue
-            ledger = adopt(self._notes.get(name, Ledger()), self._notes_for(receiver, alive=True), now, leads=False)
-            ledger = caught_up(advance(ledger, troubles, now, receiver.after))
+            state = adopt(self._notes.get(name, Ledger()), self._notes_for(receiver, alive=True), now, leads=False)
+            state = caught_up(advance(state, alerts, now, receiver.after))
             messages = [
-                (target, one)
-                for target, own in {"": ledger, **ledger.apart}.items()
-                for one in due(own, troubles, now, receiver.after + turn, self._link())
+                (target, message)
+                for target, target_state in {"": state, **state.apart}.items()
+                for message in due(target_state, alerts, now, receiver.after + delay, self._link())
             ]
-            if trouble is None:  # the leader says that it is over
-                for _, one in messages:
-                    ledger = arrived(ledger, one, now)
+            if alert is None:  # the leader reports the recovery
+                for _, message in messages:
+                    state = arrived(state, message, now)
             elif _quiet(receiver).against(self.around.clock.now()) is None:
-                letters[name] = [(target, one) for target, one in messages if not one.over]
-            notes[name] = ledger
-        await self._deliver(notes, letters)
-        self._share(notes)
+                outgoing[name] = [(target, message) for target, message in messages if not message.over]
+            states[name] = state
+        await self._deliver(states, outgoing)
+        self._share(states)
 
     def _share(self, ledgers: Ledgers) -> None:
-        """Keep what receivers know of the problem that nobody leads, and publish what they were told."""
-        self._notes = {name: about(one, LEADER) for name, one in ledgers.items() if LEADER in one.problems}
-        told = {name: plain(one) for name, one in self._notes.items() if one.problems[LEADER].told}
-        self._publish(self._told, msgspec.json.encode(told), b"{}")
+        """Keep each receiver's state of the no-leader alert, and publish the states with a sent notification."""
+        self._notes = {name: about(state, LEADER) for name, state in ledgers.items() if LEADER in state.problems}
+        notified = {name: plain(state) for name, state in self._notes.items() if state.problems[LEADER].told}
+        self._publish(self._told, msgspec.json.encode(notified), b"{}")
 
     def _turn(self) -> float:
-        """Return how many seconds other nodes have before this one tells people that there is no leader."""
-        names = sorted(one["name"] for one in self.around.cluster.members() if one.get("state") == "ACTIVE")
-        own = self.around.cluster.name
-        return _TURN * (names.index(own) if own in names else len(names))
+        """Return how many seconds this node lets other nodes go first before it reports a missing leader."""
+        names = sorted(member["name"] for member in self.around.cluster.members() if member.get("state") == "ACTIVE")
+        own_name = self.around.cluster.name
+        return _TURN * (names.index(own_name) if own_name in names else len(names))
 
     # --- both ----------------------------------------------------------------------------------------------------
 
     async def _deliver(self, ledgers: Ledgers, letters: Mapping[str, Sequence[Letter]]) -> None:
-        """Send messages to all receivers at once, and note in the ledgers what has become of them."""
+        """Send messages to all receivers concurrently, and record the outcomes in their states."""
 
-        async def deliver(receiver: Receiver) -> None:
-            silent = set[str]()  # who does not answer gets nothing else now
+        async def send_to_receiver(receiver: Receiver) -> None:
+            unreachable = set[str]()  # targets that get no further message in this run
             for target, message in letters.get(receiver.name, ()):
-                if silent & {"", target}:
+                if unreachable & {"", target}:
                     continue
-                ledger = ledgers[receiver.name]
-                but = () if target else [*resting(ledger, self._now())]
-                outcome = await self.notifier.send(receiver, message, only=target, but=but)
-                ledgers[receiver.name] = settled(ledger, target, message, outcome, self._now())
+                state = ledgers[receiver.name]
+                excluded = () if target else [*resting(state, self._now())]
+                outcome = await self.notifier.send(receiver, message, only=target, but=excluded)
+                ledgers[receiver.name] = settled(state, target, message, outcome, self._now())
                 if not outcome.reached and not outcome.refused:
-                    silent.add(target)
+                    unreachable.add(target)
 
-        await together(deliver, self.notifier.receivers, at_once=4)
+        await together(send_to_receiver, self.notifier.receivers, at_once=4)
 
     def _link(self) -> str:
         return server_url(self.around.settings, self.around.cluster)
@@ -243,10 +263,10 @@ class Teller:
             fact.tell(value)
 
     def _notes_for(self, receiver: Receiver, *, alive: bool = False) -> Iterator[Ledger]:
-        """Yield what nodes, or those that are `alive`, have told a receiver while there was no leader."""
+        """Yield the states that nodes published for a receiver while the cluster had no leader."""
         for value in self._told.all(alive=alive).values():
-            if (ledger := _ledgers(value).get(receiver.name)) is not None:
-                yield ledger
+            if (state := _ledgers(value).get(receiver.name)) is not None:
+                yield state
 
 
 def _ledgers(text: str | bytes) -> Ledgers:
@@ -269,7 +289,7 @@ def _quiet(receiver: Receiver) -> Calendar:
     return parse_calendar((), receiver.quiet_hours, receiver.timezone)
 
 
-_NAMED = 50  # certificates in each list
+_NAMED = 50
 _AHEAD = timedelta(days=31)
 
 
@@ -283,27 +303,29 @@ async def digest_lines(
     troubles: Mapping[str, Trouble],
 ) -> Sequence[str]:
     """Return the text of a receiver's digest, line by line."""
-    total, renewed, coming = 0, list[tuple[datetime, str]](), list[tuple[datetime, str]]()
-    async for one in state.certificates.each():
-        life = life_of(one)
-        if life is None or not (mine is None or mine(one.owner)):
+    total = 0
+    renewed = list[tuple[datetime, str]]()
+    upcoming = list[tuple[datetime, str]]()
+    async for certificate in state.certificates.each():
+        validity = life_of(certificate)
+        if validity is None or not (mine is None or mine(certificate.owner)):
             continue
         total += 1
-        start = life.start.astimezone(zone)
+        start = validity.start.astimezone(zone)
         if f"{start:%Y-%m}" == month:
-            renewed.append((start, title_of(one)))
-        plan = plans.plan(one, now)
+            renewed.append((start, title_of(certificate)))
+        plan = plans.plan(certificate, now)
         if plan is not None and plan.due < now + _AHEAD:
-            coming.append((plan.due.astimezone(zone), title_of(one)))
+            upcoming.append((plan.due.astimezone(zone), title_of(certificate)))
     return [
         f"Certificates: {total:,}",
         "",
         *_listed("Issued or renewed", renewed),
         "",
-        *_listed("Automatic renewals in the next 31 days", coming),
+        *_listed("Automatic renewals in the next 31 days", upcoming),
         "",
         f"Active alerts: {len(troubles) or 'none'}",
-        *(f"- {one.title}" for one in troubles.values()),
+        *(f"- {alert.title}" for alert in troubles.values()),
     ]
 
 

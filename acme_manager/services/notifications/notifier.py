@@ -1,4 +1,4 @@
-"""The configured receivers: where each is, and what has become of the messages that this node has sent them."""
+"""Sends notifications to the configured receivers, and keeps their addresses and the result of the last attempt."""
 
 from __future__ import annotations
 
@@ -43,9 +43,10 @@ _IN_CLEAR = (
 
 
 class Sending(msgspec.Struct, frozen=True):
-    """The last attempt to send a receiver something. `failures` are consecutive.
+    """The last attempt to notify a receiver. `failures` are consecutive.
 
-    If somebody has accepted it, there is no `error`, but maybe a `warning`: not `everybody` has, or not safely.
+    If any recipient accepted the message, there is no `error`. A `warning` means that not all recipients did, or that
+    the transport was insecure.
     """
 
     at: datetime
@@ -57,7 +58,7 @@ class Sending(msgspec.Struct, frozen=True):
 
 
 class Notifier:
-    """Sends messages. It remembers addresses, as problems with storage have to be told too."""
+    """Sends notifications. Caches receiver addresses, so that storage failures can be reported too."""
 
     def __init__(
         self,
@@ -67,53 +68,60 @@ class Notifier:
         clock: Clock,
         teams: Callable[[], Iterable[tuple[str, Team]]] = tuple,
     ) -> None:
-        self.settings, self.secrets, self.clock, self.teams = settings, secrets, clock, teams
+        self.settings = settings
+        self.secrets = secrets
+        self.clock = clock
+        self.teams = teams
         self.last: dict[str, Sending] = {}
         self.tested: set[str] = set()  # receivers that have just got a test message
         self._known: dict[str, tuple[Receiver, str, str]] = {}
-        told = "Notifications that this node has sent, by receiver in common.notifications"
-        self.sent = Counter(f"{PREFIX}_notifications_sent", told, ["receiver"], registry=registry)
-        told = "Failed attempts to send a notification, by receiver; failed notifications are retried"
-        self.failed = Counter(f"{PREFIX}_notifications_failed", told, ["receiver"], registry=registry)
+        help_text = "Notifications that this node has sent, by receiver in common.notifications"
+        self.sent = Counter(f"{PREFIX}_notifications_sent", help_text, ["receiver"], registry=registry)
+        help_text = "Failed attempts to send a notification, by receiver; failed notifications are retried"
+        self.failed = Counter(f"{PREFIX}_notifications_failed", help_text, ["receiver"], registry=registry)
 
     @property
     def receivers(self) -> Sequence[Receiver]:
-        """All receivers, in the order of the configuration. One for `teams` is each that has an address."""
-        found = list[Receiver]()
-        for one in self.settings.common.notifications:
-            found += () if one.teams else (one,)
-            for owner, team in self.teams() if one.teams else ():
+        """All receivers, in configuration order. A `teams` receiver is expanded to each team with an email address."""
+        receivers = list[Receiver]()
+        for receiver in self.settings.common.notifications:
+            if not receiver.teams:
+                receivers.append(receiver)
+                continue
+            for owner, team in self.teams():
                 if "@" in team.contact:
-                    name, owners = f"{one.name} {owner}", (escaped(owner),)
-                    found.append(attrs.evolve(one, name=name, owners=owners, contact=team.contact))
-        return found
+                    name = f"{receiver.name} {owner}"
+                    owners = (escaped(owner),)
+                    receivers.append(attrs.evolve(receiver, name=name, owners=owners, contact=team.contact))
+        return receivers
 
     def unheard(self, owners: Iterable[str]) -> Sequence[str]:
-        """Return whose problems nobody is told of; the first are those of the cluster, which belong to no owner."""
-        if any(not one.owners for one in self.receivers):
+        """Return the owners whose alerts reach no receiver, preceded by a label for the cluster's own alerts."""
+        if any(not receiver.owners for receiver in self.receivers):
             return ()
-        heard = Patterns(pattern for one in self.receivers for pattern in one.owners)
-        return ["CAs, nodes and storage", *sorted(owner for owner in owners if not heard.cover(owner))]
+        covered = Patterns(pattern for receiver in self.receivers for pattern in receiver.owners)
+        return ["CAs, nodes and storage", *sorted(owner for owner in owners if not covered.cover(owner))]
 
     async def look_up(self) -> None:
-        """Read the addresses that are stored elsewhere, for the time when that is not possible."""
-        for one in self.receivers:
+        """Cache the addresses that are stored as secrets, for times when those can't be read."""
+        for receiver in self.receivers:
             for counter in (self.sent, self.failed):
-                from_zero(counter, [one.name])
+                from_zero(counter, [receiver.name])
             try:
-                await self._address(one)
+                await self._address(receiver)
             except MessageFailed as error:
                 _log.warning(
                     "notifications can't be sent to this receiver, because its URL can't be read; check "
                     "common.notifications",
-                    receiver=one.name,
+                    receiver=receiver.name,
                     error=str(error),
                 )
 
     async def address_mark(self, receiver: Receiver, known: str) -> str:
-        """Return a text that changes with where a receiver is, or what is `known` of that while it can't be read.
+        """Return a short hash of a receiver's address, or `fallback` while the address can't be read.
 
-        It also changes with its owners: what it hears of no more is not solved. But somebody has to end an incident.
+        The hash also covers the receiver's owners, so that alerts of a removed owner aren't reported as resolved.
+        Incident receivers are the exception, because their incidents must be closed.
         """
         with suppress(MessageFailed):
             to = (await self._address(receiver))[0]
@@ -122,14 +130,14 @@ class Notifier:
         return known
 
     def keeps_incidents(self, receiver: Receiver) -> bool:
-        """Return whether messages open incidents there, as far as the address is known."""
+        """Return whether notifications open incidents at a receiver, as far as its address is known."""
         to, secret = self._known[receiver.name][1:] if receiver.name in self._known else ("", "")
         return not secret and keeps_incidents(to)
 
     async def send(self, receiver: Receiver, message: Message, *, only: str = "", but: Iterable[str] = ()) -> Outcome:
-        """Send a message to a receiver's targets, and return what has become of it. A failure is logged and counted."""
+        """Send a message to a receiver's targets, and return the outcome. A failure is logged and counted."""
         name = receiver.name
-        about = {"receiver": name, "id": message.id, "title": message.title}
+        log_fields = {"receiver": name, "id": message.id, "title": message.title}
         try:
             report = await self._send(receiver, message, only, but)
         except MessageFailed as error:
@@ -138,7 +146,7 @@ class Notifier:
             self.failed.labels(name).inc()
             _log.error(
                 "notification not sent; it will be retried. If this persists, fix the cause shown in the error field",
-                **about,
+                **log_fields,
                 error=str(error),
                 row="messages",
             )
@@ -148,7 +156,7 @@ class Notifier:
             self.failed.labels(name).inc()
             _log.error(
                 "notification not delivered to all recipients; see the Notifications page",
-                **about,
+                **log_fields,
                 error=warning,
                 row="messages",
             )
@@ -161,24 +169,29 @@ class Notifier:
             warning = "; ".join(filter(None, (warning, _IN_CLEAR)))
         self.last[name] = Sending(self.clock.now(), message.title, warning=warning, everybody=not report.failed)
         self.sent.labels(name).inc()
-        heard = (self.last.get(one.name) for one in self.receivers)  # who has left may never have heard the last one
-        _log.info("notification sent", **about, over=not any(one and (one.error or not one.everybody) for one in heard))
+        # Only current receivers count: a removed receiver may never have got its last message.
+        last_attempts = (self.last.get(current.name) for current in self.receivers)
+        any_failed = any(attempt and (attempt.error or not attempt.everybody) for attempt in last_attempts)
+        _log.info("notification sent", **log_fields, over=not any_failed)
         return Outcome(
-            reached=True, lacks={target: one.unsure for target, one in report.failed.items() if not one.refused}
+            reached=True,
+            lacks={target: failure.unsure for target, failure in report.failed.items() if not failure.refused},
         )
 
     async def test(self, name: str, sender: str) -> Sending:
-        """Send a test message, and return what has become of it. Raises NotFound."""
-        receiver = next((one for one in self.receivers if one.name == name), None)
+        """Send a test message, and return the result. Raises NotFound."""
+        receiver = next((candidate for candidate in self.receivers if candidate.name == name), None)
         if receiver is None:
-            there = (
-                f"; the configured receivers are {listed(one.name for one in self.receivers)}" if self.receivers else ""
+            hint = (
+                f"; the configured receivers are {listed(candidate.name for candidate in self.receivers)}"
+                if self.receivers
+                else ""
             )
-            raise NotFound(f"common.notifications has no receiver '{name}'{there}")
+            raise NotFound(f"common.notifications has no receiver '{name}'{hint}")
         message = trial(self.clock.now().timestamp(), sender)
-        with suppress(MessageFailed):  # sending it says so
+        with suppress(MessageFailed):  # `send` reports the error
             await self._address(receiver)
-        if self.keeps_incidents(receiver):  # it opens one, and ends it at once
+        if self.keeps_incidents(receiver):  # open an incident, then close it immediately
             await self.send(receiver, replace(message, tone=Tone.WARN))
             message = replace(message, id=message.id + OVER)
         if (await self.send(receiver, message)).reached:
@@ -195,16 +208,16 @@ class Notifier:
         return await send_by_apprise(to, message, config.environ, greeting=greeting, only=only, but=but)
 
     async def _address(self, receiver: Receiver) -> tuple[str, str]:
-        """Return where a receiver is, and its signing secret. While that can't be read, the last one counts."""
+        """Return a receiver's URL and signing secret, or the cached values while they can't be read."""
         environ = self.settings.config.environ
         try:
             to = await self._read(receiver, "to", environ)
             secret = await self._read(receiver, "signing_secret", environ)
         except DnsFailed as error:
-            known = self._known.get(receiver.name)
-            if known is None or known[0] != receiver:
+            cached = self._known.get(receiver.name)
+            if cached is None or cached[0] != receiver:
                 raise MessageFailed(str(error)) from error
-            return known[1:]
+            return cached[1:]
         to = to.replace(CONTACT, quote(receiver.contact)) if receiver.contact else to
         self._known[receiver.name] = receiver, to, secret
         return to, secret
@@ -213,8 +226,8 @@ class Notifier:
         value = getattr(receiver, key)
         if not isinstance(value, str):
             where = f"'{key}' from {value}"
-            if found := await self.secrets.value(value, where):
-                return found
+            if secret := await self.secrets.value(value, where):
+                return secret
             raise DnsFailed(
                 f"{where}: the secret is empty; store the notification receiver's '{key}' in that secret",
                 cause="credentials",

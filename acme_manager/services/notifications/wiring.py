@@ -13,25 +13,25 @@ from acme_manager.services.notifications.notifier import Notifier
 from acme_manager.services.renewal.plans import Plans
 from acme_manager.services.runtime.dependencies import Base
 
-_INTERVAL = 30.0  # seconds; a run without a change writes nothing
+_INTERVAL = 30.0  # a run without a change writes nothing
 
 
 def make_notifications(base: Base, alerts: Alerts, plans: Plans, audit: Audit) -> Notifier:
-    """Make what sends messages to people, as the configuration wants it, and notes problems in the audit log."""
+    """Create the notifier, and register the worker that sends notifications and records alerts in the audit log."""
     context = base.context
     settings = context.settings
     notifier = Notifier(context.registry, settings, base.solvers.secrets, context.clock, teams=base.state.teams.items)
 
-    def log(message: Message) -> None:
+    def record_alert_in_audit_log(message: Message) -> None:
         owners = {key.partition("/")[0] for key in message.about if key.startswith(HOST)} or {""}
-        alone = all(key.startswith(f"{owner}/") for owner in owners for key in message.about)
-        host = message.about[0].removeprefix(HOST) if alone else ""  # so its owner sees the entry, too
+        is_single_host = all(key.startswith(f"{owner}/") for owner in owners for key in message.about)
+        host = message.about[0].removeprefix(HOST) if is_single_host else ""  # so its owner sees the entry, too
         if message.over:
             audit.note_own("problem.end", host, detail=message.title)
         else:
             audit.note_own("problem.begin", host, detail=message.title)
 
-    teller = Teller(alerts=alerts, plans=plans, notifier=notifier, base=base, log=log)
-    interval = min([_INTERVAL, *(one.after for one in settings.common.notifications)])
-    base.duties.always.every(interval, "notifications", teller.run_once)
+    dispatcher = Teller(alerts=alerts, plans=plans, notifier=notifier, base=base, log=record_alert_in_audit_log)
+    interval = min([_INTERVAL, *(receiver.after for receiver in settings.common.notifications)])
+    base.duties.always.every(interval, "notifications", dispatcher.run_once)
     return notifier

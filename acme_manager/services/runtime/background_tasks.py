@@ -1,6 +1,6 @@
-"""What a node does by itself, beside answering requests. Each package adds its own where it makes its parts.
+"""The registry of a node's background tasks. Each package registers its tasks in its `wiring.py`.
 
-Nothing here starts: `app.py` runs all of it once every part exists.
+Nothing starts here: `app.py` runs the tasks once all services exist.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from acme_manager.util.concurrency import Bell
 
 _log = structlog.get_logger(__name__)
 
-_UPKEEP_INTERVAL = 3600.0  # seconds, as in the Go original
+_UPKEEP_INTERVAL = 3600.0  # as in the Go original
 
 
-_LAST_CHANCE = 3.0  # seconds to write to storage when the node stops
-_PAUSE = 30.0  # seconds between updates of the shared map
+_LAST_CHANCE = 3.0
+_PAUSE = 30.0  # between updates of the shared map
 _MOMENT = timedelta(seconds=5)  # most runs take less, and are shown once they have ended
-_LONGEST_ERROR = 500  # characters
+_LONGEST_ERROR = 500
 _GRACE = timedelta(seconds=2 * _PAUSE)  # other nodes learn of runs with a delay
 _KEPT = timedelta(days=7)  # after the next run was due: the worker may have been switched off
 
@@ -62,7 +62,7 @@ _WORKER_TITLES = {
 
 @attrs.frozen(kw_only=True)
 class WorkerRun:
-    """The last run of a worker. Times are in UTC. One that is `under_way` has `ended` when it was last heard of."""
+    """The last run of a worker. Times are in UTC. For a run in progress, `ended` is the time of its last update."""
 
     worker: str
     node: str
@@ -73,7 +73,7 @@ class WorkerRun:
     succeeded: datetime | None = None  # when a run on this node last succeeded
     error: str = ""  # why the run failed; empty if it succeeded
     failures: int = 0  # in a row, on this node
-    figures: Figures = attrs.field(factory=dict)  # what the run reports, by names for people
+    figures: Figures = attrs.field(factory=dict)  # statistics of the run, by display name
 
     @property
     def title(self) -> str:
@@ -82,7 +82,7 @@ class WorkerRun:
 
     @property
     def under_way(self) -> bool:
-        """Whether it goes on, as far as is known. The last release, which can't tell, reads its record all the same."""
+        """Whether the run is in progress. Derived from other fields, so that older releases can read the record."""
         return not self.error and self.succeeded != self.ended
 
     @property
@@ -96,14 +96,15 @@ class WorkerRun:
 
 
 class WorkerRuns:
-    """The last run of each worker, recorded on the node that makes it.
+    """Records the last run of each worker on this node.
 
-    What only the leader does is in the shared map, so that every node can show it; as every write goes to all nodes,
-    runs that end like the previous one are shared at most twice a minute.
+    Runs of leader-only workers go into the shared map, so that every node can show them. Every write reaches all nodes,
+    so runs with the same outcome as the previous run are published at most twice a minute.
     """
 
     def __init__(self, ring: RingPort, clock: Clock, registry: CollectorRegistry) -> None:
-        self.ring, self._clock = ring, clock
+        self.ring = ring
+        self._clock = clock
         self.failures = Counter(
             "acme_manager_worker_failures",
             "Number of failed runs of each background worker. If the number keeps rising, look for the cause in "
@@ -111,95 +112,97 @@ class WorkerRuns:
             ["worker"],
             registry=registry,
         )
-        gauge, told = (
-            partial(Gauge, registry=registry),
-            "Unix time of a background worker's last successful run; 0 before the first",
-        )
+        gauge = partial(Gauge, registry=registry)
+        help_text = "Unix time of a background worker's last successful run; 0 before the first"
         # Both only while the worker is active on this node: an alert detects a missing run.
-        self.last_success = gauge("acme_manager_worker_last_success_timestamp_seconds", told, ["worker"])
-        told = "Seconds between runs of a background worker, while the worker is active"
-        self.interval = gauge("acme_manager_worker_interval_seconds", told, ["worker"])
+        self.last_success = gauge("acme_manager_worker_last_success_timestamp_seconds", help_text, ["worker"])
+        help_text = "Seconds between runs of a background worker, while the worker is active"
+        self.interval = gauge("acme_manager_worker_interval_seconds", help_text, ["worker"])
         self._shared = Entries(ring, "pass/", _decode, _encode)  # by the worker's name
         self._own: dict[str, WorkerRun] = {}
         self._begun: dict[str, tuple[WorkerRun, Callable[[], Figures]]] = {}
         self._untold: set[str] = set()
 
     def all(self) -> Sequence[WorkerRun]:
-        """Return every worker's last run, by name: this node's, and the leader's for what only the leader does."""
-        found = dict(self._shared.items())
-        for own in (*self._own.values(), *self._under_way()):
-            told = found.get(own.worker)
-            if told is None or told.ended <= own.ended:
-                found[own.worker] = own
-        return [found[worker] for worker in sorted(found)]
+        """Return each worker's last run, sorted by name: this node's run, or the leader's for leader-only workers."""
+        latest = dict(self._shared.items())
+        for local_run in (*self._own.values(), *self._under_way()):
+            other_run = latest.get(local_run.worker)
+            if other_run is None or other_run.ended <= local_run.ended:
+                latest[local_run.worker] = local_run
+        return [latest[worker] for worker in sorted(latest)]
 
     def has_ended(self, worker: str) -> bool:
-        """Return whether a run has, well or not, since the first of the nodes was started."""
-        return any(one.worker == worker and (one.succeeded or one.error) for one in self.all())
+        """Return whether a worker has finished a run, successfully or not, since the cluster started."""
+        return any(run.worker == worker and (run.succeeded or run.error) for run in self.all())
 
     @contextmanager
     def noted(
         self, worker: str, interval: float, *, leader_only: bool = False, so_far: Callable[[], Figures] = dict
     ) -> Iterator[dict[str, int]]:
-        """Record the run in the block, and how it ends; the block puts its figures into the dict.
+        """Record the run in the block and its outcome. The block puts its statistics into the yielded dict.
 
-        `so_far` returns figures while it is under way.
-        A run of a leader-only worker is recorded only if this node still leads at its end.
+        `get_progress` returns statistics while the run is in progress. A run of a leader-only worker is recorded only
+        if this node still leads at its end.
         """
-        began, figures, before = self._clock.now(), dict[str, int](), self._own.get(worker)
-        begun = WorkerRun(
+        began = self._clock.now()
+        stats = dict[str, int]()
+        previous_run = self._own.get(worker)
+        started_run = WorkerRun(
             worker=worker,
             node=self.ring.name,
             leader_only=leader_only,
             interval=interval,
             began=began,
             ended=began,
-            succeeded=before.succeeded if before else None,
+            succeeded=previous_run.succeeded if previous_run else None,
         )
-        if before is None or not before.error:  # otherwise people have to know of that
-            self._begun[worker] = begun, so_far
+        if previous_run is None or not previous_run.error:  # otherwise the last error must stay visible
+            self._begun[worker] = started_run, so_far
         try:
-            yield figures
+            yield stats
         except Exception as failure:
             error = str(failure) if isinstance(failure, AcmeManagerError) else type(failure).__name__
-            self._note(begun, before, figures, error or "failed")
+            self._note(started_run, previous_run, stats, error or "failed")
             raise
         finally:
             self._begun.pop(worker, None)
-        self._note(begun, before, figures)
+        self._note(started_run, previous_run, stats)
 
     async def run(self) -> None:
-        """Share runs that ended like the previous one, or that are under way, at intervals. Never returns."""
+        """Periodically publish runs that are in progress or had an unchanged outcome. Never returns."""
         while True:
             await trio.sleep(_PAUSE)
-            for one in self._under_way():
-                if one.leader_only:
-                    self._tell(one)
+            for run in self._under_way():
+                if run.leader_only:
+                    self._tell(run)
             for worker in tuple(self._untold):
                 self._tell(self._own[worker])
 
     def _under_way(self) -> Iterator[WorkerRun]:
         now = self._clock.now()
-        for begun, so_far in tuple(self._begun.values()):
-            if begun.worker not in self._own or now - begun.began >= _MOMENT:
-                yield attrs.evolve(begun, ended=now, figures=so_far())
+        for started_run, get_progress in tuple(self._begun.values()):
+            if started_run.worker not in self._own or now - started_run.began >= _MOMENT:
+                yield attrs.evolve(started_run, ended=now, figures=get_progress())
 
     async def forget_old(self) -> None:
         """As the leader, forget workers that have not been heard from for a week. Raises NotLeader, NoQuorum."""
-        await self._shared.tidy(lambda _, one: self._clock.passed() > one.next + _KEPT)
+        await self._shared.tidy(lambda _, run: self._clock.passed() > run.next + _KEPT)
 
     def _note(self, begun: WorkerRun, before: WorkerRun | None, figures: Figures, error: str = "") -> None:
         if begun.leader_only and not self.ring.leads():
             return
         now = self._clock.now()
-        run = self._own[begun.worker] = attrs.evolve(
+        previous_failures = before.failures if before else 0
+        run = attrs.evolve(
             begun,
             ended=now,
             succeeded=begun.succeeded if error else now,
             error=error[:_LONGEST_ERROR],
-            failures=(before.failures if before else 0) + 1 if error else 0,
+            failures=previous_failures + 1 if error else 0,
             figures=figures,
         )
+        self._own[begun.worker] = run
         if run.leader_only:
             self._untold.add(run.worker)
             if before is None or bool(before.error) != bool(error):
@@ -227,7 +230,7 @@ Loop = Callable[[], Awaitable[None]]
 
 
 async def saved_at_the_end(ring: RingPort, save: Callable[[], Awaitable[object]], saving: Loop) -> None:
-    """Run a loop that saves something while this node leads, and save it once more if the node stops. Never returns."""
+    """Run a leader's save loop, and save once more if the node stops. Never returns."""
     try:
         await saving()
     finally:
@@ -244,21 +247,22 @@ async def saved_at_the_end(ring: RingPort, save: Callable[[], Awaitable[object]]
 
 
 def within(block: Callable[[], AbstractAsyncContextManager[None]], loop: Loop) -> Loop:
-    """Return a loop that runs inside a block, and keeps it open."""
+    """Return a loop that runs `loop` inside the context manager."""
 
-    async def run() -> None:
+    async def run_in_context() -> None:
         async with block():
             await loop()
 
-    return run
+    return run_in_context
 
 
 class WorkerGroup:
-    """Loops that begin and end together."""
+    """A group of background loops that start and stop together."""
 
     def __init__(self, runs: WorkerRuns, *, leader_only: bool = False) -> None:
         self.loops: list[Loop] = []
-        self._runs, self._leader_only = runs, leader_only
+        self._runs = runs
+        self._leader_only = leader_only
 
     def run(self, *loops: Loop) -> None:
         """Add loops. None of them returns."""
@@ -273,96 +277,101 @@ class WorkerGroup:
     def worker(
         self, period: float, name: str, work: Callable[[], Awaitable[Figures | None]], sooner: Bell | None = None
     ) -> Loop:
-        """Return a loop that does `work` at once and then every `period` seconds, without adding it.
+        """Return a loop that runs `work` immediately and then every `period` seconds, without adding it to the group.
 
-        A slow run delays the next, but none is skipped. A run that fails is logged and counted, and the loop goes on.
-        `sooner` triggers the next run when it rings. What only the leader does is known to every node.
+        A slow run delays the next, but none is skipped. A failed run is logged and counted, and the loop continues.
+        `wakeup` triggers the next run early. Runs of leader-only workers are visible on every node.
         """
-        bell, runs = sooner or Bell(), self._runs
+        trigger = sooner or Bell()
+        runs = self._runs
 
-        async def loop() -> None:
-            failures, last_success = runs.failures.labels(name), runs.last_success.labels(name)
+        async def run_periodically() -> None:
+            failures = runs.failures.labels(name)
+            last_success = runs.last_success.labels(name)
             runs.interval.labels(name).set(period)
             try:
                 while True:
                     began = trio.current_time()
                     try:
-                        with runs.noted(name, period, leader_only=self._leader_only) as figures:
-                            figures.update(await work() or {})
+                        with runs.noted(name, period, leader_only=self._leader_only) as stats:
+                            stats.update(await work() or {})
                     except Exception as error:  # noqa: BLE001 whatever it was, the next run may succeed
                         failures.inc()
-                        why = str(error)
+                        reason = str(error)
                         _log.exception(
                             "background worker failed, will retry at its next run. If this recurs, fix the cause "
                             "shown in the error field, or report it as a bug",
                             worker=name,
-                            error=why,
+                            error=reason,
                             next_in=period,
                             told="worker",
                         )
                     else:
                         last_success.set_to_current_time()
                     with trio.move_on_at(began + period):
-                        await bell.wait()
+                        await trigger.wait()
                     await trio.lowlevel.checkpoint()
             finally:
                 runs.last_success.remove(name)
                 runs.interval.remove(name)
 
-        return loop
+        return run_periodically
 
 
 class Duties:
-    """All of it. `loaded` is set once a starting node may use storage."""
+    """Holds all background tasks of a node. `loaded` is set once a starting node may use storage."""
 
     def __init__(self, runs: WorkerRuns, dependencies: Dependencies, loaded: trio.Event) -> None:
-        self.runs, self.dependencies, self._loaded = runs, dependencies, loaded
+        self.runs = runs
+        self.dependencies = dependencies
+        self._loaded = loaded
         self.always = WorkerGroup(runs)
         self.leading = WorkerGroup(runs, leader_only=True)
-        """What begins once a new leader knows which certificates exist."""
+        """Tasks that start once a new leader knows which certificates exist."""
         self.terms: list[Callable[[int], Awaitable[None]]] = []
-        """What begins with the term itself, which it is called with."""
+        """Tasks that start with a leadership term, and receive the term number."""
         self.upkeep: list[Callable[[], Awaitable[None]]] = []
-        """What removes old entries from the shared map: the leader calls it hourly."""
+        """Functions that remove old entries from the shared map. The leader calls them hourly."""
         self.loaders: list[Callable[[], Awaitable[None]]] = []
-        """What a new leader reads from storage before it takes orders, and again after storage was rolled back."""
+        """Functions with which a new leader reads storage before it accepts orders, and again after a rollback."""
         self.kept: list[str] = []
-        """Prefixes of entries of the shared map that outlive the whole cluster (services/leader/reconciler.py)."""
+        """Prefixes of shared map entries that survive a restart of the whole cluster (leader/persisted_entries.py)."""
         self.always.run(self.leading.worker(_UPKEEP_INTERVAL, "map upkeep", self._tidy))
         self.again: list[Bell] = []
-        """What to ring when the configuration has changed, or somebody may have corrected something else."""
+        """Wakeups to notify when the configuration has changed, or an operator may have fixed a dependency."""
         self._follow: list[Callable[[], AbstractContextManager[None]]] = []
 
     def follow(self, *following: Callable[[], AbstractContextManager[None]]) -> None:
-        """Add what keeps a part up to date with the shared map, after all those that it reads itself."""
+        """Add subscriptions to the shared map. Add each after the subscriptions whose data it reads."""
         self._follow += following
 
     @contextmanager
     def following(self) -> Iterator[None]:
-        """Keep all parts up to date while the block runs."""
+        """Keep all subscriptions active while the block runs."""
         with ExitStack() as stack:
-            for following in self._follow:
-                stack.enter_context(following())
+            for subscribe in self._follow:
+                stack.enter_context(subscribe())
             yield
 
     async def _tidy(self) -> None:
-        for one in self.upkeep:
+        for cleanup in self.upkeep:
             if self.runs.ring.leads():
-                await one()
+                await cleanup()
 
     def watch(self, period: float, name: str, *looks: Look, once_loaded: bool = False) -> None:
-        """Add a worker that looks at what this node needs, and has `/ready` and a metric show it."""
+        """Add a worker that probes dependencies of this node, for `/ready` and a metric."""
 
-        async def look_at_all() -> None:
-            for look in looks:
-                await self.dependencies.look(look)
+        async def run_probes() -> None:
+            for probe in looks:
+                await self.dependencies.look(probe)
 
-        self.again.append(bell := Bell())
-        worker = self.always.worker(period, name, look_at_all, bell)
+        wakeup = Bell()
+        self.again.append(wakeup)
+        worker = self.always.worker(period, name, run_probes, wakeup)
         self.always.run(self.once_loaded(worker) if once_loaded else worker)
 
     def once_loaded(self, loop: Loop) -> Loop:
-        """Return a loop that waits until it may use storage: before, it would only report that it can't."""
+        """Return a loop that starts once storage may be used. Any earlier, the loop would only report errors."""
 
         async def wait_and_run() -> None:
             await self._loaded.wait()

@@ -1,4 +1,4 @@
-"""What the packages here build their parts on."""
+"""The dependencies that all services of a node share."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 class NodeContext(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node has before it opens anything."""
+    """The dependencies that exist before a node opens storage or joins the cluster."""
 
     flags: Flags
     sources: Sources  # where the configuration is reread from
@@ -50,8 +50,9 @@ class NodeContext(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, config: Config, flags: Flags, sources: Sources, hangup: Bell) -> NodeContext:
-        """Create it from the configuration, with a metrics registry of its own."""
-        registry, clock = new_registry("server"), SystemClock()
+        """Create the context from the configuration, with its own metrics registry."""
+        registry = new_registry("server")
+        clock = SystemClock()
         plugins = PluginRunner(PluginMetrics(registry), clock)
         descriptions = Descriptions(plugins)
         descriptions.go_by(config)
@@ -71,7 +72,7 @@ class NodeContext(msgspec.Struct, frozen=True, kw_only=True):
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Base:
-    """The open adapters of a node, what it knows, and what it does by itself."""
+    """A node's open adapters, replicated state, jobs and background tasks."""
 
     context: NodeContext
     storage: GuardedStorage
@@ -94,15 +95,15 @@ class Base:
 
     @property
     def clock(self) -> SystemClock:
-        """The clock of the world outside."""
+        """The wall clock."""
         return self.context.clock
 
     @property
     def prefix(self) -> str:
-        """Where certificates are in storage. A change needs a restart, as for all that is read here only once."""
+        """The storage path of certificates. A change requires a restart, like all settings that are read only once."""
         return self.context.settings.vault.certificate_prefix
 
     @property
     def token_prefix(self) -> str:
-        """Where tokens are in storage."""
+        """The storage path of tokens."""
         return self.context.settings.vault.token_prefix

@@ -31,14 +31,14 @@ from acme_manager.util.concurrency import KeyedLocks, background, ending_after
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)
 
-_PATIENCE = 5.0  # seconds to wait for `open`, and then for `admit`
-_GLANCE = 0.1  # between checks whether this node still leads
+_PATIENCE = 5.0  # for `open`, and again for `start_admitting`
+_GLANCE = 0.1
 
 
 class InterimAnswer(msgspec.Struct, frozen=True):
-    """What callers are told while the work goes on, and until when there is no use in asking again.
+    """The error that callers get while a job continues.
 
-    `patience` is how many seconds a caller that joins waits for the end all the same.
+    Retrying is pointless before `retry_at`. A caller that joins still waits `join_timeout` seconds for the result.
     """
 
     error: Exception
@@ -63,15 +63,15 @@ class Job(Generic[T]):
 
     @property
     def delayed(self) -> bool:
-        """Whether only the CA is at work."""
+        """Whether the job only waits for the CA."""
         return self.interim is not None and isinstance(self.interim.error, OrderUnderWay) and not self.ended.is_set()
 
     async def result(self) -> T:
-        """Wait for the result, and return it or raise the error, or what callers are told meanwhile."""
+        """Wait for the job and return its value, or raise its error or the error of its interim response."""
         if self.interim is not None:  # this caller joins late, and waits as long as the first ones did
             with trio.move_on_after(self.interim.patience):
                 await self.ended.wait()
-        while not self.answered.is_set():  # `tell` may have replaced it meanwhile
+        while not self.answered.is_set():  # `set_interim_response` may have replaced the event
             await self.answered.wait()
         error = self.error if self.ended.is_set() or self.interim is None else self.interim.error
         if isinstance(error, OrderUnderWay) and self.interim is not None:
@@ -82,7 +82,7 @@ class Job(Generic[T]):
         return value
 
     def tell(self, interim: InterimAnswer | None) -> None:
-        """Answer the callers while the work goes on; None: whoever joins from here on waits for the result."""
+        """Respond to callers while the job continues. With None, callers that join later wait for the result."""
         self.interim = interim
         if interim is not None:
             self.answered.set()
@@ -92,7 +92,7 @@ class Job(Generic[T]):
 
 @attrs.frozen(kw_only=True)
 class Work(Generic[T]):
-    """What a checked request for a certificate comes to: work that a job does."""
+    """Describes the job that carries out a validated certificate request."""
 
     id: CertificateId
     signature: Hashable
@@ -106,9 +106,10 @@ class Work(Generic[T]):
 
 
 class Jobs:
-    """The jobs of this node. None run outside of `open`, and before `admit` only resumed ones do.
+    """Runs the jobs of this node, at most one per key.
 
-    `leads` says whether this node is the leader: then `open` is about to begin, if it hasn't yet.
+    No job runs outside of `open`, and only resumed jobs run before `start_admitting`. `is_leader` returns whether this
+    node leads, in which case `open` has begun or is about to.
     """
 
     def __init__(self, leads: Callable[[], bool] = lambda: False) -> None:
@@ -118,7 +119,7 @@ class Jobs:
         self._admitted = trio.Event()
         self._compare: Callable[[str], Awaitable[None]] | None = None
         self._running: dict[str, Job[object]] = {}
-        self.record_locks = KeyedLocks()  # for writes beside orders: a change of labels must not undo a deletion
+        self.record_locks = KeyedLocks()  # for writes during orders: a label change must not undo a deletion
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[None]:
@@ -133,9 +134,9 @@ class Jobs:
                 self._admitted.set()  # waiting callers learn that this node does not lead
 
     def admit(self, compare: Callable[[str], Awaitable[None]] | None = None) -> None:
-        """Accept requests: the orders that an earlier leader left unfinished are known now, so none is placed twice.
+        """Start accepting requests, once the previous leader's unfinished orders are known and can't be placed twice.
 
-        `compare` sees to it that this node knows what storage has at a key, as long as it has not compared everything.
+        `reconcile_key` syncs a single key with storage, until the full comparison has finished.
         """
         self._compare = compare
         self._admitted.set()
@@ -148,17 +149,17 @@ class Jobs:
                     await self._opened.wait()
 
     async def admitted(self, key: str = "") -> None:
-        """Wait until requests are accepted, and what an earlier leader has done last at that key is known.
+        """Wait until requests are accepted, and the previous leader's last change to `key` is known.
 
         Raises StorageUnavailable if the unfinished orders are still unknown.
         """
         await self.begun()
         if self._nursery is not None and not self._admitted.is_set():
-            told = (
+            message = (
                 "this node has just become the leader, and has not loaded the orders in progress from storage yet: "
                 "retry in a few seconds"
             )
-            with ending_after(_PATIENCE, StorageUnavailable(told, 2.0)):
+            with ending_after(_PATIENCE, StorageUnavailable(message, 2.0)):
                 await self._admitted.wait()
         if key and self._compare is not None and not self.busy(key):
             await self._compare(key)
@@ -168,11 +169,11 @@ class Jobs:
         return key in self._running
 
     def delayed(self, key: str) -> bool:
-        """Return whether the work on that key only waits for a CA, which takes longer than callers wait."""
+        """Return whether the job for a key only waits for a CA, for longer than callers wait."""
         return key in self._running and self._running[key].delayed
 
     def stale(self, key: str) -> bool:
-        """Return whether the work on that key has waited for a CA for so long that people take it for dead."""
+        """Return whether the job for a key has waited for a CA so long that it appears stuck."""
         return self.delayed(key) and trio.current_time() - self._running[key].began >= STALE.total_seconds()
 
     def running(self) -> list[str]:
@@ -209,33 +210,34 @@ class Jobs:
         if beside:
             self._nursery.start_soon(self._execute, job, work)
             return job
-        known: Job[T] | None = self._running.get(key)  # type: ignore[assignment]  # one key has one kind of result
-        if known is not None:
-            if known.signature == signature:
-                return known
-            if not (known.delayed and supersedes):
+        running_job: Job[T] | None = self._running.get(key)  # type: ignore[assignment]  # one key has one kind of result
+        if running_job is not None:
+            if running_job.signature == signature:
+                return running_job
+            if not (running_job.delayed and supersedes):
                 raise OperationInProgress
-            known.scope.cancel(reason="its certificate is no longer wanted")
+            running_job.scope.cancel(reason="its certificate is no longer wanted")
         self._running[key] = job  # type: ignore[assignment]
-        self._nursery.start_soon(self._execute, job, work, known)
+        self._nursery.start_soon(self._execute, job, work, running_job)
         return job
 
     async def outcome(self, key: str) -> None:
-        """Wait for the end of the work on that key, however long it takes. Raises its error."""
+        """Wait without a timeout for the job with this key to end, and raise its error if it failed."""
         job = self._running.get(key)
         if job is not None:
             await job.ended.wait()
             await job.result()
 
     async def _execute(self, job: Job[T], work: Callable[[Job[T]], Awaitable[T]], before: Job[T] | None = None) -> None:
-        """Do the work, and tell the callers how it ends."""
+        """Run the job's work, record its value or error, and wake its callers."""
         # The task inherited the context of the request that started it, and outlives that request.
         structlog.contextvars.clear_contextvars()
         with job.scope:
             try:
                 if before is not None:
                     await before.ended.wait()
-                job.value, job.error = await work(job), None
+                job.value = await work(job)
+                job.error = None
             except AcmeManagerError as error:
                 level = logging.DEBUG if job.quiet else logging.WARNING
                 _log.log(

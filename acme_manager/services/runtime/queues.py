@@ -1,4 +1,4 @@
-"""Queues of certificates: what to look at next, so that no run has to look at everything, and what to do at each CA."""
+"""Queues of certificate keys, which spare workers a scan of all certificates and limit the work at each CA."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ import msgspec
 import trio
 
 _SLACK = 64
-_SOON = 3600.0  # seconds: a new leader has something to ask about each certificate within hours
+_SOON = 3600.0  # a new leader has a check due for each certificate within hours
 
 
 class Agenda:
-    """Keys, ordered by the time at which to look at each. Times are Unix seconds.
+    """Keys ordered by due time, in Unix seconds.
 
-    Most are far away, and need no place in that order yet.
+    Most keys are due far in the future, and enter the heap only when their time approaches.
     """
 
     def __init__(self) -> None:
         self._at: dict[str, float] = {}
         self._now = self._until = -math.inf
-        self._heap: list[tuple[float, str]] = []  # those before `_until`; may contain outdated entries
+        self._heap: list[tuple[float, str]] = []  # keys due before `_horizon`; may contain outdated entries
 
     def put(self, key: str, at: float) -> None:
-        """Put a key on the agenda for that time, instead of an earlier one."""
+        """Schedule a key, replacing its previous due time."""
         if self._at.get(key) == at:
             return
         self._at[key] = at
@@ -40,7 +40,7 @@ class Agenda:
         self._at.pop(key, None)
 
     def next(self) -> float | None:
-        """Return the earliest time, or None if the agenda is empty."""
+        """Return the earliest due time, or None if the queue is empty."""
         while self._heap and self._at.get(self._heap[0][1]) != self._heap[0][0]:
             heapq.heappop(self._heap)
         if not self._heap and self._at:
@@ -65,9 +65,9 @@ class Agenda:
 
 
 class Backlog:
-    """Keys that somebody has yet to look at: single ones, and now and then those of all certificates.
+    """Keys that still have to be processed: single keys, and occasionally those of all certificates.
 
-    Adding all of them takes no time: they are not compared, so some may come twice.
+    Adding all keys is fast because they are not deduplicated, so a key may be yielded twice.
     """
 
     def __init__(self, keys: Collection[str] = ()) -> None:
@@ -75,7 +75,7 @@ class Backlog:
         self._all = iter(tuple(keys))
 
     def add(self, key: str) -> None:
-        """Add one."""
+        """Add a single key."""
         self._some[key] = None
 
     def add_all(self, keys: Collection[str]) -> None:
@@ -83,13 +83,13 @@ class Backlog:
         self._all = iter(tuple(keys))
 
     def take(self) -> Iterator[str]:
-        """Remove and yield keys until none is left. Others may add some, or take as well, meanwhile."""
+        """Remove and yield keys until none is left. Other tasks may add or drain keys meanwhile."""
         while (key := next(self._all, None)) is not None or self._some:
             yield self._some.popitem()[0] if key is None else key
 
 
 class AtEachCa:
-    """Certificates for which something is to be done at their CA: so many at once at each, first come, first served."""
+    """Runs work for certificates in FIFO order, with a concurrency limit for each CA."""
 
     def __init__(self, room: Callable[[str], int]) -> None:
         self._room = room
@@ -104,12 +104,12 @@ class AtEachCa:
             self._waiting.setdefault(issuer, deque()).append(key)
 
     def clear(self) -> None:
-        """Start afresh, with nothing in progress."""
-        for kept in (self._waiting, self._known, self._busy):
-            kept.clear()
+        """Reset the queue, with nothing waiting or in progress."""
+        for collection in (self._waiting, self._known, self._busy):
+            collection.clear()
 
     def start(self, nursery: trio.Nursery, work: Callable[[str], Awaitable[None]]) -> None:
-        """Have `work` done for as many as there is room for, and then for the next ones."""
+        """Start `work` for as many keys as the limits allow. Each finished task starts the next."""
         for issuer, keys in tuple(self._waiting.items()):
             while keys and self._busy[issuer] < self._room(issuer):
                 self._busy[issuer] += 1
@@ -138,7 +138,7 @@ _OVER = -1.0
 class _Room(msgspec.Struct):
     """Keys that wait for the same limit, most urgent first."""
 
-    until: float = 0.0  # 0.0: open; _OVER: its wait is over, and nobody has been tried since
+    until: float = 0.0  # 0.0: open; _WAIT_ELAPSED: the wait is over, and no key has been tried since
     heap: list[tuple[float, str]] = []
 
 
@@ -154,8 +154,8 @@ class IssuerQueue:
         self._rooms: dict[str, _Room] = {}
         self._waiting = 0
         # Both may have outdated entries.
-        self._firsts: list[tuple[float, str, str]] = []  # urgency, key, and the open room in which it is the first
-        self._closed: list[tuple[float, str]] = []  # until when, and the room
+        self._firsts: list[tuple[float, str, str]] = []  # urgency, key, and the open group that the key heads
+        self._closed: list[tuple[float, str]] = []  # reopening time and group
 
     def add(self, key: str, urgency: float) -> None:
         """Add a due key. One that is already queued stays where it is."""
@@ -167,9 +167,9 @@ class IssuerQueue:
 
         They all wait only as long as the one with the shortest wait.
         """
-        room = self._rooms.setdefault(limit, _Room())
-        if not room.until or until < room.until:
-            room.until = until
+        group = self._rooms.setdefault(limit, _Room())
+        if not group.until or until < group.until:
+            group.until = until
             heapq.heappush(self._closed, (until, limit))
         self._enter(limit, key, urgency)
 
@@ -183,12 +183,13 @@ class IssuerQueue:
         if first is None:
             return None
         urgency, key, name = first
-        room = self._rooms[name]
-        room.until = 0.0  # the next key that is held back begins a new wait
-        heapq.heappop(room.heap)
+        group = self._rooms[name]
+        group.until = 0.0  # the next key that is held back begins a new wait
+        heapq.heappop(group.heap)
         self._keys.remove(key)
-        self._waiting -= bool(name)
-        if room.heap:
+        if name:
+            self._waiting -= 1
+        if group.heap:
             self._offer(name)
         else:
             del self._rooms[name]
@@ -210,10 +211,11 @@ class IssuerQueue:
 
     def _enter(self, limit: str, key: str, urgency: float) -> None:
         self._keys.add(key)
-        self._waiting += bool(limit)
-        room = self._rooms.setdefault(limit, _Room())
-        heapq.heappush(room.heap, (urgency, key))
-        if room.until <= 0 and room.heap[0][1] == key:
+        if limit:
+            self._waiting += 1
+        group = self._rooms.setdefault(limit, _Room())
+        heapq.heappush(group.heap, (urgency, key))
+        if group.until <= 0 and group.heap[0][1] == key:
             self._offer(limit)
 
     def _offer(self, name: str) -> None:
@@ -222,8 +224,8 @@ class IssuerQueue:
     def _first(self) -> tuple[float, str, str] | None:
         while self._firsts:
             urgency, key, name = self._firsts[0]
-            room = self._rooms.get(name)
-            if room is not None and room.until <= 0 and room.heap[0] == (urgency, key):
+            group = self._rooms.get(name)
+            if group is not None and group.until <= 0 and group.heap[0] == (urgency, key):
                 return self._firsts[0]
             heapq.heappop(self._firsts)
         return None

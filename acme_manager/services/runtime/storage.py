@@ -1,4 +1,4 @@
-"""Storage as it is configured, for the server and for commands: somebody has to run the embedded one."""
+"""Opens the configured storage for the server and for commands, and runs embedded storage if necessary."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def open_storage(
 ) -> AsyncIterator[VaultStorage]:
     """Open storage for a command, which runs embedded storage itself if no server does.
 
-    `may_create` is that of `run_embedded`. Raises ConfigInvalid and EmbeddedStorageFailed.
+    See `run_embedded_storage` for `may_create`. Raises ConfigInvalid and EmbeddedStorageFailed.
     """
     async with AsyncExitStack() as stack:
         if config.embedded is not None and not await _answers(config):
@@ -36,7 +36,7 @@ async def open_storage(
 async def run_for_command(
     config: Config, flags: Flags, registry: CollectorRegistry, *, may_create: bool
 ) -> AsyncIterator[None]:
-    """Run embedded storage as `run_embedded`, but not before it can be used."""
+    """Run embedded storage like `run_embedded_storage`, and enter the block only once storage is usable."""
     async with run_embedded(config, flags, registry, may_create=may_create) as supervisor:
         if supervisor is not None:
             await supervisor.serve_command()
@@ -47,18 +47,18 @@ async def _answers(config: Config) -> bool:
     """Return whether a server runs the embedded storage."""
     from acme_manager.storage.embedded.admin_client import Keeper  # noqa: PLC0415 few configurations need it
 
-    async with Keeper(config.vault) as keeper:
-        return await keeper.answers()
+    async with Keeper(config.vault) as admin_client:
+        return await admin_client.answers()
 
 
 @asynccontextmanager
 async def run_embedded(
     config: Config, flags: Flags, registry: CollectorRegistry, *, may_create: bool = False
 ) -> AsyncIterator[Supervisor | None]:
-    """Run this node's OpenBao until the block ends, if the configuration wants one.
+    """Run this node's OpenBao until the block ends, if embedded storage is configured.
 
-    With `may_create`, storage that does not exist is created without the others: `ring_members` may be a copy.
-    Raises ConfigInvalid if only a person can help, and EmbeddedStorageFailed.
+    With `may_create`, missing storage is created without the other nodes, because `ring_members` may have been copied
+    from another cluster. Raises ConfigInvalid if manual intervention is needed, and EmbeddedStorageFailed.
     """
     metrics = EmbeddedMetrics(registry)
     if config.embedded is None:
@@ -73,7 +73,7 @@ async def run_embedded(
 
 
 def share_room(ring: RingPort, host: str) -> Collection[str]:
-    """Publish this node's `host`, or nothing if it has no room. Return the hosts of the other nodes that have some."""
-    room = Fact(ring, "storage room")
-    room.tell(host.encode())
-    return {told.decode(errors="replace") for told in room.others().values() if told}
+    """Publish this node's `host` (empty if its disk is full), and return the other hosts that have free space."""
+    attribute = Fact(ring, "storage room")
+    attribute.tell(host.encode())
+    return {value.decode(errors="replace") for value in attribute.others().values() if value}

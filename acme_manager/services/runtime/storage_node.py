@@ -1,4 +1,4 @@
-"""This node of embedded storage, as the configuration describes it, and where the others find it."""
+"""Builds this node of embedded storage from the configuration, including its address for the other nodes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from acme_manager.storage.embedded.supervisor import Supervisor, open_embedded
 async def run_storage_node(
     embedded: EmbeddedConfig, flags: Flags, metrics: EmbeddedMetrics, *, may_create: bool
 ) -> AsyncIterator[Supervisor]:
-    """Run its OpenBao until the block ends; see `run_embedded` in storage.py."""
+    """Run this node's OpenBao until the block ends; see `run_embedded_storage` in storage.py."""
     try:
         async with open_storage_folder(embedded.path) as folder:
             node = await storage_node(embedded, flags, folder)
@@ -45,12 +45,13 @@ async def storage_node(embedded: EmbeddedConfig, flags: Flags, folder: StorageFo
 
 
 async def place_of(embedded: EmbeddedConfig, flags: Flags) -> Place:
-    """Return where this node's OpenBao is for the others: at the address that it has in the ring, or its name there.
+    """Return the address at which other nodes reach this node's OpenBao: its ring address or member name.
 
     Raises ConfigInvalid.
     """
     ring = find_address(flags)
-    host, port = ring.host, ring.bind[1]
+    host = ring.host
+    port = ring.bind[1]
     if not embedded.members:
         members = {host, *await _addresses(host, seeds_of(flags))}
         return Place(host=host, port=embedded.port, ring_port=port, members=sorted(members))
@@ -65,7 +66,8 @@ async def _addresses(host: str, seeds: Collection[Seed]) -> Sequence[str]:
 
     All nodes must find the same ones, even before they run, or each of them could create a storage of its own.
     """
-    resolver, found = Resolver(host), []
+    resolver = Resolver(host)
+    hosts = []
     for seed in seeds:
         addresses = await resolver.addresses([seed])
         if seed.lookup is SeedLookup.SERVICE or len(addresses) > 1:
@@ -73,8 +75,8 @@ async def _addresses(host: str, seeds: Collection[Seed]) -> Sequence[str]:
                 f"is missing: list the addresses of all nodes in this setting, because '{seed}' in "
                 "-ring.join-members can resolve to several nodes"
             )
-        found.append(addresses[0][0] if addresses else seed.host)
-    return found
+        hosts.append(addresses[0][0] if addresses else seed.host)
+    return hosts
 
 
 async def _is_ours(name: str, host: str) -> bool:

@@ -15,9 +15,10 @@ T = TypeVar("T")
 
 
 class StoredEntries(Generic[T]):
-    """Records of one type, by the key `<owner>/<id>`. Only the leader writes, and its callers take turns.
+    """Stores and replicates records of one type, by the key `<owner>/<id>`.
 
-    Methods that write raise StorageUnavailable, StorageDenied and OutcomeUnknown.
+    Only the leader writes, and callers must serialize their writes. Methods that write raise StorageUnavailable,
+    StorageDenied and OutcomeUnknown.
     """
 
     def __init__(self, base: Base, kind: Kind, prefix: str, record_type: type[T], key_of: Callable[[T], str]) -> None:
@@ -56,7 +57,7 @@ class StoredEntries(Generic[T]):
         self._unsaved.add(key)
 
     async def flush(self) -> None:
-        """Store the records that `put_soon` has only shared."""
+        """Store the records that `put_deferred` has only shared."""
         for key in sorted(self._unsaved):
             record = self.get(key)
             if record is not None:

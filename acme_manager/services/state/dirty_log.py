@@ -19,65 +19,75 @@ from acme_manager.util.concurrency import Bell, together
 
 _log = structlog.get_logger(__name__)
 
-_NOTED = 300  # paths in a record of notes, which is written anew for each further one
-_GATHER = 0.1  # seconds in which orders that begin share a write; no CA is that quick
+_NOTED = 300  # a record is rewritten for each added path
+_GATHER = 0.1  # orders that start within this time share a write; no CA is faster
 _AT_ONCE = 4
 
 
 def new_name(term: int) -> str:
-    """Return a name that no other record has, for one of that term."""
+    """Return a unique record name that starts with the leadership term."""
     return f"{term}-{secrets.token_hex(8)}"
 
 
 def removable(records: Iterable[str], term: int) -> list[str]:
-    """Return those below the names that belong to that term, or to an earlier one."""
+    """Return the record paths that belong to `term` or an earlier term, or that name no term."""
     terms = {record: re.search(r"/(\d+)-[0-9a-f]{16}(/\d+)?$", record) for record in records}
-    return [record for record, found in terms.items() if found is None or int(found[1]) <= term]
+    return [record for record, match in terms.items() if match is None or int(match[1]) <= term]
 
 
 class ChangeNotes:
-    """This leader's notes of which certificates' secrets change. They are kept while there is a picture: `on`.
+    """Logs which certificate secrets this leader changes. The log is `enabled` while a snapshot exists.
 
-    A secret's path is noted before the secret changes, and stays noted until a newer picture has the change. A record
-    of notes belongs to one term, and a leader removes none of a later one: what it writes last may arrive late.
+    A secret's path is logged before the secret changes, and stays logged until a newer snapshot has the change. Each
+    log record belongs to one term. A leader never removes records of a later term, because its last requests may arrive
+    late.
     """
 
     def __init__(self, storage: Storage, prefix: str) -> None:
-        self._storage, self._folder = storage, keys.PICTURE_CHANGES.at(prefix)
-        self._certificates, self._ours = f"{keys.clean_prefix(prefix)}/", f"{keys.ours_prefix(prefix)}/"
+        self._storage = storage
+        self._folder = keys.PICTURE_CHANGES.at(prefix)
+        self._certificates = f"{keys.clean_prefix(prefix)}/"
+        self._ours = f"{keys.ours_prefix(prefix)}/"
         self._orders = f"{keys.ORDER.at(prefix)}/"
-        self.on, self.term = False, 0
-        self._changing = Counter[str]()  # by path: how many tasks are at it, or have left unknown what they did
-        self._noted, self._due = set[str](), set[str]()
-        self._turn, self._expected = trio.Lock(), Bell()
-        self._record, self._version, self._paths = "", 0, list[str]()  # the last record, and what it has
+        self.on = False
+        self.term = 0
+        self._changing = Counter[str]()  # by path; includes writes with an unknown outcome
+        self._noted = set[str]()
+        self._due = set[str]()
+        self._turn = trio.Lock()
+        self._expected = Bell()
+        # the current record: its path, version and content
+        self._record = ""
+        self._version = 0
+        self._paths = list[str]()
         self._begin_record()
 
     async def begin(self, *, on: bool) -> None:
-        """Begin anew: with a term, or when storage may lack what has been noted."""
+        """Start a new log: at the start of a term, or when storage may have lost logged paths."""
         async with self._turn:
             self.on = on
-            self._noted, self._due = set(), set()
+            self._noted = set()
+            self._due = set()
             self._begin_record()
 
     def expect(self, path: str) -> None:
-        """Note a secret soon: its certificate is being ordered."""
+        """Queue a secret's path for logging, because its certificate is being ordered."""
         if self.on and path not in self._noted:
             self._due.add(path)
             self._expected.ring()
 
     async def run(self) -> None:
-        """Note what is expected. Never returns."""
+        """Write queued paths to the log. Never returns."""
         while True:
             await self._expected.wait()
             await trio.sleep(_GATHER)
-            with suppress(AcmeManagerError):  # whoever changes the secret tries again
+            with suppress(AcmeManagerError):  # `log_before_write` retries
                 async with self._turn:
                     await self._write()
 
     @asynccontextmanager
     async def changing(self, path: str) -> AsyncIterator[None]:
-        """Note a certificate's secret, which the block then changes. Whoever does that then tells the shared map."""
+        """Log a certificate's secret before the block changes it. The caller then updates the shared map."""
         if path.startswith(self._orders):
             self.expect(self._certificates + path.removeprefix(self._orders))
         if path.startswith(self._ours) or not path.startswith(self._certificates):
@@ -97,37 +107,40 @@ class ChangeNotes:
 
     @property
     def count(self) -> int:
-        """How many secrets are noted."""
+        """The number of logged paths."""
         return len(self._noted)
 
     def changed(self, path: str) -> bool:
-        """Return whether this leader has changed a secret since it began, or since the last picture."""
+        """Return whether this leader has changed a secret since its term began, or since the last snapshot."""
         return path in self._noted or self._changing.get(path, 0) > 0
 
     async def read(self) -> Sequence[Collection[str]]:
-        """Return the paths in each record of notes in storage. Raises ValueError if one can't be read."""
+        """Return the paths in each stored log record. Raises ValueError if a record can't be read."""
         return await together(self._paths_in, await self._storage.list(self._folder), at_once=_AT_ONCE)
 
     async def _paths_in(self, record: str) -> Collection[str]:
-        found = (await self._storage.get(record)).value or {}
-        if not isinstance(text := found.get("secrets"), str):
+        secret = (await self._storage.get(record)).value or {}
+        text = secret.get("secrets")
+        if not isinstance(text, str):
             raise ValueError(f"the change list in {record} can't be read")
         return text.split("\n")
 
     async def cut(self) -> Sequence[str]:
-        """Begin a new record; return the others, which nobody needs once a picture has what the map has from now on.
+        """Start a new record, and return the older records, which the next snapshot makes obsolete.
 
-        What is being changed right now is noted again.
+        Paths with a write in flight are logged again.
         """
         async with self._turn:
             self._begin_record()
-            self._noted, self._due = set(), {path for path, tasks in self._changing.items() if tasks > 0}
+            self._noted = set()
+            self._due = {path for path, tasks in self._changing.items() if tasks > 0}
             earlier = await self._storage.list(self._folder)
             await self._write()
             return removable(earlier, self.term)
 
     async def _write(self) -> None:
-        due, self._due = self._due - self._noted, set()
+        due = self._due - self._noted
+        self._due = set()
         if not due:
             return
         paths = [*self._paths, *sorted(due)]
@@ -150,4 +163,6 @@ class ChangeNotes:
             self._begin_record()
 
     def _begin_record(self) -> None:
-        self._record, self._version, self._paths = f"{self._folder}/{new_name(self.term)}", 0, []
+        self._record = f"{self._folder}/{new_name(self.term)}"
+        self._version = 0
+        self._paths = []

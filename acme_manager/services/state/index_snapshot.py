@@ -1,7 +1,8 @@
-"""A picture of all certificates in the shared map, kept in storage: a first node need not read every secret.
+"""The index snapshot: a stored copy of the shared map's certificates, so that a cold start need not read every secret.
 
-It consists of layers, the newest last: each has what had changed since the one before it, the first has everything.
-`head` names them. What has changed since then has been noted, and is read from its secrets.
+A snapshot consists of layers, the newest last. The first has all entries, and each later layer has the changes since
+its predecessor. The `head` record lists the layers. Later changes are in the dirty log, and are read from their
+secrets.
 """
 
 from __future__ import annotations
@@ -33,16 +34,17 @@ _log = structlog.get_logger(__name__)
 _AT_ONCE = 4
 
 
-GONE, LEFT_OUT = b"", b"-"
-"""In the place of an entry that no longer exists, and of one that is not in the picture."""
+GONE = b""
+LEFT_OUT = b"-"
+"""Placeholders for an entry that no longer exists, and for an entry that is left out of the snapshot."""
 _LAYOUT = 1
-_MUCH = 64 * 1024  # letters of a part: unpacking more takes a millisecond, and a thread
+_MUCH = 64 * 1024  # a larger part takes over a millisecond, so a thread unpacks it
 
 _decoder = msgspec.msgpack.Decoder(dict[str, bytes])
 
 
 class Layer(msgspec.Struct, frozen=True, kw_only=True):
-    """So many entries of the shared map, by the certificate's key."""
+    """Describes one layer of the snapshot: its ID, and its numbers of parts and entries."""
 
     id: str
     parts: int
@@ -50,7 +52,7 @@ class Layer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PictureHead(msgspec.Struct, frozen=True, kw_only=True):
-    """The record that makes layers a picture of the certificates in the storage with that identity."""
+    """The record that lists a snapshot's layers, and the identity of the storage that the snapshot describes."""
 
     owner: str = RECORD_OWNER
     layout: int = _LAYOUT
@@ -60,9 +62,9 @@ class PictureHead(msgspec.Struct, frozen=True, kw_only=True):
 
 @attrs.frozen(kw_only=True)
 class StorageContent:
-    """What storage has: certificates as in the shared map, by key, and the paths of secrets that must be read.
+    """The certificates in storage: shared map entries by key, and the paths of secrets that must still be read.
 
-    From a picture, also its layers, the keys in all but the first of them, and the keys that were noted since.
+    If read from a snapshot, also its layers, the keys in all layers but the first, and the keys in the dirty log.
     """
 
     entries: Mapping[str, bytes] = attrs.field(factory=dict)
@@ -73,20 +75,24 @@ class StorageContent:
 
 
 SNAPSHOT_INTERVAL_SECONDS = 60.0  # a run with few changes does nothing
-_PART, _LONG = 256 * 1024, 64 * 1024  # bytes of a part and of an entry in it: even if nothing is compressed, it fits
-_NONE = {"owner": RECORD_OWNER, "layers": []}  # the head without a picture
-_FACTOR = 4  # how much more than the newer ones a layer has at least
-_FEW, _MANY = 200, 1000  # changes: a few are read in no time; many are written even if orders are under way
-_SHORT = 50  # entries: packing them takes a millisecond, and no thread
+# With these limits, a part fits into a secret even if nothing can be compressed.
+_PART = 256 * 1024
+_LONG = 64 * 1024
+_NONE = {"owner": RECORD_OWNER, "layers": []}
+_FACTOR = 4  # of a layer to the newer layers
+# A few changes are quick to read from their secrets. Many are written even while orders are in progress.
+_FEW = 200
+_MANY = 1000
+_SHORT = 50  # more take over a millisecond, so a thread packs them
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
 class Picture:
-    """The picture in storage: any node reads it, and the leader writes it. Everything raises as Storage does.
+    """Reads the index snapshot on any node, and writes it on the leader. All methods raise the errors of Storage.
 
-    A layer grows out of those that have less than four times as much, so there are few, and a few changes cost little.
-    The head is written after the layers that it names, with check-and-set, and what it no longer names is removed after
-    that: a leader that ends between any two steps leaves a picture that is whole.
+    A new layer absorbs the layers that are less than four times its size, so layers are few and small changes are
+    cheap. The head is written after its layers, with check-and-set, and obsolete layers are removed last. A leader that
+    stops between any two steps therefore leaves a complete snapshot.
     """
 
     storage: Storage
@@ -96,19 +102,19 @@ class Picture:
     has_active_jobs: Callable[[], bool]
     notes: ChangeNotes
     _layers: Sequence[Layer] = attrs.field(default=(), init=False)
-    _keys_in: dict[str, Collection[str]] = attrs.field(factory=dict, init=False)  # keys in all but the first, by ID
-    _denied: bool = attrs.field(default=False, init=False)  # whether a policy keeps this leader from making one
+    _keys_in: dict[str, Collection[str]] = attrs.field(factory=dict, init=False)  # by ID, without the first
+    _denied: bool = attrs.field(default=False, init=False)  # whether a policy denies access to the snapshot
     _version: int = attrs.field(default=0, init=False)  # of the head
-    _changed: set[str] = attrs.field(factory=set, init=False)  # keys whose entries may differ from the picture
-    _one_at_a_time: trio.Lock = attrs.field(factory=trio.Lock, init=False)  # who writes the head
+    _changed: set[str] = attrs.field(factory=set, init=False)  # keys that may differ from the snapshot
+    _one_at_a_time: trio.Lock = attrs.field(factory=trio.Lock, init=False)
 
     async def everything(self) -> StorageContent:
-        """Return the paths of all secrets, without using the picture."""
+        """Return the paths of all secrets, without using the snapshot."""
         prefix = self.prefix
         return StorageContent(unread=await self.storage.list(prefix, skip=keys.ours_prefix(prefix)))
 
     async def read(self) -> StorageContent | None:
-        """Return the picture, and what has to be read besides; None if there is none that can be trusted."""
+        """Return the snapshot's content and the paths to read in addition, or None without a trustworthy snapshot."""
         while True:
             try:
                 head = await self.storage.get_current(self.head_path)  # from here on, nothing older is read
@@ -116,24 +122,25 @@ class Picture:
                 return None  # a policy that names each record
             if head.value is None or not head.value.get("layers"):
                 return None
-            found, trouble = None, ""
+            content = None
+            rejection_reason = ""
             try:
-                found = await self._read(head.value)
+                content = await self._read(head.value)
             except ValueError as error:
-                trouble = str(error)
+                rejection_reason = str(error)
             if (await self.storage.get(self.head_path)).version == head.version:
                 break
-            # A leader has just replaced it, and removed what it no longer needs.
-        if trouble:
+            # A leader has just replaced the head and removed obsolete layers, so read again.
+        if rejection_reason:
             _log.warning(
                 "index snapshot not used (a cache of the certificate list). Every certificate is read from storage "
                 "instead, so this start takes longer. No action is needed unless this recurs",
-                reason=trouble,
+                reason=rejection_reason,
             )
-        return found
+        return content
 
     async def _read(self, record: Mapping[str, Any]) -> StorageContent:
-        """Return the picture with that head. Raises ValueError with the reason if it can't be trusted."""
+        """Return the content of the snapshot with this head. Raises ValueError if it can't be trusted."""
         if record.get("layout") != _LAYOUT:
             raise ValueError("the snapshot was written by another release")
         head = msgspec.convert(record, PictureHead)
@@ -142,19 +149,20 @@ class Picture:
                 "the snapshot belongs to different storage, or an older release may have been the leader since it "
                 "was written"
             )
-        noted = {path.removeprefix(self.path_of("")) for paths in await self.notes.read() for path in paths}
-        texts, keys_in = dict[str, bytes](), dict[str, Collection[str]]()
+        dirty_keys = {path.removeprefix(self.path_of("")) for paths in await self.notes.read() for path in paths}
+        texts = dict[str, bytes]()
+        keys_by_layer = dict[str, Collection[str]]()
         for layer in head.layers:
             parts = await together(partial(self._part, layer.id), range(layer.parts), at_once=_AT_ONCE)
             for part in parts:
                 texts.update(part)
             if layer is not head.layers[0]:
-                keys_in[layer.id] = [key for part in parts for key in part]
-        unread = noted | {key for key, text in texts.items() if text == LEFT_OUT}
+                keys_by_layer[layer.id] = [key for part in parts for key in part]
+        unread = dirty_keys | {key for key, text in texts.items() if text == LEFT_OUT}
         for key in [*unread, *(key for key, text in texts.items() if text == GONE)]:
             texts.pop(key, None)
         paths = [self.path_of(key) for key in unread]
-        return StorageContent(entries=texts, unread=paths, layers=head.layers, keys_in=keys_in, noted=noted)
+        return StorageContent(entries=texts, unread=paths, layers=head.layers, keys_in=keys_by_layer, noted=dirty_keys)
 
     async def identity(self) -> str:
         """Return the identity of storage; empty if older releases can still lead the cluster."""
@@ -184,8 +192,9 @@ class Picture:
 
     @contextmanager
     def following(self, term: int) -> Iterator[None]:
-        """Take note of what changes in the shared map while the block runs, which is that term of this node."""
-        self._changed, self.notes.term = set(), term
+        """Track changes of the shared map while the block runs, which spans one leadership term of this node."""
+        self._changed = set()
+        self.notes.term = term
         with self.state.certificates.watched_by(self._note):
             yield
 
@@ -193,20 +202,22 @@ class Picture:
         self._changed.add(key)
 
     def has(self, keys: Iterable[str]) -> None:
-        """Take note that the entries of these certificates are those in the picture."""
+        """Record that the entries of these certificates match the snapshot."""
         self._changed.difference_update(keys)
 
     async def begin(self) -> None:
-        """Begin a term, before any secret changes: from here on, no earlier leader can replace the picture.
+        """Claim the snapshot before any secret changes in this term, so that no earlier leader can replace it.
 
-        While older releases may lead, one from before they did is given up: they have noted no changes.
+        While older releases may lead, an existing snapshot is discarded, because they keep no dirty log.
         """
         await self.notes.begin(on=False)
-        self._denied, possible = False, self.cluster.format() >= formats.PICTURE
+        self._denied = False
+        is_supported = self.cluster.format() >= formats.PICTURE
         try:
             head = await self.storage.get_current(self.head_path)
-            if head.version or (possible and self.notes.term > 1):
-                await self._claim((possible and head.value) or _NONE, head.version)
+            if head.version or (is_supported and self.notes.term > 1):
+                record = head.value if is_supported and head.value else _NONE
+                await self._claim(record, head.version)
         except StorageDenied as error:
             _log.warning(
                 "storage denied access to the index snapshot (a cache of the certificate list), so every start reads "
@@ -216,9 +227,9 @@ class Picture:
             self._denied = True
 
     async def discard(self) -> None:
-        """Give up the picture: it can't be read, or storage has gone back to a time that it may not be of.
+        """Discard the snapshot, because it is unreadable or storage was rolled back.
 
-        Storage can have one of which this leader does not know: from then.
+        After a rollback, storage may contain an old snapshot that this leader does not know.
         """
         if self._denied:
             return
@@ -233,23 +244,23 @@ class Picture:
         await self.notes.begin(on=bool(record.get("layers")))
 
     async def resume(self) -> StorageContent | None:
-        """Read the picture as `read` does, and go on from it."""
-        found = await self.read()
-        if found is not None:
-            self._layers, self._keys_in = found.layers, dict(found.keys_in)
-            self._changed.update(found.noted)
-        return found
+        """Read the snapshot like `read`, and use it as the base for further layers."""
+        content = await self.read()
+        if content is not None:
+            self._layers, self._keys_in = content.layers, dict(content.keys_in)
+            self._changed.update(content.noted)
+        return content
 
     async def update(self) -> Mapping[str, int]:
-        """Bring it up to date, if that is worth it. Return figures for people."""
+        """Write a new layer if enough has changed, and return statistics for display."""
         changes = max(len(self._changed), self.notes.count) if self._layers else len(self.state.certificates)
         busy = self.has_active_jobs()
-        possible = not self._denied and self.cluster.format() >= formats.PICTURE
-        if possible and changes >= (_MANY if busy else _FEW) and (identity := await self.identity()):
+        is_supported = not self._denied and self.cluster.format() >= formats.PICTURE
+        if is_supported and changes >= (_MANY if busy else _FEW) and (identity := await self.identity()):
             async with self._one_at_a_time:
                 await self._write(identity)
         elif self.notes.on:
-            for key in self._changed:  # also without a write, such as what somebody has removed by hand
+            for key in self._changed:  # includes changes without a write, such as a manual deletion
                 self.notes.expect(self.path_of(key))
         return {
             "certificates": self._layers[0].entries if self._layers else 0,
@@ -259,9 +270,12 @@ class Picture:
     async def _write(self, identity: str) -> None:
         if not self.notes.on:
             await self.notes.begin(on=True)
-        earlier = await self.notes.cut()
-        changed, self._changed = self._changed, set()  # whatever changes from here on has been noted
-        layers, merged = list(self._layers), set(changed)
+        obsolete_log_paths = await self.notes.cut()
+        # Every later change is in the new dirty log record.
+        changed = self._changed
+        self._changed = set()
+        layers = list(self._layers)
+        merged = set(changed)
         while layers and layers[-1].entries < _FACTOR * len(merged):
             merged.update(self._keys_in.get(layers.pop().id, ()))
         try:
@@ -283,19 +297,23 @@ class Picture:
         self._layers = head.layers
         before = self._keys_in
         self._keys_in = {layer.id: before.get(layer.id, merged) for layer in layers[1:]}
-        await self._forget(earlier)
+        await self._forget(obsolete_log_paths)
 
     async def _new_layer(self, changed: Collection[str] | None) -> Layer:
-        """Write what the map has of these certificates, or of all."""
-        id, parts, entries = new_name(self.notes.term), 0, 0
+        """Write a layer with the map entries of the changed certificates, or of all if `changed` is None."""
+        id = new_name(self.notes.term)
+        parts = 0
+        entries = 0
         for batch in self._batches(changed):
             text = await aside(len(batch) > _SHORT, pack, batch)
             await self.storage.put(self.part_path(id, parts), {"owner": RECORD_OWNER, "entries": text}, expected=0)
-            parts, entries = parts + 1, entries + len(batch)
+            parts += 1
+            entries += len(batch)
         return Layer(id=id, parts=parts, entries=entries)
 
     def _batches(self, changed: Collection[str] | None) -> Iterator[dict[str, bytes]]:
-        batch, size = dict[str, bytes](), 0
+        batch = dict[str, bytes]()
+        size = 0
         for key in tuple(self.state.certificates.keys()) if changed is None else changed:
             text = self.state.certificates.entries.text(key) or GONE
             if len(text) > _LONG or key in self.state.unclean:
@@ -305,12 +323,13 @@ class Picture:
                 size += len(key) + len(text)
             if size > _PART:
                 yield batch
-                batch, size = {}, 0
+                batch = {}
+                size = 0
         if batch:
             yield batch
 
     async def _forget(self, notes: Collection[str]) -> None:
-        """Remove what the picture has made superfluous."""
+        """Remove the dirty log records and parts that the new snapshot has made obsolete."""
         needed = {self.part_path(layer.id, number) for layer in self._layers for number in range(layer.parts)}
         parts = await self.storage.list(keys.PICTURE_PART.at(self.prefix))
         unneeded = removable((part for part in parts if part not in needed), self.notes.term)
@@ -318,7 +337,7 @@ class Picture:
 
 
 def pack(entries: Mapping[str, bytes]) -> str:
-    """Return the text of a part."""
+    """Encode entries as the compressed Base64 text of a part."""
     return base64.b64encode(zlib.compress(msgspec.msgpack.encode(entries), level=1)).decode()
 
 

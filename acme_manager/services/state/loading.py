@@ -10,37 +10,39 @@ from typing_extensions import override
 
 from acme_manager.util.concurrency import Gently, sort_gently
 
-_TURN = 10  # certificates of an owner, until somebody else may come first
+_TURN = 10  # certificates loaded before another owner may take priority
 
 
 class Arrival:
-    """Which certificates a node that starts has already, and whose come next: first those for which somebody waits.
+    """Tracks which owners' certificates a starting node has, and prioritizes owners that a request waits for.
 
-    Follows a leader that reads storage, owner by owner. Keys are those of certificates.
+    Follows a leader that reads storage, owner by owner. Keys are certificate keys.
     """
 
     def __init__(self) -> None:
-        self.tokens = trio.Event()  # set once all of them are there
+        self.tokens = trio.Event()
         self._missing: Counter[str] | None = None  # by owner
         self._awaited: dict[str, trio.Event] = {}  # by owner
 
     async def expect(self, *parts: Iterable[str]) -> list[Queue]:
-        """Return each part of what storage has in the order in which it should be read."""
-        missing, queues = Counter[str](), list[Queue]()
+        """Register the keys in storage, and return a queue with the load order for each group."""
+        missing = Counter[str]()
+        queues = list[Queue]()
         for part in parts:
-            keys, owners = list(part), defaultdict[str, list[str]](list)
+            keys = list(part)
+            owners = defaultdict[str, list[str]](list)
             await sort_gently(keys)  # tables are filled quicker in order
             async for key in Gently(reversed(keys)):
                 owners[_owner(key)].append(key)
-            # Who has once been answered is not refused because a leader reads storage again.
-            missing.update({owner: len(those) for owner, those in owners.items() if not self.has(owner)})
+            # An owner that was already served is not refused when a leader reads storage again.
+            missing.update({owner: len(owner_keys) for owner, owner_keys in owners.items() if not self.has(owner)})
             queues.append(Queue(owners, self._awaited))
         self._missing = missing
         self._tell(tuple(self._awaited))
         return queues
 
     def came(self, keys: Iterable[str]) -> None:
-        """Note that certificates are there, or are none after all."""
+        """Record that these keys are loaded, or turned out not to be certificates."""
         assert self._missing is not None
         owners = Counter(map(_owner, keys))
         self._missing.subtract(owners)
@@ -56,20 +58,21 @@ class Arrival:
                 self._awaited.pop(owner).set()
 
     def ask_for(self, owner: str) -> trio.Event:
-        """Have an owner's certificates come first, as some are missing. The event is set once all are there."""
+        """Load an owner's missing certificates first, and return an event that is set once all are loaded."""
         return self._awaited.setdefault(owner, trio.Event())
 
     async def wait(self, owner: str) -> None:
-        """Wait for that."""
+        """Wait until all certificates of an owner are loaded."""
         if not self.has(owner):
             await self.ask_for(owner).wait()
 
 
 class Queue(Collection[str]):
-    """Keys by owner, the last one first. Whoever goes through them takes them out."""
+    """Certificate keys grouped by owner, the last key first. Iterating removes the keys."""
 
     def __init__(self, owners: dict[str, list[str]], awaited: Mapping[str, object]) -> None:
-        self._owners, self._awaited = owners, awaited
+        self._owners = owners
+        self._awaited = awaited
 
     @override
     def __len__(self) -> int:
@@ -82,8 +85,12 @@ class Queue(Collection[str]):
     @override
     def __iter__(self) -> Iterator[str]:
         while self._owners:
-            first = next(filter(self._owners.__contains__, self._awaited), None)
-            owner, keys = self._owners.popitem() if first is None else (first, self._owners.pop(first))
+            awaited_owner = next(filter(self._owners.__contains__, self._awaited), None)
+            if awaited_owner is None:
+                owner, keys = self._owners.popitem()
+            else:
+                owner = awaited_owner
+                keys = self._owners.pop(awaited_owner)
             for _ in range(min(_TURN, len(keys))):
                 yield keys.pop()
             if keys:

@@ -13,34 +13,35 @@ from acme_manager.services.state.state import State
 T = TypeVar("T")
 
 
-_START = 10.0  # seconds in which a node that has just started may still receive its state
-_ASK = 2.0  # seconds that the leader has in any case to answer
+_START = 10.0  # how long a starting node may take to receive its state
+_ASK = 2.0
 
 
 @attrs.frozen(eq=False, repr=False)
 class Start:
-    """What is asked before a request is served."""
+    """Holds back requests while a starting node loads its state."""
 
     _state: State
 
     async def wait(self, reader: str = "", ask: Callable[[], Awaitable[T | None]] | None = None) -> T | None:
-        """In the first seconds of this node, wait until the tables are complete. Later, return at once.
+        """Wait until the tables are complete, but only during the first seconds after this node's start.
 
-        `reader` is the ID of a token with which somebody reads certificates: those of its owner are enough. `ask` has
-        the leader answer, who is the first to have them: return its answer if that comes before.
+        `reader_token_id` identifies a token that reads certificates: only its owner's certificates are awaited.
+        `forward_to_leader` asks the leader, which has the state first. Return its response if that arrives earlier.
         """
         if self._state.loaded.is_set():
             return None
-        answer: T | None = None
-        limit = self._state.began + _START
+        response: T | None = None
+        deadline = self._state.began + _START
 
-        async def ask_leader(ask: Callable[[], Awaitable[T | None]]) -> None:
-            nonlocal answer
-            if (answer := await ask()) is not None:
+        async def ask_leader(forward: Callable[[], Awaitable[T | None]]) -> None:
+            nonlocal response
+            response = await forward()
+            if response is not None:
                 nursery.cancel_scope.cancel(reason="the leader has answered")
-            waiting.deadline = limit
+            waiting.deadline = deadline
 
-        with trio.move_on_at(limit if ask is None else max(limit, trio.current_time() + _ASK)) as waiting:
+        with trio.move_on_at(deadline if ask is None else max(deadline, trio.current_time() + _ASK)) as waiting:
             async with trio.open_nursery() as nursery:
                 if reader:
                     nursery.start_soon(self._wait_for_owner, reader, nursery.cancel_scope)
@@ -48,7 +49,7 @@ class Start:
                     nursery.start_soon(ask_leader, ask)
                 await self._state.loaded.wait()
                 nursery.cancel_scope.cancel(reason="everything is there")
-        return answer
+        return response
 
     async def _wait_for_owner(self, token_id: str, waiting: trio.CancelScope) -> None:
         arrival = self._state.arrival

@@ -45,11 +45,13 @@ from acme_manager.util.concurrency import Gently
 
 T = TypeVar("T")
 
-_CERTIFICATE, _TOKEN = "certificate/", "token/"  # the Go original's names for these keys
-_GONE = "gone/"  # followed by an operation's id and the key of a certificate that was removed before its turn
-_SERVED = "served/"  # likewise, of a drill's certificate that was seen in use, with the milliseconds until then
-_SPARED = "spared/"  # likewise, of one that was replaced, and whose earlier ones were not all revoked
-_COMPLETE = "complete"  # set once a leader has read everything from storage, to the stamp of that moment
+# the Go original's names for these keys
+_CERTIFICATE = "certificate/"
+_TOKEN = "token/"  # noqa: S105 a key prefix
+_GONE = "gone/"  # + "<bulk operation ID>/<key>" of a certificate that was deleted before it was processed
+_SERVED = "served/"  # likewise, for a drill's deployed certificate; the value is the delay in ms
+_SPARED = "spared/"  # likewise, for a replaced certificate whose predecessors were not all revoked
+_COMPLETE = "complete"  # holds the map version at which a leader had read everything from storage
 
 
 class State:
@@ -60,30 +62,33 @@ class State:
 
     def __init__(self, shared: SharedMap) -> None:
         self._shared = shared
-        of_certificates = Entries(
-            shared, _CERTIFICATE, self._read_certificate, lambda one: msgspec.json.encode(certificate_to_json(one))
+        certificate_entries = Entries(
+            shared,
+            _CERTIFICATE,
+            self._read_certificate,
+            lambda certificate: msgspec.json.encode(certificate_to_json(certificate)),
         )
-        self.certificates = SharedTable(of_certificates)
+        self.certificates = SharedTable(certificate_entries)
         self.named = NamedCertificates(self.certificates)
         self.serials = Index(self.certificates, serials_of)
         self.namesakes = Namesakes()
         self.certificates.tell_always(self._certificate_changed)
-        self.tokens = _table(shared, _TOKEN, lambda *it: self.still_limited(token_from_json(*it)), token_to_json)
+        self.tokens = _table(shared, _TOKEN, lambda *args: self.still_limited(token_from_json(*args)), token_to_json)
         self.operations = SharedTable(Entries(shared, "operation/", Operation))
         # By the certificate's key:
         self.renewals = _table(shared, "renewal/", self._read_renewal, renewal_state_to_json)
         self.disclosures = SharedTable(Entries(shared, "disclosed/", Disclosure))
         self.teams = SharedTable(Entries(shared, "team/", Team))  # by owner
         self.operations.tell_always(self._operation_changed)
-        self.unclean: set[str] = set()  # certificates whose entry in the map has a private key that somebody pasted
-        self._clean: Mapping[str, bytes] = {}  # entries that are known to have none, while they are published
+        self.unclean: set[str] = set()  # certificates whose map entry contains a private key
+        self._clean: Mapping[str, bytes] = {}  # checked for private keys, and being published
         self._open: tuple[Operation, ...] | None = ()
         self.loaded = trio.Event()
         self._read: Sized = self.certificates
         self._expected = 0
-        self.arrival = Arrival()  # until then
+        self.arrival = Arrival()  # until `loaded` is set
         self._complete = trio.Event()
-        self.began = -math.inf  # when `catch_up` has (monotonic)
+        self.began = -math.inf  # monotonic time at which `wait_until_caught_up` began
 
     @contextmanager
     def following(self) -> Iterator[None]:
@@ -100,17 +105,17 @@ class State:
             yield
 
     def publish(self, certificate: Certificate) -> None:
-        """Tell every node about a certificate that is in storage. Raises OutcomeUnknown."""
+        """Publish a stored certificate to every node. Raises OutcomeUnknown."""
         self.certificates.publish(certificate.id.key, certificate)
 
     def encoded(self, certificate: Certificate) -> bytes:
-        """Return a certificate's record as JSON; if the map has the same text, that one, so that there is no second."""
+        """Return a certificate's record as JSON. Reuses the map's bytes if they are equal, to save memory."""
         text = encode(certificate_to_json(certificate))
         shared = self.certificates.entries.text(certificate.key)
         return shared if shared == text else text
 
     def publish_texts(self, texts: Mapping[str, bytes]) -> None:
-        """Tell every node again about certificates whose entries a leader has looked through. Raises OutcomeUnknown."""
+        """Republish encoded certificates that a leader has already checked for private keys. Raises OutcomeUnknown."""
         self._clean = texts
         try:
             with too_late():
@@ -119,7 +124,7 @@ class State:
             self._clean = {}
 
     def withdraw(self, key: str, *, revoked: bool = False) -> None:
-        """Tell every node that a certificate is gone from storage. Raises OutcomeUnknown."""
+        """Remove a deleted certificate from every node. Raises OutcomeUnknown."""
         with too_late():
             if self.open_operations and (certificate := self.certificates.get(key)) is not None:
                 self._note_gone(certificate, revoked=revoked)
@@ -127,49 +132,53 @@ class State:
             self.publish_renewal(key, NOTHING_KNOWN)
 
     def _note_gone(self, certificate: Certificate, *, revoked: bool) -> None:
-        """Note which operations will never come to a certificate; being `revoked` is what some wanted for it."""
-        known = self.renewal(certificate)
-        for one in self.open_operations:
-            left = one.covers(certificate, known) or one.awaits(certificate, 0) or one.ends(certificate, 0)
-            if left and not (revoked and one.kind is OperationKind.REVOKE):
-                self._shared.put(f"{_GONE}{one.id}/{certificate.id.key}", b"1")
+        """Record which bulk operations will never process a certificate. A revocation satisfies revoke operations."""
+        renewal_state = self.renewal(certificate)
+        for operation in self.open_operations:
+            is_pending = (
+                operation.covers(certificate, renewal_state)
+                or operation.awaits(certificate, 0)
+                or operation.ends(certificate, 0)
+            )
+            if is_pending and not (revoked and operation.kind is OperationKind.REVOKE):
+                self._shared.put(f"{_GONE}{operation.id}/{certificate.id.key}", b"1")
 
     def gone_before(self, operation: Operation) -> int:
-        """Return how many certificates were removed before an unfinished operation came to them."""
+        """Return how many certificates were deleted before an unfinished bulk operation processed them."""
         start = f"{_GONE}{operation.id}/"
         keys = (key.removeprefix(start) for key, _ in self._shared.items(start))
         return sum(self.certificates.get(key) is None for key in keys)  # others have been restored or requested again
 
     def note_spared(self, old: Certificate) -> None:
-        """Tell every node that an operation has left what a certificate replaced valid. Raises OutcomeUnknown."""
+        """Record that bulk operations have not revoked a replaced certificate. Raises OutcomeUnknown."""
         with too_late():
-            for one in self.open_operations:
-                # What a CA has said about the old one is known no more.
-                selected = attrs.evolve(one, selector=attrs.evolve(one.selector, ari=False))
-                if one.revoke and selected.covers(old, NOTHING_KNOWN):
-                    self._shared.put(f"{_SPARED}{one.id}/{old.id.key}", b"1")
+            for operation in self.open_operations:
+                # The CA's renewal information for the old certificate is no longer available.
+                selected = attrs.evolve(operation, selector=attrs.evolve(operation.selector, ari=False))
+                if operation.revoke and selected.covers(old, NOTHING_KNOWN):
+                    self._shared.put(f"{_SPARED}{operation.id}/{old.id.key}", b"1")
 
     def spared_by(self, operation: Operation) -> Sequence[str]:
-        """Return the keys of certificates whose earlier ones an unfinished operation has not revoked."""
+        """Return the keys of certificates whose predecessors an unfinished bulk operation has not revoked."""
         start = f"{_SPARED}{operation.id}/"
         return [key.removeprefix(start) for key, _ in self._shared.items(start)]
 
     def note_served(self, operation: Operation, key: str, after: int) -> None:
-        """Tell every node after how many milliseconds a drill's certificate was in use. Raises OutcomeUnknown."""
+        """Publish how long a drill's certificate took to be deployed. Raises OutcomeUnknown."""
         with too_late():
             self._shared.put(f"{_SERVED}{operation.id}/{key}", b"%d" % after)
 
     def served_by(self, operation: Operation) -> Mapping[str, int]:
-        """Return that for all that are, by the certificate's key."""
+        """Return the deployment time in milliseconds of each deployed certificate of a drill, by key."""
         start = f"{_SERVED}{operation.id}/"
         return {key.removeprefix(start): int(value) for key, value in self._shared.items(start)}
 
     def renewal(self, certificate: Certificate) -> RenewalState:
-        """Return what is known about the renewal of this exact certificate, not of its predecessor."""
+        """Return the renewal state of this exact certificate, not of its predecessor."""
         return (self.renewals.get(certificate.key) or NOTHING_KNOWN).of(certificate.fingerprint)
 
     def publish_renewal(self, key: str, state: RenewalState) -> None:
-        """Tell every node what is known about a renewal, if that has changed. Raises OutcomeUnknown."""
+        """Publish a renewal state to every node, if it has changed. Raises OutcomeUnknown."""
         if state == RenewalState(leaf=state.leaf):
             if self.renewals.get(key) is not None:
                 self.renewals.withdraw(key)
@@ -179,7 +188,7 @@ class State:
     def order_for(
         self, issuer: str, names: tuple[Identifier, ...], present: Certificate | None, at: datetime
     ) -> WantedOrder:
-        """Return an order as the CA counts it: less if `present`, whose place it takes, is from there, too."""
+        """Return an order as the CA counts it. Replacing an `existing` certificate of the same CA counts less."""
         if present is None or issuer != present.actual_issuer:
             return WantedOrder(identifiers=names)
         ari = self.renewal(present).ari
@@ -197,50 +206,53 @@ class State:
         return self._open
 
     def demands_on(self, certificate: Certificate) -> Demands:
-        """Return what operations require of this exact certificate."""
+        """Return the requirements that open bulk operations place on this exact certificate."""
         if not (operations := self.open_operations):
             return UNTOUCHED
         return demands_on(operations, certificate, self.renewal(certificate))
 
     def revocation_of(self, old: Certificate) -> Reason | None:
-        """Return why operations want a certificate revoked once it has been replaced; None if they don't."""
+        """Return the reason with which bulk operations revoke a certificate after its replacement, or None."""
         return revocation_of(self.open_operations, old, self.renewal(old))
 
     def ends(self, certificate: Certificate) -> bool:
         """Return whether an operation is going to revoke and delete a certificate."""
-        known = self.renewal(certificate)
-        return any(one.kind is OperationKind.REVOKE and one.covers(certificate, known) for one in self.open_operations)
+        renewal_state = self.renewal(certificate)
+        return any(
+            operation.kind is OperationKind.REVOKE and operation.covers(certificate, renewal_state)
+            for operation in self.open_operations
+        )
 
     def issued_at(self, new: Certificate, now: int, heeded: Collection[str]) -> int:
         """Return when a new certificate counts as issued, for operations (domain/bulk_operation.py)."""
         return issued_at(self.open_operations, new, self.renewal(new), now, heeded)
 
     def publish_operation(self, operation: Operation) -> None:
-        """Tell every node about an operation that is in storage. Raises OutcomeUnknown."""
+        """Publish a stored bulk operation to every node. Raises OutcomeUnknown."""
         with too_late():
             self.operations.entries.put(operation.id, operation)
             if operation.state.over:
-                for notes in (_GONE, _SPARED, _SERVED):
-                    for key, _ in list(self._shared.items(f"{notes}{operation.id}/")):
+                for prefix in (_GONE, _SPARED, _SERVED):
+                    for key, _ in list(self._shared.items(f"{prefix}{operation.id}/")):
                         self._shared.remove(key)
 
     def team(self, owner: str) -> Team:
-        """Return what an administrator has set for an owner."""
+        """Return an owner's team settings, or the defaults."""
         return self.teams.get(owner) or Team()
 
     def disclosed(self, certificate: Certificate) -> bool:
         """Return whether others may have seen the private key that this certificate has."""
-        known = self.disclosures.get(certificate.id.key)
-        return known is not None and known.is_about(certificate)
+        disclosure = self.disclosures.get(certificate.id.key)
+        return disclosure is not None and disclosure.is_about(certificate)
 
     def announce_complete(self, stamp: str) -> None:
-        """Tell every node that the map up to `stamp` has everything that is in storage. Raises NotLeader, NoQuorum."""
+        """Announce that the map contains all of storage as of `version`. Raises NotLeader, NoQuorum."""
         self._shared.put(_COMPLETE, stamp.encode())
         self.loaded.set()
 
     @property
     def is_new(self) -> bool:
-        """Whether no leader has done so since the first node of the cluster was started."""
+        """Whether no leader has loaded storage since the first node of the cluster started."""
         return self._shared.get(_COMPLETE) is None
 
     async def catch_up(self, cluster: Cluster) -> None:
@@ -257,7 +269,7 @@ class State:
         """Answer reads from what this node has found in storage itself, until there is a leader."""
         async for certificate in Gently(certificates):
             if self._complete.is_set():
-                return  # `catch_up` has begun to remove what should not be there
+                return  # `wait_until_caught_up` has begun to remove unshared records
             if self.certificates.get(certificate.id.key) is None:
                 self.certificates.put(certificate.id.key, certificate)
         for token in tokens:
@@ -266,21 +278,22 @@ class State:
         self.loaded.set()
 
     def expect(self, certificates: int, read: Sized | None = None) -> None:
-        """Note how many certificates storage has, for those who wait; `read` are those found, if not in the table."""
-        self._expected, self._read = certificates, self.certificates if read is None else read
+        """Set the total for progress messages. `loaded_so_far` holds loaded certificates that are not in the table."""
+        self._expected = certificates
+        self._read = self.certificates if read is None else read
 
     def require_loaded(self, owner: str | None = None) -> None:
-        """Raise StillStarting while the tables are incomplete, or what they have of an owner."""
+        """Raise StillStarting while the tables, or the certificates of `owner`, are incomplete."""
         if not self.loaded.is_set() and not self.arrival.has(owner):
             if owner is not None:
-                self.arrival.ask_for(owner)  # whoever asks again gets an answer sooner
+                self.arrival.ask_for(owner)  # so that a retry succeeds sooner
             raise self._starting()
 
     def _starting(self) -> StillStarting:
         return StillStarting(len(self._read), self._expected)
 
     async def health(self) -> str | None:
-        """Return None once everything has been read (see Health)."""
+        """Return None once the state is loaded, otherwise a progress message. This is a health check."""
         return None if self.loaded.is_set() else str(self._starting())
 
     def _certificate_changed(self, key: str) -> None:
@@ -291,12 +304,16 @@ class State:
             self.namesakes.add(key)
 
     def _read_certificate(self, key: str, value: bytes) -> Certificate:
-        certificate, unclean = certificate_from_text(value, clean=key in self._clean)
-        (self.unclean.add if unclean else self.unclean.discard)(key)
+        certificate, has_private_key = certificate_from_text(value, clean=key in self._clean)
+        if has_private_key:
+            self.unclean.add(key)
+        else:
+            self.unclean.discard(key)
         return certificate
 
     def _read_renewal(self, key: str, record: Mapping[str, Any]) -> RenewalState:
-        state, certificate = renewal_state_from_json(record), self.certificates.get(key)
+        state = renewal_state_from_json(record)
+        certificate = self.certificates.get(key)
         if certificate is not None and certificate.fingerprint == state.leaf:
             return replace(state, leaf=certificate.fingerprint)  # the same text in memory
         return state
@@ -305,16 +322,16 @@ class State:
         self._open = None
 
     def still_limited(self, token: Token) -> Token:
-        """Return a token as limited in reading as it was: a leader of the first release drops what it does not know."""
-        known = self.tokens.get(token.id)
-        limited = token.write_access.limited and known is not None and known.limits_reading
+        """Return the token with its previous read limit, because a leader of the first release drops that field."""
+        current = self.tokens.get(token.id)
+        limited = token.write_access.limited and current is not None and current.limits_reading
         return attrs.evolve(token, limits_reading=True) if limited else token
 
 
 def _table(
     shared: SharedMap, prefix: str, read: Callable[[str, dict[str, Any]], T], to_json: Callable[[T], Mapping[str, Any]]
 ) -> SharedTable[T]:
-    def write(record: T) -> bytes:
+    def encode_record(record: T) -> bytes:
         return msgspec.json.encode(to_json(record))
 
-    return SharedTable(Entries(shared, prefix, lambda key, value: read(key, json_object(value)), write))
+    return SharedTable(Entries(shared, prefix, lambda key, value: read(key, json_object(value)), encode_record))

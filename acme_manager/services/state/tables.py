@@ -1,4 +1,4 @@
-"""What all nodes know: tables in memory, records in the shared map, and what every node tells of itself."""
+"""Replicated data structures: in-memory tables, records in the shared map, and per-node attributes."""
 
 from __future__ import annotations
 
@@ -27,23 +27,24 @@ _UNREADABLE = (ValueError, TypeError, LookupError, AttributeError, OverflowError
 
 
 class _Sorted(Generic[T]):
-    """Keys in their order, and the record of each in the same place: a copy of a part takes no look-ups."""
+    """Sorted keys and their records in parallel lists, so that copying a range needs no lookups."""
 
     def __init__(self) -> None:
         self.keys: list[str] = []
         self.records: list[T] = []
 
     def add(self, key: str, record: T) -> None:
-        """Add the last one."""
+        """Append a record whose key sorts after all others."""
         self.keys.append(key)
         self.records.append(record)
 
     def place(self, key: str, record: T | None) -> None:
         """Add or replace a record; None removes it, if it exists."""
-        at = bisect_left(self.keys, key)
-        there = slice(at, at + (self.keys[at : at + 1] == [key]))
-        self.keys[there] = [] if record is None else [key]
-        self.records[there] = [] if record is None else [record]
+        start = bisect_left(self.keys, key)
+        exists = self.keys[start : start + 1] == [key]
+        position = slice(start, start + 1 if exists else start)
+        self.keys[position] = [] if record is None else [key]
+        self.records[position] = [] if record is None else [record]
 
 
 class Table(Generic[T]):
@@ -53,10 +54,10 @@ class Table(Generic[T]):
         self._records: dict[str, T] = {}
         self._sorted: _Sorted[T] | None = None  # once their order is needed
         self._listeners: list[Callable[[str], None]] = []
-        self.changes = 0  # so far
+        self.changes = 0
 
     def tell_always(self, listener: Callable[[str], None]) -> None:
-        """Call `listener` as `watched_by` does, for as long as the table exists."""
+        """Call `listener` like `watch_changes`, for as long as the table exists."""
         self._listeners.append(listener)
 
     @contextmanager
@@ -67,7 +68,7 @@ class Table(Generic[T]):
 
     @contextmanager
     def followed_by(self, listener: Callable[[str], None]) -> Iterator[None]:
-        """Call `listener` with every key that is there, and then as `watched_by` does."""
+        """Call `listener` with every existing key, and then like `watch_changes`."""
         for key in tuple(self._records):
             listener(key)
         with self.watched_by(listener):
@@ -100,24 +101,27 @@ class Table(Generic[T]):
         return self._in_order().records[:]
 
     def each(self) -> AsyncIterator[T]:
-        """Return the records that `items` has, for an `async for` in which other tasks run."""
-        there = map(self._records.get, tuple(self._in_order().keys))
-        return Gently(record for record in there if record is not None)
+        """Iterate over the records in key order, letting other tasks run in between."""
+        records = map(self._records.get, tuple(self._in_order().keys))
+        return Gently(record for record in records if record is not None)
 
     def of(self, owner: str) -> list[T]:
         """Return the records whose keys begin with an owner and a slash."""
         return self.page(owner, slice(None))[0]
 
     def by_key(self, owner: str) -> dict[str, T]:
-        """Return the same records with their keys."""
-        known, there = self._in_order(), self._places(owner)
-        return dict(zip(known.keys[there.start : there.stop], known.records[there.start : there.stop], strict=True))
+        """Return an owner's records by key."""
+        ordered = self._in_order()
+        indexes = self._places(owner)
+        return dict(
+            zip(ordered.keys[indexes.start : indexes.stop], ordered.records[indexes.start : indexes.stop], strict=True)
+        )
 
     def page(self, owner: str, part: slice) -> tuple[list[T], int]:
-        """Return a part of an owner's records, in as many steps as that has, and how many there are in all."""
-        places = self._places(owner)
-        there = places[part]
-        return self._in_order().records[there.start : there.stop], len(places)
+        """Return a slice of an owner's records, in time proportional to its size, and the owner's total count."""
+        indexes = self._places(owner)
+        page_indexes = indexes[part]
+        return self._in_order().records[page_indexes.start : page_indexes.stop], len(indexes)
 
     def _places(self, owner: str) -> range:
         keys = self._in_order().keys
@@ -128,30 +132,35 @@ class Table(Generic[T]):
         return self._records.keys()
 
     def owners(self) -> frozenset[str]:
-        """Return what precedes the first slash in the keys."""
-        keys, found, place = self._in_order().keys, set[str](), 0
-        while place < len(keys):
-            owner = keys[place].partition("/")[0]
-            found.add(owner)
-            place = bisect_left(keys, owner + _AFTER_SLASH, place)
-        return frozenset(found)
+        """Return the owners: the distinct key prefixes before the first slash."""
+        keys = self._in_order().keys
+        owners = set[str]()
+        index = 0
+        while index < len(keys):
+            owner = keys[index].partition("/")[0]
+            owners.add(owner)
+            index = bisect_left(keys, owner + _AFTER_SLASH, index)
+        return frozenset(owners)
 
     def __len__(self) -> int:
         return len(self._records)
 
     async def sort(self) -> None:
-        """Sort the records in small steps. The first to need their order would otherwise hold up other tasks."""
-        known, keys, changed, turns = _Sorted[T](), list(self._records), set[str](), Checkpoints()
+        """Sort the records in small steps. Otherwise the first caller that needs the order would block other tasks."""
+        ordered = _Sorted[T]()
+        keys = list(self._records)
+        changed = set[str]()
+        checkpoints = Checkpoints()
         with self.watched_by(changed.add):
             await sort_gently(keys)
             async for key in Gently(keys):
                 if (record := self._records.get(key)) is not None:
-                    known.add(key, record)
+                    ordered.add(key, record)
             while changed:
                 key = changed.pop()
-                known.place(key, self._records.get(key))
-                await turns.take()
-            self._sorted = known
+                ordered.place(key, self._records.get(key))
+                await checkpoints.take()
+            self._sorted = ordered
 
     def _in_order(self) -> _Sorted[T]:
         if self._sorted is None:
@@ -167,23 +176,26 @@ class Table(Generic[T]):
 
 
 _MANY = 2000  # certificates to compare with a token's patterns in one step
-_MOST = 32  # tokens with more than that whose certificates are remembered
+_MOST = 32  # cached results, for tokens that match more certificates than that
 _LAST = chr(0x10FFFF)  # sorted after everything that a name can have
 _KEY = attrgetter("key")
 
 
 class NamedCertificates:
-    """An index of the owners for whom it was ever needed, and what tokens with broad patterns see."""
+    """Finds the certificates that a token can access.
+
+    Indexes each owner's names on first use, and caches the results for tokens with broad patterns.
+    """
 
     def __init__(self, certificates: Table[Certificate]) -> None:
         self._certificates = certificates
         self._owners: dict[str, _Names] = {}
         self._broad: dict[Access, list[Certificate]] = {}  # in the order of their keys
-        self._preparing = trio.Lock()  # many who need the same at once wait for one of them
+        self._preparing = trio.Lock()  # concurrent callers wait instead of repeating the work
         certificates.tell_always(self._changed)
 
     async def prepare(self, access: Access) -> None:
-        """Do what `find` needs in small steps: otherwise it does so at once."""
+        """Build the index for `find_accessible` in small steps. Otherwise that method builds it without yielding."""
         if self._is_ready(access):
             return
         owner = access.owner or ""
@@ -195,27 +207,31 @@ class NamedCertificates:
 
     def find(self, access: Access) -> list[Certificate]:
         """Return the certificates that a token has access to, in the order of their keys."""
-        owner, endings = access.owner or "", access.endings
+        owner = access.owner or ""
+        endings = access.endings
         if not access.limited:
             return self._certificates.of(owner)
         if access.keys:
-            return [one for key in sorted(access.keys) if (one := self._certificates.get(key)) is not None]
+            return [
+                certificate for key in sorted(access.keys) if (certificate := self._certificates.get(key)) is not None
+            ]
         if access in self._broad:
             return self._broad[access][:]
         if "" in endings:
-            return [one for one in self._certificates.of(owner) if access.covers(one)]
+            return [certificate for certificate in self._certificates.of(owner) if access.covers(certificate)]
         if owner not in self._owners:
-            names = {one.key: compared_name(one)[::-1] for one in self._certificates.of(owner)}
+            names = {certificate.key: compared_name(certificate)[::-1] for certificate in self._certificates.of(owner)}
             self._owners[owner] = _Names(names, sorted(_lines(names)))
         keys = {key for ending in endings for key in self._owners[owner].ending_with(ending)}
-        found = map(self._certificates.get, sorted(keys))
-        return [one for one in found if one is not None and access.covers(one)]
+        candidates = map(self._certificates.get, sorted(keys))
+        return [certificate for certificate in candidates if certificate is not None and access.covers(certificate)]
 
     def _is_ready(self, access: Access) -> bool:
-        """Return whether `find` has little to do."""
+        """Return whether `find_accessible` has little work to do."""
         if not access.limited or access.keys or access in self._broad:
             return True
-        owner, endings = access.owner or "", access.endings
+        owner = access.owner or ""
+        endings = access.endings
         if "" in endings:
             return self._certificates.page(owner, slice(0))[1] <= _MANY
         return owner in self._owners and self._owners[owner].count(endings) <= _MANY
@@ -223,7 +239,10 @@ class NamedCertificates:
     async def _index(self, owner: str) -> None:
         changed = set[str]()
         with self._certificates.watched_by(changed.add):
-            names = {one.key: compared_name(one)[::-1] async for one in Gently(self._certificates.of(owner))}
+            names = {
+                certificate.key: compared_name(certificate)[::-1]
+                async for certificate in Gently(self._certificates.of(owner))
+            }
             lines = _lines(names)
             await sort_gently(lines)
         self._owners[owner] = _Names(names, lines)
@@ -231,26 +250,33 @@ class NamedCertificates:
             self._changed(key)
 
     async def _look_through(self, access: Access) -> None:
-        changed, endings, there = set[str](), tuple(access.endings), Gently(self._certificates.of(access.owner or ""))
+        changed = set[str]()
+        endings = tuple(access.endings)
+        candidates = Gently(self._certificates.of(access.owner or ""))
         with self._certificates.watched_by(changed.add):
-            found = [one async for one in there if compared_name(one).endswith(endings) and access.covers(one)]
+            matches = [
+                certificate
+                async for certificate in candidates
+                if compared_name(certificate).endswith(endings) and access.covers(certificate)
+            ]
         if len(self._broad) >= _MOST:
             del self._broad[next(iter(self._broad))]
-        self._broad[access] = found
+        self._broad[access] = matches
         for key in changed:
             self._changed(key)
 
     def _changed(self, key: str) -> None:
-        """Note that a certificate was added, replaced or removed."""
-        owner, certificate = key.partition("/")[0], self._certificates.get(key)
+        """Update the indexes after a certificate was added, replaced or removed."""
+        owner = key.partition("/")[0]
+        certificate = self._certificates.get(key)
         if (names := self._owners.get(owner)) is not None:
             names.put(key, None if certificate is None else compared_name(certificate))
-        for access, found in self._broad.items():
+        for access, matches in self._broad.items():
             if access.owner == owner:
-                place = bisect_left(found, key, key=_KEY)
-                known = place < len(found) and found[place].key == key
-                new = [certificate] if certificate is not None and access.covers(certificate) else []
-                found[place : place + known] = new
+                index = bisect_left(matches, key, key=_KEY)
+                exists = index < len(matches) and matches[index].key == key
+                end = index + 1 if exists else index
+                matches[index:end] = [certificate] if certificate is not None and access.covers(certificate) else []
 
 
 def _lines(names: dict[str, str]) -> list[str]:
@@ -258,14 +284,16 @@ def _lines(names: dict[str, str]) -> list[str]:
 
 
 class _Names:
-    """The names of certificates by their keys, read backwards and sorted: those with the same ending are neighbours."""
+    """Indexes certificate names by suffix: the names are reversed and sorted, so equal suffixes are adjacent."""
 
     def __init__(self, names: dict[str, str], lines: list[str]) -> None:
-        self._names, self._sorted = names, lines
+        self._names = names
+        self._sorted = lines
 
     def put(self, key: str, name: str | None) -> None:
         """Set the name of a key; None removes it."""
-        before, after = self._names.get(key), None if name is None else name[::-1]
+        before = self._names.get(key)
+        after = None if name is None else name[::-1]
         if before == after:
             return
         if before is not None:
@@ -276,7 +304,7 @@ class _Names:
 
     def ending_with(self, ending: str) -> Iterator[str]:
         """Yield the keys of the names that end with a text."""
-        return (self._sorted[place].partition("\0")[2] for place in self._places(ending))
+        return (self._sorted[index].partition("\0")[2] for index in self._places(ending))
 
     def count(self, endings: Collection[str]) -> int:
         """Return how many names end with one of these texts, or more if some of them overlap."""
@@ -288,45 +316,48 @@ class _Names:
 
 
 class Index:
-    """Certificates by texts, or hashes of them, that rarely two have.
+    """Indexes certificates by nearly unique values, such as serial numbers or hashes.
 
-    It is made once somebody asks, and follows the table from then on.
+    The index is built on first use, and follows the table from then on.
     """
 
     def __init__(
         self, certificates: Table[Certificate], texts_of: Callable[[Certificate], Sequence[str | int]]
     ) -> None:
-        self._certificates, self._texts_of = certificates, texts_of
-        self._keys: dict[str | int, tuple[str, ...]] = {}  # of certificates, by text
-        self._texts: dict[str, Sequence[str | int]] = {}  # the other way round
+        self._certificates = certificates
+        self._texts_of = texts_of
+        self._keys: dict[str | int, tuple[str, ...]] = {}  # certificate keys by value
+        self._texts: dict[str, Sequence[str | int]] = {}  # values by certificate key
         self._follows = self._complete = False
 
     async def get(self, text: str | int) -> Certificate | None:
-        """Return the certificate that has a text, the latest of several."""
+        """Return the certificate with this value; the latest if there are several."""
         return next(reversed(await self.all(text)), None)
 
     async def all(self, text: str | int) -> Sequence[Certificate]:
-        """Return the certificates that have a text."""
+        """Return the certificates with this value."""
         await self.prepare()
         return self.find(text)
 
     def find(self, text: str | int) -> Sequence[Certificate]:
-        """Do the same at once: call `prepare` before."""
-        return [found for key in self._keys.get(text, ()) if (found := self._certificates.get(key)) is not None]
+        """Return the certificates with this value without waiting. Call `ensure_built` first."""
+        return [
+            certificate for key in self._keys.get(text, ()) if (certificate := self._certificates.get(key)) is not None
+        ]
 
     async def prepare(self) -> None:
-        """Make the index, unless it is there."""
+        """Build the index, unless it exists."""
         if not self._complete:
             if not self._follows:
                 self._certificates.tell_always(self._changed)
                 self._follows = True
-            async for one in self._certificates.each():
-                self._changed(one.key)
+            async for certificate in self._certificates.each():
+                self._changed(certificate.key)
             self._complete = True
 
     def _changed(self, key: str) -> None:
         for old in dict.fromkeys(self._texts.pop(key, ())):
-            self._keys[old] = tuple(one for one in self._keys[old] if one != key)
+            self._keys[old] = tuple(other_key for other_key in self._keys[old] if other_key != key)
             if not self._keys[old]:
                 del self._keys[old]
         certificate = self._certificates.get(key)
@@ -336,10 +367,10 @@ class Index:
 
 
 class Entries(Generic[T]):
-    """Records below a prefix, decoded whenever one is needed. Only the leader writes.
+    """Typed access to the shared map entries below a prefix, decoded on demand. Only the leader writes.
 
-    `read` is their type, if they are there in its form, else it takes a key and its value. One that can't be read is
-    from a node of another version: that is said once.
+    `decode` is the record type, or a function of key and value. An entry that can't be decoded comes from a node of
+    another version, and is logged once.
     """
 
     def __init__(
@@ -349,12 +380,14 @@ class Entries(Generic[T]):
         read: type[T] | Callable[[str, bytes], T | None],
         write: Callable[[T], bytes] = msgspec.json.encode,
     ) -> None:
-        self._shared, self._prefix, self._write = shared, prefix, write
+        self._shared = shared
+        self._prefix = prefix
+        self._write = write
         self._read = (lambda _, value: msgspec.json.decode(value, type=read)) if isinstance(read, type) else read
         self.unreadable: set[str] = set()
 
     def text(self, key: str) -> bytes | None:
-        """Return a record as the map has it."""
+        """Return a record's encoded value from the map."""
         return self._shared.get(self._prefix + key)
 
     def get(self, key: str) -> T | None:
@@ -363,9 +396,9 @@ class Entries(Generic[T]):
         return None if value is None else self._decoded(key, value)
 
     def items(self, start: str = "") -> Iterator[tuple[str, T]]:
-        """Yield the records whose keys start so, in no particular order. The map may change meanwhile."""
-        for place, value in self._shared.items(self._prefix + start):
-            key = place.removeprefix(self._prefix)
+        """Yield the records whose keys have the prefix, in no particular order. The map may change meanwhile."""
+        for map_key, value in self._shared.items(self._prefix + start):
+            key = map_key.removeprefix(self._prefix)
             if (record := self._decoded(key, value)) is not None:
                 yield key, record
 
@@ -378,28 +411,28 @@ class Entries(Generic[T]):
         self._shared.remove(self._prefix + key)
 
     async def tidy(self, is_over: Callable[[str, T], bool]) -> None:
-        """Remove what is over, and what can't be read, in small steps. Raises NotLeader, NoQuorum."""
-        async for place, value in Gently(self._shared.items(self._prefix)):
-            key = place.removeprefix(self._prefix)
+        """Remove expired and undecodable records, in small steps. Raises NotLeader, NoQuorum."""
+        async for map_key, value in Gently(self._shared.items(self._prefix)):
+            key = map_key.removeprefix(self._prefix)
             record = self._decoded(key, value)
             if record is None or is_over(key, record):
                 self.remove(key)
 
     def watched_by(self, changed: Callable[[str, T | None], None]) -> AbstractContextManager[None]:
-        """While the block runs, call `changed` with every record that is there or comes, and with None once it is gone.
+        """Call `listener` with every existing or new record, and with None for a removal, while the block runs.
 
-        One that can't be read changes nothing.
+        Undecodable records are ignored.
         """
 
-        def see(place: str, value: bytes | None) -> None:
-            key = intern(place.removeprefix(self._prefix))  # several tables keep the same text
+        def on_map_change(map_key: str, value: bytes | None) -> None:
+            key = intern(map_key.removeprefix(self._prefix))  # several tables keep the same text
             record = None if value is None else self._decoded(key, value)
             if value is None:
                 self.unreadable.discard(key)
             if key not in self.unreadable:
                 changed(key, record)
 
-        return self._shared.watch(self._prefix, see)
+        return self._shared.watch(self._prefix, on_map_change)
 
     def _decoded(self, key: str, value: bytes) -> T | None:
         try:
@@ -419,7 +452,10 @@ class Entries(Generic[T]):
 
 
 class SharedTable(Table[T]):
-    """A table of such records. Enter `following` before use. It may have others besides, which only this node knows."""
+    """A table that mirrors shared map entries. Enter `subscribed` before use.
+
+    The table may also contain local records that other nodes don't have.
+    """
 
     def __init__(self, entries: Entries[T]) -> None:
         super().__init__()
@@ -427,20 +463,22 @@ class SharedTable(Table[T]):
 
     def following(self) -> AbstractContextManager[None]:
         """Keep the table up to date while the block runs."""
-        return self.entries.watched_by(lambda key, it: self.remove(key) if it is None else self.put(key, it))
+        return self.entries.watched_by(
+            lambda key, record: self.remove(key) if record is None else self.put(key, record)
+        )
 
     def publish(self, key: str, record: T) -> None:
-        """As the leader, tell every node about a record that is in storage. Raises OutcomeUnknown."""
+        """As the leader, publish a stored record to every node. Raises OutcomeUnknown."""
         with too_late():
             self.entries.put(key, record)
 
     def withdraw(self, key: str) -> None:
-        """As the leader, tell every node that a record is gone from storage. Raises OutcomeUnknown."""
+        """As the leader, remove a deleted record from every node. Raises OutcomeUnknown."""
         with too_late():
             self.entries.remove(key)
 
     def match(self, stored: Mapping[str, T]) -> None:
-        """As a new leader, have every node know exactly what is in storage. Raises OutcomeUnknown."""
+        """As a new leader, make every node's table equal to storage. Raises OutcomeUnknown."""
         for key in self.keys() - stored.keys():
             self.withdraw(key)
         for key, record in stored.items():
@@ -452,7 +490,7 @@ class SharedTable(Table[T]):
         return self.entries.text(key) is not None
 
     async def drop_unshared(self) -> None:
-        """Remove what only this node knows, in small steps."""
+        """Remove the records that only this node has, in small steps."""
         async for key in Gently(tuple(self.keys())):
             if not self.is_shared(key):
                 self.remove(key)
@@ -460,7 +498,7 @@ class SharedTable(Table[T]):
 
 @contextmanager
 def too_late() -> Iterator[None]:
-    """Raise OutcomeUnknown if the other nodes can't be told: by then, storage has already been written."""
+    """Convert Unavailable to OutcomeUnknown: publishing failed after storage had already been written."""
     try:
         yield
     except Unavailable as error:
@@ -472,34 +510,35 @@ def too_late() -> Iterator[None]:
 
 
 class Fact:
-    """What each node tells of itself, leader or not, under the same name: `member/<node>/<name>` in the map."""
+    """A value that every node publishes about itself, at `member/<node>/<name>` in the shared map."""
 
     def __init__(self, ring: RingPort, name: str) -> None:
-        self._ring, self._name = ring, name
+        self._ring = ring
+        self._name = name
 
     def tell(self, value: bytes) -> None:
-        """Tell it. Costs nothing if it is the same as before."""
+        """Publish this node's value. An unchanged value costs nothing."""
         self._ring.put_fact(self._name, value)
 
     def of(self, node: str) -> bytes | None:
-        """Return what a node has told, if it has."""
+        """Return the value that a node has published, or None."""
         return self._ring.get(f"member/{node}/{self._name}")
 
     def all(self, *, alive: bool = True) -> Mapping[str, bytes]:
-        """Return what the nodes, or only those that are alive, have told, by their names."""
-        there = (one["name"] for one in self._ring.members() if not alive or one.get("state") == "ACTIVE")
-        return {node: told for node in there if (told := self.of(node)) is not None}
+        """Return the published values by node name, by default only those of live nodes."""
+        nodes = (member["name"] for member in self._ring.members() if not alive or member.get("state") == "ACTIVE")
+        return {node: value for node in nodes if (value := self.of(node)) is not None}
 
     def others(self, *, alive: bool = True) -> Mapping[str, bytes]:
-        """Return the same without this node's."""
-        return {node: told for node, told in self.all(alive=alive).items() if node != self._ring.name}
+        """Return the published values of all other nodes, by node name."""
+        return {node: value for node, value in self.all(alive=alive).items() if node != self._ring.name}
 
     def watched_by(self, heard: Callable[[str, bytes | None], None]) -> AbstractContextManager[None]:
-        """While the block runs, call `heard` with the name of each node and what it tells; None: it has left."""
+        """Call `listener` with each node's name and value while the block runs; with None once the node has left."""
 
-        def see(place: str, value: bytes | None) -> None:
-            node, _, name = place.removeprefix("member/").rpartition("/")
+        def on_map_change(map_key: str, value: bytes | None) -> None:
+            node, _, name = map_key.removeprefix("member/").rpartition("/")
             if name == self._name:
                 heard(node, value)
 
-        return self._ring.watch("member/", see)
+        return self._ring.watch("member/", on_map_change)
