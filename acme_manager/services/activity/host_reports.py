@@ -275,7 +275,7 @@ class Reports:
     def use_of(self, host: HostReport, installed: Installed, certificate: Certificate) -> HostUse:
         """Return a certificate's deployment state on a host. A host with an old one installed can't serve the new."""
         served = installed.served
-        delivered = host.report.redelivers or not installed.check
+        delivered = host.report.redelivers or not installed.check  # only agents run checks
         outdated = self.is_outdated(installed, certificate)
         if outdated and not self._is_off(host, installed, certificate):
             if served and served.why and delivered:
@@ -364,7 +364,7 @@ class Reports:
         self.keep(replace(host, redeliver=milliseconds(self._clock.now())))
 
     def to_redeliver(self, owner: str, sees: Callable[[Installed], bool]) -> Mapping[str, int]:
-        """Return the redelivery request time of each of the owner's destinations with certificates that a token sees."""
+        """Return the redelivery request times of the owner's destinations with certificates that a token can see."""
         now = milliseconds(self._clock.now())
         return {
             host.report.host: host.redeliver

@@ -130,7 +130,7 @@ class Alerts:
         return {alert.key: alert for alert in alerts}
 
     def _tokens(self, seen: Snapshot, mine: Mine | None) -> Iterator[Trouble]:
-        """Yield an alert for each token that expires soon, unless another token with the same rights has replaced it."""
+        """Yield an alert for each token that expires soon, unless a token with the same rights has replaced it."""
         tokens = [token for token in self.tokens.list() if mine is None or mine(token.username)]
         for token in tokens:
             key = f"token {token.id}"

@@ -79,7 +79,7 @@ class Backlog:
         self._some[key] = None
 
     def add_all(self, keys: Collection[str]) -> None:
-        """Add every key that there is, which replaces those left of an earlier call."""
+        """Add the keys of all certificates, replacing the keys left from an earlier call."""
         self._all = iter(tuple(keys))
 
     def take(self) -> Iterator[str]:
@@ -143,7 +143,7 @@ class _Room(msgspec.Struct):
 
 
 class IssuerQueue:
-    """What is due at one CA, most urgent first. Keys that wait for the same rate limit are held back together.
+    """The due keys of one CA, most urgent first. Keys that wait for the same rate limit are held back together.
 
     When that wait is over, only the first of them is tried, so a thousand keys waiting for one limit cost one attempt.
     Urgencies and times are Unix seconds; smaller means more urgent.
