@@ -1,7 +1,8 @@
 """Check files with flake8-async, without its concrete syntax trees: scripts/async_rules.py [options] FILE...
 
-It passes over such a tree several times for each file, which takes ten times as long as everything else and serves only
-rules that are off here or that ruff has. And at each node, it asks only those rules that look at nodes of its kind.
+flake8-async traverses a concrete syntax tree several times for each file. That takes ten times as long as everything
+else, and serves only rules that are disabled here or that ruff has. This script also calls only the rules that handle
+each node's type.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from flake8_async.visitors.flake8asyncvisitor import Flake8AsyncVisitor
 
 
 def run(plugin: flake8_async.Plugin) -> Iterable[Error]:
-    """All that it finds in one file, but for what a `noqa` comment there names."""
-    tree = plugin._tree  # noqa: SLF001 this is its method
+    """Yield the errors in one file, except for errors that a `noqa` comment suppresses."""
+    tree = plugin._tree  # noqa: SLF001 this function replaces a method of Plugin
     for error in Runner.run(tree, plugin.options):
         if error.code not in linecache.getline(plugin.filename, error.line).partition("noqa:")[2]:
             yield error
@@ -34,23 +35,28 @@ class Runner(Flake8AsyncRunner):
         self._looking: dict[type[ast.AST], list[Flake8AsyncVisitor]] = {}
 
     def visit(self, node: ast.AST) -> None:
-        """Show the node and what is below it to the rules, but for those that go on below it by themselves."""
+        """Pass the node and its descendants to the rules.
+
+        Rules that set `novisit` traverse the descendants themselves.
+        """
         kind = type(node)
         method = f"visit_{kind.__name__}"
         if kind not in self._looking:
-            nothing = getattr(ast.NodeVisitor, method, None)
-            self._looking[kind] = [one for one in self._all if getattr(type(one), method, nothing) is not nothing]
-        looking = [one for one in self._looking[kind] if one in self.visitors or one in self.utility_visitors]
-        for one in looking:
-            getattr(one, method)(node)
-        alone = {one for one in looking if one.novisit}
-        self.visitors -= alone
+            default_method = getattr(ast.NodeVisitor, method, None)
+            self._looking[kind] = [
+                rule for rule in self._all if getattr(type(rule), method, default_method) is not default_method
+            ]
+        active_rules = [rule for rule in self._looking[kind] if rule in self.visitors or rule in self.utility_visitors]
+        for rule in active_rules:
+            getattr(rule, method)(node)
+        self_traversing = {rule for rule in active_rules if rule.novisit}
+        self.visitors -= self_traversing
         self.generic_visit(node)
-        for one in alone:
-            one.novisit = False
-        self.visitors |= alone
-        for one in looking:
-            one.set_state(one.outer.pop(node, {}))
+        for rule in self_traversing:
+            rule.novisit = False
+        self.visitors |= self_traversing
+        for rule in active_rules:
+            rule.set_state(rule.outer.pop(node, {}))
 
 
 flake8_async.Plugin.run = run

@@ -1,6 +1,6 @@
-"""Name the known weaknesses of the libraries that we ship, and those that nobody cares for: `scripts/lock --audit`.
+"""Report shipped libraries that are vulnerable or unmaintained: `scripts/lock --audit`.
 
-OSV knows the weaknesses that PyPI and GitHub publish. The index that pip uses knows when each library was released.
+OSV lists the vulnerabilities that PyPI and GitHub publish. Release dates come from the package index that pip uses.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from acme_manager.net.errors import reason
 from acme_manager.util.clock import SystemClock
 
 _CONFIG = Path(__file__).parents[1] / "config"
-_SHIPPED = ("agent", "embedded", "lego")  # lock files that have together what users get
+_SHIPPED = ("agent", "embedded", "lego")  # together, these list every library that users get
 _WEAKNESSES = "https://api.osv.dev/v1/querybatch"
 _PYPI = "https://pypi.org/simple"
 _JSON = "application/vnd.pypi.simple.v1+json"
 _LONGEST_SILENCE = timedelta(days=730)
-_PATIENCE = 120.0  # seconds for each of the two
-_GIVEN_UP = {"archived", "deprecated", "quarantined"}  # what an index can say about a project (PEP 792)
+_PATIENCE = 120.0  # for each of the two checks
+_GIVEN_UP = {"archived", "deprecated", "quarantined"}  # project status markers (PEP 792)
 
 ACCEPTED = {
     "blinker": "complete, and Flask's maintainers care for it",
@@ -56,20 +56,21 @@ def shipped() -> dict[str, set[str]]:
 
 
 async def weaknesses(client: httpx.AsyncClient, libraries: Mapping[str, set[str]]) -> list[str]:
-    """Return a line for each version with known weaknesses. All are asked for in one request."""
-    asked = [(name, version) for name in sorted(libraries) for version in sorted(libraries[name])]
-    queries = [{"package": {"ecosystem": "PyPI", "name": name}, "version": version} for name, version in asked]
+    """Return a line for each library version with known vulnerabilities. Sends a single request."""
+    releases = [(name, version) for name in sorted(libraries) for version in sorted(libraries[name])]
+    queries = [{"package": {"ecosystem": "PyPI", "name": name}, "version": version} for name, version in releases]
     results = _content(await client.post(_WEAKNESSES, json={"queries": queries}))["results"]
     return [
-        f"{name} {version}: " + ", ".join(f"https://osv.dev/{one['id']}" for one in result["vulns"])
-        for (name, version), result in zip(asked, results, strict=True)
+        f"{name} {version}: " + ", ".join(f"https://osv.dev/{vulnerability['id']}" for vulnerability in result["vulns"])
+        for (name, version), result in zip(releases, results, strict=True)
         if result.get("vulns")
     ]
 
 
 async def abandoned(client: httpx.AsyncClient, index: str, names: Iterable[str], now: datetime) -> list[str]:
-    """Return a line for each library without a release for two years, or that its maintainers have given up."""
-    lines, silent = [], []
+    """Return a line for each library that has had no release for two years, or is marked as abandoned."""
+    lines = []
+    undated = []
     for name in sorted(set(names) - set(ACCEPTED)):
         response = await client.get(f"{index.rstrip('/')}/{name}/", headers={"Accept": _JSON})
         project = _content(response) if response.status_code != httpx.codes.NOT_FOUND else {"files": []}
@@ -78,10 +79,10 @@ async def abandoned(client: httpx.AsyncClient, index: str, names: Iterable[str],
         if status in _GIVEN_UP:
             lines.append(f"{name}: {status}")
         elif not times:
-            silent.append(name)
+            undated.append(name)
         elif now - max(times) > _LONGEST_SILENCE:
             lines.append(f"{name}: no release since {max(times):%Y-%m-%d}")
-    return [*lines, f"no time of a release in the index: {', '.join(silent)}"] if silent else lines
+    return [*lines, f"no time of a release in the index: {', '.join(undated)}"] if undated else lines
 
 
 def _content(response: httpx.Response) -> dict:
@@ -94,24 +95,25 @@ def _content(response: httpx.Response) -> dict:
 
 
 async def audit(client: httpx.AsyncClient, index: str, now: datetime) -> int:
-    """Print what is found. Return 1 if there is something, or 2 if somebody could not be asked."""
+    """Print the findings. Return 1 if there are any, 2 if a source could not be queried, and 0 otherwise."""
     libraries = shipped()
-    questions: tuple[tuple[str, str, Callable[[], Awaitable[list[str]]]], ...] = (
+    checks: tuple[tuple[str, str, Callable[[], Awaitable[list[str]]]], ...] = (
         ("known weaknesses", "api.osv.dev", lambda: weaknesses(client, libraries)),
         ("abandoned libraries", "the index of pip", lambda: abandoned(client, index, libraries, now)),
     )
     status = 0
-    for subject, source, ask in questions:
+    for subject, source, run_check in checks:
         try:
             with trio.fail_after(_PATIENCE):
-                lines = await ask()
+                lines = await run_check()
         except (httpx.HTTPError, trio.TooSlowError, ValueError, KeyError) as error:
-            late = isinstance(error, httpx.TimeoutException | trio.TooSlowError)
-            print(f"{subject}: UNKNOWN, {source} can't be asked: {'no answer in time' if late else reason(error)}")
+            timed_out = isinstance(error, httpx.TimeoutException | trio.TooSlowError)
+            print(f"{subject}: UNKNOWN, {source} can't be asked: {'no answer in time' if timed_out else reason(error)}")
             status = 2
             continue
         print(f"{subject}:" if lines else f"{subject}: none", *lines, sep="\n  ")
-        status = status or int(bool(lines))
+        if lines and not status:
+            status = 1
     return status
 
 
@@ -119,8 +121,8 @@ def configured_index() -> str:
     """Return the address of the index that pip uses."""
     pip = [sys.executable, "-m", "pip", "config", "list"]
     settings = subprocess.run(pip, capture_output=True, text=True, timeout=60, check=True).stdout
-    found = re.search(r"^[\w:]+\.index-url='(.+)'$", settings, re.MULTILINE)  # the environment's comes first
-    return found[1] if found else _PYPI
+    match = re.search(r"^[\w:]+\.index-url='(.+)'$", settings, re.MULTILINE)  # the environment's comes first
+    return match[1] if match else _PYPI
 
 
 async def _main() -> int:

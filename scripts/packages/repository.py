@@ -1,4 +1,4 @@
-"""Folders with packages that apt, dnf and zypper read as repositories."""
+"""Creates and signs package repositories for apt, dnf and zypper."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from email.utils import formatdate
 from pathlib import Path
 
-KEY = "acme-manager.asc"  # the public key, beside what it is for
+KEY = "acme-manager.asc"  # stored beside the signed files
 
 
 def index(folder: Path, description: str, epoch: int) -> None:
-    """Make a repository of a folder, for all three."""
+    """Write the repository metadata for apt, dnf and zypper into a folder of packages."""
     (folder / "Packages").write_bytes(_output("apt-ftparchive", "packages", ".", folder=folder))
     settings = {"Origin": "ACME Manager", "Description": description, "Date": formatdate(epoch, usegmt=True)}
     options = [f"--option=APT::FTPArchive::Release::{name}={value}" for name, value in settings.items()]
@@ -21,12 +21,12 @@ def index(folder: Path, description: str, epoch: int) -> None:
 
 
 def sign_packages(packages: Iterable[Path], key: str) -> None:
-    """Sign packages for rpm, whose signatures are part of them."""
+    """Embed a signature in each RPM package."""
     _output("rpmsign", "--define=__gpg /usr/bin/gpg", f"--define=_gpg_name {key}", "--addsign", *map(str, packages))
 
 
 def sign(folder: Path, key: str) -> None:
-    """Sign what the three read first, and put the public key there."""
+    """Sign the top-level metadata for apt, dnf and zypper, and export the public key into the folder."""
     gpg = ("gpg", "--batch", "--yes", "--armor", f"--local-user={key}")
     _output(*gpg, "--output=InRelease", "--clearsign", "Release", folder=folder)
     _output(*gpg, "--detach-sign", "repodata/repomd.xml", folder=folder)
@@ -34,7 +34,7 @@ def sign(folder: Path, key: str) -> None:
 
 
 def sign_file(path: Path, key: str) -> None:
-    """Sign a file that people check."""
+    """Write a detached signature that users can verify."""
     _output("gpg", "--batch", "--yes", "--armor", f"--local-user={key}", "--detach-sign", str(path))
 
 

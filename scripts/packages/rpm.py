@@ -1,4 +1,4 @@
-"""Packages for rpm."""
+"""Builds RPM packages."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ AutoReqProv: no
 %files
 {files}
 """
-# The files are there and stay as they are, and the package is the same whoever builds it.
+# Package the existing files unmodified, and make the build reproducible.
 _SETTINGS = {
     "__os_install_post": "%{nil}",
     "_build_id_links": "none",
@@ -35,7 +35,7 @@ _SETTINGS = {
     "_rpmfilename": "%%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm",
     "use_source_date_epoch_as_buildtime": "1",
 }
-# All that a package has but the files' content, which %{PAYLOADDIGESTALT} stands for.
+# Query options for everything in a package except the files' content, which %{PAYLOADDIGESTALT} covers.
 _HEAD = ("--dump", "--scripts", "--filetriggers", "--requires", "--recommends", "--suggests", "--enhances", "--info")
 
 
@@ -60,19 +60,19 @@ def pack(root: Path, package: Package, out: Path) -> None:
         command = ["rpmbuild", "-bb", "--quiet", "--noclean", f"--buildroot={root}", f"--target={machine(package)}"]
         command += [f"--define={name} {value}" for name, value in settings.items()]
         environ = {"PATH": "/usr/bin:/bin", "SOURCE_DATE_EPOCH": str(package.epoch)}
-        run = subprocess.run([*command, spec], env=environ, capture_output=True, text=True, check=False)
-        if run.returncode:  # else it only warns that the link to Python is absolute
-            print(run.stderr, file=sys.stderr)
-            run.check_returncode()
+        process = subprocess.run([*command, spec], env=environ, capture_output=True, text=True, check=False)
+        if process.returncode:  # on success, rpmbuild only warns that the link to Python is absolute
+            print(process.stderr, file=sys.stderr)
+            process.check_returncode()
 
 
 def machine(package: Package) -> str:
-    """Return what rpm calls the architecture of a package."""
+    """Return the RPM name of the package's architecture."""
     return MACHINES.get(package.architecture, "noarch")
 
 
 def content(path: Path) -> str:
-    """Return what identifies the content of a package, however that is compressed."""
+    """Return a digest of the package's content that does not depend on its compression."""
     command = ["rpm", "--query", "--package", "--nosignature", path]
     digest = subprocess.run([*command, "--queryformat=%{PAYLOADDIGESTALT}"], capture_output=True, check=True).stdout
     head = subprocess.run([*command, *_HEAD], capture_output=True, check=True).stdout
@@ -81,7 +81,7 @@ def content(path: Path) -> str:
 
 
 def _files(root: Path) -> Iterator[str]:
-    """Yield the list of files. Only folders with our name are ours."""
+    """Yield the lines of the %files section. The package owns only directories with "acme-manager" in their path."""
     yield "%defattr(-,root,root,-)"
     for path in sorted(root.rglob("*")):
         name = f'"/{path.relative_to(root)}"'

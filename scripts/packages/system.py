@@ -1,4 +1,4 @@
-"""A Debian in a folder, booted under a systemd of its own: for checks of what a release installs."""
+"""Boots a Debian root directory under its own systemd, to check the installation of a release."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-_BOOT = 180.0  # seconds; 1 is normal
-# For hosts that have the old layout of cgroups.
+_BOOT = 180.0  # booting normally takes 1 second
+# Kernel arguments for hosts with cgroup v1.
 _OLD_CGROUPS = ("systemd.unified_cgroup_hierarchy=0", "SYSTEMD_CGROUP_ENABLE_LEGACY_FORCE=1")
-# On these, two systemds at once would share their groups, and could not end the processes in them.
+# With cgroup v1, two concurrent systemd instances would share their cgroups and could not stop the processes in them.
 _APART = """
 for layout in /sys/fs/cgroup/unified /sys/fs/cgroup/systemd; do
     [ ! -d $layout ] || { mkdir "$layout/$0"; echo $$ >"$layout/$0/cgroup.procs"; }
@@ -23,11 +23,11 @@ exec "$@"
 
 
 class Failed(Exception):
-    """Something is not as it should be."""
+    """A check of the installed release failed."""
 
 
 class System:
-    """A running Debian, without a network."""
+    """A running Debian container without a network."""
 
     def __init__(self, root: Path, leader: int) -> None:
         self.root = root
@@ -46,14 +46,17 @@ class System:
         ]
 
     def run(self, script: str, *, fails: bool = False) -> str:
-        """Run a script there, and return what it prints. Raises Failed if it fails, or doesn't if it should."""
+        """Run a shell script in the container and return its output.
+
+        Raises PackageCheckError if the script fails, or if it succeeds although `fails` is set.
+        """
         environ = {
             "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
             "SHELL": "/bin/bash",
             "DEBIAN_FRONTEND": "noninteractive",
             "LC_ALL": "C.UTF-8",
         }
-        run = subprocess.run(
+        process = subprocess.run(
             [*self._enter, "/bin/sh", "-ec", script],
             env=environ,
             stdin=subprocess.DEVNULL,
@@ -63,21 +66,22 @@ class System:
             timeout=600,
             check=False,
         )
-        if (run.returncode != 0) != fails:
-            raise Failed(f"exit code {run.returncode}: {script.strip()}\n{run.stdout}")
-        return run.stdout
+        if (process.returncode != 0) != fails:
+            raise Failed(f"exit code {process.returncode}: {script.strip()}\n{process.stdout}")
+        return process.stdout
 
     def type(self, command: str, *answers: str) -> str:
-        """Run a command at a terminal in the folder with the release, and answer its questions."""
+        """Run a command on a terminal in the release directory, and answer its prompts."""
         self.typed.append(command)
-        typed = shlex.join(f"{answer}\n" for answer in answers)
+        quoted_answers = shlex.join(f"{answer}\n" for answer in answers)
         script = (
-            f"cd /srv/release; printf %s {typed} | script --quiet --return --command {shlex.quote(command)} /dev/null"
+            f"cd /srv/release; printf %s {quoted_answers} | script --quiet --return --command {shlex.quote(command)} "
+            "/dev/null"
         )
         return self.run(script).replace("\r\n", "\n")
 
     def expect(self, script: str, *wanted: str, fails: bool = False) -> None:
-        """Run a script whose output must have these texts."""
+        """Run a script, and raise PackageCheckError unless its output contains every expected text."""
         output = self.run(script, fails=fails)
         if missing := [text for text in wanted if text not in output]:
             raise Failed(f"{missing} is not in the output of: {script.strip()}\n{output}")
@@ -85,9 +89,9 @@ class System:
 
 @contextmanager
 def booted(root: Path, *more: str, via: Sequence[str] = ()) -> Iterator[System]:
-    """Boot a Debian in a folder, and shut it down after the block.
+    """Boot a Debian root directory, and shut the container down after the block.
 
-    `more` is further options, then words for the kernel's command line. `via` is a command that becomes this one.
+    `extra_arguments` holds options of systemd-nspawn, then kernel arguments. `wrapper_command` must exec its arguments.
     """
     command = [
         *via,
@@ -114,18 +118,18 @@ def booted(root: Path, *more: str, via: Sequence[str] = ()) -> Iterator[System]:
     finally:
         process.terminate()
         process.wait(_BOOT)
-        for place in Path("/sys/fs/cgroup").glob(f"*/{group}"):
-            for folder, _, _ in os.walk(place, topdown=False):
+        for cgroup_path in Path("/sys/fs/cgroup").glob(f"*/{group}"):
+            for folder, _, _ in os.walk(cgroup_path, topdown=False):
                 Path(folder).rmdir()
 
 
 def _leader(process: subprocess.Popen[bytes]) -> int:
-    """Return the process that is the first one in there."""
+    """Wait until the container's systemd runs, and return its process ID."""
     children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
-    limit = time.monotonic() + _BOOT
-    while time.monotonic() < limit and process.poll() is None:
-        found = children.read_text().split()
-        if found and Path(f"/proc/{found[0]}/comm").read_text() == "systemd\n":
-            return int(found[0])
+    deadline = time.monotonic() + _BOOT
+    while time.monotonic() < deadline and process.poll() is None:
+        child_pids = children.read_text().split()
+        if child_pids and Path(f"/proc/{child_pids[0]}/comm").read_text() == "systemd\n":
+            return int(child_pids[0])
         time.sleep(0.1)
     raise Failed("systemd-nspawn doesn't boot; see `systemd-nspawn --boot`")

@@ -1,7 +1,7 @@
-"""The libraries of one installation for several versions of Python at once.
+"""Installs libraries for several Python versions into one directory.
 
-Wheels of a library for different Pythons have the same files, except for compiled modules, whose names contain the
-version. So all of them fit into one `site-packages`.
+Wheels of a library for different Python versions have the same files, except for compiled modules, whose names contain
+the version. So all wheels fit into one `site-packages`.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from tempfile import TemporaryDirectory
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}
 
-# What an installer notes, and what tells the wheels of a library apart.
+# Metadata files that the installer writes, or that differ between the wheels of a library.
 _NOTES = frozenset({"RECORD", "WHEEL", "INSTALLER", "REQUESTED", "direct_url.json", "uv_cache.json", "uv_build.json"})
 
 _BUILDERS = frozenset(
     {"editables", "hatchling", "packaging", "pathspec", "pluggy", "tomlkit", "trove-classifiers"}
-)  # hatchling, and what it needs
+)  # hatchling and its dependencies
 
 
 class Conflict(Exception):
@@ -31,9 +31,9 @@ class Conflict(Exception):
 
 
 def install(uv: Path, store: Path, lock: str, architecture: str, site: Path, pythons: Collection[str]) -> None:
-    """Install everything in a lock file, given as text, into `site`. Raises Conflict.
+    """Install every library in the text of a lock file into `site`. Raises WheelConflictError.
 
-    It is unpacked once, into `store`: `site` gets links to the files there.
+    The libraries are unpacked once, into `store`; `site` gets hard links to those files.
     """
     unpacked = store / hashlib.sha256(repr((lock, architecture, *pythons)).encode()).hexdigest()
     if not unpacked.exists():
@@ -46,26 +46,27 @@ def install(uv: Path, store: Path, lock: str, architecture: str, site: Path, pyt
 def _unpack(uv: Path, lock: str, architecture: str, site: Path, pythons: Collection[str]) -> None:
     for python in pythons:
         with TemporaryDirectory(dir=site.parent) as folder:
-            wanted, one = Path(folder, "lock"), Path(folder, "one")
-            wanted.write_text(lock)
-            command = [uv, "pip", "install", "--quiet", "--no-config", "--link-mode=copy", f"--target={one}"]
+            lock_file = Path(folder, "lock")
+            target = Path(folder, "one")
+            lock_file.write_text(lock)
+            command = [uv, "pip", "install", "--quiet", "--no-config", "--link-mode=copy", f"--target={target}"]
             command += [f"--python-version={python}", f"--python-platform={MACHINES[architecture]}-manylinux_2_28"]
-            command += ["--only-binary=:all:", "--no-deps", "--require-hashes", f"--requirements={wanted}"]
+            command += ["--only-binary=:all:", "--no-deps", "--require-hashes", f"--requirements={lock_file}"]
             subprocess.run(command, check=True)
-            merge(one, site)
+            merge(target, site)
 
 
 def merge(source: Path, site: Path) -> None:
-    """Move all modules in `source` to `site`, where equal ones may be. Raises Conflict."""
+    """Move all modules from `source` to `site`. Raises WheelConflictError if an existing file differs."""
     for file in sorted(path for path in source.rglob("*") if path.is_file()):
         name = file.relative_to(source)
         if (len(name.parts) == 1 and name.name.startswith(".")) or name.parts[0] == "bin" or _is_a_note(name):
             continue
-        there = site / name
-        if there.exists() and there.read_bytes() != file.read_bytes():
+        destination = site / name
+        if destination.exists() and destination.read_bytes() != file.read_bytes():
             raise Conflict(f"{name} is not the same in all wheels, so the Pythons can't share it")
-        there.parent.mkdir(parents=True, exist_ok=True)
-        file.replace(there)
+        destination.parent.mkdir(parents=True, exist_ok=True)
+        file.replace(destination)
 
 
 def _is_a_note(name: Path) -> bool:
@@ -74,9 +75,9 @@ def _is_a_note(name: Path) -> bool:
 
 def libraries(lock: str) -> dict[str, str]:
     """Return the part of a lock file about each library, by name."""
-    return {found[1]: found[0] for found in re.finditer(r"(?m)^([\w.-]+)==.*(?:\n +--hash=.*)+\n?", lock)}
+    return {match[1]: match[0] for match in re.finditer(r"(?m)^([\w.-]+)==.*(?:\n +--hash=.*)+\n?", lock)}
 
 
 def to_run(lock: str) -> str:
-    """Return a lock file without what only builds our own wheel."""
+    """Return the lock file's text without the libraries that are only needed to build the project's wheel."""
     return "".join(text for name, text in libraries(lock).items() if name not in _BUILDERS)
