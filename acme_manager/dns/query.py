@@ -16,7 +16,6 @@ import dns.flags
 import dns.inet
 import dns.message
 import dns.name
-import dns.rdtypes.ANY.TXT
 import trio
 from dns.message import Message
 from dns.rcode import SERVFAIL, Rcode

@@ -7,10 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
-import dns.asyncquery
-import dns.exception
 import dns.flags
-import dns.inet
 import dns.message
 import dns.name
 import dns.rdtypes.ANY.TXT

@@ -31,7 +31,7 @@ _WORDS = {
     "invalid_scope": "the identity provider rejected a requested scope: ask an administrator to correct ui.oidc.scopes",
     "redirect_uri_mismatch": (
         "the redirect URI is not registered at the identity provider: ask an administrator to register it, or to "
-        "correct ui.oidc.external_url"
+        "correct ui.external_url"
     ),
 }
 
