@@ -1,4 +1,4 @@
-"""Packages for dpkg."""
+"""Builds Debian packages."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def pack(root: Path, package: Package, out: Path) -> None:
 
 
 def content(path: Path) -> str:
-    """Return what identifies the content of a package, however that is compressed."""
+    """Return a digest of the package's content that does not depend on its compression."""
     parts = (
         subprocess.run(["dpkg-deb", part, path], capture_output=True, check=True).stdout
         for part in ("--ctrl-tarfile", "--fsys-tarfile")
