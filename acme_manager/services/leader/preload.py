@@ -29,7 +29,6 @@ from acme_manager.util.concurrency import Gently, together
 _log = structlog.get_logger(__name__)
 
 _AT_ONCE = 8
-_BATCH = 50
 
 
 _PATIENCE = 5.0  # a healthy cluster has a leader by then

@@ -38,7 +38,6 @@ from acme_manager.storage.pki import PkiEngine
 from acme_manager.storage.records import Records
 
 _log = structlog.get_logger(__name__)
-_INTERVAL = 3600.0
 # A new CRL is built each week, and after each revocation.
 _LISTS = {"expiry": "336h", "auto_rebuild": True, "auto_rebuild_grace_period": "168h"}
 _EXPIRED = {"enabled": True, "tidy_cert_store": True, "tidy_revoked_certs": True}  # or they stay forever
