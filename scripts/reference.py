@@ -62,19 +62,22 @@ UNWRITTEN = "?"
 
 
 def _keys(section: type[attrs.AttrsInstance]) -> Table:
-    """Return a table of the keys of a section. Words on the page stay where the code has no default to show."""
+    """Return the table builder for a section's keys. The page's text stays where the code has no default to show."""
 
-    def rows(present: Rows) -> Rows:
-        head, known = present[0], {row[0]: row for row in present[1:]}
-        column, fields = head.index("Default"), attrs.fields_dict(section)
-        made = [
-            list(known.get(f"`{name}`", [f"`{name}`", *[UNWRITTEN] * (len(head) - 1)])) for name in keys_of(section)
+    def build_rows(present: Rows) -> Rows:
+        head = present[0]
+        rows_by_key = {row[0]: row for row in present[1:]}
+        column = head.index("Default")
+        fields = attrs.fields_dict(section)
+        new_rows = [
+            list(rows_by_key.get(f"`{name}`", [f"`{name}`", *[UNWRITTEN] * (len(head) - 1)]))
+            for name in keys_of(section)
         ]
-        for name, row in zip(keys_of(section), made, strict=True):
+        for name, row in zip(keys_of(section), new_rows, strict=True):
             row[column] = _default(fields[name], row[column])
-        return [head, *made]
+        return [head, *new_rows]
 
-    return rows
+    return build_rows
 
 
 def _default(field: attrs.Attribute[Any], shown: str) -> str:
@@ -106,24 +109,30 @@ def _all_providers() -> list[ProviderInfo]:
     """Return every provider without its other names, by title, as if both libraries were installed."""
     runner = PluginRunner(PluginMetrics(CollectorRegistry()), SystemClock())
     libraries = (LegoSource(runner, installed=True), LexiconSource(runner, installed=True))
-    found = Registry((BuiltIn(), ShippedSource(runner), AcmeShSource(runner), *libraries)).providers()
-    return sorted((one for one in found if not one.same_as), key=lambda one: one.summary.casefold())
+    providers = Registry((BuiltIn(), ShippedSource(runner), AcmeShSource(runner), *libraries)).providers()
+    return sorted(
+        (provider for provider in providers if not provider.same_as), key=lambda provider: provider.summary.casefold()
+    )
 
 
 def _own_providers(_present: Rows) -> Rows:
     rows = [
-        [one.summary, f"[`{one.name}`](#{one.name})", "" if one.tier is Tier.MAPPED else one.tier]
-        for one in _all_providers()
-        if one.source not in _LIBRARIES
+        [
+            provider.summary,
+            f"[`{provider.name}`](#{provider.name})",
+            "" if provider.tier is Tier.MAPPED else provider.tier,
+        ]
+        for provider in _all_providers()
+        if provider.source not in _LIBRARIES
     ]
     return [["Provider", "`dns_challenge`", "Tested"], *rows]
 
 
 def _known_providers(_present: Rows) -> Rows:
     rows = [
-        [one.summary, f"`{one.name}`", ", ".join(f"`{name}`" for name in _usual_variables(one.name))]
-        for one in _all_providers()
-        if one.name in KNOWN
+        [provider.summary, f"`{provider.name}`", ", ".join(f"`{name}`" for name in _usual_variables(provider.name))]
+        for provider in _all_providers()
+        if provider.name in KNOWN
     ]
     return [["Provider", "`dns_challenge`", "Usual variables"], *rows]
 
@@ -131,24 +140,26 @@ def _known_providers(_present: Rows) -> Rows:
 def _usual_variables(name: str) -> Iterable[str]:
     """Return the first variable for each option that lexicon needs: most people set no others."""
     options = lexicon_providers()[name].options
-    found: dict[str, str] = {}
-    for one in [one for one in options if one.needed] or options:
-        found.setdefault(one.name, one.variable)
-    return found.values()
+    variables: dict[str, str] = {}
+    for option in [option for option in options if option.needed] or options:
+        variables.setdefault(option.name, option.variable)
+    return variables.values()
 
 
 def _other_providers(_present: Rows) -> Rows:
     """Return a row for each letter: the providers that lexicon has, too, and those that only lego has."""
     cells: dict[str, tuple[list[str], list[str]]] = {}
-    for one in sorted(_all_providers(), key=lambda one: one.name):
-        if one.source in _LIBRARIES and one.name not in KNOWN:
-            cells.setdefault(one.name[0], ([], []))[one.name not in lexicon_providers()].append(_in_short(one))
+    for provider in sorted(_all_providers(), key=lambda provider: provider.name):
+        if provider.source in _LIBRARIES and provider.name not in KNOWN:
+            cells.setdefault(provider.name[0], ([], []))[provider.name not in lexicon_providers()].append(
+                _in_short(provider)
+            )
     rows = [[letter.upper(), ", ".join(both), ", ".join(lego)] for letter, (both, lego) in cells.items()]
     return [["Letter", "Included with lexicon", "Requires lego"], *rows]
 
 
 def _in_short(provider: ProviderInfo) -> str:
-    """Return its name, with what people call it if that begins in another way."""
+    """Return the provider's name, plus its display name if that starts differently."""
     same = re.sub(r"\W", "", provider.summary.casefold()).startswith(provider.name)
     return provider.name if same else f"{provider.name} ({escape_cell(provider.summary)})"
 
@@ -211,7 +222,7 @@ SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
 """The parts of both configuration files, by page and heading."""
 
 TABLES: Mapping[str, Mapping[str, Table]] = {
-    **{page: {heading: _keys(one) for heading, one in parts.items()} for page, parts in SECTIONS.items()},
+    **{page: {heading: _keys(section) for heading, section in parts.items()} for page, parts in SECTIONS.items()},
     "docs/reference/dns-providers.md": {
         "Built-in providers": _own_providers,
         "Popular providers": _known_providers,

@@ -1,9 +1,10 @@
-"""The packages of a release, built without root and without the systems that they are for.
+"""Builds the packages of a release, without root and without the target systems.
 
-A program is a virtual environment whose Python is the system's. `lib/python3.11` to `lib/python3.14` are links to the
-same folder, so that one package fits all of them, and goes on working when the system's Python changes.
+Each program is a virtual environment that uses the system's Python. `lib/python3.11` to `lib/python3.14` are links to
+the same folder, so that one package fits all versions and keeps working when the system's Python changes.
 
-`config/packages` has what is only in packages: `files` is in all of them, `debian` and `rpm` are for one format.
+`config/packages` has the files that exist only in packages: `files` goes into both formats, `debian` and `rpm` into
+one.
 """
 
 from __future__ import annotations
@@ -37,9 +38,9 @@ _SITE = "usr/lib/acme-manager-server/lib/python3/site-packages"
 
 
 class Program(msgspec.Struct, frozen=True, kw_only=True):
-    """One of our programs as a package: its libraries, its service, and what it has of `config/`.
+    """The package of the server or the agent: its libraries, its service, and its files from `config/`.
 
-    `next` is what a new installation says that comes next.
+    `next` is the hint about the next step that a new installation prints.
     """
 
     role: str
@@ -57,7 +58,7 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def words(self) -> Mapping[str, str]:
-        """What the templates of its package leave open."""
+        """The values of the placeholders in the package's templates."""
         return {"PACKAGE": self.package, "UNIT": self.unit, "NEXT": self.next}
 
 
@@ -114,7 +115,8 @@ class Builder(msgspec.Struct, frozen=True, kw_only=True):
         """Build the package of one program."""
         with TemporaryDirectory() as folder:
             root = Path(folder)
-            home, share = root / "usr/lib" / program.package, root / "usr/share"
+            home = root / "usr/lib" / program.package
+            share = root / "usr/share"
             site = home / "lib/python3/site-packages"
             site.mkdir(parents=True)
             self.install(wheels.to_run(self._lock(program.lock)), architecture, site, wheels.PYTHONS)
@@ -138,7 +140,7 @@ class Builder(msgspec.Struct, frozen=True, kw_only=True):
             self._pack(root, program.package, architecture, program.words, ("program", program.package))
 
     def agents(self, folder: Path) -> None:
-        """Build the package with a folder of the agent's, for the server to hand out."""
+        """Build the package that contains a folder of agent packages, which the server offers for download."""
         with TemporaryDirectory() as temporary:
             root = Path(temporary)
             shutil.copytree(folder, root / "usr/share/acme-manager-server/agent")
@@ -168,10 +170,10 @@ class Builder(msgspec.Struct, frozen=True, kw_only=True):
         with TemporaryDirectory() as folder:
             root = Path(folder)
             self._library("certbot-dns-multi", "lego.lock", architecture, root, python)
-            shutil.rmtree(root / _SITE / "certbot_dns_multi")  # what connects it with certbot
-            words = {"PYTHON": python, "NEXT_PYTHON": following}
+            shutil.rmtree(root / _SITE / "certbot_dns_multi")  # the certbot integration
+            template_values = {"PYTHON": python, "NEXT_PYTHON": following}
             package = f"acme-manager-lego-python{python}"
-            self._pack(root, package, architecture, words, ("acme-manager-lego-python",), DEBIAN)
+            self._pack(root, package, architecture, template_values, ("acme-manager-lego-python",), DEBIAN)
 
     def _library(self, name: str, lock: str, architecture: str, root: Path, python: str) -> None:
         site = root / _SITE
@@ -190,11 +192,12 @@ class Builder(msgspec.Struct, frozen=True, kw_only=True):
         templates: Sequence[str] = (),
         formats: _Formats | None = None,
     ) -> None:
-        """Add what every package has, and write it in each format: the same bytes whenever and wherever."""
-        doc, config = root / "usr/share/doc" / package, self.source / "config/packages"
+        """Add the files common to all packages, and write the package reproducibly in each format."""
+        doc = root / "usr/share/doc" / package
+        config = self.source / "config/packages"
         _copy(self.source / "LICENSE", doc / "copyright")
         _compress(self.source / "CHANGELOG.md", doc / "changelog.gz")
-        described = Package(
+        metadata = Package(
             name=package,
             version=self.version,
             architecture=architecture,
@@ -213,7 +216,7 @@ class Builder(msgspec.Struct, frozen=True, kw_only=True):
                     if not path.is_symlink():
                         path.chmod(0o755 if path.is_dir() or path.stat().st_mode & 0o100 else 0o644)
                     os.utime(path, (self.epoch, self.epoch), follow_symlinks=False)
-                pack(tree, described, self.out)
+                pack(tree, metadata, self.out)
 
 
 def render(template: Path, root: Path, words: Mapping[str, str]) -> None:
@@ -232,7 +235,7 @@ def replaced(text: str, words: Mapping[str, str]) -> str:
 
 
 def unpack(wheel: Path, site: Path) -> None:
-    """Install a wheel of ours, without what it has for other folders."""
+    """Extract the project's wheel into `site`, without its data files."""
     with zipfile.ZipFile(wheel) as archive:
         for file in archive.infolist():
             if ".data/" not in file.filename and not file.filename.endswith(("/RECORD", "/WHEEL")):

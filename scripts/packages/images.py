@@ -1,6 +1,6 @@
-"""Container images of the server without a shell or a package manager: Debian's Python, and the files of our packages.
+"""Builds the server's container images: Debian's Python and the packaged files, with no shell or package manager.
 
-They are written as archives of the OCI image format, by ourselves: what build tools write differs from run to run.
+This module writes the OCI image archives itself, because the output of image build tools is not reproducible.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ import msgspec
 
 _SUITE = "trixie"
 _INCLUDED = "base-files,python3-minimal,libpython3-stdlib,ca-certificates,netbase,util-linux"
-_USER = 10001  # any other can run it too, if it is in the group root or brings a folder of its own for the data
+_USER = 10001  # any other user works too, if it is in the group root or mounts its own data folder
 _DATA = "var/lib/acme-manager"
 _HOME = "usr/lib/acme-manager-server"
 _SERVER = "/usr/bin/acme-manager-server"
 _MEDIA = "application/vnd.oci.image"
 
-_PROGRAMS = ("acme-manager-server", "prlimit", "python3")  # in /usr/bin; the second one starts plugins
+_PROGRAMS = ("acme-manager-server", "prlimit", "python3")  # kept in /usr/bin; prlimit starts plugins
 
-# What else came along, and nothing in there uses.
+# Files that the Debian packages install but the image does not use.
 _UNUSED = (
     *("usr/share/doc", "usr/share/man", "usr/share/locale", "usr/share/info", "usr/share/lintian", "usr/share/perl5"),
     *("usr/share/bash-completion", "usr/share/fish", "usr/share/zsh", "usr/share/debconf", "usr/share/ca-certificates"),
@@ -45,7 +45,7 @@ def native() -> str:
 
 
 def bootstrap(target: Path) -> None:
-    """Download what the images have of Debian into a tar archive."""
+    """Download the Debian files for the images into a tar archive."""
     command = ["mmdebstrap", "--quiet", "--variant=extract", f"--include={_INCLUDED}", "--format=tar", _SUITE, target]
     subprocess.run(command, check=True)
 
@@ -93,11 +93,11 @@ def _extract(package: Path, root: Path) -> None:
 
 
 def _furnish(root: Path) -> None:
-    """Do what the scripts of Debian's packages would have done, remove what is not used, and compile."""
+    """Perform the steps of Debian's maintainer scripts, remove unused files, and compile the bytecode."""
     authorities = sorted((root / "usr/share/ca-certificates").rglob("*.crt"))
     bundle = root / "etc/ssl/certs/ca-certificates.crt"
     bundle.parent.mkdir(parents=True, exist_ok=True)
-    bundle.write_bytes(b"".join(one.read_bytes() for one in authorities))
+    bundle.write_bytes(b"".join(certificate.read_bytes() for certificate in authorities))
     for pattern in _UNUSED:
         for path in root.glob(pattern):
             shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
@@ -134,7 +134,7 @@ def write(layers: Sequence[Layer], archive: Path, labels: Mapping[str, str], epo
 
 
 def identity(archive: Path) -> str:
-    """Return what identifies an image however it is compressed: the digest of its settings, which name its layers."""
+    """Return the digest of the image's configuration, which identifies the image regardless of compression."""
     with TemporaryDirectory() as folder:
         extract(archive, Path(folder))
         return str(_manifest(Path(folder))["config"]["digest"])
@@ -151,8 +151,8 @@ def extract(archive: Path, folder: Path) -> None:
 
 
 def _manifest(image: Path) -> Any:
-    (found,) = json.loads((image / "index.json").read_bytes())["manifests"]
-    return json.loads(_place(image, found["digest"]).read_bytes())
+    (descriptor,) = json.loads((image / "index.json").read_bytes())["manifests"]
+    return json.loads(_place(image, descriptor["digest"]).read_bytes())
 
 
 def _place(image: Path, digest: str) -> Path:
@@ -187,15 +187,15 @@ def _lay_out(layers: Sequence[Layer], image: Path, labels: Mapping[str, str], ep
         "config": _blob(image, f"{_MEDIA}.config.v1+json", _json(config)),
         "layers": [_blob(image, f"{_MEDIA}.layer.v1.tar+gzip", layer.content) for layer in layers],
     }
-    found = _blob(image, f"{_MEDIA}.manifest.v1+json", _json(manifest))
+    descriptor = _blob(image, f"{_MEDIA}.manifest.v1+json", _json(manifest))
     name = labels["org.opencontainers.image.version"].replace("+", "-")  # a tag can't have a plus
-    found["annotations"] = {"org.opencontainers.image.ref.name": name}
-    (image / "index.json").write_bytes(_json({"schemaVersion": 2, "manifests": [found]}))
+    descriptor["annotations"] = {"org.opencontainers.image.ref.name": name}
+    (image / "index.json").write_bytes(_json({"schemaVersion": 2, "manifests": [descriptor]}))
     (image / "oci-layout").write_bytes(_json({"imageLayoutVersion": "1.0.0"}))
 
 
 def _blob(image: Path, media: str, content: bytes) -> dict[str, Any]:
-    """Add a blob, and return what refers to it."""
+    """Write a blob and return its OCI descriptor."""
     digest = _digest(content)
     _place(image, digest).write_bytes(content)
     return {"mediaType": media, "digest": digest, "size": len(content)}
@@ -210,6 +210,6 @@ def _json(value: Any) -> bytes:
 
 
 def _tar(folder: Path, archive: Path, epoch: int) -> None:
-    """Archive a folder: the same bytes whenever and wherever that happens."""
+    """Archive a folder so that the bytes do not depend on the time or the host."""
     command = ["tar", "--create", f"--file={archive}", f"--directory={folder}", "--format=gnu", "--sort=name"]
     subprocess.run([*command, f"--mtime=@{epoch}", "--numeric-owner", "."], check=True)

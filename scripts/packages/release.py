@@ -26,7 +26,7 @@ ROOT = Path(__file__).parents[2]
 DIST = ROOT / "dist"
 TOOLS = Path(sys.prefix, "bin")
 
-# What the licences of libraries may be. All of them let anybody pass the library on in a package, with its text.
+# The licences that libraries may have. Each permits redistribution in a package that includes the licence text.
 LICENCES = (
     "Apache",
     "BSD",
@@ -39,7 +39,7 @@ LICENCES = (
     "Unlicense",
     "0BSD",
 )
-UNDECLARED = {"pyrage": "MIT", "requests-unixsocket": "Apache-2.0"}  # what their licence files are
+UNDECLARED = {"pyrage": "MIT", "requests-unixsocket": "Apache-2.0"}  # taken from their licence files
 
 
 def main() -> None:
@@ -51,7 +51,8 @@ def main() -> None:
         "--agent", action="store_true", help="build nothing but the agent's packages for this machine, into dist/agent/"
     )
     arguments = parser.parse_args()
-    commit, architectures = git("rev-parse", "HEAD"), arguments.architecture or [*MACHINES]
+    commit = git("rev-parse", "HEAD")
+    architectures = arguments.architecture or [*MACHINES]
     with TemporaryDirectory() as folder:
         work = Path(folder)
         (work / "libraries").mkdir()
@@ -65,7 +66,7 @@ def main() -> None:
 
 
 def build_agent(out: Path, commit: str, work: Path, key: str | None) -> None:
-    """Build what a server from this checkout hands out to hosts like this one."""
+    """Build the agent packages for this host's architecture, for a server that runs from this checkout."""
     say("build the agent's packages")
     shutil.rmtree(out, ignore_errors=True)
     out.mkdir(parents=True)
@@ -77,7 +78,7 @@ def build_agent(out: Path, commit: str, work: Path, key: str | None) -> None:
 
 
 def build_release(out: Path, commit: str, architectures: Sequence[str], work: Path, key: str | None) -> None:
-    """Build everything twice, compare it, and add what is made of the packages."""
+    """Build everything twice, compare the builds, then add the repositories, SBOMs and checksums."""
     shutil.rmtree(out, ignore_errors=True)
     base = work / "base.tar" if os.geteuid() == 0 and images.native() in architectures else None
     say(f"build a release for {' and '.join(architectures)}: that takes two idle cores about four minutes")
@@ -109,7 +110,7 @@ def build_release(out: Path, commit: str, architectures: Sequence[str], work: Pa
 
 
 def say(step: str) -> None:
-    """Print what comes next, and when."""
+    """Print the next build step with the current time."""
     print(f"{time.strftime('%H:%M:%S')} {step}", flush=True)
 
 
@@ -125,7 +126,7 @@ def publish(folder: Path, commit: str, key: str | None) -> None:
 def build(
     out: Path, commit: str, architectures: Sequence[str], base: Path | None, work: Path, *, compressed: bool
 ) -> Builder:
-    """Build all that is compared into one folder; images only if there is a base for them."""
+    """Build all artifacts that are compared into one folder. Images are built only if `base` is given."""
     builder = start(out, commit, work, compressed=compressed)
     for architecture in architectures:
         say(f"build the packages for {architecture}")
@@ -137,8 +138,9 @@ def build(
 
 
 def start(out: Path, commit: str, work: Path, *, compressed: bool) -> Builder:
-    """Build wheel and source archive of a commit, and return what builds packages from them."""
-    source, epoch = Path(mkdtemp(dir=work), "source"), time_of(commit)
+    """Build the wheel and source archive of a commit, and return a package builder that uses them."""
+    source = Path(mkdtemp(dir=work), "source")
+    epoch = time_of(commit)
     version = export(source, commit)
     subprocess.run(
         [TOOLS / "hatchling", "build", "--directory", out],
@@ -162,8 +164,10 @@ def start(out: Path, commit: str, work: Path, *, compressed: bool) -> Builder:
 
 
 def build_images(out: Path, base: Path, version: str, commit: str, *, compressed: bool) -> None:
-    """Build an image for people with a Vault, and one with OpenBao."""
-    prefix, suffix, epoch = "org.opencontainers.image", f"{version}_{images.native()}", time_of(commit)
+    """Build two images: the first for an external Vault, the second with OpenBao included."""
+    prefix = "org.opencontainers.image"
+    suffix = f"{version}_{images.native()}"
+    epoch = time_of(commit)
     labels = {
         f"{prefix}.title": "ACME Manager",
         f"{prefix}.version": version,
@@ -177,16 +181,18 @@ def build_images(out: Path, base: Path, version: str, commit: str, *, compressed
 
 
 def export(source: Path, commit: str) -> str:
-    """Copy a commit to a folder, where the code knows its version and revision. Returns the version."""
+    """Copy a commit to a folder, and write its version and revision into the code. Return the version."""
     source.mkdir()
     archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=True)
     subprocess.run(["tar", "--extract"], cwd=source, input=archive.stdout, check=True)
     code = source / "acme_manager/__init__.py"
     text = code.read_text(encoding="utf-8")
     described = git("describe", "--tags", "--match=v*", "--always", "--long", "--abbrev=8", commit)
-    found = version(described, text.split('__version__ = "')[1].split('"')[0], git("rev-list", "--count", commit))
-    code.write_text(stamped(text, found, commit), encoding="utf-8")
-    return found
+    release_version = version(
+        described, text.split('__version__ = "')[1].split('"')[0], git("rev-list", "--count", commit)
+    )
+    code.write_text(stamped(text, release_version, commit), encoding="utf-8")
+    return release_version
 
 
 def version(described: str, without_tag: str, commits: str) -> str:
@@ -204,18 +210,18 @@ def version(described: str, without_tag: str, commits: str) -> str:
 def stamped(code: str, version: str, revision: str) -> str:
     """Return acme_manager/__init__.py with its version and revision."""
     values = {"__version__": version, "__revision__": revision}
-    lines = [
-        f'{name} = "{values[name]}"' if (name := line.partition(" = ")[0]) in values else line
-        for line in code.splitlines()
-    ]
+    lines = []
+    for line in code.splitlines():
+        name = line.partition(" = ")[0]
+        lines.append(f'{name} = "{values[name]}"' if name in values else line)
     return "\n".join([*lines, ""])
 
 
 def describe(out: Path) -> None:
-    """Write for both programs what their packages consist of (CycloneDX), and one list of all licences."""
+    """Write a CycloneDX SBOM for each program, and one list of all licences."""
     with ThreadPoolExecutor() as pool:
-        licences = dict(one for bill in pool.map(partial(_bill, out), PROGRAMS) for one in bill.items())
-    if unwanted := [name for name, licence in licences.items() if not any(one in licence for one in LICENCES)]:
+        licences = dict(entry for bill in pool.map(partial(_bill, out), PROGRAMS) for entry in bill.items())
+    if unwanted := [name for name, licence in licences.items() if not any(allowed in licence for allowed in LICENCES)]:
         sys.exit(f"no release: the licence of {', '.join(unwanted)} is not among those in {__file__}")
     (out / "LICENCES").write_text("".join(f"{name}: {licence}\n" for name, licence in sorted(licences.items())))
 
@@ -234,8 +240,10 @@ def licences_of(bill: dict) -> dict[str, str]:
     """Return the licence of each library by name and version."""
     return {
         f"{library['name']} {library['version']}": ", ".join(
-            one.get("expression") or one["license"].get("id") or one["license"]["name"].rpartition(" :: ")[2]
-            for one in library.get("licenses", [])
+            licence.get("expression")
+            or licence["license"].get("id")
+            or licence["license"]["name"].rpartition(" :: ")[2]
+            for licence in library.get("licenses", [])
         )
         or UNDECLARED.get(library["name"], "")
         for library in bill["components"]
@@ -243,7 +251,7 @@ def licences_of(bill: dict) -> dict[str, str]:
 
 
 def contents(folder: Path) -> dict[str, str]:
-    """Return what identifies the content of each file, however that is compressed, by name."""
+    """Return a digest of each file's content, by file name. The digests do not depend on compression."""
     return {path.name: _content(path) for path in folder.iterdir()}
 
 
@@ -266,7 +274,7 @@ def time_of(commit: str) -> int:
 
 
 def git(*arguments: str) -> str:
-    """Return what git answers."""
+    """Run git in the repository and return its output."""
     return subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, text=True, check=True).stdout.strip()
 
 
