@@ -39,7 +39,10 @@ class BuildFailed(Exception):
 
 
 def build() -> Path:
-    """Build the manual unless it is up to date, and return the folder with `docs` and `site`. Raises BuildFailed."""
+    """Build the manual unless it is up to date, and return the folder with `docs` and `site`.
+
+    Raises ManualBuildError. wheel_hook.py looks this function up by name.
+    """
     files = _prepared_files()
     fingerprint = hashlib.sha256(repr((version("zensical"), CONFIG.read_bytes(), files)).encode()).hexdigest()
     stamp = OUTPUT / "fingerprint"
@@ -73,7 +76,7 @@ def prepare_page(text: str, source: str, places: Mapping[str, str]) -> str:
     A link to a file that is only in the repository, such as source code, becomes plain text.
     """
 
-    def adapt(link: re.Match[str]) -> str:
+    def rewrite_link(link: re.Match[str]) -> str:
         if link["path"] is None:
             in_table = link.string.startswith("|", link.string.rfind("\n", 0, link.start()) + 1)
             return link[0].replace("\\|", "|") if in_table else link[0]  # only GitHub needs that escape in code
@@ -85,7 +88,7 @@ def prepare_page(text: str, source: str, places: Mapping[str, str]) -> str:
             return link["text"]
         return link[0]  # Zensical reports the broken link
 
-    return _CODE_OR_LINK.sub(adapt, _TEST_MARKER.sub(r"\1", text))
+    return _CODE_OR_LINK.sub(rewrite_link, _TEST_MARKER.sub(r"\1", text))
 
 
 def github_slugify() -> Callable[[str, str], str]:

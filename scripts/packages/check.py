@@ -24,7 +24,7 @@ TOOLS = Path(sys.prefix, "bin")
 SUITES = ("bookworm", "trixie")
 INCLUDED = "python3,systemd,dbus,ca-certificates,openssl,pebble,curl,nginx-light"
 
-# Two CAs: one believes everything, as few names lead here. The other one, at 14100, looks at port 80.
+# Two CAs: the first accepts every challenge, as few names resolve here. The second, at 14100, validates on port 80.
 CA = """
 cd /srv
 openssl req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem \\
@@ -39,20 +39,20 @@ END
     until openssl s_client -connect 127.0.0.1:14${number}00 </dev/null >/dev/null 2>&1; do sleep 0.2; done
 done
 """
-# They stand for those of the manual.
+# Replacements for the CAs that the manual names.
 _CAS = {
     "-ca=letsencrypt-staging": "-ca=https://localhost:14000/dir -ca-bundle=/srv/ca.pem",
     "-ca=letsencrypt": "-ca=https://localhost:14100/dir -ca-bundle=/srv/ca.pem",
 }
-# To init's questions: the contact. For all others, what it suggests.
+# Answers to the prompts of `init`: the contact address, then the defaults.
 ANSWERS = ("me@example.test", "", "", "", "", "")
-_MOST_TYPED = 6  # commands from an empty host to a padlock
+_MOST_TYPED = 6  # from an empty host to a working HTTPS site
 _PAGE = "docs/getting-started/lets-encrypt-nginx.md"
 _VISIT = (
     "curl -fsk https://127.0.0.1:{ca}/roots/0 >/srv/ca-root && curl -fsS --cacert /srv/ca-root https://www.example.com/"
 )
 
-# As a new system does while it installs its updates.
+# Holds the dpkg lock, as a new system does while it installs updates.
 _BUSY = """
 import fcntl, time
 with open("/var/lib/dpkg/lock-frontend", "w") as file:
@@ -60,8 +60,7 @@ with open("/var/lib/dpkg/lock-frontend", "w") as file:
     time.sleep(9)
 """
 
-# What a person does in the browser: logs in, requests a certificate, and gets the line for the host. Then they wait,
-# and later renew it.
+# Simulates a user of the web UI: logs in, requests a certificate, gets the install command, waits and renews.
 _PAGES = r"""
 import html, http.cookiejar, re, ssl, sys, time, urllib.parse, urllib.request
 key, step, certificate = sys.argv[1], sys.argv[2], "me/public/www.example.com"
@@ -128,13 +127,13 @@ def main() -> None:
     subprocess.run([TOOLS / "kubernetes-validate", "--strict", "--quiet", *config.glob("kubernetes/*")], check=True)
     with TemporaryDirectory() as folder, ThreadPoolExecutor() as pool:
         roots = [Path(folder, suite, "root") for suite in suites]
-        made = [pool.submit(make, suite, root) for suite, root in zip(suites, roots, strict=True)]
+        bootstraps = [pool.submit(make, suite, root) for suite, root in zip(suites, roots, strict=True)]
         try:
             say("run the image")
             check_image(Path(folder))
             say("install the wheel")
             check_wheel(Path(folder, "venv"))
-            for root, ready in zip(roots, made, strict=True):
+            for root, ready in zip(roots, bootstraps, strict=True):
                 say(f"make a fresh {root.parent.name}")
                 ready.result()
                 check(root)
@@ -186,14 +185,14 @@ def check(root: Path) -> None:
     (root / "etc/apt/sources.list.d/acme-manager.list").write_text("deb [trusted=yes] file:/srv/release ./\n")
     (root / "etc/hosts").write_text("127.0.0.1 localhost www.example.com\n::1 www.example.com\n")
     (root / "etc/resolv.conf").write_text("nameserver 127.0.0.1\n")
-    install, init, *real = production()
+    install, init, *production_ca_commands = production()
     with booted(root) as system:
         say("install")
         if init.partition(" -")[0] not in system.type(install, ""):
             raise Failed("a new installation does not say what comes next")
         installed(system, "acme-manager-server", "acme-manager")
         say("configure")
-        key = configured(system, init, real)
+        key = configured(system, init, production_ca_commands)
         say("use the programs that ship with it")
         check_programs.check_programs(system, f"python3 -c {shlex.quote(_PAGES)} {key}")
         say("upgrade")
@@ -204,15 +203,15 @@ def check(root: Path) -> None:
 
 
 def production() -> Sequence[str]:
-    """Return the commands of the manual that lead to a padlock: install, set up, and go on with a real CA."""
+    """Return the tutorial's commands: install, set up, and switch to a production CA."""
     text = "".join(block.text for block in blocks(_PAGE) if (block.language, block.run) == ("bash", "tested"))
-    for written, here in {"_amd64": f"_{images.native()}", **_CAS}.items():
-        text = text.replace(written, here)
+    for documented, replacement in {"_amd64": f"_{images.native()}", **_CAS}.items():
+        text = text.replace(documented, replacement)
     return text.splitlines()
 
 
 def installed(system: System, program: str, unit: str) -> None:
-    """Everything is there, and nothing runs or fails before there is a configuration."""
+    """Check that all files are installed, and that nothing runs or fails before there is a configuration."""
     system.expect(f"{program} -version", f"{program}, version ", "revision: ")
     system.run(f"{program} -version | grep 'revision: unknown'", fails=True)
     system.expect(f"{program} -help", "-log.level")
@@ -228,9 +227,9 @@ def installed(system: System, program: str, unit: str) -> None:
 
 
 def configured(system: System, init: str, real: Sequence[str]) -> str:
-    """An invalid configuration fails the start and says why. After `init`, the manual's page leads to a padlock.
+    """Follow the tutorial from `init` to a working HTTPS site, and return the API key.
 
-    Returns the API key.
+    Also checks that an invalid configuration fails the start with a reason.
     """
     system.run("echo 'common: {api_key_hash: 1}' >/etc/acme-manager/config.yml")
     system.run("systemctl start acme-manager", fails=True)
@@ -241,12 +240,12 @@ def configured(system: System, init: str, real: Sequence[str]) -> str:
     (site,) = (block.text for block in blocks(_PAGE) if block.language == "nginx")
     (system.root / "etc/nginx/conf.d/www.example.com.conf").write_text(site)
     system.run("systemctl reload nginx")
-    asked = "curl -s http://www.example.com/.well-known/acme-challenge/x"  # nginx may still go by its old files
-    system.run(f"timeout 60 sh -c 'until {asked} | grep 502; do sleep 0.2; done'")
-    said = system.type(init, *ANSWERS)
-    key = re.search(r"(?m)^ +(\S{43})$", said)
-    if key is None or "The server is running." not in said:
-        raise Failed(f"init does not end with a running server and its API key:\n{said}")
+    probe_command = "curl -s http://www.example.com/.well-known/acme-challenge/x"  # nginx may still go by its old files
+    system.run(f"timeout 60 sh -c 'until {probe_command} | grep 502; do sleep 0.2; done'")
+    output = system.type(init, *ANSWERS)
+    key = re.search(r"(?m)^ +(\S{43})$", output)
+    if key is None or "The server is running." not in output:
+        raise Failed(f"init does not end with a running server and its API key:\n{output}")
     system.expect("acme-manager-server -health", "healthy")
     line = system.run(f"python3 -c {shlex.quote(_PAGES)} {key[1]} line").strip()
     system.run(f"systemd-run --quiet python3 -c {shlex.quote(_BUSY)}")
@@ -269,7 +268,7 @@ def configured(system: System, init: str, real: Sequence[str]) -> str:
 
 
 def upgraded(system: System) -> None:
-    """Changed files, and a disabled or stopped unit, stay as they are, and the server runs again."""
+    """Check that an upgrade restarts the server, and preserves edited files and disabled or stopped units."""
     system.run("echo '# mine' >>/etc/default/acme-manager; systemctl disable acme-manager-client")
     restarted_once(
         system, "apt-get install -y --reinstall acme-manager-server acme-manager-openbao acme-manager-client"
@@ -294,7 +293,7 @@ def restarted_once(system: System, upgrade: str) -> None:
 
 
 def removed(system: System) -> None:
-    """Certificates, keys and the configuration stay in any case, all else goes."""
+    """Check that removing and purging delete everything except certificates, keys and the configuration."""
     system.run("systemctl enable --now acme-manager-backup.timer; apt-get remove -y 'acme-manager-*'")
     system.run('test -z "$(systemctl --failed --no-legend)"')
     system.run("systemctl is-active acme-manager", fails=True)
@@ -302,10 +301,12 @@ def removed(system: System) -> None:
     system.expect(
         "apt-get purge -y 'acme-manager-*'", "not removed, because the directory is not empty: /var/lib/acme-manager"
     )
-    kept = ["/etc/acme-manager", "/var/lib/acme-manager", "/var/lib/acme-manager-client"]
-    left = system.run("find /etc /usr /var/lib -name '*acme*manager*' -prune -not -path '*/apt/*' | sort").split()
-    if left != kept:
-        raise Failed(f"left behind: {left}")
+    expected_paths = ["/etc/acme-manager", "/var/lib/acme-manager", "/var/lib/acme-manager-client"]
+    remaining_paths = system.run(
+        "find /etc /usr /var/lib -name '*acme*manager*' -prune -not -path '*/apt/*' | sort"
+    ).split()
+    if remaining_paths != expected_paths:
+        raise Failed(f"left behind: {remaining_paths}")
     system.run("test -e /var/lib/acme-manager/storage/data")
     system.run("openssl pkey -noout -in /var/lib/acme-manager-client/certificates/public/www.example.com.key")
 

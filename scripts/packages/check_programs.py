@@ -1,4 +1,4 @@
-"""Uses each program that ships with us on a booted Debian, with what the manual has people type."""
+"""Checks the shipped plugins on a booted Debian, with the commands from the manual."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from scripts.packages.system import System
 START = Path(__file__).with_name("start_programs.py")
 INCLUDED = "bind9,bind9-dnsutils,openssh-client,openssh-server"
 
-# A name server, and somebody's program for it, as lego runs it.
+# Sets up a name server, and a custom update program with the interface of lego's `exec` provider.
 _DNS = r"""
 tsig-keygen acme. >/srv/acme.key
 chmod 644 /srv/acme.key
@@ -79,9 +79,9 @@ def start_programs(system: System) -> None:
 
 
 def check_programs(system: System, pages: str) -> None:
-    """Start everything, get a wildcard through a program, and deliver by `ssh`. Raises Failed.
+    """Start every plugin, issue a wildcard certificate through a plugin, and deploy with `ssh`.
 
-    `pages` is a command that uses the web UI.
+    Raises PackageCheckError on failure.
     """
     start_programs(system)
     system.run("for command in init invite join api-key storage; do acme-manager-server $command -help; done")
@@ -112,7 +112,7 @@ def _allow_our_names(system: System) -> None:
 
 
 def _deliver(system: System) -> None:
-    """Add the destination in the manual to the agent's certificate. The service delivers it, and then a person does."""
+    """Add the manual's destination to the agent's certificate, then check automatic and manual deployment."""
     system.run(_NAS)
     manual = next(block.text for block in blocks("docs/deployment/destinations.md") if block.language == "yaml")
     path = system.root / "etc/acme-manager/client-config.yml"
@@ -121,9 +121,9 @@ def _deliver(system: System) -> None:
     config["certificate"][0]["destinations"] = ["nas"]
     path.write_text(yaml.safe_dump(config))
     system.run("systemctl reload acme-manager-client")
-    shown = (
+    probe_command = (
         "openssl s_client -connect nas.example.com:443 </dev/null 2>/dev/null | openssl x509 -noout -ext subjectAltName"
     )
-    system.run(f"timeout 60 sh -c {shlex.quote(f'until {shown} | grep www.example.com; do sleep 0.2; done')}")
+    system.run(f"timeout 60 sh -c {shlex.quote(f'until {probe_command} | grep www.example.com; do sleep 0.2; done')}")
     system.expect("acme-manager-client deliver nas -dry-run", "the login works", "already has this certificate")
     system.expect("acme-manager-client deliver nas", "served")

@@ -30,7 +30,7 @@ _PEBBLE = {
     "certificate": "/srv/ca.pem",
     "privateKey": "/srv/ca.key",
 }
-_PATIENCE = 60  # seconds for a node to join; 12 are normal
+_PATIENCE = 60  # joining normally takes 12 seconds
 _MAKE_CA = (
     "openssl req -x509 -newkey rsa:2048 -nodes -keyout /srv/ca.key -out /srv/ca.pem -subj /CN=ca "
     f"-addext subjectAltName=IP:{_CA} 2>/dev/null"
@@ -54,16 +54,16 @@ class Host:
     address: str
 
     def ask(self, path: str, *header: str, body: object = None) -> Any:
-        """Send a request to the server of this host, and return what it answers."""
-        headers = [word for one in header for word in ("--header", one)]
+        """Send a request to this host's server, and return the decoded JSON response."""
+        headers = [word for header_line in header for word in ("--header", header_line)]
         data = [] if body is None else ["--data", json.dumps(body)]
         words = ["curl", "-fsSk", *headers, *data, f"https://{self.address}:8989{path}"]
         return json.loads(self.system.run(shlex.join(words)))
 
     def join(self, node: Host) -> None:
-        """Do what `invite` prints on another node."""
-        said = node.system.run(f"acme-manager-server invite {self.address}")
-        command, code = re.findall(r"(?m)^    (\S.*)$", said)
+        """Run `invite` on another node, then run the printed command on this host."""
+        output = node.system.run(f"acme-manager-server invite {self.address}")
+        command, code = re.findall(r"(?m)^    (\S.*)$", output)
         start = self.system.run(f"echo {code} | {command}").splitlines()[-1]
         self.system.run(f"timeout {_PATIENCE} {start}")
 
@@ -79,9 +79,10 @@ class Network:
 
     @contextmanager
     def host(self) -> Iterator[Host]:
-        """Boot a fresh host, which is gone with all that it has after the block."""
+        """Boot a fresh host, and delete it with all its data after the block."""
         self.number += 1
-        name, address = f"host{self.number}", f"10.0.0.{self.number}"
+        name = f"host{self.number}"
+        address = f"10.0.0.{self.number}"
         root = self.folder / name / "root"
         subprocess.run(["cp", "--archive", "--reflink=auto", "-T", self.base, _made(root)], check=True)
         (root / "etc/hostname").write_text(f"{name}\n")
@@ -96,15 +97,15 @@ class Network:
 
     def seen_from_outside(self, *nodes: Host) -> str:
         """Return what the manual's line for cron prints on another host in the network."""
-        (line,) = (one.text for one in blocks("docs/operations/notifications.md") if one.language == "cron")
-        command = line.split(maxsplit=5)[5].replace("10.0.0.1 10.0.0.2", " ".join(one.address for one in nodes))
+        (line,) = (block.text for block in blocks("docs/operations/notifications.md") if block.language == "cron")
+        command = line.split(maxsplit=5)[5].replace("10.0.0.1 10.0.0.2", " ".join(node.address for node in nodes))
         inside = ["nsenter", f"--target={self.switch}", "--net", "chroot", str(self.base)]
         return subprocess.run([*inside, "sh", "-c", command], stdout=subprocess.PIPE, text=True, check=True).stdout
 
 
 @contextmanager
 def opened_network(folder: Path, base: Path) -> Iterator[Network]:
-    """Open a network with a CA that believes everything: both outlive all hosts."""
+    """Open a network with a CA that accepts every challenge. Both outlive all hosts."""
     switch = subprocess.Popen(["unshare", "--net", "sh", "-ec", _SWITCH], stdout=subprocess.PIPE)
     try:
         assert switch.stdout is not None
@@ -129,7 +130,7 @@ def _ip(process: int, words: str) -> None:
 
 
 def check(folder: Path, dist: Path, suite: str = "bookworm") -> None:
-    """Make hosts with the packages, and lose them. Raises Failed."""
+    """Build a host image with the packages, and run the recovery scenarios. Raises PackageCheckError."""
     base = _made(folder / "base")
     words = ["mmdebstrap", "--quiet", "--variant=minbase", f"--include={_INCLUDED}", "--format=directory", suite]
     subprocess.run([*words, base], check=True)
@@ -143,22 +144,22 @@ def check(folder: Path, dist: Path, suite: str = "bookworm") -> None:
 def lose(folder: Path, base: Path) -> None:
     """Lose one node of two, and then all. Raises Failed."""
     subprocess.run(["chroot", base, "sh", "-ec", _MAKE_CA], check=True)
-    kept = folder / "kept"
+    backup_dir = folder / "kept"
     with opened_network(folder, base) as network:
         with network.host() as first:
             token, serial = set_up(first)
             with network.host() as lost:
                 lost.join(first)
-                back_up(first.system, kept)
+                back_up(first.system, backup_dir)
             with network.host() as another:
                 another.join(first)
                 require(token, serial, first, another)
         with network.host() as first, network.host() as second:
-            restore(first.system, kept)
+            restore(first.system, backup_dir)
             second.join(first)
             require(token, serial, first, second)
-            if said := network.seen_from_outside(first, second):
-                raise Failed(f"an outside check says of nodes that run: {said}")
+            if output := network.seen_from_outside(first, second):
+                raise Failed(f"an outside check says of nodes that run: {output}")
         if "No node" not in network.seen_from_outside(first, second):
             raise Failed("an outside check does not notice that all nodes are off")
 
@@ -166,15 +167,17 @@ def lose(folder: Path, base: Path) -> None:
 def require(token: str, serial: str, *hosts: Host) -> None:
     """Raise Failed unless these hosts are one cluster, with this certificate."""
     for host in hosts:
-        if (found := host.ask(_CERTIFICATE, token)["serial"]) != serial:
-            raise Failed(f"{host.address} has the certificate {found} instead of {serial}")
-        nodes = {one["address"].partition(":")[0] for one in host.ask("/ring")["shards"] if one["state"] == "ACTIVE"}
-        if nodes != {one.address for one in hosts}:
+        if (actual_serial := host.ask(_CERTIFICATE, token)["serial"]) != serial:
+            raise Failed(f"{host.address} has the certificate {actual_serial} instead of {serial}")
+        nodes = {
+            shard["address"].partition(":")[0] for shard in host.ask("/ring")["shards"] if shard["state"] == "ACTIVE"
+        }
+        if nodes != {member.address for member in hosts}:
             raise Failed(f"{host.address} is in a cluster of {nodes}")
 
 
 def set_up(host: Host) -> tuple[str, str]:
-    """Make a new cluster with a certificate. Return the header with a token for it, and its number."""
+    """Create a cluster with a certificate. Return an authorization header and the certificate's serial number."""
     host.system.run(
         f"acme-manager-server init -contact=me@example.test -ca=https://{_CA}:14000/dir -ca-bundle=/srv/ca.pem "
         "-issuer=test -start -api-key-file=/root/api-key"
@@ -187,7 +190,7 @@ def set_up(host: Host) -> tuple[str, str]:
 
 
 def back_up(system: System, kept: Path) -> None:
-    """Type the page's commands for regular backups, and copy what it says to another place."""
+    """Run the manual's commands for scheduled backups, and copy the files that it lists to `backup_dir`."""
     key = system.run("age-keygen -o /srv/backup-key.txt 2>&1").split()[-1]
     system.run(_documented(_BACKUP_PAGE, "Schedule daily backups", {"age1…": key}))
     kept.mkdir()
@@ -196,7 +199,7 @@ def back_up(system: System, kept: Path) -> None:
 
 
 def restore(system: System, kept: Path) -> None:
-    """Do the same with the section about the loss of everything. Files are copied as root does."""
+    """Run the manual's commands for restoring a lost cluster. Files are copied as root."""
     subprocess.run(["cp", "--recursive", kept, system.root / "root"], check=True)
     system.run("cp --recursive /root/kept/acme-manager /etc")
     system.run("sed -i /ring_members/d /etc/acme-manager/config.yml")
@@ -207,7 +210,7 @@ def restore(system: System, kept: Path) -> None:
 
 def _documented(page: str, heading: str, values: dict[str, str]) -> str:
     """Return the commands in a section, with the values that readers fill in."""
-    (text,) = (one.text for one in blocks(page) if (one.heading, one.run) == (heading, "tested"))
+    (text,) = (block.text for block in blocks(page) if (block.heading, block.run) == (heading, "tested"))
     return re.sub("|".join(values), lambda word: values[word[0]], text)
 
 

@@ -110,8 +110,8 @@ def publish(folder: Path) -> None:
     with TemporaryDirectory() as home:
         spec = Path(home, "host.spec")
         spec.write_text(_HOST)
-        place = [f"--define=_rpmdir {folder}", "--define=_rpmfilename host.rpm", f"--define=_topdir {home}"]
-        subprocess.run(["rpmbuild", "-bb", "--quiet", *place, spec], check=True)
+        path_options = [f"--define=_rpmdir {folder}", "--define=_rpmfilename host.rpm", f"--define=_topdir {home}"]
+        subprocess.run(["rpmbuild", "-bb", "--quiet", *path_options, spec], check=True)
         os.environ["GNUPGHOME"] = home
         try:
             key = ["--passphrase=", "--quick-generate-key", _KEY, "rsa3072", "sign", "never"]
@@ -122,20 +122,20 @@ def publish(folder: Path) -> None:
 
 
 def configured(system: System) -> None:
-    """After `init`, the agent gets a certificate."""
+    """Check that the agent gets a certificate after `init`."""
     system.run(CA)
     _, init, *_ = production()
-    said = system.type(init, *ANSWERS)
-    key = re.search(r"(?m)^ +(\S{43})$", said)
+    output = system.type(init, *ANSWERS)
+    key = re.search(r"(?m)^ +(\S{43})$", output)
     if key is None:
-        raise Failed(f"init shows no API key:\n{said}")
+        raise Failed(f"init shows no API key:\n{output}")
     system.expect("acme-manager-server -health", "healthy")
     system.run(f"umask 077; python3 -c '{_TOKEN}' {key[1]} >/etc/acme-manager/token")
     system.expect(_AGENT, "www.example.test")
 
 
 def upgraded(system: System) -> None:
-    """Changed files and a disabled unit stay as they are, and both services run again."""
+    """Check that an upgrade restarts both services, and preserves edited files and a disabled unit."""
     system.run("echo '# mine' >>/etc/default/acme-manager; systemctl disable acme-manager-client")
     pid = "systemctl show --property=MainPID acme-manager-client"
     before = system.run(pid)

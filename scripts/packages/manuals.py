@@ -22,7 +22,7 @@ SHARE = Path(__file__).parents[2] / "config/share"
 
 
 class Program(msgspec.Struct, frozen=True, kw_only=True):
-    """What a manual page says beside the table of flags."""
+    """The content of a program's man page, in addition to its flags."""
 
     name: str
     summary: str

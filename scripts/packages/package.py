@@ -1,4 +1,4 @@
-"""What any format of packages has to say about a package."""
+"""Package metadata that is common to all package formats."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ import msgspec
 
 
 class Package(msgspec.Struct, frozen=True, kw_only=True):
-    """One package. `description` has a line that sums it up, and the rest; `epoch` is the time of everything in it."""
+    """The metadata of a package.
+
+    `description` holds the summary line and the long text. `epoch` is the timestamp of all files.
+    """
 
     name: str
     version: str

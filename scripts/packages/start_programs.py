@@ -38,16 +38,16 @@ async def start(kind: str) -> None:
     runner = PluginRunner(PluginMetrics(CollectorRegistry()), SystemClock())
     folder = plugin_file("exec").parent
     files = sorted(path for path in (folder if kind == "dns" else folder / kind).iterdir() if path.is_file())
-    works = _provides if kind == "dns" else _delivers
-    if broken := [path.name for path in files if not await works(runner, path)]:
+    is_working = _provides if kind == "dns" else _delivers
+    if broken := [path.name for path in files if not await is_working(runner, path)]:
         sys.exit(f"these programs for {kind} don't start: {', '.join(broken)}")
     print(*(path.name for path in files))
 
 
 async def _provides(runner: PluginRunner, path: Path) -> bool:
     plugin = Plugin(name=path.name, path=path, timeout=60.0)
-    answer = await runner.run(plugin, "describe", ["describe"], interpreter=INTERPRETER)
-    return bool(answer.said.get("name") == path.name)
+    result = await runner.run(plugin, "describe", ["describe"], interpreter=INTERPRETER)
+    return bool(result.said.get("name") == path.name)
 
 
 async def _delivers(runner: PluginRunner, path: Path) -> bool:
