@@ -17,18 +17,18 @@ from typing import NamedTuple
 
 from acme_manager import __revision__, __version__
 
-_OURS = Path(sys.prefix, "share", "acme-manager")
-_CHECKOUT = Path(__file__).parents[1]
-_FOLDERS = (_CHECKOUT / "config", _OURS)  # in a checkout, in any other installation
-_MANUAL = (_CHECKOUT / "docs", _OURS / "docs")
-_MANUAL_SITE = (_CHECKOUT / "build/manual/site", _OURS / "manual")
-_AGENT = (_CHECKOUT / "dist/agent", _OURS / "agent")
-_PARTS = _OURS / "parts.json"  # in Debian packages and images: how to add each optional part
+_SHARE_FOLDER = Path(sys.prefix, "share", "acme-manager")
+_CHECKOUT_ROOT = Path(__file__).parents[1]
+_CONFIG_FOLDERS = (_CHECKOUT_ROOT / "config", _SHARE_FOLDER)  # in a checkout, in any other installation
+_MANUAL_FOLDERS = (_CHECKOUT_ROOT / "docs", _SHARE_FOLDER / "docs")
+_MANUAL_SITE_FOLDERS = (_CHECKOUT_ROOT / "build/manual/site", _SHARE_FOLDER / "manual")
+_AGENT_PACKAGE_FOLDERS = (_CHECKOUT_ROOT / "dist/agent", _SHARE_FOLDER / "agent")
+_INSTALL_HINTS_FILE = _SHARE_FOLDER / "parts.json"  # in Debian packages and images: how to add each optional part
 
 UNKNOWN = "unknown"  # what a Go program reports if its build was not labelled
 
 
-class Build(NamedTuple):
+class BuildInfo(NamedTuple):
     """The version, revision and branch of this program, as far as they are known.
 
     This is a NamedTuple because `-version` needs it, and imports no third-party package.
@@ -39,65 +39,65 @@ class Build(NamedTuple):
     branch: str = UNKNOWN
 
 
-def build() -> Build:
+def get_build_info() -> BuildInfo:
     """Return the build information of a release, or else the metadata of the installed package.
 
     The metadata has a revision and a branch if the package was installed from a repository (PEP 610).
     """
     if __revision__:
-        return Build(revision=__revision__)
+        return BuildInfo(revision=__revision__)
     try:
         origin = json.loads(distribution("acme-manager").read_text("direct_url.json") or "{}")
     except (PackageNotFoundError, ValueError):
-        return Build()
+        return BuildInfo()
     vcs = origin.get("vcs_info", {})
-    return Build(revision=vcs.get("commit_id", UNKNOWN), branch=vcs.get("requested_revision", UNKNOWN))
+    return BuildInfo(revision=vcs.get("commit_id", UNKNOWN), branch=vcs.get("requested_revision", UNKNOWN))
 
 
-def shipped(name: str) -> Path:
+def locate_shipped_config_file(name: str) -> Path:
     """Return the path of a file of `config/` in this installation."""
-    return _find(name, _FOLDERS) or Path("config", name)
+    return _find_file_in_folders(name, _CONFIG_FOLDERS) or Path("config", name)
 
 
-def manual(page: str) -> Path:
+def locate_manual_page(page: str) -> Path:
     """Return the path of a page of `docs/` in this installation."""
-    return _find(page, _MANUAL) or Path("docs", page)
+    return _find_file_in_folders(page, _MANUAL_FOLDERS) or Path("docs", page)
 
 
-def manual_site() -> Path | None:
+def find_manual_site_folder() -> Path | None:
     """Return the folder with the manual as a website, or None if it has not been built."""
-    index = _find("index.html", _MANUAL_SITE)
+    index = _find_file_in_folders("index.html", _MANUAL_SITE_FOLDERS)
     return index.parent if index else None
 
 
-def _find(name: str, folders: Sequence[Path]) -> Path | None:
+def _find_file_in_folders(name: str, folders: Sequence[Path]) -> Path | None:
     return next(((folder / name).resolve() for folder in folders if (folder / name).is_file()), None)
 
 
-def how_to_add(part: str) -> str:
+def format_install_command(optional_part: str) -> str:
     """Return the command that installs an optional part: `embedded`, `lego`, `lexicon` or `agent`.
 
     The part's lock file is in the checkout, or came with the wheel. Packages and images have no pip, and ship their own
     instructions.
     """
-    if _PARTS.is_file():
-        return str(json.loads(_PARTS.read_text(encoding="utf-8"))[part])
-    if part == "agent":
+    if _INSTALL_HINTS_FILE.is_file():
+        return str(json.loads(_INSTALL_HINTS_FILE.read_text(encoding="utf-8"))[optional_part])
+    if optional_part == "agent":
         return "build them in a checkout: `scripts/release --agent`"
-    lock_file = shipped(f"{part}.lock")
+    lock_file = locate_shipped_config_file(f"{optional_part}.lock")
     pip = Path(sys.prefix, "bin", "pip")
     command = [str(pip)] if pip.exists() else ["pip", "--python", sys.prefix]  # uv makes environments without one
     return shlex.join([*command, "install", "-r", str(lock_file)])
 
 
-def agent_packages() -> Path:
+def locate_agent_package_folder() -> Path:
     """Return the folder with the agent's packages that came with this installation, or were built in its checkout."""
-    return next((folder for folder in _AGENT if folder.is_dir()), _AGENT[-1])
+    return next((folder for folder in _AGENT_PACKAGE_FOLDERS if folder.is_dir()), _AGENT_PACKAGE_FOLDERS[-1])
 
 
 def version_block(program: str) -> str:
     """Return the lines that `-version` prints."""
-    build_info = build()
+    build_info = get_build_info()
     return (
         f"{program}, version {build_info.version} (branch: {build_info.branch}, revision: {build_info.revision})\n"
         f"  build user:       {UNKNOWN}\n"
@@ -108,14 +108,14 @@ def version_block(program: str) -> str:
     )
 
 
-_FILES = {
+_PACKAGE_FILE_PATTERNS = {
     ("deb", "amd64"): "acme-manager-client_*_amd64.deb",
     ("deb", "arm64"): "acme-manager-client_*_arm64.deb",
     ("rpm", "x86_64"): "acme-manager-client-[0-9]*.x86_64.rpm",
     ("rpm", "aarch64"): "acme-manager-client-[0-9]*.aarch64.rpm",
 }
-_FILE_VERSION = re.compile(r"acme-manager-client[_-]([^_-]*)")
-_VERSION = re.compile(r"v?(?P<release>\d{1,9}(?:\.\d{1,9})+)(?:\+(?P<commits>\d{1,9}))?")
+_FILE_VERSION_PATTERN = re.compile(r"acme-manager-client[_-]([^_-]*)")
+_VERSION_PATTERN = re.compile(r"v?(?P<release>\d{1,9}(?:\.\d{1,9})+)(?:\+(?P<commits>\d{1,9}))?")
 
 
 class AgentPackage(NamedTuple):
@@ -128,69 +128,76 @@ class AgentPackage(NamedTuple):
     sha256: str
 
 
-class AgentPackages:
+class AgentPackageRepository:
     """A folder of agent packages, which is also a repository for apt, dnf and zypper.
 
     The folder is scanned on every call, because packages may be built or installed while the server runs.
     """
 
-    def __init__(self, given: str) -> None:
-        self._given = given
+    def __init__(self, configured_folder: str) -> None:
+        self._configured_folder = configured_folder
 
     @property
     def folder(self) -> Path:
         """The folder of the packages, which may not exist."""
-        return Path(self._given) if self._given else agent_packages()
+        return Path(self._configured_folder) if self._configured_folder else locate_agent_package_folder()
 
-    def newest(self) -> Mapping[tuple[str, str], str]:
+    def find_newest_files(self) -> Mapping[tuple[str, str], str]:
         """Return the file name of the newest package for each platform that has a package.
 
         A platform is a package format and an architecture, as `dpkg --print-architecture` or `uname -m` prints it.
         """
         names_by_platform = {
-            target: [file.name for file in self.folder.glob(pattern)] for target, pattern in _FILES.items()
+            target: [file.name for file in self.folder.glob(pattern)]
+            for target, pattern in _PACKAGE_FILE_PATTERNS.items()
         }
-        return {target: max(names, key=_file_version_key) for target, names in names_by_platform.items() if names}
+        return {target: max(names, key=_make_file_sort_key) for target, names in names_by_platform.items() if names}
 
-    def version(self) -> str:
+    def get_upgrade_version(self) -> str:
         """Return the version that agents of all systems can be upgraded to; empty if there are no packages."""
-        return min(map(_version_of, self.newest().values()), key=_version_key, default="")
+        return min(
+            map(_parse_version_from_file_name, self.find_newest_files().values()),
+            key=_make_version_sort_key,
+            default="",
+        )
 
-    def with_checksums(self) -> Sequence[AgentPackage]:
+    def list_with_checksums(self) -> Sequence[AgentPackage]:
         """Return the newest readable packages with their checksums. Blocks, because each file is hashed once."""
         packages = []
-        for (package_format, architecture), name in self.newest().items():
+        for (package_format, architecture), name in self.find_newest_files().items():
             with suppress(OSError):  # the file is being replaced
                 status = (self.folder / name).stat()
-                checksum = _sha256(self.folder / name, (status.st_size, status.st_ctime_ns))
-                packages.append(AgentPackage(package_format, architecture, name, _version_of(name), checksum))
+                checksum = _compute_file_sha256(self.folder / name, (status.st_size, status.st_ctime_ns))
+                packages.append(
+                    AgentPackage(package_format, architecture, name, _parse_version_from_file_name(name), checksum)
+                )
         return packages
 
 
 def is_older_version(version: str, other: str) -> bool:
     """Return True if both are versions like `1.2.0` or `1.2.0+15.gabc123`, and the first is the older one."""
-    key = _version_key(version)
-    return bool(key) and key < _version_key(other)
+    key = _make_version_sort_key(version)
+    return bool(key) and key < _make_version_sort_key(other)
 
 
-def _version_key(version: str) -> tuple[tuple[int, ...], ...]:
+def _make_version_sort_key(version: str) -> tuple[tuple[int, ...], ...]:
     """Return a sort key: the release, then the number of commits since. It is empty for any other text."""
-    match = _VERSION.match(version)
+    match = _VERSION_PATTERN.match(version)
     if match is None:
         return ()
     return tuple(map(int, match["release"].split("."))), (int(match["commits"] or 0),)
 
 
-def _version_of(file_name: str) -> str:
-    match = _FILE_VERSION.match(file_name)
+def _parse_version_from_file_name(file_name: str) -> str:
+    match = _FILE_VERSION_PATTERN.match(file_name)
     return match[1] if match else ""
 
 
-def _file_version_key(file_name: str) -> tuple[tuple[int, ...], ...]:
-    return _version_key(_version_of(file_name))
+def _make_file_sort_key(file_name: str) -> tuple[tuple[int, ...], ...]:
+    return _make_version_sort_key(_parse_version_from_file_name(file_name))
 
 
-@lru_cache(maxsize=2 * len(_FILES))
-def _sha256(file: Path, _state: tuple[int, int]) -> str:
+@lru_cache(maxsize=2 * len(_PACKAGE_FILE_PATTERNS))
+def _compute_file_sha256(file: Path, _cache_key: tuple[int, int]) -> str:
     with file.open("rb") as content:
         return hashlib.file_digest(content, "sha256").hexdigest()

@@ -41,11 +41,11 @@ class TokenNotFound(NotFound):
         super().__init__(f"token ID '{token_id}' not found")
 
 
-class OperationNotFound(NotFound):
+class BulkOperationNotFound(NotFound):
     """There is no bulk operation with the given ID."""
 
-    def __init__(self, id: str) -> None:
-        super().__init__(f"operation '{id}' not found")
+    def __init__(self, operation_id: str) -> None:
+        super().__init__(f"operation '{operation_id}' not found")
 
 
 class ChallengeNotFound(NotFound):
@@ -87,7 +87,7 @@ class ChangedField(msgspec.Struct, frozen=True, kw_only=True):
     before: str = ""
 
 
-class Outdated(Conflict):
+class EditConflict(Conflict):
     """The caller's edit is based on an outdated version of the record.
 
     `version` is the current version. `changes` lists the fields in which the caller's version differs.
@@ -108,11 +108,11 @@ class OperationInProgress(Conflict):
         super().__init__("another operation is in progress")
 
 
-class Rejected(AcmeManagerError):
+class InputRejected(AcmeManagerError):
     """The input is not acceptable; the caller must change it."""
 
 
-class Complaint(msgspec.Struct, frozen=True):
+class ValidationError(msgspec.Struct, frozen=True):
     """One error in some input.
 
     `where` is the location of the error. `message` says what is wrong and what would be valid.
@@ -125,37 +125,37 @@ class Complaint(msgspec.Struct, frozen=True):
         return f"{self.where}: {self.message}" if self.where else self.message
 
 
-class InvalidRequest(Rejected):
+class InvalidRequest(InputRejected):
     """A field of a request is invalid. `where` is the field's name, and `validation_errors` lists all errors."""
 
-    def __init__(self, message: str, where: str = "", complaints: Sequence[Complaint] = ()) -> None:
+    def __init__(self, message: str, where: str = "", validation_errors: Sequence[ValidationError] = ()) -> None:
         super().__init__(message)
         self.where = where
-        self.complaints = tuple(complaints) or (Complaint(where, message),)
+        self.validation_errors = tuple(validation_errors) or (ValidationError(where, message),)
 
 
-def raise_if_any(complaints: Sequence[Complaint]) -> None:
+def raise_validation_errors(validation_errors: Sequence[ValidationError]) -> None:
     """Raise InvalidRequest if there are validation errors. The first error provides the message."""
-    if complaints:
-        raise InvalidRequest(complaints[0].message, complaints[0].where, complaints)
+    if validation_errors:
+        raise InvalidRequest(validation_errors[0].message, validation_errors[0].where, validation_errors)
 
 
-COMMAND_LINE = "command line"
+COMMAND_LINE_SOURCE = "command line"
 """The source of configuration errors in flags and environment variables."""
 
-FILE = "config.yml"
+CONFIG_FILE_SOURCE = "config.yml"
 """The source of errors in the configuration file, regardless of the file's actual name."""
 
-IN_FILE = f"in {FILE} on all nodes (changes apply within 30 s)"
+IN_CONFIG_FILE_HINT = f"in {CONFIG_FILE_SOURCE} on all nodes (changes apply within 30 s)"
 """Tells the operator where to correct a setting, and when the change takes effect."""
 
-_JOURNAL = ": `journalctl -u {} -p warning`" if "JOURNAL_STREAM" in os.environ else ""  # only under systemd
-LEADERS_LOG = "see the leader's log" + _JOURNAL.format("acme-manager")
-AGENTS_LOG = "see the agent's log" + _JOURNAL.format("acme-manager-client")
+_JOURNALCTL_HINT = ": `journalctl -u {} -p warning`" if "JOURNAL_STREAM" in os.environ else ""  # only under systemd
+LEADER_LOG_HINT = "see the leader's log" + _JOURNALCTL_HINT.format("acme-manager")
+AGENT_LOG_HINT = "see the agent's log" + _JOURNALCTL_HINT.format("acme-manager-client")
 """Points the operator to the log, for details that are reported nowhere else."""
 
 
-class NeedsTls(Rejected):
+class TlsRequired(InputRejected):
     """A request without TLS on a port that serves only https."""
 
     def __init__(self) -> None:
@@ -167,39 +167,45 @@ class NeedsTls(Rejected):
         )
 
 
-class ConfigInvalid(Rejected):
+class ConfigInvalid(InputRejected):
     """The configuration can't be used.
 
     `validation_errors` lists all reasons. An error about a whole file has that file as its location.
     """
 
-    def __init__(self, source: str, complaints: Sequence[Complaint]) -> None:
-        super().__init__(f"{source}: " + "; ".join(map(str, complaints)))
+    def __init__(self, source: str, validation_errors: Sequence[ValidationError]) -> None:
+        super().__init__(f"{source}: " + "; ".join(map(str, validation_errors)))
         self.source = source
-        self.complaints = tuple(error if error.where else Complaint(source, error.message) for error in complaints)
+        self.validation_errors = tuple(
+            error if error.where else ValidationError(source, error.message) for error in validation_errors
+        )
 
     @property
-    def lines(self) -> str:
+    def error_lines(self) -> str:
         """One line for each validation error. An error without a location is prefixed with the source."""
-        return "\n".join(str(error) if error.where else f"{self.source}: {error}" for error in self.complaints)
+        return "\n".join(str(error) if error.where else f"{self.source}: {error}" for error in self.validation_errors)
 
     @property
-    def in_file(self) -> bool:
+    def is_in_file(self) -> bool:
         """Whether the errors are in a file rather than in flags."""
-        return self.source != COMMAND_LINE
+        return self.source != COMMAND_LINE_SOURCE
 
 
-def wrong_flag(flag: str, message: str) -> ConfigInvalid:
+def make_flag_error(flag: str, message: str) -> ConfigInvalid:
     """Return the error for an invalid flag, or for the environment variable that replaces the flag."""
-    return ConfigInvalid(COMMAND_LINE, [Complaint(flag, message)])
+    return ConfigInvalid(COMMAND_LINE_SOURCE, [ValidationError(flag, message)])
 
 
-def wrong_setting(where: str, message: str) -> ConfigInvalid:
+def make_setting_error(setting: str, message: str) -> ConfigInvalid:
     """Return the error for an invalid setting: a flag, which begins with a dash, or a key of `config.yml`."""
-    return wrong_flag(where, message) if where.startswith("-") else ConfigInvalid(FILE, [Complaint(where, message)])
+    return (
+        make_flag_error(setting, message)
+        if setting.startswith("-")
+        else ConfigInvalid(CONFIG_FILE_SOURCE, [ValidationError(setting, message)])
+    )
 
 
-class BackupInvalid(Rejected):
+class BackupInvalid(InputRejected):
     """A backup can't be restored: the file is damaged, is not a backup, or was written by a newer release."""
 
 
@@ -207,11 +213,11 @@ class RecordTooLarge(AcmeManagerError):
     """Vault refuses a record for its size or structure, and always will; the message names the limit."""
 
 
-class Denied(AcmeManagerError):
+class AccessDenied(AcmeManagerError):
     """The caller is not authorized to make the request."""
 
 
-class NotAuthenticated(Denied):
+class NotAuthenticated(AccessDenied):
     """The caller could not be identified."""
 
 
@@ -219,43 +225,43 @@ class LoginFailed(NotAuthenticated):
     """The OpenID Connect provider did not authenticate anyone, or its response can't be trusted."""
 
 
-class LoginDenied(Denied):
+class LoginDenied(AccessDenied):
     """The OpenID Connect provider authenticated a user to whom the configuration grants no rights."""
 
 
-class MissingScope(Denied):
+class MissingScope(AccessDenied):
     """The token is valid but lacks a scope."""
 
     def __init__(self, scope: str) -> None:
         super().__init__(f"invalid scope, missing '{scope}' scope")
 
 
-class AdministratorsOnly(Denied):
+class AdministratorsOnly(AccessDenied):
     """An owner requested something that only administrators may see."""
 
     def __init__(self) -> None:
         super().__init__("only administrators may see this; log in as an administrator, or use an admin API key")
 
 
-class ReadOnly(Denied):
+class ReadOnlyRole(AccessDenied):
     """An administrator with a read-only role tried to make a change or to read a secret."""
 
     def __init__(self) -> None:
         super().__init__("your role is read-only: you can't make changes or read secrets")
 
 
-class FormRefused(Denied):
+class FormRejected(AccessDenied):
     """A form was not submitted from one of this application's pages, or not in the current session."""
 
 
-class FormOutdated(FormRefused):
+class CsrfTokenInvalid(FormRejected):
     """A form lacks the CSRF token of the session in which it was submitted."""
 
-    def __init__(self, why: str = "the form was opened before you logged in, or on another site") -> None:
-        super().__init__(f"the form's CSRF token is missing or invalid: {why}")
+    def __init__(self, reason: str = "the form was opened before you logged in, or on another site") -> None:
+        super().__init__(f"the form's CSRF token is missing or invalid: {reason}")
 
 
-class NameNotAllowed(Denied):
+class NameNotAllowed(AccessDenied):
     """The token's allow-lists do not include a name or an issuer."""
 
     def __init__(self, message: str, name: str) -> None:
@@ -299,7 +305,7 @@ class Unavailable(AcmeManagerError):
         self.retry_after = retry_after
 
 
-class Busy(Unavailable):
+class NodeBusy(Unavailable):
     """The node has reached its limit of concurrent requests, in total or for this owner."""
 
     def __init__(self, message: str) -> None:
@@ -316,10 +322,14 @@ class StillStarting(StorageUnavailable):
     `loaded_count` of about `expected_count` certificates are loaded. An `expected_count` of 0 means unknown.
     """
 
-    def __init__(self, read: int, expected: int = 0) -> None:
-        self.so_far = f"{read:,} of {expected:,} certificates" if expected else f"{read:,} certificates so far"
-        super().__init__(f"certificates and tokens have not all been read from storage yet: {self.so_far}", 2.0)
-        self.part = read / expected if expected else None
+    def __init__(self, loaded_count: int, expected_count: int = 0) -> None:
+        self.progress_text = (
+            f"{loaded_count:,} of {expected_count:,} certificates"
+            if expected_count
+            else f"{loaded_count:,} certificates so far"
+        )
+        super().__init__(f"certificates and tokens have not all been read from storage yet: {self.progress_text}", 2.0)
+        self.loaded_fraction = loaded_count / expected_count if expected_count else None
 
 
 class WrongStorage(StorageUnavailable):
@@ -352,7 +362,7 @@ class IssuerUnavailable(Unavailable):
     """The CA can't be reached, or returns a 5xx status."""
 
 
-class OrderUnderWay(IssuerUnavailable):
+class OrderInProgress(IssuerUnavailable):
     """The CA is still processing an order. The order continues in the background, and the same request joins it."""
 
 
@@ -362,15 +372,15 @@ class OrderStalled(IssuerUnavailable):
     runbook_key = "CA stalled"
 
 
-class DirectoryUnavailable(IssuerUnavailable):
+class AcmeDirectoryUnavailable(IssuerUnavailable):
     """The CA's ACME directory can't be fetched."""
 
 
-class ProviderUnavailable(Unavailable):
+class IdentityProviderUnavailable(Unavailable):
     """The OpenID Connect provider can't be reached, or returns nothing usable."""
 
 
-class RingNotReady(Unavailable):
+class ClusterNotReady(Unavailable):
     """This node has just started, and has not yet found the other nodes or received their state."""
 
     runbook_key = "joining"
@@ -394,14 +404,14 @@ class OutcomeUnknown(Unavailable):
     """The leader or storage received a request and did not respond: it may or may not have been carried out."""
 
 
-class Problem(msgspec.Struct, frozen=True):
+class AcmeProblemDocument(msgspec.Struct, frozen=True):
     """A CA's problem document (RFC 8555 section 6.7), with its subproblems."""
 
     type: str
     detail: str = ""
     status: int | None = None
     identifier: str = ""
-    subproblems: tuple[Problem, ...] = ()
+    subproblems: tuple[AcmeProblemDocument, ...] = ()
 
     @property
     def code(self) -> str:
@@ -417,7 +427,7 @@ class Problem(msgspec.Struct, frozen=True):
 class IssuanceFailed(AcmeManagerError):
     """The order ended without a certificate. `problem` is the CA's problem document, if there is one."""
 
-    def __init__(self, message: str, problem: Problem | None = None) -> None:
+    def __init__(self, message: str, problem: AcmeProblemDocument | None = None) -> None:
         super().__init__(message)
         self.problem = problem
 
@@ -455,7 +465,7 @@ class CertificateRejected(IssuanceFailed):
         self.chain = chain
         self.ca_at_fault = ca_at_fault
 
-    def of_issuer(self, name: str) -> CertificateRejected:
+    def with_issuer_name(self, name: str) -> CertificateRejected:
         """Return the same error, with the issuer's name in its message."""
         return CertificateRejected(f"issuer '{name}': {self}", self.chain, ca_at_fault=self.ca_at_fault)
 
@@ -467,7 +477,9 @@ class IssuanceTimedOut(IssuanceFailed):
 class IssuerRateLimited(IssuanceFailed):
     """The CA returned `rateLimited`. `retry_after` is the CA's own value in seconds, if it gave one."""
 
-    def __init__(self, message: str, problem: Problem | None = None, retry_after: float | None = None) -> None:
+    def __init__(
+        self, message: str, problem: AcmeProblemDocument | None = None, retry_after: float | None = None
+    ) -> None:
         super().__init__(message, problem)
         self.retry_after = retry_after
 
@@ -476,7 +488,7 @@ class BudgetSpent(IssuerRateLimited):
     """The CA was not contacted, because its known rate limits and our recent orders predict `rateLimited`."""
 
 
-class OrderRefused(AcmeManagerError):
+class OrderRejectedByHook(AcmeManagerError):
     """A configured hook rejected an order, or could not be run. The CA was not contacted."""
 
 

@@ -19,32 +19,41 @@ import trio
 from prometheus_client import CollectorRegistry, Counter, Histogram
 
 from acme_manager.config.model import Plugin
-from acme_manager.config.schema import misspelt
+from acme_manager.config.schema import describe_misspelled_variable
 from acme_manager.errors import AcmeManagerError
 from acme_manager.ports.clock import Clock
-from acme_manager.sandbox.masking import Mask
-from acme_manager.sandbox.program import Program, ProgramRefused
-from acme_manager.sandbox.run import STDERR_KEPT, Completed, OutputTooLarge, refusal, run_confined
-from acme_manager.util.concurrency import aside
-from acme_manager.util.files import state_of_files
+from acme_manager.sandbox.masking import SecretMasker
+from acme_manager.sandbox.program import ExternalProgram, ProgramRefused
+from acme_manager.sandbox.run import (
+    MAX_STDERR_BYTES,
+    CompletedProgram,
+    ProgramOutputTooLarge,
+    describe_why_program_cannot_start,
+    run_sandboxed_program,
+)
+from acme_manager.util.concurrency import run_in_thread_if
+from acme_manager.util.files import get_file_fingerprints
 
 _log = structlog.get_logger(__name__)
 
-_PACKAGE = Path(__file__).parent
-_START = """import sys
+_PACKAGE_FOLDER = Path(__file__).parent
+_BOOTSTRAP_CODE = """import sys
 sys.path.append(sys.argv[1])
 del sys.argv[:2]
 with open(sys.argv[0], "rb") as file: exec(compile(file.read(), sys.argv[0], "exec"))"""
 # Runs the shipped plugins. They can import this package wherever it is installed, but nothing from the environment or
 # from their own folder.
-INTERPRETER = (sys.executable, "-I", "-c", _START, str(_PACKAGE.parent))
-_FOLDERS = (_PACKAGE / "_plugins", _PACKAGE.parent / "plugins")  # in an installed wheel, in a checkout
-_GRACE = 2.0  # between SIGTERM and SIGKILL
-_SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
-_LOGGED = 8192  # the end of the output is logged
-_DESCRIBE = "describe"
-_INTRODUCTION = 5.0
-_NOT_STARTED = frozenset({126, 127})  # of `prlimit`, `env` and shells that can't start a program
+SHIPPED_PLUGIN_INTERPRETER = (sys.executable, "-I", "-c", _BOOTSTRAP_CODE, str(_PACKAGE_FOLDER.parent))
+_PLUGIN_FOLDERS = (
+    _PACKAGE_FOLDER / "_plugins",
+    _PACKAGE_FOLDER.parent / "plugins",
+)  # in an installed wheel, in a checkout
+_KILL_GRACE_SECONDS = 2.0  # between SIGTERM and SIGKILL
+_DURATION_BUCKETS_SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
+_MAX_LOGGED_STDOUT_CHARS = 8192  # the end of the output is logged
+_DESCRIBE_ACTION = "describe"
+_DESCRIBE_TIMEOUT_SECONDS = 5.0
+_NOT_STARTED_EXIT_CODES = frozenset({126, 127})  # of `prlimit`, `env` and shells that can't start a program
 
 
 class PluginFailed(AcmeManagerError):
@@ -65,23 +74,23 @@ class PluginMetrics:
             ["plugin", "action", "exit_code"],
             registry=registry,
         )
-        self.seconds = Histogram(
+        self.run_seconds = Histogram(
             "acme_manager_plugin_run_seconds",
             "Duration of plugin runs, in seconds.",
             ["plugin", "action"],
             registry=registry,
-            buckets=_SECONDS,
+            buckets=_DURATION_BUCKETS_SECONDS,
         )
 
 
-class Answer(msgspec.Struct, frozen=True):
+class PluginResult(msgspec.Struct, frozen=True):
     """A plugin's exit code, and the JSON object on its standard output (empty if the output is no JSON object)."""
 
     returncode: int
-    said: Mapping[str, Any]
+    output: Mapping[str, Any]
 
 
-class LastRun(msgspec.Struct, frozen=True):
+class PluginLastRun(msgspec.Struct, frozen=True):
     """The result of a plugin's latest run, for display."""
 
     action: str
@@ -96,9 +105,9 @@ class PluginRunner:
     def __init__(self, metrics: PluginMetrics, clock: Clock) -> None:
         self._metrics = metrics
         self._clock = clock
-        self.last_runs: dict[str, LastRun] = {}
+        self.last_runs: dict[str, PluginLastRun] = {}
         # By plugin name: the program that last passed the checks, and the fingerprint of its file.
-        self._fine: dict[str, tuple[Program, tuple[object, ...]]] = {}
+        self._verified_programs: dict[str, tuple[ExternalProgram, tuple[object, ...]]] = {}
 
     async def run(
         self,
@@ -109,7 +118,7 @@ class PluginRunner:
         *,
         interpreter: Sequence[str] = (),
         optional: bool = False,
-    ) -> Answer:
+    ) -> PluginResult:
         """Run a plugin to completion, whatever its exit code. `action` is the name of this run in logs and metrics.
 
         `interpreter` is a command that gets the plugin as its first argument; without one, the plugin is executed
@@ -124,13 +133,15 @@ class PluginRunner:
                 plugin=plugin.name,
                 path=str(plugin.path),
             )
-        program = _program(plugin, interpreter)
+        program = _make_sandbox_program(plugin, interpreter)
         started_at = self._clock.now()
         start_time = trio.current_time()
         outcome = "cancelled"
         try:
             with trio.fail_after(plugin.timeout):
-                completed = await run_confined(program, arguments, env=plugin.env, stdin=stdin, grace=_GRACE)
+                completed = await run_sandboxed_program(
+                    program, arguments, env=plugin.env, stdin=stdin, grace_seconds=_KILL_GRACE_SECONDS
+                )
             outcome = str(completed.returncode)
         except trio.TooSlowError:
             outcome = "timeout"
@@ -141,7 +152,7 @@ class PluginRunner:
         except ProgramRefused as error:
             outcome = "refused"
             raise PluginFailed(f"plugin '{plugin.name}' was not run: {error}") from error
-        except OutputTooLarge as error:
+        except ProgramOutputTooLarge as error:
             outcome = "output"
             raise PluginFailed(
                 f"plugin '{plugin.name}' wrote too much output, and was terminated: change the plugin so that it "
@@ -150,13 +161,13 @@ class PluginRunner:
         finally:
             seconds = trio.current_time() - start_time
             self._metrics.runs.labels(plugin.name, action, outcome).inc()
-            self._metrics.seconds.labels(plugin.name, action).observe(seconds)
-            self.last_runs[plugin.name] = LastRun(action, started_at, seconds, outcome)
+            self._metrics.run_seconds.labels(plugin.name, action).observe(seconds)
+            self.last_runs[plugin.name] = PluginLastRun(action, started_at, seconds, outcome)
         reads_secret_files = any(name.endswith("_FILE") for name in plugin.env)
-        mask = await aside(reads_secret_files, Mask, plugin.env)
+        mask = await run_in_thread_if(reads_secret_files, SecretMasker, plugin.env)
         log_method = _log.warning if completed.returncode and not optional else _log.debug
-        _report(log_method, plugin, action, completed, mask)
-        return Answer(completed.returncode, read_object(completed.stdout, mask))
+        _log_plugin_result(log_method, plugin, action, completed, mask)
+        return PluginResult(completed.returncode, parse_masked_json_object(completed.stdout, mask))
 
     async def describe(self, plugin: Plugin, interpreter: Sequence[str] = ()) -> Mapping[str, Any]:
         """Run a plugin's `describe` action, which has no side effects, and return its output.
@@ -164,60 +175,69 @@ class PluginRunner:
         The result is empty if the plugin doesn't support the action. Raises PluginFailed if the plugin can't be started
         or does not exit.
         """
-        short_timeout_plugin = attrs.evolve(plugin, timeout=min(plugin.timeout, _INTRODUCTION))
+        short_timeout_plugin = attrs.evolve(plugin, timeout=min(plugin.timeout, _DESCRIBE_TIMEOUT_SECONDS))
         result = await self.run(
-            short_timeout_plugin, _DESCRIBE, [_DESCRIBE], b"{}", interpreter=interpreter, optional=True
+            short_timeout_plugin, _DESCRIBE_ACTION, [_DESCRIBE_ACTION], b"{}", interpreter=interpreter, optional=True
         )
-        if result.returncode in _NOT_STARTED:
-            exit_description = f"'{plugin.path} {_DESCRIBE}' exited with code {result.returncode}"
+        if result.returncode in _NOT_STARTED_EXIT_CODES:
+            exit_description = f"'{plugin.path} {_DESCRIBE_ACTION}' exited with code {result.returncode}"
             raise PluginFailed(
                 f"plugin '{plugin.name}' needs a program that is missing. The test command {exit_description}. Run "
                 "that command on the server to see which program is missing, and install the program"
             )
-        return {} if result.returncode else result.said
+        return {} if result.returncode else result.output
 
-    async def trouble(self, plugin: Plugin, interpreter: Sequence[str] = ()) -> str:
+    async def check_requirements(self, plugin: Plugin, interpreter: Sequence[str] = ()) -> str:
         """Run a plugin's `describe` action, and return its unmet requirements as text. Empty if all are met."""
         try:
             output = await self.describe(plugin, interpreter)
         except PluginFailed as error:
             return str(error)
-        unset = [name for name in texts(output.get("required")) if not {name, f"{name}_FILE"} & plugin.env.keys()]
+        unset = [
+            name
+            for name in extract_string_items(output.get("required"))
+            if not {name, f"{name}_FILE"} & plugin.env.keys()
+        ]
         if unset:
             return f"needs {', '.join(unset)} in 'env'"
-        supported_variables = (*texts(output.get("required")), *texts(output.get("optional")))
-        return misspelt(plugin.env, supported_variables) or "; ".join(texts(output.get("missing")))
+        supported_variables = (
+            *extract_string_items(output.get("required")),
+            *extract_string_items(output.get("optional")),
+        )
+        return describe_misspelled_variable(plugin.env, supported_variables) or "; ".join(
+            extract_string_items(output.get("missing"))
+        )
 
-    async def refusal(self, plugin: Plugin, interpreter: Sequence[str] = ()) -> str:
+    async def check_runnable(self, plugin: Plugin, interpreter: Sequence[str] = ()) -> str:
         """Return the reason why a plugin would not be started, without starting it. Empty if it would start.
 
         The file is read again only if it has changed since it last passed this check.
         """
-        program = _program(plugin, interpreter)
-        program_state = program, state_of_files(plugin.path)
-        if self._fine.get(plugin.name) != program_state:
-            reason = await refusal(program)
+        program = _make_sandbox_program(plugin, interpreter)
+        program_state = program, get_file_fingerprints(plugin.path)
+        if self._verified_programs.get(plugin.name) != program_state:
+            reason = await describe_why_program_cannot_start(program)
             if reason:
                 return reason
-            self._fine[plugin.name] = program_state
+            self._verified_programs[plugin.name] = program_state
         return ""
 
 
-def plugin_file(name: str) -> Path:
+def locate_shipped_plugin(name: str) -> Path:
     """Return the path of a shipped plugin. Raises FileNotFoundError if the installation lacks the plugin."""
-    for folder in _FOLDERS:
+    for folder in _PLUGIN_FOLDERS:
         if (folder / name).is_file():
             return folder / name
-    raise FileNotFoundError(f"the plugin {_FOLDERS[0] / name} is missing; reinstall acme-manager")
+    raise FileNotFoundError(f"the plugin {_PLUGIN_FOLDERS[0] / name} is missing; reinstall acme-manager")
 
 
-def texts(value: object) -> tuple[str, ...]:
+def extract_string_items(value: object) -> tuple[str, ...]:
     """Return the strings in a list from a plugin's output. Empty if the value is not a list."""
     return tuple(item for item in value if isinstance(item, str)) if isinstance(value, list) else ()
 
 
-def _program(plugin: Plugin, interpreter: Sequence[str]) -> Program:
-    return Program(
+def _make_sandbox_program(plugin: Plugin, interpreter: Sequence[str]) -> ExternalProgram:
+    return ExternalProgram(
         path=plugin.path,
         checksum=plugin.checksum or None,
         user=plugin.user,
@@ -226,25 +246,27 @@ def _program(plugin: Plugin, interpreter: Sequence[str]) -> Program:
     )
 
 
-def read_object(stdout: bytes, mask: Mask) -> Mapping[str, Any]:
+def parse_masked_json_object(stdout: bytes, mask: SecretMasker) -> Mapping[str, Any]:
     """Return the JSON object that a program wrote, with secrets masked. Empty for other output. Never raises."""
     try:
-        document = mask.document(json.loads(stdout.decode(json.detect_encoding(stdout), "replace")))
+        document = mask.mask_json(json.loads(stdout.decode(json.detect_encoding(stdout), "replace")))
     except (ValueError, RecursionError):
         return {}
     return document if isinstance(document, dict) else {}
 
 
-def _report(log: Callable[..., object], plugin: Plugin, action: str, done: Completed, mask: Mask) -> None:
-    stdout, stderr = (output.decode(errors="replace") for output in (done.stdout, done.stderr))
-    if len(done.stderr) >= STDERR_KEPT:
+def _log_plugin_result(
+    log: Callable[..., object], plugin: Plugin, action: str, completed: CompletedProgram, mask: SecretMasker
+) -> None:
+    stdout, stderr = (output.decode(errors="replace") for output in (completed.stdout, completed.stderr))
+    if len(completed.stderr) >= MAX_STDERR_BYTES:
         stderr = stderr.partition("\n")[2]  # a secret that was cut in half would not be masked
     log(
         "plugin ended",
         plugin=plugin.name,
         action=action,
-        exit_code=done.returncode,
-        stdout=mask.text(stdout)[-_LOGGED:].strip(),
-        stderr=mask.text(stderr).strip(),
-        told="plugin …",
+        exit_code=completed.returncode,
+        stdout=mask.mask_text(stdout)[-_MAX_LOGGED_STDOUT_CHARS:].strip(),
+        stderr=mask.mask_text(stderr).strip(),
+        alerted_as="plugin …",
     )

@@ -21,8 +21,8 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 Answer = tuple[int, Mapping[str, str], Any]
-_PROXIES = ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy")
-WEB = ("SSL_CERT_FILE", "SSL_CERT_DIR", *_PROXIES)
+_PROXY_VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy")
+WEB = ("SSL_CERT_FILE", "SSL_CERT_DIR", *_PROXY_VARIABLES)
 """The variables of all plugins that use HTTP. The first two specify CAs to trust instead of the system's CAs."""
 ANSWER_LIMIT = 1 << 26  # bytes
 secrets: list[str] = []  # masked in all output, even if a server echoes them

@@ -16,7 +16,7 @@ from pathlib import Path
 import httpx
 import trio
 
-from acme_manager.net.errors import reason
+from acme_manager.net.errors import describe_connection_error
 from acme_manager.util.clock import SystemClock
 
 _CONFIG = Path(__file__).parents[1] / "config"
@@ -108,7 +108,10 @@ async def audit(client: httpx.AsyncClient, index: str, now: datetime) -> int:
                 lines = await run_check()
         except (httpx.HTTPError, trio.TooSlowError, ValueError, KeyError) as error:
             timed_out = isinstance(error, httpx.TimeoutException | trio.TooSlowError)
-            print(f"{subject}: UNKNOWN, {source} can't be asked: {'no answer in time' if timed_out else reason(error)}")
+            print(
+                f"{subject}: UNKNOWN, {source} can't be asked: "
+                f"{'no answer in time' if timed_out else describe_connection_error(error)}"
+            )
             status = 2
             continue
         print(f"{subject}:" if lines else f"{subject}: none", *lines, sep="\n  ")

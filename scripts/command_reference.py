@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 
 from acme_manager.cli.agent_commands import AGENT
-from acme_manager.cli.commands import Command, Invocation
-from acme_manager.cli.goflags import format_value
+from acme_manager.cli.commands import CliCommand, ParsedCommandLine
+from acme_manager.cli.goflags import format_flag_value
 from acme_manager.cli.server_commands import SERVER
 from acme_manager.config.flag_types import Flag
 from scripts.manual import ROOT, escape_cell, markdown_table
@@ -28,8 +28,8 @@ def command_line_page() -> str:
     return "\n\n".join([introduction, *_program_section(SERVER), *_program_section(AGENT)]) + "\n"
 
 
-def _program_section(program: Command) -> Iterator[str]:
-    invocation = Invocation((program,), [])
+def _program_section(program: CliCommand) -> Iterator[str]:
+    invocation = ParsedCommandLine((program,), [])
     commands = list(_commands_below(invocation))
     yield f"## {program.name}"
     yield _description(program)
@@ -50,21 +50,21 @@ def _is_gossip_flag(flag: Flag) -> bool:
     return flag.name.startswith(_GOSSIP_PREFIX)
 
 
-def _commands_below(parent: Invocation) -> Iterator[Invocation]:
+def _commands_below(parent: ParsedCommandLine) -> Iterator[ParsedCommandLine]:
     """Yield each command, followed by its subcommands."""
     for command in parent.path[-1].commands:
-        invocation = Invocation((*parent.path, command), [])
+        invocation = ParsedCommandLine((*parent.path, command), [])
         yield invocation
         yield from _commands_below(invocation)
 
 
-def _index_row(invocation: Invocation) -> list[str]:
+def _index_row(invocation: ParsedCommandLine) -> list[str]:
     name = invocation.title.partition(" ")[2]
     anchor = invocation.title.replace(" ", "-")
     return [f"[`{name}`](#{anchor})", invocation.path[-1].summary]
 
 
-def _command_section(invocation: Invocation) -> Iterator[str]:
+def _command_section(invocation: ParsedCommandLine) -> Iterator[str]:
     program = invocation.path[0]
     command = invocation.path[-1]
     yield f"### {invocation.title}"
@@ -72,7 +72,7 @@ def _command_section(invocation: Invocation) -> Iterator[str]:
     yield _usage(invocation)
     own_flags = list(invocation.declared_flags) if command.flags_class else []
     if command.shown_flags:
-        program_flags = Invocation((program,), []).declared_flags
+        program_flags = ParsedCommandLine((program,), []).declared_flags
         own_flags = [flag for flag in own_flags if flag not in program_flags]
         names = ", ".join(f"`-{flag.name}`" for flag in program_flags if flag.name in command.shown_flags)
         yield _wrap(f"The command uses these [flags of the program](#flags-of-{program.name}): {names}.")
@@ -80,12 +80,12 @@ def _command_section(invocation: Invocation) -> Iterator[str]:
         yield _flag_table(own_flags)
 
 
-def _description(command: Command) -> str:
+def _description(command: CliCommand) -> str:
     sentences = [command.summary, command.details, *(f"Alias: `{alias}`." for alias in command.aliases)]
     return _wrap(" ".join(filter(None, sentences)))
 
 
-def _usage(invocation: Invocation) -> str:
+def _usage(invocation: ParsedCommandLine) -> str:
     examples = [f"  {invocation.title} {example}".rstrip() for example in invocation.path[-1].examples]
     return "\n".join(["```text", f"Usage: {invocation.synopsis}", "", "Examples:", *examples, "```"])
 
@@ -93,7 +93,7 @@ def _usage(invocation: Invocation) -> str:
 def _flag_table(flags: Iterable[Flag]) -> str:
     rows = [["Flag", "Type", "Default", "Description"]]
     for flag in sorted(flags, key=lambda flag: flag.name):
-        default = format_value(flag.kind, flag.default)
+        default = format_flag_value(flag.kind, flag.default)
         shown_default = "" if default in {"", "false"} else f"`{default}`"
         rows.append([f"`-{flag.name}`", flag.kind.value, shown_default, escape_cell(flag.help)])
     return markdown_table(rows)

@@ -18,14 +18,14 @@ from typing import NamedTuple
 import httpx
 from prometheus_client import generate_latest
 
-from acme_manager.agent.metrics import ClientMetrics
-from acme_manager.observability.metrics import PREFIX, new_registry
+from acme_manager.agent.metrics import AgentMetrics
+from acme_manager.observability.metrics import METRIC_PREFIX, create_metrics_registry
 from acme_manager.util.clock import SystemClock
 from scripts.manual import ROOT, escape_cell, markdown_table
 
 PAGE = "docs/reference/metrics.md"
 _TIMEOUT_SECONDS = 120
-_FAMILY = re.compile(rf"(?m)^# HELP ({PREFIX}_\w+) (.*)\n# TYPE \1 (\w+)$")
+_FAMILY = re.compile(rf"(?m)^# HELP ({METRIC_PREFIX}_\w+) (.*)\n# TYPE \1 (\w+)$")
 _OTHER_TOPIC = "Server process, API and access"
 _TOPICS = {
     "Certificates, renewals and hosts": ("certificate", "managed_", "renewal", "crl_", "host", "next_", "operation_"),
@@ -38,9 +38,9 @@ _TOPICS = {
 }
 """The beginnings of the server's metric names, after the prefix, by the heading of their table."""
 _CUSTOM_AGENT_LABELS = {
-    f"{PREFIX}_certificate_expiry": ("domain", "encryption", "expires", "issuer", "name", "owner", "serial"),
-    f"{PREFIX}_local_certificate_metadata_mismatch": ("domain", "issuer", "name"),
-    f"{PREFIX}_log_warnings_total": ("caller", "level"),
+    f"{METRIC_PREFIX}_certificate_expiry": ("domain", "encryption", "expires", "issuer", "name", "owner", "serial"),
+    f"{METRIC_PREFIX}_local_certificate_metadata_mismatch": ("domain", "issuer", "name"),
+    f"{METRIC_PREFIX}_log_warnings_total": ("caller", "level"),
 }
 """The labels of the agent's metrics that come from custom collectors, which declare no labels."""
 
@@ -73,13 +73,13 @@ def _server_section(scrape: str) -> Iterator[str]:
 
 
 def _topic_of(family: Family) -> str:
-    name = family.name.removeprefix(f"{PREFIX}_")
+    name = family.name.removeprefix(f"{METRIC_PREFIX}_")
     return next((topic for topic, beginnings in _TOPICS.items() if name.startswith(beginnings)), _OTHER_TOPIC)
 
 
 def _agent_section() -> Iterator[str]:
-    registry = new_registry("client")
-    ClientMetrics(registry, SystemClock().now)
+    registry = create_metrics_registry("client")
+    AgentMetrics(registry, SystemClock().now)
     collectors = registry._names_to_collectors  # noqa: SLF001 the library has no public access to declared labels
     labels = {name: getattr(collector, "_labelnames", ()) for name, collector in collectors.items()}
     yield "## Agent metrics"

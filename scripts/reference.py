@@ -14,15 +14,15 @@ import attrs
 from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.config.devices import DEVICES, Device
-from acme_manager.agent.config.model import CommonSection, Destination, WantedCertificate
-from acme_manager.api.problem_kinds import ALL_KINDS
-from acme_manager.cli.goflags import format_value
+from acme_manager.agent.config.model import CommonSection, ConfiguredCertificate, Destination
+from acme_manager.api.problem_kinds import ALL_PROBLEM_KINDS
+from acme_manager.cli.goflags import format_flag_value
 from acme_manager.config.flag_types import FlagType
 from acme_manager.config.http_stores import S3Config
 from acme_manager.config.model import (
     AcmeServerConfig,
     ApiKey,
-    Common,
+    CommonConfig,
     DnsCredentials,
     DnsZone,
     EmbeddedConfig,
@@ -32,16 +32,16 @@ from acme_manager.config.model import (
     TlsConfig,
     VaultConfig,
 )
-from acme_manager.config.schema import keys_of
+from acme_manager.config.schema import list_section_keys
 from acme_manager.config.ui import OidcConfig, UiConfig
-from acme_manager.dns.providers import ProviderInfo, Tier
-from acme_manager.dns.registry import Registry
-from acme_manager.dns.sources.acmesh import AcmeShSource
-from acme_manager.dns.sources.builtin import BuiltIn
-from acme_manager.dns.sources.lego import LegoSource
-from acme_manager.dns.sources.lexicon import LexiconSource, lexicon_providers
-from acme_manager.dns.sources.shipped import ShippedSource
-from acme_manager.domain.audit import EVENTS
+from acme_manager.dns.providers import DnsProviderInfo, ProviderSupportTier
+from acme_manager.dns.registry import DnsProviderRegistry
+from acme_manager.dns.sources.acmesh import AcmeShProviderSource
+from acme_manager.dns.sources.builtin import BuiltInProviderSource
+from acme_manager.dns.sources.lego import LegoProviderSource
+from acme_manager.dns.sources.lexicon import LexiconProviderSource, load_lexicon_providers
+from acme_manager.dns.sources.shipped import ShippedPluginSource
+from acme_manager.domain.audit import AUDIT_ACTIONS
 from acme_manager.domain.rate_limits import Limits
 from acme_manager.domain.session import OidcOwner
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
@@ -71,9 +71,9 @@ def _keys(section: type[attrs.AttrsInstance]) -> Table:
         fields = attrs.fields_dict(section)
         new_rows = [
             list(rows_by_key.get(f"`{name}`", [f"`{name}`", *[UNWRITTEN] * (len(head) - 1)]))
-            for name in keys_of(section)
+            for name in list_section_keys(section)
         ]
-        for name, row in zip(keys_of(section), new_rows, strict=True):
+        for name, row in zip(list_section_keys(section), new_rows, strict=True):
             row[column] = _default(fields[name], row[column])
         return [head, *new_rows]
 
@@ -87,7 +87,9 @@ def _default(field: attrs.Attribute[Any], shown: str) -> str:
         case bool() as value:
             return str(value).lower()
         case int() | float() as value:
-            return format_value(FlagType.DURATION, value) if _DURATION.fullmatch(shown.strip("`")) else f"{value:g}"
+            return (
+                format_flag_value(FlagType.DURATION, value) if _DURATION.fullmatch(shown.strip("`")) else f"{value:g}"
+            )
         case str() | Path() as value if value not in {"", "none"}:
             return f"`{value}`"
         case _:
@@ -95,21 +97,23 @@ def _default(field: attrs.Attribute[Any], shown: str) -> str:
 
 
 def _errors(_present: Rows) -> Rows:
-    kinds = sorted(ALL_KINDS, key=lambda kind: (kind.status, kind.slug))
+    kinds = sorted(ALL_PROBLEM_KINDS, key=lambda kind: (kind.status, kind.slug))
     rows = [[str(kind.status), f"`{kind.slug}`", kind.title] for kind in kinds]
     return [["Status", "Type", "Meaning"], *rows]
 
 
 def _events(_present: Rows) -> Rows:
-    rows = [[f"`{name}`", event.words, event.object, event.detail] for name, event in EVENTS.items()]
+    rows = [[f"`{name}`", event.label, event.object, event.detail] for name, event in AUDIT_ACTIONS.items()]
     return [["`action`", "Meaning", "`object`", "`detail`"], *rows]
 
 
-def _all_providers() -> list[ProviderInfo]:
+def _all_providers() -> list[DnsProviderInfo]:
     """Return every provider without its other names, by title, as if both libraries were installed."""
     runner = PluginRunner(PluginMetrics(CollectorRegistry()), SystemClock())
-    libraries = (LegoSource(runner, installed=True), LexiconSource(runner, installed=True))
-    providers = Registry((BuiltIn(), ShippedSource(runner), AcmeShSource(runner), *libraries)).providers()
+    libraries = (LegoProviderSource(runner, installed=True), LexiconProviderSource(runner, installed=True))
+    providers = DnsProviderRegistry(
+        (BuiltInProviderSource(), ShippedPluginSource(runner), AcmeShProviderSource(runner), *libraries)
+    ).providers()
     return sorted(
         (provider for provider in providers if not provider.same_as), key=lambda provider: provider.summary.casefold()
     )
@@ -120,7 +124,7 @@ def _own_providers(_present: Rows) -> Rows:
         [
             provider.summary,
             f"[`{provider.name}`](#{provider.name})",
-            "" if provider.tier is Tier.MAPPED else provider.tier,
+            "" if provider.tier is ProviderSupportTier.MAPPED else provider.tier,
         ]
         for provider in _all_providers()
         if provider.source not in _LIBRARIES
@@ -139,7 +143,7 @@ def _known_providers(_present: Rows) -> Rows:
 
 def _usual_variables(name: str) -> Iterable[str]:
     """Return the first variable for each option that lexicon needs: most people set no others."""
-    options = lexicon_providers()[name].options
+    options = load_lexicon_providers()[name].options
     variables: dict[str, str] = {}
     for option in [option for option in options if option.needed] or options:
         variables.setdefault(option.name, option.variable)
@@ -151,14 +155,14 @@ def _other_providers(_present: Rows) -> Rows:
     cells: dict[str, tuple[list[str], list[str]]] = {}
     for provider in sorted(_all_providers(), key=lambda provider: provider.name):
         if provider.source in _LIBRARIES and provider.name not in KNOWN:
-            cells.setdefault(provider.name[0], ([], []))[provider.name not in lexicon_providers()].append(
+            cells.setdefault(provider.name[0], ([], []))[provider.name not in load_lexicon_providers()].append(
                 _in_short(provider)
             )
     rows = [[letter.upper(), ", ".join(both), ", ".join(lego)] for letter, (both, lego) in cells.items()]
     return [["Letter", "Included with lexicon", "Requires lego"], *rows]
 
 
-def _in_short(provider: ProviderInfo) -> str:
+def _in_short(provider: DnsProviderInfo) -> str:
     """Return the provider's name, plus its display name if that starts differently."""
     same = re.sub(r"\W", "", provider.summary.casefold()).startswith(provider.name)
     return provider.name if same else f"{provider.name} ({escape_cell(provider.summary)})"
@@ -167,7 +171,7 @@ def _in_short(provider: ProviderInfo) -> str:
 def _programs(_present: Rows) -> Rows:
     """Return the devices that have a destination program of their own."""
     rows = [
-        [device.name, device.tried, f"[`{device.program}`](destinations.md#{device.program})", device.limits]
+        [device.name, device.test_status, f"[`{device.program}`](destinations.md#{device.program})", device.limits]
         for device in DEVICES
         if not device.hook
     ]
@@ -177,7 +181,7 @@ def _programs(_present: Rows) -> Rows:
 def _scripts(_present: Rows) -> Rows:
     """Return the devices that a deploy hook of acme.sh delivers to."""
     rows = [
-        [device.name, device.tried, f"`{device.hook}`", _variables(device), _limits(device)]
+        [device.name, device.test_status, f"`{device.hook}`", _variables(device), _limits(device)]
         for device in DEVICES
         if device.hook
     ]
@@ -190,13 +194,13 @@ def _limits(device: Device) -> str:
 
 def _variables(device: Device) -> str:
     """Return the required and the commonly used variables; those with a suggested value come last."""
-    variables = sorted((*device.needed, *device.usual), key=lambda variable: ":" in variable)
+    variables = sorted((*device.needed, *device.common_variables), key=lambda variable: ":" in variable)
     return ", ".join(f"`{variable}`" for variable in variables)
 
 
 SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
     "docs/reference/server-configuration.md": {
-        "`common`": Common,
+        "`common`": CommonConfig,
         "`common.api_keys[]`": ApiKey,
         "`common.plugins[]`": Plugin,
         "`issuer.<name>`": IssuerConfig,
@@ -215,7 +219,7 @@ SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
     "docs/certificates/http-01.md": {"S3 bucket": S3Config},
     "docs/reference/agent-configuration.md": {
         "`common`": CommonSection,
-        "`certificate[]`": WantedCertificate,
+        "`certificate[]`": ConfiguredCertificate,
         "`destinations[]`": Destination,
     },
 }

@@ -15,8 +15,8 @@ from typing import Literal
 
 import msgspec
 
-from acme_manager.domain.client_guides import ClientGuide, acme_clients
-from acme_manager.domain.runbook import Entry, runbook, sections
+from acme_manager.domain.client_guides import AcmeClientGuide, load_acme_client_guides
+from acme_manager.domain.runbook import RunbookEntry, load_runbook_entries, load_runbook_sections
 from scripts.manual import ROOT
 
 _COMMENT_COLUMNS = 120
@@ -70,7 +70,7 @@ def alert_rules() -> str:
 
 
 def _rule_yaml(rule: AlertRule) -> str:
-    entry = runbook()[rule.runbook]
+    entry = load_runbook_entries()[rule.runbook]
     description = f"{rule.description} {entry.advice}"
     lines = [
         *(f"# {line}" for line in textwrap.wrap(rule.comment, _COMMENT_COLUMNS)),
@@ -92,7 +92,7 @@ def troubleshooting_page() -> str:
     """Return the text of docs/operations/alert-runbooks.md."""
     rules = [rule for group in rule_groups() for rule in group.rules]
     paragraphs = [_introduction("troubles.md")]
-    for section in sections():
+    for section in load_runbook_sections():
         paragraphs.append(f"## {section.title}")
         for key, entry in section.entries.items():
             alerts = [rule.alert for rule in rules if rule.runbook == key]
@@ -100,9 +100,9 @@ def troubleshooting_page() -> str:
     return "\n\n".join(paragraphs) + "\n"
 
 
-def _entry_paragraphs(key: str, entry: Entry, alerts: Sequence[str]) -> Iterator[str]:
+def _entry_paragraphs(key: str, entry: RunbookEntry, alerts: Sequence[str]) -> Iterator[str]:
     yield f"### {entry.heading or entry.title}"
-    yield _wrap(entry.standing)
+    yield _wrap(entry.alert_advice)
     facts = []
     if entry.user_advice:
         facts.append(f"If you are not an administrator: {entry.user_advice}")
@@ -128,12 +128,12 @@ def _wrap(paragraph: str, indent: str = "") -> str:
 def acme_clients_page() -> str:
     """Return the text of docs/deployment/acme-clients.md."""
     paragraphs = [_introduction("acme-clients.md")]
-    for guide in acme_clients():
+    for guide in load_acme_client_guides():
         paragraphs += _guide_paragraphs(guide)
     return "\n\n".join(paragraphs) + "\n"
 
 
-def _guide_paragraphs(guide: ClientGuide) -> Iterator[str]:
+def _guide_paragraphs(guide: AcmeClientGuide) -> Iterator[str]:
     yield f"## {guide.name}"
     for step in guide.steps:
         is_file_name = "/" in step.where or "." in step.where

@@ -20,7 +20,7 @@ from trio._core import _run as scheduler
 from trio.testing import MockClock
 
 from acme_manager.observability import logs
-from acme_manager.observability.recent_warnings import memory
+from acme_manager.observability.recent_warnings import recent_warnings
 from tests.fakes.clock import virtual_clock
 from tests.parts.kept import kept_servers
 from tests.parts.private_network import enter_private_network
@@ -91,7 +91,7 @@ def no_services_of_the_machine() -> Iterator[None]:
     """Without a private network, which takes root, let the agent in this process discover no services at all."""
     with pytest.MonkeyPatch.context() as patch:
         if not _HAS_PRIVATE_NETWORK:
-            patch.setattr("acme_manager.agent.verification.services.listeners", list)
+            patch.setattr("acme_manager.agent.verification.services.find_tcp_listeners", list)
         yield
 
 
@@ -126,12 +126,12 @@ def logging_as_before(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Undo what a program that ran within the test did to logging. Loggers never learn its settings for good."""
     configure, before = structlog.configure, structlog.get_config()
     root = logging.getLogger()
-    handlers, levels = root.handlers, {log: log.level for log in (root, *map(logging.getLogger, logs._CHATTY))}
+    handlers, levels = root.handlers, {log: log.level for log in (root, *map(logging.getLogger, logs._VERBOSE_LOGGERS))}
     monkeypatch.setattr(structlog, "configure", lambda **new: configure(**new | {"cache_logger_on_first_use": False}))
     yield
     configure(**before)
     structlog.contextvars.clear_contextvars()
-    memory.forget()
+    recent_warnings.clear()
     root.handlers = handlers
     for log, level in levels.items():
         if log.level != level:  # as this makes all loggers forget what they know

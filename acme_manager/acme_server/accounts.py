@@ -16,25 +16,25 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from acme_manager.acme_server.jws import thumbprint
-from acme_manager.acme_server.problems import REGISTER_AGAIN, AcmeProblem
-from acme_manager.acme_server.records import AccountStatus, AcmeAccount
-from acme_manager.domain.throttle import household
-from acme_manager.domain.times import milliseconds
+from acme_manager.acme_server.jws import compute_jwk_thumbprint
+from acme_manager.acme_server.problems import REGISTER_AGAIN_HINT, AcmeProblem
+from acme_manager.acme_server.records import AcmeAccount, AcmeAccountStatus
+from acme_manager.domain.throttle import get_client_network_key
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import NotFound, RateLimited, StaleVersion, StorageUnavailable, Unavailable
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
 from acme_manager.ports.storage import Storage
-from acme_manager.services.state.state import State
-from acme_manager.services.state.tables import Entries, Index
+from acme_manager.services.state.state import ClusterState
+from acme_manager.services.state.tables import LazyCertificateIndex, SharedMapRecords
 from acme_manager.storage import keys
-from acme_manager.util.concurrency import Checkpoints, together
+from acme_manager.util.concurrency import PeriodicYielder, map_concurrently
 
-PENDING = "acme-pending/"  # followed by the account's ID
-_MOST_PENDING = 100  # a limit is needed because anybody can register
-_WAITS = timedelta(days=7)
-_REFUSED = timedelta(days=30)
-_AT_LEAST = 1000  # before an account can be evicted; this slows down a flood of registrations
+PENDING_ACCOUNT_PREFIX = "acme-pending/"  # followed by the account's ID
+_MAX_PENDING_ACCOUNTS = 100  # a limit is needed because anybody can register
+_PENDING_RETENTION = timedelta(days=7)
+_DENIED_RETENTION = timedelta(days=30)
+_MIN_PENDING_MILLISECONDS = 1000  # before an account can be evicted; this slows down a flood of registrations
 
 
 class PendingAccount(AcmeAccount, frozen=True, kw_only=True, omit_defaults=True):
@@ -48,95 +48,96 @@ class PendingAccount(AcmeAccount, frozen=True, kw_only=True, omit_defaults=True)
     refused_at: int = 0  # when it was denied, in Unix milliseconds; 0: not decided yet
 
     @property
-    def came_from(self) -> str:
+    def source_description(self) -> str:
         """The client's address, formatted for users."""
         return f"{self.forwarded_for} via {self.address}" if self.forwarded_for else self.address
 
 
-class PendingAccounts(Entries[PendingAccount]):
+class PendingAccounts(SharedMapRecords[PendingAccount]):
     """The accounts without permissions, by ID, until an administrator binds them to a token or denies them.
 
     These accounts have no records in storage, since most are never approved. Only the leader writes.
     """
 
-    def __init__(self, shared: SharedMap, clock: Clock) -> None:
-        super().__init__(shared, PENDING, PendingAccount)
+    def __init__(self, shared_map: SharedMap, clock: Clock) -> None:
+        super().__init__(shared_map, PENDING_ACCOUNT_PREFIX, PendingAccount)
         self._clock = clock
 
-    def find(self, id: str) -> PendingAccount:
+    def require_account(self, account_id: str) -> PendingAccount:
         """Return the pending or denied account with this ID. Raises NotFound."""
-        account = self.get(id)
+        account = self.get(account_id)
         if account is None:
             raise NotFound(
-                f"no ACME client with the account '{id}' is waiting for approval: check the ID on the ACME clients page"
+                f"no ACME client with the account '{account_id}' is waiting for approval: check the ID on the ACME "
+                "clients page"
             )
         return account
 
-    def all(self) -> list[PendingAccount]:
+    def list_awaiting_approval(self) -> list[PendingAccount]:
         """Return the accounts that are waiting for approval, newest first."""
-        return [account for account in self._known() if not account.refused_at]
+        return [account for account in self._list_newest_first() if not account.refused_at]
 
-    def add(self, account: PendingAccount) -> None:
+    def add_account(self, account: PendingAccount) -> None:
         """Add an account, evicting another if the list is full. Raises RateLimited, NotLeader, NoQuorum."""
-        self.forget_old()
-        accounts = self._known()
-        if len(accounts) >= _MOST_PENDING:
+        self.remove_expired()
+        accounts = self._list_newest_first()
+        if len(accounts) >= _MAX_PENDING_ACCOUNTS:
             denied = [candidate for candidate in accounts if candidate.refused_at]
             if denied:
                 evicted = min(denied, key=lambda candidate: candidate.refused_at)
             else:
-                evicted = gives_way(accounts, account)
-            if 0 <= account.created_at - evicted.created_at < _AT_LEAST:
+                evicted = choose_account_to_evict(accounts, account)
+            if 0 <= account.created_at - evicted.created_at < _MIN_PENDING_MILLISECONDS:
                 raise RateLimited(
                     "too many ACME clients are waiting for an administrator's approval: try again in a minute", 60.0
                 )
             self.remove(evicted.id)
         self.put(account.id, account)
 
-    def refuse(self, id: str) -> PendingAccount:
+    def deny_account(self, account_id: str) -> PendingAccount:
         """Mark a pending account as denied, and return it. Raises NotFound, NotLeader, NoQuorum."""
-        denied = replace(self.find(id), refused_at=milliseconds(self._clock.now()))
-        self.put(id, denied)
+        denied = replace(self.require_account(account_id), refused_at=to_unix_milliseconds(self._clock.now()))
+        self.put(account_id, denied)
         return denied
 
-    def clear(self) -> int:
+    def remove_awaiting_approval(self) -> int:
         """Remove the accounts that are waiting for approval, and return their number. Raises NotLeader, NoQuorum."""
-        waiting = self.all()
+        waiting = self.list_awaiting_approval()
         for account in waiting:
             self.remove(account.id)
         return len(waiting)
 
-    def forget_old(self) -> None:
+    def remove_expired(self) -> None:
         """Remove undecided and denied accounts after their retention period. Raises NotLeader, NoQuorum."""
-        now = self._clock.passed()
-        for account in self._known():
-            retention = _REFUSED if account.refused_at else _WAITS
-            if (account.refused_at or account.created_at) < milliseconds(now - retention):
+        now = self._clock.certainly_passed_time()
+        for account in self._list_newest_first():
+            retention = _DENIED_RETENTION if account.refused_at else _PENDING_RETENTION
+            if (account.refused_at or account.created_at) < to_unix_milliseconds(now - retention):
                 self.remove(account.id)
 
-    def _known(self) -> list[PendingAccount]:
+    def _list_newest_first(self) -> list[PendingAccount]:
         accounts = [account for _, account in self.items()]
         return sorted(accounts, key=lambda account: account.created_at, reverse=True)
 
 
-def gives_way(waiting: Sequence[PendingAccount], new: PendingAccount) -> PendingAccount:
+def choose_account_to_evict(waiting: Sequence[PendingAccount], new_account: PendingAccount) -> PendingAccount:
     """Return the pending account to evict for a new account: the oldest from the address with the most accounts.
 
     Behind a load balancer, all clients have the same address, so the forwarded address decides. If there is none, the
     oldest account is evicted, so that a client that fills the list can't keep other clients out.
     """
     group_keys: Sequence[Callable[[PendingAccount], object]] = (
-        lambda account: household(account.address),
-        lambda account: (household(account.address), household(account.forwarded_for)),
+        lambda account: get_client_network_key(account.address),
+        lambda account: (get_client_network_key(account.address), get_client_network_key(account.forwarded_for)),
     )
     for group_key in group_keys:
-        group_sizes = Counter(map(group_key, [*waiting, new]))
+        group_sizes = Counter(map(group_key, [*waiting, new_account]))
         max_group_size = max(group_sizes[group_key(account)] for account in waiting)
         waiting = [account for account in waiting if group_sizes[group_key(account)] == max_group_size]
     return min(waiting, key=lambda account: account.created_at)
 
 
-def why_without_rights(account: AcmeAccount) -> AcmeProblem:
+def build_not_approved_problem(account: AcmeAccount) -> AcmeProblem:
     """Return the ACME problem for an account that is waiting for approval or was denied."""
     if isinstance(account, PendingAccount) and account.refused_at:
         return AcmeProblem(
@@ -152,208 +153,224 @@ def why_without_rights(account: AcmeAccount) -> AcmeProblem:
 
 _log = structlog.get_logger(__name__)
 
-_ID = re.compile("[A-Za-z0-9_-]{43}")
-_KEPT = timedelta(days=365)  # until then, the client gets the reason why its account ended
-_MOST_IDLE = 10_000  # accounts without a certificate
-_IDLE = timedelta(days=1)  # before an account without a certificate can be evicted
-_AT_ONCE = 4
+_ACCOUNT_ID_PATTERN = re.compile("[A-Za-z0-9_-]{43}")
+_ENDED_ACCOUNT_RETENTION = timedelta(days=365)  # until then, the client gets the reason why its account ended
+_MAX_UNUSED_ACCOUNTS_PER_TOKEN = 10_000  # accounts without a certificate
+_MIN_UNUSED_ACCOUNT_AGE = timedelta(days=1)  # before an account without a certificate can be evicted
+_MAX_CLEANUP_CONCURRENCY = 4
 
 
-class _Moved(msgspec.Struct, frozen=True):
+class _AccountKeyAlias(msgspec.Struct, frozen=True):
     """The record at the thumbprint of a rotated key. It points to the account that has, or will have, that key."""
 
     account: str
 
 
-class AcmeAccounts:
+class AcmeClientAccountStore:
     """Stores the accounts of ACME clients, and finds them by ID or by key.
 
     An account is stored under the thumbprint of its first key. The thumbprints of later keys have alias records.
     """
 
-    def __init__(self, storage: Storage, shared: SharedMap, state: State, clock: Clock, prefix: str) -> None:
+    def __init__(self, storage: Storage, shared_map: SharedMap, state: ClusterState, clock: Clock, prefix: str) -> None:
         self._storage = storage
         self._state = state
         self._clock = clock
         self._prefix = prefix
-        self._shared = Entries(shared, "acme-account/", AcmeAccount)  # by ID
-        self.pending = PendingAccounts(shared, clock)
-        self._tokens: dict[str, str] = {}
-        self._accounts: defaultdict[str, dict[str, int]] = defaultdict(dict)  # values: creation time by account ID
-        self._certificates = Index(
+        self._shared_accounts = SharedMapRecords(shared_map, "acme-account/", AcmeAccount)  # by ID
+        self.pending = PendingAccounts(shared_map, clock)
+        self._token_by_account: dict[str, str] = {}
+        self._accounts_by_token: defaultdict[str, dict[str, int]] = defaultdict(
+            dict
+        )  # values: creation time by account ID
+        self._certificates_by_account = LazyCertificateIndex(
             state.certificates, lambda certificate: (certificate.acme_account,) if certificate.acme_account else ()
         )
 
-    def following(self) -> AbstractContextManager[None]:
+    def subscribed(self) -> AbstractContextManager[None]:
         """Keep the indexes of accounts and tokens up to date while the block runs."""
-        return self._shared.watched_by(self._changed)
+        return self._shared_accounts.watch_changes(self._update_token_index)
 
-    def _changed(self, id: str, account: AcmeAccount | None) -> None:
-        previous_token_id = self._tokens.pop(id, None)
+    def _update_token_index(self, account_id: str, account: AcmeAccount | None) -> None:
+        previous_token_id = self._token_by_account.pop(account_id, None)
         if previous_token_id is not None:
-            del self._accounts[previous_token_id][id]
+            del self._accounts_by_token[previous_token_id][account_id]
         if account is not None:
-            self._tokens[id] = account.token
-            self._accounts[account.token][id] = account.created_at
+            self._token_by_account[account_id] = account.token
+            self._accounts_by_token[account.token][account_id] = account.created_at
 
-    def with_token(self, token: str) -> Mapping[str, int]:
+    def get_accounts_of_token(self, token_id: str) -> Mapping[str, int]:
         """Return the creation times of a token's accounts by account ID, in Unix milliseconds."""
-        return self._accounts.get(token, {})
+        return self._accounts_by_token.get(token_id, {})
 
-    def owner_of(self, account: str) -> str:
+    def get_account_owner(self, account_id: str) -> str:
         """Return the username of an account's token, or an empty string if there is none."""
-        token = self._state.tokens.get(self._tokens.get(account, ""))
+        token = self._state.tokens.get(self._token_by_account.get(account_id, ""))
         return token.username if token else ""
 
-    async def find(self, id: str, *, stored: bool = False) -> AcmeAccount | None:
+    async def find_by_id(self, account_id: str, *, from_storage: bool = False) -> AcmeAccount | None:
         """Return the account with this ID, or None. Raises StorageUnavailable, StorageDenied.
 
         With `from_storage`, read from storage, which has changes before the shared map does.
         """
-        if not _ID.fullmatch(id):
+        if not _ACCOUNT_ID_PATTERN.fullmatch(account_id):
             return None
-        cached = self._shared.get(id) or self.pending.get(id)
+        cached = self._shared_accounts.get(account_id) or self.pending.get(account_id)
         # An unreadable entry in the shared map counts as no account.
-        if not stored and (cached is not None or self._shared.text(id) is not None):
+        if not from_storage and (cached is not None or self._shared_accounts.get_raw(account_id) is not None):
             return cached
         # The shared map lacks an account if all nodes have been stopped since the account was last used.
-        record, _ = await self._stored(id)
+        record, _ = await self._read_record_and_version(account_id)
         if not isinstance(record, AcmeAccount):
             return cached
-        if self._shared.get(id) is None:  # no concurrent change has shared the account meanwhile
+        if self._shared_accounts.get(account_id) is None:  # no concurrent change has shared the account meanwhile
             with suppress(Unavailable):  # only the leader can share, and it handles the client's next order
-                self.share(record)
+                self.publish_account(record)
         return record
 
-    async def with_key(self, key: str) -> AcmeAccount | None:
+    async def find_by_key(self, key: str) -> AcmeAccount | None:
         """Return the account whose current key is `key`, or None. Raises StorageUnavailable, StorageDenied."""
-        key_thumbprint = thumbprint(key)
+        key_thumbprint = compute_jwk_thumbprint(key)
         pending_account = self.pending.get(key_thumbprint)
         if pending_account is not None:
             return pending_account
-        record, _ = await self._stored(key_thumbprint)
-        if isinstance(record, _Moved):
-            record, _ = await self._stored(record.account)
+        record, _ = await self._read_record_and_version(key_thumbprint)
+        if isinstance(record, _AccountKeyAlias):
+            record, _ = await self._read_record_and_version(record.account)
         return record if isinstance(record, AcmeAccount) and record.key == key else None
 
-    async def create(self, account: AcmeAccount) -> None:
+    async def create_account(self, account: AcmeAccount) -> None:
         """Store a new account. Runs on the leader. Raises AcmeProblem, RateLimited, StaleVersion."""
-        existing, version = await self._stored(account.id)
+        existing, version = await self._read_record_and_version(account.id)
         if existing not in (None, account):  # an earlier attempt may have stored this account before it timed out
-            raise AcmeProblem("malformed", f"this account key was already used by an earlier account: {REGISTER_AGAIN}")
-        await self._make_room(account.token)
-        await self._put(account, version)
+            raise AcmeProblem(
+                "malformed", f"this account key was already used by an earlier account: {REGISTER_AGAIN_HINT}"
+            )
+        await self._evict_unused_account_if_full(account.token)
+        await self._store_and_publish(account, version)
 
-    async def _make_room(self, token: str) -> None:
+    async def _evict_unused_account_if_full(self, token_id: str) -> None:
         """Delete a token's oldest unused account if there are too many: some clients register at each start."""
-        created_at_by_id = self.with_token(token)
-        if len(created_at_by_id) < _MOST_IDLE:
+        created_at_by_id = self.get_accounts_of_token(token_id)
+        if len(created_at_by_id) < _MAX_UNUSED_ACCOUNTS_PER_TOKEN:
             return
-        unused = [account_id for account_id in tuple(created_at_by_id) if not await self._certificates.all(account_id)]
-        if len(unused) < _MOST_IDLE:
+        unused = [
+            account_id
+            for account_id in tuple(created_at_by_id)
+            if not await self._certificates_by_account.get_all(account_id)
+        ]
+        if len(unused) < _MAX_UNUSED_ACCOUNTS_PER_TOKEN:
             return
         oldest_id = min(unused, key=created_at_by_id.__getitem__)
-        if created_at_by_id[oldest_id] > milliseconds(self._clock.now() - _IDLE):
+        if created_at_by_id[oldest_id] > to_unix_milliseconds(self._clock.now() - _MIN_UNUSED_ACCOUNT_AGE):
             message = f"{len(unused)} accounts without a certificate were registered with these EAB credentials today"
             raise RateLimited(
                 f"{message}: make your ACME clients keep their accounts between runs, or register with the EAB "
                 "credentials of another API token (the limit is per token)",
                 3600.0,
             )
-        await self._remove(oldest_id, token)
+        await self._delete_account(oldest_id, token_id)
 
-    async def tidy(self) -> None:
+    async def clean_up_accounts(self) -> None:
         """Copy all accounts to the shared map, and delete accounts that ended long ago. Runs on the leader.
 
         Raises StorageUnavailable, StorageDenied, StaleVersion, NotLeader, NoQuorum.
         """
-        self.pending.forget_old()
+        self.pending.remove_expired()
         self._state.require_loaded()
-        storage_keys = await self._storage.list(keys.ACME_ACCOUNT.at(self._prefix))
+        storage_keys = await self._storage.list(keys.ACME_ACCOUNT.build_path(self._prefix))
         stored_ids = {key.rpartition("/")[2] for key in storage_keys}
-        for account_id, account in tuple(self._shared.items()):
+        for account_id, account in tuple(self._shared_accounts.items()):
             if account_id not in stored_ids:  # storage was rolled back
                 with suppress(StaleVersion):  # the account has just been created
-                    await self._put(account, 0)
-        checkpoints = Checkpoints()
+                    await self._store_and_publish(account, 0)
+        checkpoints = PeriodicYielder()
 
         async def clean_up_with_checkpoint(stored_id: str) -> None:
-            await checkpoints.take()
-            await self._tidy(stored_id, stored_ids)
+            await checkpoints.yield_if_due()
+            await self._clean_up_account(stored_id, stored_ids)
 
-        await together(clean_up_with_checkpoint, stored_ids, at_once=_AT_ONCE)
+        await map_concurrently(clean_up_with_checkpoint, stored_ids, max_concurrency=_MAX_CLEANUP_CONCURRENCY)
 
-    async def _tidy(self, id: str, ids: Collection[str]) -> None:
-        shared_account = self._shared.get(id)
-        account = shared_account if self._shared.text(id) is not None else (await self._stored(id))[0]
-        if isinstance(account, _Moved) and account.account not in ids:
-            await self._storage.purge(keys.ACME_ACCOUNT.at(self._prefix, id))
+    async def _clean_up_account(self, account_id: str, stored_ids: Collection[str]) -> None:
+        shared_account = self._shared_accounts.get(account_id)
+        account = (
+            shared_account
+            if self._shared_accounts.get_raw(account_id) is not None
+            else (await self._read_record_and_version(account_id))[0]
+        )
+        if isinstance(account, _AccountKeyAlias) and account.account not in stored_ids:
+            await self._storage.purge(keys.ACME_ACCOUNT.build_path(self._prefix, account_id))
         if not isinstance(account, AcmeAccount):
             return
         now = self._clock.now()
         # An account without a certificate stays active too: its client may order again.
-        is_active = account.status is AccountStatus.VALID and self._state.tokens.get(account.token) is not None
+        is_active = account.status is AcmeAccountStatus.VALID and self._state.tokens.get(account.token) is not None
         ended_at = 0
         if not is_active:
-            ended_at = account.ended_at or milliseconds(now)
+            ended_at = account.ended_at or to_unix_milliseconds(now)
         if ended_at != account.ended_at:
-            await self.change(account, ended_at=ended_at)
-        elif ended_at and ended_at < milliseconds(self._clock.passed() - _KEPT):
-            await self._remove(id, account.token)
+            await self.update_account(account, ended_at=ended_at)
+        elif ended_at and ended_at < to_unix_milliseconds(
+            self._clock.certainly_passed_time() - _ENDED_ACCOUNT_RETENTION
+        ):
+            await self._delete_account(account_id, account.token)
         elif shared_account is None:
-            self.share(account)
+            self.publish_account(account)
 
-    async def _remove(self, id: str, token: str) -> None:
-        _log.info("unused or deactivated ACME account removed. No action is needed", id=id, token=token)
+    async def _delete_account(self, account_id: str, token_id: str) -> None:
+        _log.info("unused or deactivated ACME account removed. No action is needed", id=account_id, token=token_id)
         # Remove the shared copy first: `clean_up_accounts` restores shared accounts that storage lacks.
-        self._shared.remove(id)
-        await self._storage.purge(keys.ACME_ACCOUNT.at(self._prefix, id))
+        self._shared_accounts.remove(account_id)
+        await self._storage.purge(keys.ACME_ACCOUNT.build_path(self._prefix, account_id))
 
-    async def change(self, account: AcmeAccount, **changes: Any) -> AcmeAccount:
+    async def update_account(self, account: AcmeAccount, **changes: Any) -> AcmeAccount:
         """Change fields of an account, and return the result. Runs on the leader. Raises StaleVersion.
 
         Wherever this is interrupted, the record in storage is authoritative.
         """
-        record, version = await self._stored(account.id)
-        self._shared.remove(account.id)
+        record, version = await self._read_record_and_version(account.id)
+        self._shared_accounts.remove(account.id)
         changed = replace(record if isinstance(record, AcmeAccount) else account, **changes)
-        await self._put(changed, version)
+        await self._store_and_publish(changed, version)
         return changed
 
-    async def change_key(self, account: AcmeAccount, key: str) -> AcmeAccount:
+    async def rotate_account_key(self, account: AcmeAccount, new_key: str) -> AcmeAccount:
         """Give an account a new key that no other account has. Runs on the leader. Raises AcmeProblem, StaleVersion.
 
         Wherever this is interrupted, exactly one of the two keys works.
         """
-        key_thumbprint = thumbprint(key)
-        existing, version = await self._stored(key_thumbprint)
-        if existing is not None and existing != _Moved(account.id):
+        key_thumbprint = compute_jwk_thumbprint(new_key)
+        existing, version = await self._read_record_and_version(key_thumbprint)
+        if existing is not None and existing != _AccountKeyAlias(account.id):
             raise AcmeProblem(
                 "malformed", "the new key was already used by an account: create a new account key", status=409
             )
         if existing is None:
-            storage_key = keys.ACME_ACCOUNT.at(self._prefix, key_thumbprint)
-            await self._storage.put(storage_key, msgspec.to_builtins(_Moved(account.id)), expected=version)
-        return await self.change(account, key=key)
+            storage_key = keys.ACME_ACCOUNT.build_path(self._prefix, key_thumbprint)
+            await self._storage.put(storage_key, msgspec.to_builtins(_AccountKeyAlias(account.id)), expected=version)
+        return await self.update_account(account, key=new_key)
 
-    def share(self, account: AcmeAccount) -> None:
+    def publish_account(self, account: AcmeAccount) -> None:
         """Write an account to the shared map. Runs on the leader. Raises NotLeader, NoQuorum."""
-        self._shared.put(account.id, account)
+        self._shared_accounts.put(account.id, account)
 
-    async def _put(self, account: AcmeAccount, version: int) -> None:
-        storage_key = keys.ACME_ACCOUNT.at(self._prefix, account.id)
-        await self._storage.put(storage_key, msgspec.to_builtins(account), expected=version)
-        self.share(account)
+    async def _store_and_publish(self, account: AcmeAccount, expected_version: int) -> None:
+        storage_key = keys.ACME_ACCOUNT.build_path(self._prefix, account.id)
+        await self._storage.put(storage_key, msgspec.to_builtins(account), expected=expected_version)
+        self.publish_account(account)
 
-    async def _stored(self, id: str) -> tuple[AcmeAccount | _Moved | None, int]:
-        secret = await self._storage.get(keys.ACME_ACCOUNT.at(self._prefix, id))
+    async def _read_record_and_version(self, key_thumbprint: str) -> tuple[AcmeAccount | _AccountKeyAlias | None, int]:
+        secret = await self._storage.get(keys.ACME_ACCOUNT.build_path(self._prefix, key_thumbprint))
         if secret.value is None:
             return None, secret.version
         try:
-            record_type: type[AcmeAccount | _Moved] = _Moved if "account" in secret.value else AcmeAccount
+            record_type: type[AcmeAccount | _AccountKeyAlias] = (
+                _AccountKeyAlias if "account" in secret.value else AcmeAccount
+            )
             return msgspec.convert(dict(secret.value), record_type), secret.version
         except ValueError as error:
             raise StorageUnavailable(
-                f"the storage record of the ACME account '{id}' is damaged ({error}): ask an administrator to restore "
-                "it from a backup, or register a new account"
+                f"the storage record of the ACME account '{key_thumbprint}' is damaged ({error}): ask an "
+                "administrator to restore it from a backup, or register a new account"
             ) from error

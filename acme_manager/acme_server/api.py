@@ -10,16 +10,16 @@ from quart import Blueprint, Response
 
 from acme_manager.acme_server import routes
 from acme_manager.acme_server.accounts import PendingAccount
-from acme_manager.acme_server.middleware import server
-from acme_manager.acme_server.registration import AccountActions
-from acme_manager.api.auth import for_administrators, require_api_key, require_token, sends_token
-from acme_manager.api.bodies import read_body
-from acme_manager.api.forward import on_leader
-from acme_manager.api.openapi import API_KEY, BEARER, Nothing, describe
-from acme_manager.api.request import current_request, services
-from acme_manager.api.responses import answer, filled
-from acme_manager.domain.audit import difference
-from acme_manager.domain.times import from_milliseconds
+from acme_manager.acme_server.middleware import current_acme_server
+from acme_manager.acme_server.registration import AcmeAccountActions
+from acme_manager.api.auth import describe_admin_route, has_bearer_authorization, require_api_key, require_token
+from acme_manager.api.bodies import read_json_body
+from acme_manager.api.forward import runs_on_leader
+from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, Nothing, describe_route
+from acme_manager.api.request import current_request, current_services
+from acme_manager.api.responses import build_struct_from_attributes, json_response
+from acme_manager.domain.audit import describe_field_changes
+from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.token import Token
 from acme_manager.errors import InvalidRequest, NotFound
 
@@ -28,7 +28,7 @@ account_routes = Blueprint("acme_accounts", __name__, url_prefix="/api/v1/acme-a
 ROUTES = routes.routes, key_routes, account_routes
 
 
-class AcmeKeyAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class AcmeKeyResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The External Account Binding (EAB) credentials of a token, for registering ACME clients.
 
     `kid` is the EAB key ID, and `hmac_key` is the EAB HMAC key. `directory` is the ACME directory URL to configure in
@@ -42,8 +42,8 @@ class AcmeKeyAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @key_routes.post("/<token_id>/acme-key")
-@describe({200: AcmeKeyAnswer}, security=(API_KEY, BEARER), problems=(400, 401, 404, 503))
-@on_leader("token.acme_key")
+@describe_route({200: AcmeKeyResponse}, security=(API_KEY_SCHEME, BEARER_SCHEME), problems=(400, 401, 404, 503))
+@runs_on_leader("token.acme_key")
 async def make_acme_key(token_id: str) -> Response:
     """Get the EAB credentials of a token.
 
@@ -54,33 +54,37 @@ async def make_acme_key(token_id: str) -> Response:
     The credentials change when the token's secret is replaced. Registered accounts keep working until the token is
     revoked or expires.
     """
-    return answer(await acme_key_of(_token(token_id)))
+    return json_response(await get_eab_credentials(_authorize_token_access(token_id)))
 
 
-async def acme_key_of(token: Token) -> AcmeKeyAnswer:
+async def get_eab_credentials(token: Token) -> AcmeKeyResponse:
     """Return a token's EAB credentials and directory URLs. Raises NotFound, InvalidRequest, StorageUnavailable."""
-    acme = server()
-    credentials = await acme.master.key_of(token)
-    if not token.has_acme_key:
+    acme = current_acme_server()
+    credentials = await acme.master_secret.get_eab_credentials(token)
+    if not token.has_eab_credentials:
         raise InvalidRequest(
             "EAB credentials need a token with the scope 'create': use such a token, or ask an administrator to add "
             "the scope",
             "scope",
         )
-    issuers = [name for name in services().issuers.names() if services().authorization.may_use_issuer(token, name)]
-    directories = {name: acme.url(name, "directory") for name in issuers}
-    default_directory = acme.url("directory")
+    issuers = [
+        name
+        for name in current_services().issuers.names()
+        if current_services().authorization.may_use_issuer(token, name)
+    ]
+    directories = {name: acme.build_url(name, "directory") for name in issuers}
+    default_directory = acme.build_url("directory")
     if acme.issuer not in directories:
         default_directory = next(iter(directories.values()), default_directory)
-    return AcmeKeyAnswer(
+    return AcmeKeyResponse(
         kid=credentials.kid, hmac_key=credentials.hmac_key, directory=default_directory, directories=directories
     )
 
 
-def _token(token_id: str) -> Token:
+def _authorize_token_access(token_id: str) -> Token:
     """Authenticate the caller, and return the token that it asks for. Raises NotAuthenticated, TokenNotFound."""
     request = current_request()
-    if sends_token():
+    if has_bearer_authorization():
         token = require_token()
         if token_id not in {"self", token.id}:
             raise NotFound(
@@ -88,12 +92,12 @@ def _token(token_id: str) -> Token:
             )
     else:
         require_api_key()
-        token = services().tokens.get(token_id)
-    request.audited = token.id
+        token = current_services().tokens.get_token(token_id)
+    request.audit_object = token.id
     return token
 
 
-class PendingAccountAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class PendingAccountResponse(msgspec.Struct, frozen=True, kw_only=True):
     """An ACME client that is waiting for an administrator's approval.
 
     `id` is the account ID, and `address` is the IP address that the registration came from. `client` (the User-Agent),
@@ -127,7 +131,7 @@ class ApprovalParams(RefusalParams):
 
 
 @account_routes.get("/pending")
-@for_administrators({200: list[PendingAccountAnswer]}, problems=(401, 404, 503))
+@describe_admin_route({200: list[PendingAccountResponse]}, problems=(401, 404, 503))
 async def list_pending_accounts() -> Response:
     """List the ACME clients that are waiting for approval.
 
@@ -135,89 +139,98 @@ async def list_pending_accounts() -> Response:
     registration expires after one week. The list holds 100 clients. When it is full, a new client displaces the oldest
     client of the IP address with the most registrations.
     """
-    waiting = pending_accounts()
-    return answer(
-        [filled(PendingAccountAnswer, account, created=from_milliseconds(account.created_at)) for account in waiting]
+    waiting = get_accounts_awaiting_approval()
+    return json_response(
+        [
+            build_struct_from_attributes(
+                PendingAccountResponse, account, created=from_unix_milliseconds(account.created_at)
+            )
+            for account in waiting
+        ]
     )
 
 
 @account_routes.post("/approve")
-@on_leader("acme_account.approve")
-@for_administrators({204: Nothing}, body=ApprovalParams, problems=(400, 401, 404, 409, 413, 503))
+@runs_on_leader("acme_account.approve")
+@describe_admin_route({204: Nothing}, body=ApprovalParams, problems=(400, 401, 404, 409, 413, 503))
 async def approve_account() -> Response:
     """Approve an ACME client.
 
     The client gets the permissions of a token, as if it had registered with the token's EAB credentials.
     """
-    params = await read_body(ApprovalParams)
-    await approve(params.account, params.token)
+    params = await read_json_body(ApprovalParams)
+    await approve_pending_account(params.account, params.token)
     return Response(b"", 204)
 
 
 @account_routes.post("/refuse")
-@on_leader("acme_account.refuse")
-@for_administrators({204: Nothing}, body=RefusalParams, problems=(400, 401, 404, 413, 503))
+@runs_on_leader("acme_account.refuse")
+@describe_admin_route({204: Nothing}, body=RefusalParams, problems=(400, 401, 404, 413, 503))
 async def refuse_account() -> Response:
     """Deny an ACME client that is waiting for approval.
 
     The client's requests are refused for 30 days. You can still approve the client during that time.
     """
-    refuse((await read_body(RefusalParams)).account)
+    deny_pending_account((await read_json_body(RefusalParams)).account)
     return Response(b"", 204)
 
 
 @account_routes.delete("/pending")
-@on_leader("acme_account.clear")
-@for_administrators({204: Nothing}, problems=(401, 404, 503))
+@runs_on_leader("acme_account.clear")
+@describe_admin_route({204: Nothing}, problems=(401, 404, 503))
 async def clear_pending_accounts() -> Response:
     """Remove all ACME clients that are waiting for approval.
 
     The clients can register again.
     """
-    clear()
+    remove_all_pending_accounts()
     return Response(b"", 204)
 
 
-def accounts_of(token: Token) -> Collection[str]:
+def list_account_ids_of_token(token: Token) -> Collection[str]:
     """Return the IDs of the accounts that registered with a token's EAB credentials."""
-    return server().accounts.with_token(token.id)
+    return current_acme_server().accounts.get_accounts_of_token(token.id)
 
 
-def pending_accounts() -> Sequence[PendingAccount]:
+def get_accounts_awaiting_approval() -> Sequence[PendingAccount]:
     """Return the accounts waiting for approval, newest first. Raises NotFound if the ACME server is disabled."""
-    return server().accounts.pending.all()
+    return current_acme_server().accounts.pending.list_awaiting_approval()
 
 
-async def approve(account: str, token_id: str) -> None:
+async def approve_pending_account(account_id: str, token_id: str) -> None:
     """Give a pending account the permissions of a token, and record the change for the audit log.
 
     Raises TokenNotFound, and the errors of AcmeAccountActions.approve_account.
     """
     request = current_request()
-    acme = server()
-    request.audited = account
-    pending_account = acme.accounts.pending.find(account)
-    token = services().tokens.get(token_id)
+    acme = current_acme_server()
+    request.audit_object = account_id
+    pending_account = acme.accounts.pending.require_account(account_id)
+    token = current_services().tokens.get_token(token_id)
     permissions = {
         "token": token.id,
-        "from": pending_account.came_from,
+        "from": pending_account.source_description,
         "names": token.domains,
         "issuers": token.issuers,
     }
-    request.note_change(difference(None, {**permissions, "purpose": token.purpose, "client": pending_account.client}))
-    await AccountActions(acme).approve(account, token)
+    request.set_audit_detail(
+        describe_field_changes(None, {**permissions, "purpose": token.purpose, "client": pending_account.client})
+    )
+    await AcmeAccountActions(acme).approve_account(account_id, token)
 
 
-def refuse(account: str) -> None:
+def deny_pending_account(account_id: str) -> None:
     """Deny a pending account, and record that for the audit log. Raises NotFound, NotLeader, NoQuorum."""
     request = current_request()
-    request.audited = account
-    denied_account = server().accounts.pending.refuse(account)
-    request.note_change(difference(None, {"from": denied_account.came_from, "client": denied_account.client}))
+    request.audit_object = account_id
+    denied_account = current_acme_server().accounts.pending.deny_account(account_id)
+    request.set_audit_detail(
+        describe_field_changes(None, {"from": denied_account.source_description, "client": denied_account.client})
+    )
 
 
-def clear() -> None:
+def remove_all_pending_accounts() -> None:
     """Remove all pending accounts, and record their number for the audit log. Raises NotLeader, NoQuorum."""
     request = current_request()
-    removed_count = server().accounts.pending.clear()
-    request.note_change(f"{removed_count} pending clients removed")
+    removed_count = current_acme_server().accounts.pending.remove_awaiting_approval()
+    request.set_audit_detail(f"{removed_count} pending clients removed")

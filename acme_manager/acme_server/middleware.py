@@ -15,35 +15,35 @@ import msgspec
 import trio
 from quart import Response, current_app
 
-from acme_manager.acme_server.jws import SignedMessage, check_signature, open_envelope, read_key
-from acme_manager.acme_server.problems import REGISTER_AGAIN, AcmeProblem, Refusal, problem_of
+from acme_manager.acme_server.jws import UnverifiedJws, canonicalize_jwk, parse_jws, verify_jws_signature
+from acme_manager.acme_server.problems import REGISTER_AGAIN_HINT, AcmeProblem, StoredAcmeProblem, to_acme_problem
 from acme_manager.acme_server.records import AcmeAccount
-from acme_manager.acme_server.server import EXTENSION, AcmeServer
-from acme_manager.api.auth import Handler
-from acme_manager.api.capacity import take_share
+from acme_manager.acme_server.server import APP_EXTENSION_KEY, AcmeServer
+from acme_manager.api.auth import RouteHandler
+from acme_manager.api.capacity import acquire_request_slot
 from acme_manager.api.forward import serve_on_leader
-from acme_manager.api.request import HOP, current_request, services
+from acme_manager.api.request import HOP_HEADER, current_request, current_services
 from acme_manager.domain import formats
-from acme_manager.domain.encoding import from_json
-from acme_manager.domain.go_json import encode
+from acme_manager.domain.encoding import parse_json_or_none
+from acme_manager.domain.go_json import encode_go_json
 from acme_manager.errors import (
     AcmeManagerError,
     ApprovalPending,
+    ClusterNotReady,
     NoQuorum,
     NotFound,
     NotLeader,
     OutcomeUnknown,
-    RingNotReady,
     StorageUnavailable,
     Unavailable,
     WrongStorage,
 )
-from acme_manager.services.activity.fetches import program_of
+from acme_manager.services.activity.fetches import product_from_user_agent
 
-_MOST = 64 * 1024  # the largest request of a real client had 3.5 KB
+_MAX_REQUEST_BYTES = 64 * 1024  # the largest request of a real client had 3.5 KB
 
 
-class Signed(msgspec.Struct, frozen=True, kw_only=True):
+class VerifiedAcmeRequest(msgspec.Struct, frozen=True, kw_only=True):
     """An ACME request with a valid signature. `payload` is None for a read-only request (POST-as-GET)."""
 
     url: str
@@ -52,14 +52,14 @@ class Signed(msgspec.Struct, frozen=True, kw_only=True):
     payload: Mapping[str, Any] | None
 
     @property
-    def wanted(self) -> Mapping[str, Any]:
+    def required_payload(self) -> Mapping[str, Any]:
         """The payload, for a request that must have one. Raises AcmeProblem."""
         if self.payload is None:
             raise AcmeProblem("malformed", "the payload must be a JSON object")
         return self.payload
 
     @property
-    def sender(self) -> AcmeAccount:
+    def required_account(self) -> AcmeAccount:
         """The account, for a request that must be signed by an account. Raises AcmeProblem."""
         if self.account is None:
             raise AcmeProblem(
@@ -70,104 +70,108 @@ class Signed(msgspec.Struct, frozen=True, kw_only=True):
         return self.account
 
 
-async def verify(server: AcmeServer, path: str, body: bytes, *, stored: bool = False) -> Signed:
+async def verify_acme_request(
+    server: AcmeServer, path: str, body: bytes, *, from_storage: bool = False
+) -> VerifiedAcmeRequest:
     """Verify the URL, signature, account and nonce of a request to `path`.
 
     The nonce is consumed only if everything else is valid. With `from_storage`, use the account in storage, not this
     node's copy. Raises AcmeProblem, also for an account that has ended, and the errors of storage.
     """
-    if len(body) > _MOST:
-        raise AcmeProblem("malformed", f"the request is too large: the limit is {_MOST} bytes", status=413)
-    jws = open_envelope(from_json(body))
-    url = jws.text("url")
-    if not server.is_at(url, path):
+    if len(body) > _MAX_REQUEST_BYTES:
+        raise AcmeProblem("malformed", f"the request is too large: the limit is {_MAX_REQUEST_BYTES} bytes", status=413)
+    jws = parse_jws(parse_json_or_none(body))
+    url = jws.get_header_string("url")
+    if not server.url_matches_path(url, path):
         message = (
             f"the request was signed for '{url}', but this server expects '{server.config.url}{path}': correct the "
             "client's directory URL, or acme_server.url on the server"
         )
         raise AcmeProblem("unauthorized", message, status=401)
-    account = await _account(server, jws, stored=stored)
-    key = read_key(jws.header.get("jwk")) if account is None else account.key
+    account = await _find_signing_account(server, jws, from_storage=from_storage)
+    key = canonicalize_jwk(jws.header.get("jwk")) if account is None else account.key
     try:
-        payload_bytes = check_signature(jws, key)
+        payload_bytes = verify_jws_signature(jws, key)
         if account is not None:
-            server.ordering.token_of(account)  # raises if the account or its token has ended
+            server.order_service.get_account_token(account)  # raises if the account or its token has ended
     except AcmeProblem:
-        if account is None or stored:
+        if account is None or from_storage:
             raise
-        return await verify(server, path, body, stored=True)  # this node may not have the new key or token yet
-    nonces = await server.master.nonces()
-    if not nonces.accept(jws.text("nonce"), server.clock.now().timestamp()):
+        return await verify_acme_request(
+            server, path, body, from_storage=True
+        )  # this node may not have the new key or token yet
+    nonces = await server.master_secret.get_nonce_manager()
+    if not nonces.consume_nonce(jws.get_header_string("nonce"), server.clock.now().timestamp()):
         # Some clients retry only if the detail contains these words.
         raise AcmeProblem("badNonce", "JWS has an invalid anti-replay nonce: retry with the nonce in this response")
-    return Signed(url=url, key=key, account=account, payload=read_payload(payload_bytes))
+    return VerifiedAcmeRequest(url=url, key=key, account=account, payload=parse_jws_payload(payload_bytes))
 
 
-def read_payload(text: bytes) -> Mapping[str, Any] | None:
+def parse_jws_payload(payload_bytes: bytes) -> Mapping[str, Any] | None:
     """Return the JSON object in a payload, or None for an empty payload. Raises AcmeProblem."""
-    if not text:
+    if not payload_bytes:
         return None
-    payload = from_json(text)
+    payload = parse_json_or_none(payload_bytes)
     if not isinstance(payload, dict):
         raise AcmeProblem("malformed", "the payload must be a JSON object")
     return payload
 
 
-async def _account(server: AcmeServer, envelope: SignedMessage, *, stored: bool) -> AcmeAccount | None:
+async def _find_signing_account(server: AcmeServer, jws: UnverifiedJws, *, from_storage: bool) -> AcmeAccount | None:
     """Return the account that a request's `kid` names, or None if the request has a `jwk`. Raises AcmeProblem."""
-    if ("kid" in envelope.header) == ("jwk" in envelope.header):
+    if ("kid" in jws.header) == ("jwk" in jws.header):
         raise AcmeProblem("malformed", "the protected header must have either 'kid' or 'jwk'")
-    if "jwk" in envelope.header:
+    if "jwk" in jws.header:
         return None
     # Only the ID counts: the URL starts differently in dehydrated 0.6, and after acme_server.url has changed.
-    url = envelope.text("kid")
-    account = await server.accounts.find(url.rpartition("/")[2], stored=stored)
+    url = jws.get_header_string("kid")
+    account = await server.accounts.find_by_id(url.rpartition("/")[2], from_storage=from_storage)
     if account is None:
         raise AcmeProblem(
-            "accountDoesNotExist", f"the ACME account '{url}' does not exist on this server: {REGISTER_AGAIN}"
+            "accountDoesNotExist", f"the ACME account '{url}' does not exist on this server: {REGISTER_AGAIN_HINT}"
         )
     return account
 
 
-LEADERLESS = 20.0  # some clients don't retry a request
-_GLANCE = 0.25
+LEADER_WAIT_SECONDS = 20.0  # some clients don't retry a request
+_LEADER_RETRY_SECONDS = 0.25
 
 
-def server() -> AcmeServer:
+def current_acme_server() -> AcmeServer:
     """Return the application's ACME server. Raises NotFound if the ACME server is disabled."""
-    acme = cast("AcmeServer | None", current_app.extensions.get(EXTENSION))
+    acme = cast("AcmeServer | None", current_app.extensions.get(APP_EXTENSION_KEY))
     if acme is None or not acme.config.url:
         raise NotFound("the ACME server is disabled: set acme_server.url in config.yml, and restart all nodes")
     return acme
 
 
-def answered(handler: Handler) -> Handler:
+def as_acme_endpoint(handler: RouteHandler) -> RouteHandler:
     """Decorate a handler to return errors as ACME problems, and to add the headers of every ACME response."""
-    guarded_handler = _refusing(handler)
+    guarded_handler = _with_problem_responses(handler)
 
     @functools.wraps(handler)
     async def handle_request(**arguments: Any) -> Response:
-        await services().start.wait()
+        await current_services().start.wait_for_state()
         response = await guarded_handler(**arguments)
-        await _complete(response)
+        await _add_acme_headers(response)
         return response
 
     return handle_request
 
 
-def _refusing(handler: Handler) -> Handler:
+def _with_problem_responses(handler: RouteHandler) -> RouteHandler:
     @functools.wraps(handler)
     async def handle_or_return_problem(**arguments: Any) -> Response:
         try:
             return await handler(**arguments)
         except ApprovalPending as pending:
-            response = _refused(problem_of(pending))
-            current_request().note_pending_approval(pending)
+            response = _build_problem_response(to_acme_problem(pending))
+            current_request().audit_pending_approval(pending)
             return response
         except AcmeManagerError as error:
-            return _refused(problem_of(error))
+            return _build_problem_response(to_acme_problem(error))
         except trio.TooSlowError:
-            return _refused(
+            return _build_problem_response(
                 AcmeProblem(
                     "serverInternal",
                     "the server timed out processing the request: try again in a few seconds",
@@ -179,75 +183,75 @@ def _refusing(handler: Handler) -> Handler:
     return handle_or_return_problem
 
 
-def actor_of(account: str) -> str:
+def format_audit_actor(account_id: str) -> str:
     """Return the sender of the current request for the audit log: the account, and its self-reported program."""
-    program = program_of(current_request().headers.get("User-Agent", ""))
-    return f"ACME account {account}" + (f" with {program}" if program else "")
+    program = product_from_user_agent(current_request().headers.get("User-Agent", ""))
+    return f"ACME account {account_id}" + (f" with {program}" if program else "")
 
 
-def signed(handler: Handler) -> Handler:
+def require_signature(handler: RouteHandler) -> RouteHandler:
     """Decorate a handler to verify the request, and to receive the verified request as its first argument."""
 
     @functools.wraps(handler)
     async def verify_and_handle(**arguments: Any) -> Response:
         request = current_request()
-        acme = server()
+        acme = current_acme_server()
         if request.mimetype != "application/jose+json":
             raise AcmeProblem("malformed", "the Content-Type must be application/jose+json", status=415)
-        verified = await verify(acme, request.path, await request.content())
+        verified = await verify_acme_request(acme, request.path, await request.read_body_bytes())
         if verified.account is not None:
             request.owner = verified.account.owner
-            request.actor = actor_of(verified.account.id)
-            take_share(verified.account.owner)
-            request.purpose = services().tokens.purpose_of(f"token {verified.account.token}")
+            request.actor = format_audit_actor(verified.account.id)
+            acquire_request_slot(verified.account.owner)
+            request.purpose = current_services().tokens.get_actor_purpose(f"token {verified.account.token}")
         return await handler(verified, **arguments)
 
     return verify_and_handle
 
 
-class _OlderNodes(Unavailable):
+class _ClusterNotUpgraded(Unavailable):
     """Some nodes run an older release, so the leader may have no ACME server."""
 
 
-def _check_format() -> None:
+def _require_acme_record_format() -> None:
     """Raise _ClusterNotUpgraded until all nodes can read ACME records. A new cluster needs a moment to find out."""
-    if services().cluster.format() < formats.ACME_CLIENTS:
-        raise _OlderNodes(
+    if current_services().cluster.get_data_format() < formats.ACME_CLIENTS:
+        raise _ClusterNotUpgraded(
             "the ACME server is unavailable while some nodes run an older release: upgrade all nodes first", 60.0
         )
 
 
-def on_leader(handler: Handler) -> Handler:
+def run_on_leader_with_retries(handler: RouteHandler) -> RouteHandler:
     """Decorate a handler to run on the leader, waiting for one if necessary. ACME handlers are safe to repeat."""
-    guarded_handler = _refusing(handler)
+    guarded_handler = _with_problem_responses(handler)
 
     @functools.wraps(handler)
     async def forward_to_leader(**arguments: Any) -> Response:
-        deadline = trio.current_time() + LEADERLESS
+        deadline = trio.current_time() + LEADER_WAIT_SECONDS
         while True:
             try:
-                _check_format()
+                _require_acme_record_format()
                 return await serve_on_leader(functools.partial(guarded_handler, **arguments))
             except WrongStorage:  # persists until an administrator fixes it
                 raise
-            except (NotLeader, NoQuorum, RingNotReady, StorageUnavailable, OutcomeUnknown, _OlderNodes):
-                if trio.current_time() > deadline or HOP in current_request().headers:
+            except (NotLeader, NoQuorum, ClusterNotReady, StorageUnavailable, OutcomeUnknown, _ClusterNotUpgraded):
+                if trio.current_time() > deadline or HOP_HEADER in current_request().headers:
                     raise
-            await trio.sleep(_GLANCE)
+            await trio.sleep(_LEADER_RETRY_SECONDS)
 
     return forward_to_leader
 
 
-def _refused(problem: AcmeProblem) -> Response:
+def _build_problem_response(problem: AcmeProblem) -> Response:
     request = current_request()
-    document = msgspec.to_builtins(Refusal.of(problem))
+    document = msgspec.to_builtins(StoredAcmeProblem.from_problem(problem))
     request.failure = document["detail"]
     if problem.type == "badNonce":  # clients retry automatically, so this needs no audit entry
-        request.action = None
+        request.audit_action = None
     else:
         document["detail"] += f" (request {request.request_id})"  # lets an administrator find the log entry
     response = Response(
-        encode(document | problem.members) + b"\n", problem.status, content_type="application/problem+json"
+        encode_go_json(document | problem.members) + b"\n", problem.status, content_type="application/problem+json"
     )
     response.headers.extend(problem.headers)
     if problem.retry_after:
@@ -255,21 +259,21 @@ def _refused(problem: AcmeProblem) -> Response:
     return response
 
 
-async def _complete(response: Response) -> None:
+async def _add_acme_headers(response: Response) -> None:
     response.headers.setdefault("Cache-Control", "no-store")
     if "Replay-Nonce" in response.headers:
         return  # another node has added the headers
     with suppress(AcmeManagerError):  # the ACME server is disabled, or storage was unavailable since startup
-        acme = server()
+        acme = current_acme_server()
         if not current_request().path.endswith("/directory"):
-            response.headers.add("Link", f'<{acme.url("directory")}>;rel="index"')
-        nonces = await acme.master.nonces()
-        response.headers["Replay-Nonce"] = nonces.make(acme.clock.now().timestamp())
+            response.headers.add("Link", f'<{acme.build_url("directory")}>;rel="index"')
+        nonces = await acme.master_secret.get_nonce_manager()
+        response.headers["Replay-Nonce"] = nonces.issue_nonce(acme.clock.now().timestamp())
 
 
-def json_answer(record: Mapping[str, Any], status: int = 200, **extra: str) -> Response:
+def build_json_response(document: Mapping[str, Any], status: int = 200, **headers: str) -> Response:
     """Return a JSON response. Underscores in the names of `headers` become hyphens."""
-    response = Response(encode(record) + b"\n", status, content_type="application/json")
-    for name, value in extra.items():
+    response = Response(encode_go_json(document) + b"\n", status, content_type="application/json")
+    for name, value in headers.items():
         response.headers[name.replace("_", "-")] = value
     return response

@@ -18,23 +18,43 @@ import trio
 from msgspec.structs import replace
 from prometheus_client import Counter
 
-from acme_manager.acme_server.accounts import why_without_rights
-from acme_manager.acme_server.jws import decoded, text_of
-from acme_manager.acme_server.lineage import Lineage, serial_in
-from acme_manager.acme_server.orders import AcmeOrders
-from acme_manager.acme_server.problems import PREFIX, REGISTER_AGAIN, AcmeProblem, Refusal, problem_of
-from acme_manager.acme_server.records import AccountStatus, AcmeAccount, AcmeOrder, OrderStatus, content_of, expiry_of
+from acme_manager.acme_server.accounts import build_not_approved_problem
+from acme_manager.acme_server.jws import decode_base64url, public_key_to_canonical_jwk
+from acme_manager.acme_server.lineage import CertificateNameResolver, extract_serial_from_ari_id
+from acme_manager.acme_server.orders import AcmeOrderTable
+from acme_manager.acme_server.problems import (
+    ACME_ERROR_PREFIX,
+    REGISTER_AGAIN_HINT,
+    AcmeProblem,
+    StoredAcmeProblem,
+    to_acme_problem,
+)
+from acme_manager.acme_server.records import (
+    AcmeAccount,
+    AcmeAccountStatus,
+    AcmeOrder,
+    AcmeOrderStatus,
+    get_expiry_milliseconds,
+    hash_csr_content,
+)
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.certificate import Certificate, CertificateId, CertificateParams, StoredCertificate
-from acme_manager.domain.keys import Csr, asks_for_client_auth, belong_together, check_csr, parse_csr, read_csr
+from acme_manager.domain.keys import (
+    ParsedCsr,
+    leaf_matches_csr_key,
+    load_der_csr,
+    parse_csr,
+    requests_client_auth,
+    validate_csr_names,
+)
 from acme_manager.domain.names import Identifier, IdentifierType, parse_identifier
-from acme_manager.domain.rate_limits import ClientAuth, known_ca
+from acme_manager.domain.rate_limits import ClientAuthSupport, get_ca_capabilities
 from acme_manager.domain.renewal_plan import MAX_LIFETIME_DAYS
-from acme_manager.domain.request import listed
-from acme_manager.domain.restrictions import allows_issuer, refused_names
-from acme_manager.domain.sanitize import csr_as_sent
-from acme_manager.domain.times import milliseconds
-from acme_manager.domain.token import Scope, Token, end_of
+from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.restrictions import allows_issuer, list_disallowed_names
+from acme_manager.domain.sanitize import normalize_pasted_csr
+from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.domain.token import Scope, Token, parse_token_expiry
 from acme_manager.domain.validation import check_csr_for_private_ca
 from acme_manager.errors import (
     AcmeManagerError,
@@ -42,31 +62,31 @@ from acme_manager.errors import (
     IssuerRateLimited,
     NameNotAllowed,
     OperationInProgress,
-    OrderUnderWay,
+    OrderInProgress,
     RateLimited,
     Unavailable,
 )
-from acme_manager.observability.metrics import PREFIX as METRIC
-from acme_manager.observability.metrics import from_zero
-from acme_manager.ports.issuance import IssuerFacts
-from acme_manager.services.preflight.dns import judge_caa
+from acme_manager.observability.metrics import METRIC_PREFIX as METRIC
+from acme_manager.observability.metrics import initialize_counter_labels
+from acme_manager.ports.issuance import IssuerMetadata
+from acme_manager.services.preflight.dns import evaluate_caa_for_names
 from acme_manager.services.wiring import Services
-from acme_manager.util.concurrency import background
+from acme_manager.util.concurrency import run_in_background
 
 _log = structlog.get_logger(__name__)
 
-MOST_NAMES = 100
-_FACTS = 5.0
-_LIMIT = 60.0  # an order that would wait longer is rejected
-_MOST_OPEN = 300
-_PATIENCE = 300.0  # while a CA or storage is unavailable: clients wait no longer
-_ABSENCE = 30.0  # a waiting client polls its order within this time
-_SHORTEST = 1.0
-_LONGEST = 15.0
+MAX_NAMES_PER_ORDER = 100
+_CA_QUERY_TIMEOUT_SECONDS = 5.0
+_MAX_RATE_LIMIT_WAIT_SECONDS = 60.0  # an order that would wait longer is rejected
+_MAX_OPEN_ORDERS_PER_ACCOUNT = 300
+_RETRY_TIMEOUT_SECONDS = 300.0  # while a CA or storage is unavailable: clients wait no longer
+_CLIENT_POLL_TIMEOUT_SECONDS = 30.0  # a waiting client polls its order within this time
+_MIN_RETRY_DELAY_SECONDS = 1.0
+_MAX_RETRY_DELAY_SECONDS = 15.0
 
 
 @attrs.frozen(kw_only=True)
-class _Lifetime:
+class _OrderLifetime:
     """The fields of an AcmeOrder that follow from its `notAfter`."""
 
     days: int = 0
@@ -75,7 +95,7 @@ class _Lifetime:
 
 
 @attrs.frozen(eq=False, repr=False)
-class Ordering:
+class AcmeOrderService:
     """Creates and finalizes the orders of ACME clients.
 
     Everything that can be known before ordering at the CA is checked here, because some clients display no later
@@ -83,72 +103,74 @@ class Ordering:
     """
 
     services: Services
-    orders: AcmeOrders
-    lineage: Lineage
+    orders: AcmeOrderTable
+    name_resolver: CertificateNameResolver
 
-    def rights(self, account: AcmeAccount, scope: Scope | None = None) -> Token:
+    def require_authorized_token(self, account: AcmeAccount, scope: Scope | None = None) -> Token:
         """Return an account's current token, if it permits ACME and `scope`. Raises AcmeProblem, StorageUnavailable."""
-        token = self.token_of(account)
+        token = self.get_account_token(account)
         if token is None:
-            raise why_without_rights(account)
+            raise build_not_approved_problem(account)
         if not token.domains:
             raise AcmeProblem(
                 "unauthorized",
                 "the token of this ACME account has no list of allowed names, which ACME clients require: ask an "
                 "administrator to set the token's 'domains'",
             )
-        if scope is not None and not scope.given_by(token.scope):
+        if scope is not None and not scope.is_granted_by(token.scope):
             raise AcmeProblem(
                 "unauthorized",
                 f"the token of this ACME account lacks the scope '{scope}': ask an administrator to add the scope",
             )
         return token
 
-    def token_of(self, account: AcmeAccount) -> Token | None:
+    def get_account_token(self, account: AcmeAccount) -> Token | None:
         """Return the token of an account, or None while the account is waiting for approval.
 
         Raises AcmeProblem if the account or its token has ended, and StorageUnavailable.
         """
-        if account.status is not AccountStatus.VALID:
-            raise ended()
-        state = self.lineage.serials.state
+        if account.status is not AcmeAccountStatus.VALID:
+            raise build_account_deactivated_problem()
+        state = self.name_resolver.serials.state
         state.require_loaded()
         token = state.tokens.get(account.token)
-        if account.token and (token is None or end_of(token.expires) <= self.services.clock.now()):
+        if account.token and (token is None or parse_token_expiry(token.expires) <= self.services.clock.now()):
             message = (
                 f"the token {account.token} of this ACME account was revoked or has expired. Get new EAB credentials"
             )
-            raise AcmeProblem("unauthorized", f"{message}, then {REGISTER_AGAIN}")
+            raise AcmeProblem("unauthorized", f"{message}, then {REGISTER_AGAIN_HINT}")
         return token
 
-    async def create(
-        self, account: AcmeAccount, issuer: str, wanted: Mapping[str, Any], *, client: str = "", address: str = ""
+    async def create_order(
+        self, account: AcmeAccount, issuer: str, payload: Mapping[str, Any], *, client: str = "", address: str = ""
     ) -> AcmeOrder:
         """Validate a newOrder payload, and create the order.
 
         `client` is the client program, and `address` its IP address. `issuer` is empty if the request names none.
         Raises AcmeProblem, InvalidRequest, StorageUnavailable.
         """
-        token = self.rights(account, Scope.CREATE)
-        names = read_identifiers(wanted.get("identifiers"))
+        token = self.require_authorized_token(account, Scope.CREATE)
+        names = parse_order_identifiers(payload.get("identifiers"))
         account = replace(account, owner=token.username)  # the token's username may have changed
-        profile = _text(wanted, "profile")
-        replaces = _text(wanted, "replaces")
-        name = await self.lineage.name(account, names, replaces=replaces, client=client, address=address)
-        existing = self.lineage.serials.state.certificates.get(CertificateId(token.username, name=name).key)
+        profile = _get_optional_string(payload, "profile")
+        replaces = _get_optional_string(payload, "replaces")
+        name = await self.name_resolver.resolve_certificate_name(
+            account, names, replaces=replaces, client=client, address=address
+        )
+        existing = self.name_resolver.serials.state.certificates.get(CertificateId(token.username, name=name).key)
         settings = self.services.settings
-        issuer = issuer or settings.config.acme_server.issuer or settings.issuer_for(existing)
-        self._check_names(token, issuer, names)
-        open_statuses = {OrderStatus.READY, OrderStatus.PROCESSING}
-        open_orders = [other for other in self.orders.of_account(account.id) if other.status in open_statuses]
-        if len(open_orders) >= _MOST_OPEN:
+        issuer = issuer or settings.config.acme_server.issuer or settings.default_issuer_for(existing)
+        self._check_token_restrictions(token, issuer, names)
+        open_statuses = {AcmeOrderStatus.READY, AcmeOrderStatus.PROCESSING}
+        open_orders = [other for other in self.orders.list_account_orders(account.id) if other.status in open_statuses]
+        if len(open_orders) >= _MAX_OPEN_ORDERS_PER_ACCOUNT:
             raise AcmeProblem(
                 "rateLimited",
-                f"this account has reached the limit of {_MOST_OPEN} open orders: finalize orders or let them expire, "
-                "then try again",
+                f"this account has reached the limit of {_MAX_OPEN_ORDERS_PER_ACCOUNT} open orders: finalize orders "
+                "or let them expire, then try again",
                 retry_after=600,
             )
-        facts = await self.facts(issuer)
+        facts = await self.get_ca_metadata(issuer)
         now = self.services.clock.now()
         if facts.profiles and profile and profile not in facts.profiles:
             offered_profiles = ", ".join(sorted(facts.profiles))
@@ -156,7 +178,7 @@ class Ordering:
                 "invalidProfile",
                 f"the CA '{issuer}' does not offer the profile '{profile}'. Choose one of: {offered_profiles}",
             )
-        lifetime = _lifetime_of_order(wanted, settings.issuers[issuer], facts, now)
+        lifetime = _compute_order_lifetime(payload, settings.issuers[issuer], facts, now)
         certificate = Certificate(
             owner=token.username,
             name=name,
@@ -167,8 +189,8 @@ class Ordering:
             days=lifetime.days,
             acme_account=account.id,
         )
-        self._authorize(token, certificate)
-        await self._check(token, certificate, facts)
+        self._authorize_certificate(token, certificate)
+        await self._run_preflight_checks(token, certificate, facts)
         order = AcmeOrder(
             id=secrets.token_urlsafe(16),
             account=account.id,
@@ -181,129 +203,131 @@ class Ordering:
             granted_not_after=lifetime.granted_not_after,
             replaces=replaces,
             client=client,
-            created_at=milliseconds(now),
+            created_at=to_unix_milliseconds(now),
         )
-        self.orders.share(order)
+        self.orders.publish_order(order)
         return order
 
-    async def finalize(self, account: AcmeAccount, order: AcmeOrder, csr: object, *, address: str = "") -> AcmeOrder:
+    async def finalize_order(
+        self, account: AcmeAccount, order: AcmeOrder, csr: object, *, address: str = ""
+    ) -> AcmeOrder:
         """Accept the CSR for an order; the client may repeat the same CSR. Raises AcmeProblem, InvalidRequest.
 
         The order's certificate is determined only now: another certificate may have been issued since the order was
         created, or the existing certificate may have a different key type.
         """
-        token = self.rights(account, Scope.CREATE)
-        csr_text = _csr_text(csr)
-        await self._check_key(csr_text)
-        await self.check_csr(order.issuer, parse_csr(csr_text))
+        token = self.require_authorized_token(account, Scope.CREATE)
+        csr_text = _convert_csr_to_api_format(csr)
+        await self._check_csr_key_allowed(csr_text)
+        await self.check_ca_accepts_csr(order.issuer, parse_csr(csr_text))
         # The order may have received another CSR meanwhile.
         order = self.orders.get(order.id) or order
-        content_hash = content_of(csr_text)
+        content_hash = hash_csr_content(csr_text)
         if order.finalized_at:
             if content_hash != order.content:
                 raise AcmeProblem(
                     "orderNotReady", "this order was already finalized with a different CSR: create a new order"
                 )
             return order
-        check_csr(parse_csr(csr_text), main_name_first(order, csr_text))
+        validate_csr_names(parse_csr(csr_text), sort_common_name_first(order, csr_text))
         if self.services.issuers.is_private_ca(order.issuer):
             check_csr_for_private_ca(parse_csr(csr_text).der, order.identifiers)
-        self._check_names(token, order.issuer, order.identifiers)
+        self._check_token_restrictions(token, order.issuer, order.identifiers)
         account = replace(account, owner=token.username)
         key_type = parse_csr(csr_text).key.partition("-")[0]
-        name = await self.lineage.name(
-            account, order.identifiers, key=key_type, replaces=order.replaces, client=order.client, address=address
+        name = await self.name_resolver.resolve_certificate_name(
+            account, order.identifiers, key_type=key_type, replaces=order.replaces, client=order.client, address=address
         )
         finalized = replace(
             order,
             certificate=CertificateId(token.username, name=name).key,
             csr=csr_text,
             content=content_hash,
-            finalized_at=milliseconds(self.services.clock.now()),
+            finalized_at=to_unix_milliseconds(self.services.clock.now()),
         )
-        self.orders.accept(finalized)
+        self.orders.accept_finalized_order(finalized)
         return finalized
 
-    async def _check_key(self, csr: str) -> None:
+    async def _check_csr_key_allowed(self, csr: str) -> None:
         """Raise AcmeProblem or InvalidRequest for a key that no certificate may have (RFC 8555 section 11.1)."""
-        self.services.certificates.check_key(csr)
-        jwk = text_of(read_csr(parse_csr(csr).der).public_key())
-        if jwk and await self.lineage.accounts.with_key(jwk) is not None:
+        self.services.certificates.validate_csr_key(csr)
+        jwk = public_key_to_canonical_jwk(load_der_csr(parse_csr(csr).der).public_key())
+        if jwk and await self.name_resolver.accounts.find_by_key(jwk) is not None:
             raise AcmeProblem(
                 "badCSR", "the CSR uses the key of an ACME account: create another key for the certificate"
             )
 
-    def _authorize(self, token: Token, certificate: Certificate) -> None:
+    def _authorize_certificate(self, token: Token, certificate: Certificate) -> None:
         """Raise AcmeProblem if the account may not use the issuer, and NameNotAllowed for any other denial."""
         try:
-            self.services.authorization.check(token, certificate, request_approval=True)
+            self.services.authorization.authorize_certificate(token, certificate, request_approval=True)
         except NameNotAllowed as error:
             if error.name == certificate.issuer:
                 raise AcmeProblem("unauthorized", str(error)) from error
             raise
 
-    def _check_names(self, token: Token, issuer: str, names: Sequence[Identifier]) -> None:
+    def _check_token_restrictions(self, token: Token, issuer: str, names: Sequence[Identifier]) -> None:
         """Raise AcmeProblem if the token does not allow the issuer or names, with a subproblem for each name."""
         if not allows_issuer(token.issuers, issuer):
-            allowed = listed(token.issuers)
+            allowed = format_truncated_name_list(token.issuers)
             raise AcmeProblem(
                 "unauthorized",
                 f"the token of this ACME account may not use the issuer '{issuer}'. Use the directory URL of an "
                 f"allowed issuer: {allowed}",
             )
-        denied = refused_names(token.domains, names)
+        denied = list_disallowed_names(token.domains, names)
         if denied:
             raise AcmeProblem(
                 "rejectedIdentifier",
-                f"the token of this ACME account may not request {listed(denied)}. Ask an administrator to extend "
-                f"its allowed names: {listed(token.domains)}",
-                subproblems=[_about(name) for name in names if name.value in denied],
+                f"the token of this ACME account may not request {format_truncated_name_list(denied)}. Ask an "
+                f"administrator to extend its allowed names: {format_truncated_name_list(token.domains)}",
+                subproblems=[_build_rejected_name_subproblem(name) for name in names if name.value in denied],
             )
 
-    async def facts(self, issuer: str) -> IssuerFacts:
+    async def get_ca_metadata(self, issuer: str) -> IssuerMetadata:
         """Return a CA's metadata, or empty metadata if it does not answer soon: it may recover for the order."""
         health = self.services.issuer_findings.get(issuer)
         is_reachable = health is None or health.directory
         if not is_reachable:
-            return IssuerFacts()
-        return await self.services.issuers.facts_of(issuer, _FACTS) or IssuerFacts()
+            return IssuerMetadata()
+        return await self.services.issuers.try_fetch_info(issuer, _CA_QUERY_TIMEOUT_SECONDS) or IssuerMetadata()
 
-    async def _check(self, caller: Token, wanted: Certificate, facts: IssuerFacts) -> None:
+    async def _run_preflight_checks(self, caller: Token, certificate: Certificate, facts: IssuerMetadata) -> None:
         """Raise AcmeProblem if the CA's health, rate limits or CAA records already rule out the certificate."""
-        issuer = wanted.issuer
-        names = wanted.identifiers
+        issuer = certificate.issuer
+        names = certificate.identifiers
         try:
-            solver = self.services.issuers.solver_for(wanted)
+            solver = self.services.issuers.solver_for(certificate)
         except InvalidRequest as error:
             raise AcmeProblem(
                 "rejectedIdentifier", f"the issuer '{issuer}' is not configured to validate these names: {error}"
             ) from error
-        state = self.lineage.serials.state
-        existing = state.certificates.get(wanted.id.key)
+        state = self.name_resolver.serials.state
+        existing = state.certificates.get(certificate.id.key)
         fetched = existing is None or any(
-            fetch.at >= existing.issued_at for fetch in self.services.fetches.of(existing.id)
+            fetch.at >= existing.issued_at for fetch in self.services.fetches.latest_fetches(existing.id)
         )
         try:
-            self.services.client_orders.check_limits(caller, wanted, fetched=fetched)
+            self.services.client_orders.check_rate_limits(caller, certificate, fetched=fetched)
         except RateLimited as error:
-            if error.retry_after > _LIMIT:
+            if error.retry_after > _MAX_RATE_LIMIT_WAIT_SECONDS:
                 message = f"this server's own order limit is reached: {error}"
                 raise AcmeProblem("rateLimited", message, retry_after=error.retry_after) from error
-        changes_issuer = existing is not None and (existing.moved_to or state.demands_on(existing).move_to)
+        changes_issuer = existing is not None and (existing.moved_to or state.bulk_requirements_for(existing).move_to)
         if changes_issuer or self.services.settings.issuers[issuer].fallback:
             return  # another CA may issue the certificate
-        await self._check_availability(issuer)
-        order = state.order_for(issuer, names, existing, self.services.budgets.now())
-        wait_seconds, reason = self.services.budgets.wait(issuer, order)
-        if wait_seconds > _LIMIT:
+        await self._check_ca_available(issuer)
+        order = state.describe_order_for_rate_limits(issuer, names, existing, self.services.budgets.now())
+        wait_seconds, reason = self.services.budgets.delay_for_order(issuer, order)
+        if wait_seconds > _MAX_RATE_LIMIT_WAIT_SECONDS:
             raise AcmeProblem(
                 "rateLimited",
                 f"the order would exceed a rate limit of the CA '{issuer}', try again later: {reason}",
                 retry_after=wait_seconds,
             )
         if facts.caa_identities and not order.renewal:
-            verdicts = await judge_caa(self.services.preflight.dns.lookup, facts, names, solver.type)
-            forbidden = [f"{name}: {verdict.why}" for name, verdict in verdicts.items() if verdict.allowed is False]
+            verdicts = await evaluate_caa_for_names(self.services.preflight.dns.lookup, facts, names, solver.type)
+            forbidden = [f"{name}: {verdict.reason}" for name, verdict in verdicts.items() if verdict.allowed is False]
             if forbidden:
                 raise AcmeProblem(
                     "caa",
@@ -311,10 +335,10 @@ class Ordering:
                     f"another issuer: {'; '.join(forbidden)}",
                 )
 
-    async def check_csr(self, issuer: str, csr: Csr) -> None:
+    async def check_ca_accepts_csr(self, issuer: str, csr: ParsedCsr) -> None:
         """Raise AcmeProblem for a key, common name or usage that the CA would reject only after all challenges."""
-        facts = await self.facts(issuer)
-        ca_rules = known_ca(facts.caa_identities)
+        facts = await self.get_ca_metadata(issuer)
+        ca_rules = get_ca_capabilities(facts.caa_identities)
         if self.services.settings.issuers[issuer].fallback:
             return
         if ca_rules.keys and csr.key not in ca_rules.keys:
@@ -327,75 +351,77 @@ class Ordering:
                 "to omit the common name"
             )
             raise AcmeProblem("badCSR", message)
-        if ca_rules.client_auth is ClientAuth.REFUSED and asks_for_client_auth(csr.der):
+        if ca_rules.client_auth is ClientAuthSupport.REFUSED and requests_client_auth(csr.der):
             raise AcmeProblem(
                 "badCSR",
                 f"the CA '{issuer}' does not issue client certificates: remove the extended key usage clientAuth from "
                 "the CSR, or use another issuer",
             )
 
-    async def _check_availability(self, issuer: str) -> None:
+    async def _check_ca_available(self, issuer: str) -> None:
         """Raise AcmeProblem if a CA was unavailable when it was last checked, and still is."""
         health = self.services.issuer_findings.get(issuer)
         if health is None or health.ok:
             return
         try:
-            with trio.fail_after(_FACTS) as scope:
-                await self.services.issuers.get(issuer).check(scope.deadline)
+            with trio.fail_after(_CA_QUERY_TIMEOUT_SECONDS) as scope:
+                await self.services.issuers.get(issuer).check_account(scope.deadline)
         except (AcmeManagerError, trio.TooSlowError) as error:
             message = f"the CA '{issuer}' is unavailable, try again later: {str(error) or health.error}"
             raise AcmeProblem("serverInternal", message, status=503, retry_after=60) from error
 
 
-class Fulfilment:
+class AcmeOrderProcessor:
     """Completes each finalized order with a certificate or an error, for as long as this node is the leader.
 
     The next leader finds the unfinished orders in the shared map.
     """
 
-    def __init__(self, ordering: Ordering) -> None:
-        self._ordering = ordering
-        self._orders = ordering.orders
-        self._client_orders = ordering.services.client_orders
-        self._ended = Counter(
+    def __init__(self, order_service: AcmeOrderService) -> None:
+        self._order_service = order_service
+        self._orders = order_service.orders
+        self._client_orders = order_service.services.client_orders
+        self._finished_orders = Counter(
             f"{METRIC}_acme_server_orders",
             "Number of finished orders from ACME clients, by issuer and outcome (issued or failed)",
             ["issuer", "outcome"],
-            registry=ordering.services.registry,
+            registry=order_service.services.registry,
         )
 
     async def __call__(self) -> None:
         """Process every finalized order. Never returns."""
-        from_zero(self._ended, self._client_orders.issuing.base.issuers.names(), ("issued", "failed"))
+        initialize_counter_labels(
+            self._finished_orders, self._client_orders.issuing.base.issuers.names(), ("issued", "failed")
+        )
         running_ids: set[str] = set()
 
         def start_if_processing(order_id: str) -> None:
             order = self._orders.get(order_id)
-            if order is not None and order_id not in running_ids and order.status is OrderStatus.PROCESSING:
+            if order is not None and order_id not in running_ids and order.status is AcmeOrderStatus.PROCESSING:
                 running_ids.add(order_id)
                 nursery.start_soon(process_and_untrack, order)
 
         async def process_and_untrack(order: AcmeOrder) -> None:
             try:
-                await self._fulfil(order)
+                await self._process_order(order)
             finally:
                 running_ids.discard(order.id)
 
-        async with background() as nursery:
+        async with run_in_background() as nursery:
             with suppress(Unavailable):  # this node is losing the leadership
-                await self._orders.restore(self._client_orders.under_way())
-            with self._orders.followed_by(start_if_processing):
+                await self._orders.restore_missing_orders(self._client_orders.list_in_progress())
+            with self._orders.replay_and_watch_changes(start_if_processing):
                 await trio.sleep_forever()
 
-    async def _fulfil(self, order: AcmeOrder) -> None:
+    async def _process_order(self, order: AcmeOrder) -> None:
         try:
-            stored = await self._issued(order)
-            granted_not_after = expiry_of(stored.certificate) if order.not_after else 0
+            stored = await self._issue_with_retries(order)
+            granted_not_after = get_expiry_milliseconds(stored.certificate) if order.not_after else 0
             finished_order = replace(
                 order, serial=stored.certificate.serial, csr="", granted_not_after=granted_not_after
             )
         except AcmeManagerError as error:
-            finished_order = replace(order, error=Refusal.of(problem_of(error)), csr="")
+            finished_order = replace(order, error=StoredAcmeProblem.from_problem(to_acme_problem(error)), csr="")
         except Exception:  # noqa: BLE001 a bug in one order must not stop the others; the client gets an error
             _log.exception(
                 "order from an ACME client failed with an unexpected error; please report this as a bug",
@@ -406,13 +432,13 @@ class Fulfilment:
                 "serverInternal",
                 "the order failed with an unexpected error: ask an administrator to check the server's log",
             )
-            finished_order = replace(order, error=Refusal.of(unexpected), csr="")
+            finished_order = replace(order, error=StoredAcmeProblem.from_problem(unexpected), csr="")
         try:
-            self._orders.share(finished_order)
+            self._orders.publish_order(finished_order)
         except Unavailable:  # the next leader finds the certificate, or tries again
             return
         outcome = "issued" if finished_order.error is None else "failed"
-        self._ended.labels(order.issuer, outcome).inc()
+        self._finished_orders.labels(order.issuer, outcome).inc()
         if finished_order.error is not None:
             _log.info(
                 "order from an ACME client failed. Fix the cause given in the error field, then run the client again",
@@ -421,38 +447,38 @@ class Fulfilment:
                 error=finished_order.error.detail,
             )
 
-    async def _issued(self, order: AcmeOrder) -> StoredCertificate:
+    async def _issue_with_retries(self, order: AcmeOrder) -> StoredCertificate:
         """Obtain the order's certificate, retrying temporary errors. Raises the error of the last attempt."""
-        deadline = trio.current_time() + _PATIENCE
+        deadline = trio.current_time() + _RETRY_TIMEOUT_SECONDS
         csr = parse_csr(order.csr).der
         while True:
-            wait_seconds = _SHORTEST
+            wait_seconds = _MIN_RETRY_DELAY_SECONDS
             try:
-                stored = await self._attempt(order)
-                if belong_together(stored.cert, csr):
+                stored = await self._request_certificate(order)
+                if leaf_matches_csr_key(stored.cert, csr):
                     return stored
-                await self._check_place(order)
-            except (OperationInProgress, OrderUnderWay):
-                await self._end_of_other_work(order)
-                await self._check_place(order)
-                deadline = trio.current_time() + _PATIENCE
+                await self._raise_if_superseded(order)
+            except (OperationInProgress, OrderInProgress):
+                await self._wait_for_concurrent_operation(order)
+                await self._raise_if_superseded(order)
+                deadline = trio.current_time() + _RETRY_TIMEOUT_SECONDS
             except (RateLimited, IssuerRateLimited) as error:
-                wait_seconds = error.retry_after or _LIMIT + 1
-                if wait_seconds > _LIMIT:
+                wait_seconds = error.retry_after or _MAX_RATE_LIMIT_WAIT_SECONDS + 1
+                if wait_seconds > _MAX_RATE_LIMIT_WAIT_SECONDS:
                     raise
             except Unavailable as error:
-                wait_seconds = min(max(error.retry_after, _SHORTEST), _LONGEST)
+                wait_seconds = min(max(error.retry_after, _MIN_RETRY_DELAY_SECONDS), _MAX_RETRY_DELAY_SECONDS)
                 if trio.current_time() + wait_seconds > deadline:
                     raise
             await trio.sleep(wait_seconds)
 
-    async def _attempt(self, order: AcmeOrder) -> StoredCertificate:
-        account = await self._ordering.lineage.accounts.find(order.account)
+    async def _request_certificate(self, order: AcmeOrder) -> StoredCertificate:
+        account = await self._order_service.name_resolver.accounts.find_by_id(order.account)
         if account is None:
             raise AcmeProblem(
                 "accountDoesNotExist", "the ACME account of this order no longer exists: register a new account"
             )
-        domain, *alternative_names = main_name_first(order, order.csr)
+        domain, *alternative_names = sort_common_name_first(order, order.csr)
         params = CertificateParams(
             domain=domain.value,
             san=",".join(name.value for name in alternative_names),
@@ -462,38 +488,40 @@ class Fulfilment:
             profile=order.profile,
             days=order.days,
         )
-        token = self._ordering.rights(account, Scope.CREATE)
-        return await self._client_orders.order(
+        token = self._order_service.require_authorized_token(account, Scope.CREATE)
+        return await self._client_orders.issue_for_client(
             token,
             params,
             account=account.id,
             order=order.id,
             client=order.client,
-            replaces=serial_in(order.replaces),
+            replaces=extract_serial_from_ari_id(order.replaces),
             not_after=order.not_after,
         )
 
-    async def _check_place(self, order: AcmeOrder) -> None:
+    async def _raise_if_superseded(self, order: AcmeOrder) -> None:
         """Raise AcmeProblem if an order needs no further attempt, because its client has placed a later order.
 
         A client that still polls this order is another host with the same account, which needs its own certificate.
         """
-        if self._orders.is_outdated(order) and not await self._orders.is_awaited(order.id, _ABSENCE):
+        if self._orders.is_superseded(order) and not await self._orders.wait_for_client(
+            order.id, _CLIENT_POLL_TIMEOUT_SECONDS
+        ):
             raise AcmeProblem(
                 "orderNotReady",
                 "this order was superseded by a newer order of the same account for the same names: use the newer "
                 "order",
             )
 
-    async def _end_of_other_work(self, order: AcmeOrder) -> None:
+    async def _wait_for_concurrent_operation(self, order: AcmeOrder) -> None:
         """Wait for the operation that is running on an order's certificate.
 
         That operation reports its own errors. They are raised here only if no client is waiting for the order.
         """
         try:
-            await self._client_orders.certificates.outcome(CertificateId.from_key(order.certificate))
+            await self._client_orders.certificates.wait_for_order(CertificateId.from_key(order.certificate))
         except AcmeManagerError as error:
-            if self._orders.is_lost(order.id):
+            if self._orders.has_lost_client(order.id):
                 raise
             _log.debug(
                 "a concurrent operation on the certificate failed; the ACME client's order continues",
@@ -502,45 +530,45 @@ class Fulfilment:
             )
 
 
-def ended() -> AcmeProblem:
+def build_account_deactivated_problem() -> AcmeProblem:
     """Return the ACME problem for a request with a deactivated account (RFC 8555 section 7.3.6)."""
-    return AcmeProblem("unauthorized", f"this account was deactivated: {REGISTER_AGAIN}", status=401)
+    return AcmeProblem("unauthorized", f"this account was deactivated: {REGISTER_AGAIN_HINT}", status=401)
 
 
-def read_identifiers(wanted: object) -> Sequence[Identifier]:
+def parse_order_identifiers(raw_identifiers: object) -> Sequence[Identifier]:
     """Parse the identifiers of a new order, and drop duplicates. Raises AcmeProblem."""
-    if not isinstance(wanted, list) or not wanted:
+    if not isinstance(raw_identifiers, list) or not raw_identifiers:
         raise AcmeProblem("malformed", "'identifiers' must list the names to certify")
-    if len(wanted) > MOST_NAMES:
+    if len(raw_identifiers) > MAX_NAMES_PER_ORDER:
         raise AcmeProblem(
             "malformed",
-            f"an order may have at most {MOST_NAMES} names, but this order has {len(wanted)}: split it into several "
-            "certificates",
+            f"an order may have at most {MAX_NAMES_PER_ORDER} names, but this order has {len(raw_identifiers)}: split "
+            "it into several certificates",
         )
-    return list(dict.fromkeys(map(_read_identifier, wanted)))
+    return list(dict.fromkeys(map(_parse_identifier_object, raw_identifiers)))
 
 
-def _read_identifier(one: object) -> Identifier:
-    value = one.get("value") if isinstance(one, Mapping) else None
-    if not isinstance(one, Mapping) or not isinstance(value, str):
+def _parse_identifier_object(raw_identifier: object) -> Identifier:
+    value = raw_identifier.get("value") if isinstance(raw_identifier, Mapping) else None
+    if not isinstance(raw_identifier, Mapping) or not isinstance(value, str):
         raise AcmeProblem("malformed", "an identifier must have a 'type' and a 'value'")
-    if one.get("type") not in {IdentifierType.DNS, IdentifierType.IP}:
+    if raw_identifier.get("type") not in {IdentifierType.DNS, IdentifierType.IP}:
         raise AcmeProblem("unsupportedIdentifier", "identifiers must be of the type 'dns' or 'ip'")
     try:
         identifier = parse_identifier(value)
     except InvalidRequest as error:
         raise AcmeProblem("rejectedIdentifier", str(error).partition(": ")[2] or str(error)) from error
-    if not _is_spelled_right(identifier.value):
+    if not _has_valid_punycode(identifier.value):
         raise AcmeProblem(
             "rejectedIdentifier",
             f"'{value}' has a label that begins with xn-- but is not valid Punycode (RFC 5890): correct the name",
         )
-    if identifier.type != one["type"]:
+    if identifier.type != raw_identifier["type"]:
         raise AcmeProblem("malformed", f"the identifier '{value}' must be sent with the type '{identifier.type}'")
     return identifier
 
 
-def _is_spelled_right(name: str) -> bool:
+def _has_valid_punycode(name: str) -> bool:
     """Return whether all labels that start with `xn--` are valid Punycode."""
     try:
         return all(label[4:].encode().decode("punycode") for label in name.split(".") if label.startswith("xn--"))
@@ -548,30 +576,30 @@ def _is_spelled_right(name: str) -> bool:
         return False
 
 
-def main_name_first(order: AcmeOrder, csr: str) -> tuple[Identifier, ...]:
+def sort_common_name_first(order: AcmeOrder, csr: str) -> tuple[Identifier, ...]:
     """Return an order's names with the common name of its CSR first, if it has one."""
     common_name = parse_csr(csr).common_name.lower()
     names = order.identifiers
     return tuple(sorted(names, key=lambda name: name.value != common_name)) if common_name else names
 
 
-def _csr_text(csr: object) -> str:
+def _convert_csr_to_api_format(csr: object) -> str:
     """Convert the base64url CSR of a finalize request to the text that the API accepts. Raises AcmeProblem."""
-    der = decoded(csr, "'csr'")
+    der = decode_base64url(csr, "'csr'")
     try:
-        read_csr(der)
+        load_der_csr(der)
     except (ValueError, TypeError) as error:
         raise AcmeProblem("badCSR", f"the CSR can't be read: {error}") from error
-    return csr_as_sent(base64.b64encode(der).decode())
+    return normalize_pasted_csr(base64.b64encode(der).decode())
 
 
-def _about(one: Identifier) -> Mapping[str, Any]:
-    identifier = {"type": one.type.value, "value": one.value}
+def _build_rejected_name_subproblem(name: Identifier) -> Mapping[str, Any]:
+    identifier = {"type": name.type.value, "value": name.value}
     message = "the token of this ACME account may not request this name"
-    return {"type": f"{PREFIX}rejectedIdentifier", "detail": message, "identifier": identifier}
+    return {"type": f"{ACME_ERROR_PREFIX}rejectedIdentifier", "detail": message, "identifier": identifier}
 
 
-def _requested_expiry(not_after: object, now: datetime) -> datetime | None:
+def _parse_requested_expiry(not_after: object, now: datetime) -> datetime | None:
     """Return the `notAfter` of an order, or None if it is missing or past: Go clients send the year 1 for none."""
     try:
         requested = datetime.fromisoformat(str(not_after).upper())  # RFC 3339 allows a lower-case t and z
@@ -580,27 +608,29 @@ def _requested_expiry(not_after: object, now: datetime) -> datetime | None:
         return None
 
 
-def _takes_lifetime(config: IssuerConfig, facts: IssuerFacts) -> bool:
+def _ca_accepts_requested_lifetime(config: IssuerConfig, facts: IssuerMetadata) -> bool:
     """Return whether a CA accepts a requested lifetime. For an unknown ACME CA, configured lifetimes imply that."""
-    accepts_lifetime = known_ca(facts.caa_identities).takes_lifetime
+    accepts_lifetime = get_ca_capabilities(facts.caa_identities).takes_lifetime
     if accepts_lifetime is not None:
         return accepts_lifetime
     return config.type == VAULT_PKI or bool(config.default_days or config.max_days)
 
 
-def _lifetime_of_order(wanted: Mapping[str, Any], config: IssuerConfig, facts: IssuerFacts, now: datetime) -> _Lifetime:
-    requested = _requested_expiry(wanted.get("notAfter"), now)
-    if requested is None or not _takes_lifetime(config, facts):
-        return _Lifetime()
+def _compute_order_lifetime(
+    payload: Mapping[str, Any], config: IssuerConfig, facts: IssuerMetadata, now: datetime
+) -> _OrderLifetime:
+    requested = _parse_requested_expiry(payload.get("notAfter"), now)
+    if requested is None or not _ca_accepts_requested_lifetime(config, facts):
+        return _OrderLifetime()
     latest_expiry = now + timedelta(days=min(config.max_days or MAX_LIFETIME_DAYS, MAX_LIFETIME_DAYS))
-    return _Lifetime(
+    return _OrderLifetime(
         days=max(1, round((requested - now) / timedelta(days=1))),
-        not_after=milliseconds(requested),
-        granted_not_after=milliseconds(min(requested, latest_expiry)),
+        not_after=to_unix_milliseconds(requested),
+        granted_not_after=to_unix_milliseconds(min(requested, latest_expiry)),
     )
 
 
-def _text(record: Mapping[str, Any], name: str) -> str:
+def _get_optional_string(payload: Mapping[str, Any], name: str) -> str:
     """Return an optional string field, or an empty string: some clients send empty or null values."""
-    value = record.get(name)
+    value = payload.get(name)
     return value if isinstance(value, str) else ""

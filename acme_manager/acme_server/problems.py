@@ -9,15 +9,15 @@ from typing import Any
 import msgspec
 
 from acme_manager import errors
-from acme_manager.domain.sizes import shortened
-from acme_manager.errors import AcmeManagerError, Rejected
+from acme_manager.domain.sizes import truncate_text
+from acme_manager.errors import AcmeManagerError, InputRejected
 
-PREFIX = "urn:ietf:params:acme:error:"
-HOW = "see /acme/manual/acme-server.md on this server"
-REGISTER_AGAIN = f"delete the ACME client's saved account and register again; {HOW}"
-_LONGEST = 300  # clients display the detail in one line
-_MOST = 100
-_STATUS = {
+ACME_ERROR_PREFIX = "urn:ietf:params:acme:error:"
+MANUAL_HINT = "see /acme/manual/acme-server.md on this server"
+REGISTER_AGAIN_HINT = f"delete the ACME client's saved account and register again; {MANUAL_HINT}"
+_MAX_DETAIL_LENGTH = 300  # clients display the detail in one line
+_MAX_SUBPROBLEMS = 100
+_HTTP_STATUS_BY_TYPE = {
     "caa": 403,
     "externalAccountRequired": 403,
     "orderNotReady": 403,
@@ -28,11 +28,11 @@ _STATUS = {
 }
 """The HTTP statuses of the error types that are not answered with 400."""
 
-_OF_THE_CA = {"badCSR", "caa", "dns", "invalidProfile", "rejectedIdentifier", "unsupportedIdentifier"}
+_PASS_THROUGH_CA_ERROR_TYPES = {"badCSR", "caa", "dns", "invalidProfile", "rejectedIdentifier", "unsupportedIdentifier"}
 """Error types from the CA that mean the same for the client's order as for this server's order at the CA."""
 
 
-class AcmeProblem(Rejected):
+class AcmeProblem(InputRejected):
     """An error to return to an ACME client.
 
     `type` is the last part of an ACME error type. `retry_after` is in seconds; 0 means no Retry-After header. `members`
@@ -55,14 +55,14 @@ class AcmeProblem(Rejected):
         super().__init__(detail)
         self.type = type
         self.detail = detail
-        self.status = status or _STATUS.get(type, 400)
+        self.status = status or _HTTP_STATUS_BY_TYPE.get(type, 400)
         self.retry_after = retry_after
         self.subproblems = tuple(subproblems)
         self.headers = dict(headers or {})
         self.members = dict(members or {})
 
 
-class Refusal(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class StoredAcmeProblem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An ACME problem in the form that a failed order stores."""
 
     type: str
@@ -71,41 +71,45 @@ class Refusal(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     subproblems: tuple[dict[str, Any], ...] = ()
 
     @classmethod
-    def of(cls, problem: AcmeProblem) -> Refusal:
+    def from_problem(cls, problem: AcmeProblem) -> StoredAcmeProblem:
         """Convert an AcmeProblem to its stored form, with limits on the detail and the subproblems."""
         return cls(
-            type=PREFIX + problem.type,
-            detail=plain(problem.detail),
+            type=ACME_ERROR_PREFIX + problem.type,
+            detail=to_short_ascii_line(problem.detail),
             status=problem.status,
-            subproblems=tuple(dict(subproblem) for subproblem in problem.subproblems[:_MOST]),
+            subproblems=tuple(dict(subproblem) for subproblem in problem.subproblems[:_MAX_SUBPROBLEMS]),
         )
 
-    def final(self) -> AcmeProblem:
+    def to_non_retryable_problem(self) -> AcmeProblem:
         """Return the problem for the client that sent the CSR, with a status that clients don't retry.
 
         Another attempt needs a new order, but many clients repeat a request after a status of 429 or 5xx.
         """
         status = self.status if self.status < 500 and self.status != 429 else 403
-        return AcmeProblem(self.type.removeprefix(PREFIX), self.detail, status=status, subproblems=self.subproblems)
+        return AcmeProblem(
+            self.type.removeprefix(ACME_ERROR_PREFIX), self.detail, status=status, subproblems=self.subproblems
+        )
 
 
-def plain(text: str) -> str:
+def to_short_ascii_line(text: str) -> str:
     """Return a text as one line of ASCII with a limited length: some clients can't display anything else."""
-    ascii_text = unicodedata.normalize("NFKD", text.translate(_PUNCTUATION)).encode("ascii", "ignore").decode()
-    return shortened(" ".join(ascii_text.split()), _LONGEST).replace("…", "...")
+    ascii_text = unicodedata.normalize("NFKD", text.translate(_ASCII_PUNCTUATION)).encode("ascii", "ignore").decode()
+    return truncate_text(" ".join(ascii_text.split()), _MAX_DETAIL_LENGTH).replace("…", "...")
 
 
-_PUNCTUATION = str.maketrans({"\u2018": "'", "\u2019": "'", "\u201c": '"', "\u201d": '"', "\u2013": "-", "\u2014": "-"})
+_ASCII_PUNCTUATION = str.maketrans(
+    {"\u2018": "'", "\u2019": "'", "\u201c": '"', "\u201d": '"', "\u2013": "-", "\u2014": "-"}
+)
 
 
-_TYPES: Mapping[type[AcmeManagerError], tuple[str, int]] = {
+_TYPE_AND_STATUS_BY_ERROR: Mapping[type[AcmeManagerError], tuple[str, int]] = {
     errors.NameNotAllowed: ("rejectedIdentifier", 403),
-    errors.OrderRefused: ("rejectedIdentifier", 403),
+    errors.OrderRejectedByHook: ("rejectedIdentifier", 403),
     errors.InvalidRequest: ("malformed", 400),
     errors.RateLimited: ("rateLimited", 429),
     errors.IssuerRateLimited: ("rateLimited", 429),
     errors.ChallengeFailed: ("dns", 400),
-    errors.Denied: ("unauthorized", 403),
+    errors.AccessDenied: ("unauthorized", 403),
     errors.NotFound: ("malformed", 404),
     errors.Conflict: ("serverInternal", 503),
     errors.Unavailable: ("serverInternal", 503),
@@ -113,11 +117,11 @@ _TYPES: Mapping[type[AcmeManagerError], tuple[str, int]] = {
 """The ACME type and HTTP status of each error class. The first match wins; any other error is an internal error."""
 
 
-def problem_of(error: AcmeManagerError) -> AcmeProblem:
+def to_acme_problem(error: AcmeManagerError) -> AcmeProblem:
     """Convert an application error to an ACME problem."""
     if isinstance(error, AcmeProblem):
         return error
-    matches = (entry for error_class, entry in _TYPES.items() if isinstance(error, error_class))
+    matches = (entry for error_class, entry in _TYPE_AND_STATUS_BY_ERROR.items() if isinstance(error, error_class))
     error_type, status = next(matches, ("serverInternal", 500))
     detail = str(error)
     ca_problem = error.problem if isinstance(error, errors.IssuanceFailed) else None
@@ -128,12 +132,12 @@ def problem_of(error: AcmeManagerError) -> AcmeProblem:
             "domain validation between this server and its CA failed, which an administrator of the server has to "
             f"fix: {error}"
         )
-    if ca_problem is not None and ca_problem.code in _OF_THE_CA:
+    if ca_problem is not None and ca_problem.code in _PASS_THROUGH_CA_ERROR_TYPES:
         error_type = ca_problem.code
-        status = _STATUS.get(ca_problem.code, 400)
+        status = _HTTP_STATUS_BY_TYPE.get(ca_problem.code, 400)
     retry_after = error.retry_after or (5.0 if status == 503 else 0.0)
     subproblems = []
     if ca_problem:
-        ca_fields = {"type": ca_problem.type, "detail": shortened(ca_problem.detail, 2 * _LONGEST)}
+        ca_fields = {"type": ca_problem.type, "detail": truncate_text(ca_problem.detail, 2 * _MAX_DETAIL_LENGTH)}
         subproblems.append({name: text for name, text in ca_fields.items() if text})
     return AcmeProblem(error_type, detail, status=status, retry_after=retry_after, subproblems=subproblems)

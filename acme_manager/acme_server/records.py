@@ -8,18 +8,18 @@ from datetime import datetime, timedelta
 
 import msgspec
 
-from acme_manager.acme_server.problems import Refusal
+from acme_manager.acme_server.problems import StoredAcmeProblem
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.keys import csr_content
+from acme_manager.domain.keys import extract_csr_signed_content
 from acme_manager.domain.names import Identifier, parse_identifier
-from acme_manager.domain.renewal_plan import life_of
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.renewal_plan import get_validity_period
+from acme_manager.domain.times import to_unix_milliseconds
 
-READY_FOR = timedelta(days=1)  # for the client to finalize an order
-KEPT_FOR = timedelta(days=7)
+READY_ORDER_RETENTION = timedelta(days=1)  # for the client to finalize an order
+FINALIZED_ORDER_RETENTION = timedelta(days=7)
 
 
-class AccountStatus(enum.StrEnum):
+class AcmeAccountStatus(enum.StrEnum):
     """The status of an ACME client's account (RFC 8555 section 7.1.6)."""
 
     VALID = "valid"
@@ -36,14 +36,14 @@ class AcmeAccount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     key: str  # a JWK, as jws.canonicalize_jwk returns it
     token: str = ""  # ID; empty until an administrator has approved the account
     owner: str = ""  # the token's username
-    status: AccountStatus = AccountStatus.VALID
+    status: AcmeAccountStatus = AcmeAccountStatus.VALID
     contact: tuple[str, ...] = ()
     client: str = ""  # the User-Agent at registration
     created_at: int = 0  # Unix milliseconds
     ended_at: int = 0  # when its deactivation or the loss of its token was noticed; 0: still active
 
 
-class OrderStatus(enum.StrEnum):
+class AcmeOrderStatus(enum.StrEnum):
     """The status of a client's order. It is never `pending`, since all names that a token allows are authorized."""
 
     READY = "ready"
@@ -73,7 +73,7 @@ class AcmeOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     # The CA gets no CSR until a node reports that the client is waiting; see AcmeOrderTable.has_lost_client.
     kept_back: bool = False
     serial: str = ""  # of the certificate, in hex
-    error: Refusal | None = None
+    error: StoredAcmeProblem | None = None
 
     @property
     def identifiers(self) -> tuple[Identifier, ...]:
@@ -81,7 +81,7 @@ class AcmeOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return tuple(map(parse_identifier, self.names))
 
     @property
-    def shows_errors(self) -> bool:
+    def client_shows_order_errors(self) -> bool:
         """Whether the client displays the `error` field of an order, and not only error responses."""
         return not self.client.startswith(("CertbotACMEClient/", "cert-manager"))
 
@@ -89,22 +89,22 @@ class AcmeOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def expires_at(self) -> int:
         """When the order is deleted, in Unix milliseconds."""
         if self.finalized_at:
-            return self.finalized_at + int(KEPT_FOR.total_seconds() * 1000)
-        return self.created_at + int(READY_FOR.total_seconds() * 1000)
+            return self.finalized_at + int(FINALIZED_ORDER_RETENTION.total_seconds() * 1000)
+        return self.created_at + int(READY_ORDER_RETENTION.total_seconds() * 1000)
 
     @property
-    def status(self) -> OrderStatus:
+    def status(self) -> AcmeOrderStatus:
         """The order's status. An order expires only by deletion, so a clock that is briefly ahead can't expire it."""
         if self.error is not None:
-            return OrderStatus.INVALID
+            return AcmeOrderStatus.INVALID
         if self.serial:
-            return OrderStatus.VALID
-        return OrderStatus.PROCESSING if self.finalized_at else OrderStatus.READY
+            return AcmeOrderStatus.VALID
+        return AcmeOrderStatus.PROCESSING if self.finalized_at else AcmeOrderStatus.READY
 
 
-def order_of(certificate: Certificate, now: datetime) -> AcmeOrder:
+def reconstruct_order_from_certificate(certificate: Certificate, now: datetime) -> AcmeOrder:
     """Rebuild the order that a certificate was or will be issued for: storage has no other record of the order."""
-    timestamp = certificate.issued_at or milliseconds(now)
+    timestamp = certificate.issued_at or to_unix_milliseconds(now)
     return AcmeOrder(
         id=certificate.acme_order,
         account=certificate.acme_account,
@@ -114,22 +114,22 @@ def order_of(certificate: Certificate, now: datetime) -> AcmeOrder:
         profile=certificate.profile,
         days=certificate.days,
         not_after=certificate.acme_not_after,
-        granted_not_after=expiry_of(certificate) if certificate.acme_not_after else 0,
+        granted_not_after=get_expiry_milliseconds(certificate) if certificate.acme_not_after else 0,
         client=certificate.acme_client,
         created_at=timestamp,
         finalized_at=timestamp,
         csr="" if certificate.serial else certificate.csr,
-        content=content_of(certificate.csr),
+        content=hash_csr_content(certificate.csr),
         serial=certificate.serial,
     )
 
 
-def expiry_of(certificate: Certificate) -> int:
+def get_expiry_milliseconds(certificate: Certificate) -> int:
     """Return when a certificate expires, in Unix milliseconds; 0 if it has not been issued."""
-    validity = life_of(certificate)
-    return milliseconds(validity.end) if validity else 0
+    validity = get_validity_period(certificate)
+    return to_unix_milliseconds(validity.end) if validity else 0
 
 
-def content_of(csr: str) -> str:
+def hash_csr_content(csr: str) -> str:
     """Return a hash of the content that a CSR requests. Raises InvalidRequest."""
-    return hashlib.sha256(csr_content(csr).encode()).hexdigest()
+    return hashlib.sha256(extract_csr_signed_content(csr).encode()).hexdigest()

@@ -6,39 +6,47 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.acme_server.accounts import PendingAccount, why_without_rights
-from acme_manager.acme_server.jws import check_mac, check_signature, open_inner, read_key, thumbprint
-from acme_manager.acme_server.middleware import Signed, read_payload
-from acme_manager.acme_server.ordering import ended
-from acme_manager.acme_server.problems import HOW, REGISTER_AGAIN, AcmeProblem
-from acme_manager.acme_server.records import AccountStatus, AcmeAccount
+from acme_manager.acme_server.accounts import PendingAccount, build_not_approved_problem
+from acme_manager.acme_server.jws import (
+    canonicalize_jwk,
+    compute_jwk_thumbprint,
+    parse_inner_jws,
+    verify_eab_mac,
+    verify_jws_signature,
+)
+from acme_manager.acme_server.middleware import VerifiedAcmeRequest, parse_jws_payload
+from acme_manager.acme_server.ordering import build_account_deactivated_problem
+from acme_manager.acme_server.problems import MANUAL_HINT, REGISTER_AGAIN_HINT, AcmeProblem
+from acme_manager.acme_server.records import AcmeAccount, AcmeAccountStatus
 from acme_manager.acme_server.server import AcmeServer
-from acme_manager.api.responses import filled
-from acme_manager.domain.sizes import shortened
-from acme_manager.domain.times import milliseconds
+from acme_manager.api.responses import build_struct_from_attributes
+from acme_manager.domain.sizes import truncate_text
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.token import Token
 from acme_manager.errors import InvalidRequest, TokenNotFound
 
-_MOST_CONTACTS = 10
-_LONGEST = 300
-_WRONG_KEY = (
+_MAX_CONTACTS = 10
+_MAX_TEXT_LENGTH = 300
+_INVALID_EAB_MESSAGE = (
     "the EAB credentials are wrong, or their token was revoked or replaced: get new EAB credentials from the Tokens "
     "page or an administrator"
 )
 
 
 @attrs.frozen(eq=False, repr=False)
-class AccountActions:
+class AcmeAccountActions:
     """Handles the requests that register, approve or change the account of an ACME client."""
 
     server: AcmeServer
 
-    async def register(self, request: Signed, client: str, source: tuple[str, str]) -> tuple[AcmeAccount, bool]:
+    async def register_account(
+        self, request: VerifiedAcmeRequest, user_agent: str, source: tuple[str, str]
+    ) -> tuple[AcmeAccount, bool]:
         """Return the account of the request's key, and whether it was created. Raises AcmeProblem, RateLimited.
 
         `source` is the client's IP address, and the address that a proxy reports.
         """
-        payload = request.wanted
+        payload = request.required_payload
         accounts = self.server.accounts
         if request.account is not None:
             raise AcmeProblem(
@@ -46,137 +54,143 @@ class AccountActions:
                 "a newAccount request must be signed with the new account key: use 'jwk' instead of 'kid' in the "
                 "protected header",
             )
-        existing = await accounts.with_key(request.key)
+        existing = await accounts.find_by_key(request.key)
         binding = payload.get("externalAccountBinding")
         if existing is not None:
-            token = await self._bound_to(binding, request) if binding else None
-            return await self._again(existing, token), False
+            token = await self._verify_external_account_binding(binding, request) if binding else None
+            return await self._reregister_account(existing, token), False
         if payload.get("onlyReturnExisting") is True:
             raise AcmeProblem("accountDoesNotExist", "no ACME account exists for this key: register a new account")
         account = AcmeAccount(
-            id=thumbprint(request.key),
+            id=compute_jwk_thumbprint(request.key),
             key=request.key,
-            contact=read_contact(payload.get("contact")),
-            client=shortened(client, _LONGEST),
-            created_at=milliseconds(self.server.clock.now()),
+            contact=parse_contacts(payload.get("contact")),
+            client=truncate_text(user_agent, _MAX_TEXT_LENGTH),
+            created_at=to_unix_milliseconds(self.server.clock.now()),
         )
         if not binding and self.server.config.approval:
             account_fields = msgspec.structs.asdict(account)
             address, forwarded_for = source
             pending = PendingAccount(**account_fields, address=address, forwarded_for=forwarded_for)
-            accounts.pending.add(pending)
+            accounts.pending.add_account(pending)
             return pending, True
         if not binding:
             message = (
                 "this server requires External Account Binding: configure the client with an EAB key ID and HMAC key; "
-                f"{HOW}"
+                f"{MANUAL_HINT}"
             )
             raise AcmeProblem("externalAccountRequired", message)
-        return await self._create(account, await self._bound_to(binding, request)), True
+        return await self._create_bound_account(
+            account, await self._verify_external_account_binding(binding, request)
+        ), True
 
-    async def _again(self, known: AcmeAccount, token: Token | None) -> AcmeAccount:
+    async def _reregister_account(self, account: AcmeAccount, token: Token | None) -> AcmeAccount:
         """Return the account of a client that registers again, bound to `token` if given. Raises AcmeProblem."""
-        if known.status is not AccountStatus.VALID:
-            raise ended()
-        if token is not None and not known.token:
-            return await self.approve(known.id, token)
-        if isinstance(known, PendingAccount) and known.refused_at:
-            raise why_without_rights(known)
-        if token is None or token.id == known.token:
-            return known
-        if token.username != known.owner:
+        if account.status is not AcmeAccountStatus.VALID:
+            raise build_account_deactivated_problem()
+        if token is not None and not account.token:
+            return await self.approve_account(account.id, token)
+        if isinstance(account, PendingAccount) and account.refused_at:
+            raise build_not_approved_problem(account)
+        if token is None or token.id == account.token:
+            return account
+        if token.username != account.owner:
             raise AcmeProblem(
                 "unauthorized",
-                f"the EAB credentials belong to a different owner than this existing account: {REGISTER_AGAIN}",
+                f"the EAB credentials belong to a different owner than this existing account: {REGISTER_AGAIN_HINT}",
             )
-        return await self.server.accounts.change(known, token=token.id, ended_at=0)  # the token was replaced
+        return await self.server.accounts.update_account(account, token=token.id, ended_at=0)  # the token was replaced
 
-    async def approve(self, id: str, token: Token) -> AcmeAccount:
+    async def approve_account(self, account_id: str, token: Token) -> AcmeAccount:
         """Give a pending account a token's permissions. Raises NotFound, AcmeProblem, RateLimited, StaleVersion."""
         pending = self.server.accounts.pending
-        bound_account = await self._create(filled(AcmeAccount, pending.find(id)), token)
-        pending.remove(id)
+        bound_account = await self._create_bound_account(
+            build_struct_from_attributes(AcmeAccount, pending.require_account(account_id)), token
+        )
+        pending.remove(account_id)
         return bound_account
 
-    async def _create(self, account: AcmeAccount, token: Token) -> AcmeAccount:
+    async def _create_bound_account(self, account: AcmeAccount, token: Token) -> AcmeAccount:
         bound_account = replace(account, token=token.id, owner=token.username)
-        self.server.ordering.rights(bound_account)
-        await self.server.accounts.create(bound_account)
+        self.server.order_service.require_authorized_token(bound_account)
+        await self.server.accounts.create_account(bound_account)
         return bound_account
 
-    async def _bound_to(self, binding: object, request: Signed) -> Token:
+    async def _verify_external_account_binding(self, binding: object, request: VerifiedAcmeRequest) -> Token:
         """Return the token whose EAB credentials signed the account key (RFC 8555 section 7.3.4).
 
         Raises AcmeProblem.
         """
-        envelope = open_inner(binding, "the external account binding")
-        if envelope.text("url") != request.url:
+        envelope = parse_inner_jws(binding, "the external account binding")
+        if envelope.get_header_string("url") != request.url:
             raise AcmeProblem(
                 "malformed", "the 'url' of the external account binding must be the same as the 'url' of the request"
             )
         try:
-            token = self.server.ordering.services.tokens.get(envelope.text("kid"))
-            credentials = await self.server.master.key_of(token)
+            token = self.server.order_service.services.tokens.get_token(envelope.get_header_string("kid"))
+            credentials = await self.server.master_secret.get_eab_credentials(token)
         except (TokenNotFound, InvalidRequest) as error:
-            raise AcmeProblem("unauthorized", _WRONG_KEY) from error
-        payload = read_payload(check_mac(envelope, credentials.secret, _WRONG_KEY))
-        if read_key(payload, "the key in the external account binding") != request.key:
+            raise AcmeProblem("unauthorized", _INVALID_EAB_MESSAGE) from error
+        payload = parse_jws_payload(verify_eab_mac(envelope, credentials.secret, _INVALID_EAB_MESSAGE))
+        if canonicalize_jwk(payload, "the key in the external account binding") != request.key:
             raise AcmeProblem(
                 "malformed", "the external account binding must contain the same account key that signs the request"
             )
         return token
 
-    async def change(self, request: Signed) -> AcmeAccount:
+    async def update_account(self, request: VerifiedAcmeRequest) -> AcmeAccount:
         """Change the contacts of an account, or deactivate it. Raises AcmeProblem."""
-        account = _approved(request.sender)
-        payload = request.wanted
-        if payload.get("status") == AccountStatus.DEACTIVATED:
-            return await self.server.accounts.change(account, status=AccountStatus.DEACTIVATED)
+        account = _require_approved(request.required_account)
+        payload = request.required_payload
+        if payload.get("status") == AcmeAccountStatus.DEACTIVATED:
+            return await self.server.accounts.update_account(account, status=AcmeAccountStatus.DEACTIVATED)
         if "contact" in payload:
-            return await self.server.accounts.change(account, contact=read_contact(payload["contact"]))
+            return await self.server.accounts.update_account(account, contact=parse_contacts(payload["contact"]))
         return account
 
-    async def change_key(self, request: Signed) -> AcmeAccount:
+    async def rotate_account_key(self, request: VerifiedAcmeRequest) -> AcmeAccount:
         """Verify a key change request, and replace the account's key (RFC 8555 section 7.3.5). Raises AcmeProblem."""
-        account = _approved(request.sender)
-        inner = open_inner(request.wanted, "the inner JWS of the key change")
-        new_key = read_key(inner.header.get("jwk"))
-        inner_payload = read_payload(check_signature(inner, new_key)) or {}
+        account = _require_approved(request.required_account)
+        inner = parse_inner_jws(request.required_payload, "the inner JWS of the key change")
+        new_key = canonicalize_jwk(inner.header.get("jwk"))
+        inner_payload = parse_jws_payload(verify_jws_signature(inner, new_key)) or {}
         account_url = str(inner_payload.get("account"))
-        urls_match = inner.text("url") == request.url and account_url.endswith(f"/acme/account/{account.id}")
-        if not urls_match or read_key(inner_payload.get("oldKey"), "'oldKey'") != account.key:
+        urls_match = inner.get_header_string("url") == request.url and account_url.endswith(
+            f"/acme/account/{account.id}"
+        )
+        if not urls_match or canonicalize_jwk(inner_payload.get("oldKey"), "'oldKey'") != account.key:
             raise AcmeProblem(
                 "malformed",
                 "the inner JWS of the key change must have the request's 'url', this account's URL as 'account', and "
                 "its current key as 'oldKey'",
             )
-        other_account = await self.server.accounts.with_key(new_key)
+        other_account = await self.server.accounts.find_by_key(new_key)
         if other_account is not None and other_account.id != account.id:
-            account_url = self.server.url("account", other_account.id)
+            account_url = self.server.build_url("account", other_account.id)
             raise AcmeProblem(
                 "malformed",
                 "another account already uses the new key: generate a different key",
                 status=409,
                 headers={"Location": account_url},
             )
-        return await self.server.accounts.change_key(account, new_key)
+        return await self.server.accounts.rotate_account_key(account, new_key)
 
 
-def _approved(account: AcmeAccount) -> AcmeAccount:
+def _require_approved(account: AcmeAccount) -> AcmeAccount:
     """Return the account. Raises AcmeProblem for a pending account, which is not in storage."""
     if not account.token:
-        raise why_without_rights(account)
+        raise build_not_approved_problem(account)
     return account
 
 
-def read_contact(wanted: object) -> tuple[str, ...]:
+def parse_contacts(value: object) -> tuple[str, ...]:
     """Validate an account's `contact` field. Contacts are stored but never used. Raises AcmeProblem."""
-    if wanted is None:
+    if value is None:
         return ()
-    if not isinstance(wanted, list) or not all(
-        isinstance(contact, str) and len(contact) <= _LONGEST for contact in wanted
+    if not isinstance(value, list) or not all(
+        isinstance(contact, str) and len(contact) <= _MAX_TEXT_LENGTH for contact in value
     ):
         raise AcmeProblem("invalidContact", "'contact' must be a list of URLs like mailto:admin@example.com")
-    if len(wanted) > _MOST_CONTACTS:
-        raise AcmeProblem("invalidContact", f"an account may have at most {_MOST_CONTACTS} contacts: remove some")
-    return tuple(wanted)
+    if len(value) > _MAX_CONTACTS:
+        raise AcmeProblem("invalidContact", f"an account may have at most {_MAX_CONTACTS} contacts: remove some")
+    return tuple(value)

@@ -13,45 +13,52 @@ import msgspec
 import trio
 from quart import Blueprint, Response, abort, current_app
 
-from acme_manager.acme_server.jws import open_envelope
-from acme_manager.acme_server.lineage import authority_in, has_id, serial_in
+from acme_manager.acme_server.jws import parse_jws
+from acme_manager.acme_server.lineage import extract_authority_key_id, extract_serial_from_ari_id, leaf_matches_ari_id
 from acme_manager.acme_server.middleware import (
-    LEADERLESS,
-    Signed,
-    actor_of,
-    answered,
-    json_answer,
-    on_leader,
-    server,
-    signed,
+    LEADER_WAIT_SECONDS,
+    VerifiedAcmeRequest,
+    as_acme_endpoint,
+    build_json_response,
+    current_acme_server,
+    format_audit_actor,
+    require_signature,
+    run_on_leader_with_retries,
 )
 from acme_manager.acme_server.problems import AcmeProblem
-from acme_manager.acme_server.records import AcmeAccount, AcmeOrder, OrderStatus
-from acme_manager.acme_server.registration import AccountActions
+from acme_manager.acme_server.records import AcmeAccount, AcmeOrder, AcmeOrderStatus
+from acme_manager.acme_server.registration import AcmeAccountActions
 from acme_manager.acme_server.server import AcmeServer
 from acme_manager.api.forward import serve_on_leader
-from acme_manager.api.middleware import recorded_as
-from acme_manager.api.problems import has_proxy_path
-from acme_manager.api.request import HOP, current_place, current_request, current_source, note_fetch, services
-from acme_manager.build import manual
-from acme_manager.domain.bulk_operation import UNTOUCHED, Demands
+from acme_manager.api.middleware import with_audit_action
+from acme_manager.api.problems import has_unstripped_proxy_prefix
+from acme_manager.api.request import (
+    HOP_HEADER,
+    current_request,
+    current_services,
+    describe_client_address,
+    get_throttling_source,
+    record_certificate_fetch,
+)
+from acme_manager.build import locate_manual_page
+from acme_manager.domain.bulk_operation import NO_REQUIREMENTS, BulkOperationRequirements
 from acme_manager.domain.certificate import CertificateId, StoredCertificate
-from acme_manager.domain.encoding import b64, from_json
-from acme_manager.domain.issued import with_serial
+from acme_manager.domain.encoding import encode_base64url, parse_json_or_none
+from acme_manager.domain.issued import get_metadata_for_serial
 from acme_manager.domain.names import Identifier, IdentifierType
-from acme_manager.domain.renewal_plan import NOTHING_KNOWN, RenewalPlan, RenewalState
-from acme_manager.domain.times import from_milliseconds, rfc3339
+from acme_manager.domain.renewal_plan import EMPTY_RENEWAL_STATE, RenewalPlan, RenewalState
+from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
 from acme_manager.errors import CertificateNotFound
-from acme_manager.ports.issuance import IssuerFacts
-from acme_manager.services.activity.fetches import program_of
-from acme_manager.util.concurrency import arrives
+from acme_manager.ports.issuance import IssuerMetadata
+from acme_manager.services.activity.fetches import product_from_user_agent
+from acme_manager.util.concurrency import wait_for_condition
 
 routes = Blueprint("acme", __name__, url_prefix="/acme")
 
-_AGAIN = "5"  # some clients poll an order only five times
-_LAG = 2.0  # for an order, or its certificate, to reach every node
-_GLANCE = 0.5
-_INFO_AGAIN = "3600"
+_ORDER_RETRY_AFTER_SECONDS = "5"  # some clients poll an order only five times
+_REPLICATION_TIMEOUT_SECONDS = 2.0  # for an order, or its certificate, to reach every node
+_LEADER_POLL_SECONDS = 0.5
+_ARI_RETRY_AFTER_SECONDS = "3600"
 
 
 # --- resources that need no signature --------------------------------------------------------------------------------
@@ -59,89 +66,91 @@ _INFO_AGAIN = "3600"
 
 @routes.post("/directory")
 @routes.post("/<issuer>/directory")
-@answered
-@signed
-async def read_directory(_request: Signed, issuer: str = "") -> Response:
+@as_acme_endpoint
+@require_signature
+async def get_directory_signed(_request: VerifiedAcmeRequest, issuer: str = "") -> Response:
     """Return the directory to clients that sign all their requests (RFC 8555 section 6.3)."""
-    return await _directory(issuer)
+    return await _build_directory_response(issuer)
 
 
 @routes.get("/directory")
 @routes.get("/<issuer>/directory")
-@answered
-async def directory(issuer: str = "") -> Response:
+@as_acme_endpoint
+async def get_directory(issuer: str = "") -> Response:
     """Return the ACME directory, which lists the URLs of all resources."""
-    return await _directory(issuer)
+    return await _build_directory_response(issuer)
 
 
-async def _directory(issuer: str) -> Response:
-    acme = server()
-    facts = await acme.ordering.facts(_issuer(issuer))
-    return json_answer(directory_of(acme, issuer, facts))
+async def _build_directory_response(issuer: str) -> Response:
+    acme = current_acme_server()
+    facts = await acme.order_service.get_ca_metadata(_resolve_issuer_name(issuer))
+    return build_json_response(build_directory_object(acme, issuer, facts))
 
 
 @routes.route("/new-nonce", methods=["GET", "HEAD"])
-@answered
-async def new_nonce() -> Response:
+@as_acme_endpoint
+async def get_new_nonce() -> Response:
     """Return an empty response. The middleware adds a nonce to every response."""
-    server()
+    current_acme_server()
     return Response(b"", 200 if current_request().method == "HEAD" else 204)
 
 
 @routes.post("/new-nonce")
-@answered
-@signed
-async def read_nonce(_request: Signed) -> Response:
+@as_acme_endpoint
+@require_signature
+async def get_new_nonce_signed(_request: VerifiedAcmeRequest) -> Response:
     """Return a nonce to clients that sign all their requests."""
     return Response(b"", 204)
 
 
 @routes.get("/renewal-info/<certificate_id>")
-@answered
-async def renewal_info(certificate_id: str) -> Response:
+@as_acme_endpoint
+async def get_renewal_info(certificate_id: str) -> Response:
     """Return when to renew a certificate (RFC 9773)."""
-    state = server().serials.state
-    now = services().clock.now()
+    state = current_acme_server().serials.state
+    now = current_services().clock.now()
     state.require_loaded()
-    serial = serial_in(certificate_id)
+    serial = extract_serial_from_ari_id(certificate_id)
     document = None
-    record = await server().serials.find_exactly(certificate_id)
-    if services().certificates.was_revoked_under(authority_in(certificate_id), serial):
-        document = renewal_at_once(now)
+    record = await current_acme_server().serials.find_by_ari_id_strictly(certificate_id)
+    if current_services().certificates.was_revoked_by_authority(extract_authority_key_id(certificate_id), serial):
+        document = build_immediate_renewal_info(now)
     elif record is not None:
-        certificate = with_serial(record, serial)  # the installed version, even if a newer one exists
-        plan = services().plans.plan(certificate, now)
-        renewal_state = state.renewal(certificate)
-        document = info_of(plan, renewal_state, state.demands_on(certificate), now)
+        certificate = get_metadata_for_serial(record, serial)  # the installed version, even if a newer one exists
+        plan = current_services().plans.plan_renewal(certificate, now)
+        renewal_state = state.get_renewal_state(certificate)
+        document = build_renewal_info_object(plan, renewal_state, state.bulk_requirements_for(certificate), now)
     elif serial:
-        return await serve_on_leader(partial(_info_of_deleted, certificate_id))
-    return _renewal_info(document)
+        return await serve_on_leader(partial(_get_renewal_info_of_deleted_certificate, certificate_id))
+    return _build_renewal_info_response(document)
 
 
-async def _info_of_deleted(certificate_id: str) -> Response:
+async def _get_renewal_info_of_deleted_certificate(certificate_id: str) -> Response:
     """Answer for a certificate without a record: the leader knows the deleted certificates that are still valid."""
-    now = services().clock.now()
-    copies = await services().removal.revocations.find(serial_in(certificate_id), ())
-    stored = next((copy.stored for copy in copies if copy.stored and has_id(copy.stored.cert, certificate_id)), None)
+    now = current_services().clock.now()
+    copies = await current_services().removal.revocations.find_by_serial(extract_serial_from_ari_id(certificate_id), ())
+    stored = next(
+        (copy.stored for copy in copies if copy.stored and leaf_matches_ari_id(copy.stored.cert, certificate_id)), None
+    )
     if stored is None:
-        return _renewal_info(None)
-    plan = services().plans.plan(stored.certificate, now)
-    return _renewal_info(info_of(plan, NOTHING_KNOWN, UNTOUCHED, now))
+        return _build_renewal_info_response(None)
+    plan = current_services().plans.plan_renewal(stored.certificate, now)
+    return _build_renewal_info_response(build_renewal_info_object(plan, EMPTY_RENEWAL_STATE, NO_REQUIREMENTS, now))
 
 
-def _renewal_info(found: dict[str, Any] | None) -> Response:
-    if found is None:
+def _build_renewal_info_response(document: dict[str, Any] | None) -> Response:
+    if document is None:
         raise AcmeProblem(
             "malformed",
             "this server has no renewal information (ARI) for this certificate: renew it on the client's own schedule",
             status=404,
         )
-    return json_answer(found, Retry_After=_INFO_AGAIN)
+    return build_json_response(document, Retry_After=_ARI_RETRY_AFTER_SECONDS)
 
 
-def _issuer(name: str) -> str:
-    issuer = name or server().issuer
-    if issuer not in services().issuers.names():
+def _resolve_issuer_name(name: str) -> str:
+    issuer = name or current_acme_server().issuer
+    if issuer not in current_services().issuers.names():
         raise AcmeProblem(
             "malformed",
             f"this server has no issuer '{issuer}': check the issuer name in the client's directory URL",
@@ -151,96 +160,111 @@ def _issuer(name: str) -> str:
 
 
 @routes.get('/manual/<any("acme-server.md", "acme-clients.md"):page>')
-@answered
-async def manual_for_clients(page: str) -> Response:
+@as_acme_endpoint
+async def get_manual_page(page: str) -> Response:
     """Return a manual page as plain text: the user of a client may know no other address of this server."""
-    return Response(manual(f"deployment/{page}").read_bytes(), content_type="text/plain; charset=utf-8")
+    return Response(locate_manual_page(f"deployment/{page}").read_bytes(), content_type="text/plain; charset=utf-8")
 
 
 # --- accounts --------------------------------------------------------------------------------------------------------
 
 
 @routes.post("/new-account")
-@recorded_as("acme_account.create")
-@answered
-@on_leader
-@signed
-async def new_account(request: Signed) -> Response:
+@with_audit_action("acme_account.create")
+@as_acme_endpoint
+@run_on_leader_with_retries
+@require_signature
+async def register_account(request: VerifiedAcmeRequest) -> Response:
     """Register a client's key, or return the existing account with that key."""
-    acme = server()
+    acme = current_acme_server()
     http_request = current_request()
-    source = current_source()
-    account, created = await AccountActions(acme).register(request, http_request.headers.get("User-Agent", ""), source)
+    source = get_throttling_source()
+    account, created = await AcmeAccountActions(acme).register_account(
+        request, http_request.headers.get("User-Agent", ""), source
+    )
     http_request.owner = account.owner
-    http_request.actor = actor_of(account.id)
-    http_request.audited = f"token {account.token}" if account.token else account.id
-    http_request.for_anybody = not account.token
-    http_request.purpose = services().tokens.purpose_of(http_request.audited)
+    http_request.actor = format_audit_actor(account.id)
+    http_request.audit_object = f"token {account.token}" if account.token else account.id
+    http_request.is_open_to_anonymous = not account.token
+    http_request.purpose = current_services().tokens.get_actor_purpose(http_request.audit_object)
     if not created:
-        http_request.action = None
-    document = dict(account_record(acme, account))
-    binding = request.wanted.get("externalAccountBinding")
+        http_request.audit_action = None
+    document = dict(build_account_object(acme, account))
+    binding = request.required_payload.get("externalAccountBinding")
     if binding:  # part of this response only (RFC 8555 section 7.3.4)
         document["externalAccountBinding"] = binding
-    return json_answer(document, 201 if created else 200, Location=acme.url("account", account.id))
+    return build_json_response(document, 201 if created else 200, Location=acme.build_url("account", account.id))
 
 
 @routes.post("/account/<id>")
-@recorded_as("acme_account.update")
-@answered
-async def account(id: str) -> Response:
+@with_audit_action("acme_account.update")
+@as_acme_endpoint
+async def get_or_update_account(id: str) -> Response:
     """Return an account, or update it if the request has a payload."""
-    body = await current_request().content()
-    has_payload = bool(open_envelope(from_json(body)).whole["payload"])
-    handler = _change_account if has_payload else _read_account
+    body = await current_request().read_body_bytes()
+    has_payload = bool(parse_jws(parse_json_or_none(body)).document["payload"])
+    handler = _update_account if has_payload else _read_account
     return await handler(id=id)
 
 
-@signed
-async def _read_account(request: Signed, id: str) -> Response:
-    current_request().action = None
-    return _account_answer(request, id)
+@require_signature
+async def _read_account(request: VerifiedAcmeRequest, id: str) -> Response:
+    current_request().audit_action = None
+    return _build_account_response(request, id)
 
 
-@on_leader
-@signed
-async def _change_account(request: Signed, id: str) -> Response:
-    _account_answer(request, id)  # raises if the URL belongs to another account
-    updated_account = await AccountActions(server()).change(request)
-    return _account_answer(msgspec.structs.replace(request, account=updated_account), id)
+@run_on_leader_with_retries
+@require_signature
+async def _update_account(request: VerifiedAcmeRequest, id: str) -> Response:
+    _build_account_response(request, id)  # raises if the URL belongs to another account
+    updated_account = await AcmeAccountActions(current_acme_server()).update_account(request)
+    return _build_account_response(msgspec.structs.replace(request, account=updated_account), id)
 
 
-def _account_answer(request: Signed, id: str) -> Response:
-    if request.sender.id != id:
+def _build_account_response(request: VerifiedAcmeRequest, account_id: str) -> Response:
+    if request.required_account.id != account_id:
         raise AcmeProblem(
             "unauthorized",
             "this URL belongs to a different ACME account: use the URL of the account that signs the request",
         )
-    return json_answer(account_record(server(), request.sender), Location=server().url("account", id))
+    return build_json_response(
+        build_account_object(current_acme_server(), request.required_account),
+        Location=current_acme_server().build_url("account", account_id),
+    )
 
 
 @routes.post("/account/<id>/orders")
-@answered
-@signed
-async def orders_of_account(request: Signed, id: str) -> Response:
+@as_acme_endpoint
+@require_signature
+async def list_account_orders(request: VerifiedAcmeRequest, id: str) -> Response:
     """Return the URLs of an account's orders from the last few days."""
-    if request.sender.id != id:
+    if request.required_account.id != id:
         raise AcmeProblem(
             "unauthorized",
             "this URL belongs to a different ACME account: use the URL of the account that signs the request",
         )
-    return json_answer({"orders": [server().url("order", order.id) for order in server().orders.of_account(id)]})
+    return build_json_response(
+        {
+            "orders": [
+                current_acme_server().build_url("order", order.id)
+                for order in current_acme_server().orders.list_account_orders(id)
+            ]
+        }
+    )
 
 
 @routes.post("/key-change")
-@recorded_as("acme_account.change_key")
-@answered
-@on_leader
-@signed
-async def change_key(request: Signed) -> Response:
+@with_audit_action("acme_account.change_key")
+@as_acme_endpoint
+@run_on_leader_with_retries
+@require_signature
+async def rotate_account_key(request: VerifiedAcmeRequest) -> Response:
     """Replace an account's key."""
-    account = await AccountActions(server()).change_key(request)
-    return json_answer(account_record(server(), account), Location=server().url("account", account.id))
+    account = await AcmeAccountActions(current_acme_server()).rotate_account_key(request)
+    return build_json_response(
+        build_account_object(current_acme_server(), account),
+        Location=current_acme_server().build_url("account", account.id),
+    )
 
 
 # --- orders ----------------------------------------------------------------------------------------------------------
@@ -248,119 +272,135 @@ async def change_key(request: Signed) -> Response:
 
 @routes.post("/new-order")
 @routes.post("/<issuer>/new-order")
-@recorded_as("acme_order.create")
-@answered
-async def new_order(issuer: str = "") -> Response:
+@with_audit_action("acme_order.create")
+@as_acme_endpoint
+async def create_order(issuer: str = "") -> Response:
     """Create an order. All names that the account's token allows are authorized immediately."""
-    return await _until_known(partial(_new_order, issuer=issuer), OrderStatus.READY)
+    return await _write_order_until_replicated(partial(_create_order_on_leader, issuer=issuer), AcmeOrderStatus.READY)
 
 
-@on_leader
-@signed
-async def _new_order(request: Signed, issuer: str) -> Response:
-    client = program_of(current_request().headers.get("User-Agent", ""))
-    order = await server().ordering.create(
-        request.sender, issuer and _issuer(issuer), request.wanted, client=client, address=current_place()
+@run_on_leader_with_retries
+@require_signature
+async def _create_order_on_leader(request: VerifiedAcmeRequest, issuer: str) -> Response:
+    client = product_from_user_agent(current_request().headers.get("User-Agent", ""))
+    order = await current_acme_server().order_service.create_order(
+        request.required_account,
+        issuer and _resolve_issuer_name(issuer),
+        request.required_payload,
+        client=client,
+        address=describe_client_address(),
     )
-    current_request().audited = order.certificate
-    return _order_answer(order, 201)
+    current_request().audit_object = order.certificate
+    return _build_order_response(order, 201)
 
 
 @routes.post("/order/<id>")
-@answered
-@signed
-async def order(request: Signed, id: str) -> Response:
+@as_acme_endpoint
+@require_signature
+async def get_order(request: VerifiedAcmeRequest, id: str) -> Response:
     """Return an order. If it is processing, wait a limited time for its result."""
-    order = await _order(request, id)
-    return await _ended(order, shows_errors=order.shows_errors)
+    order = await _require_own_order(request, id)
+    return await _respond_when_order_is_processed(order, client_shows_order_errors=order.client_shows_order_errors)
 
 
 @routes.post("/order/<id>/finalize")
-@recorded_as("acme_order.finalize")
-@answered
-async def finalize(id: str) -> Response:
+@with_audit_action("acme_order.finalize")
+@as_acme_endpoint
+async def finalize_order(id: str) -> Response:
     """Accept an order's CSR, and return the order after waiting a limited time for its result."""
-    response = await _until_known(partial(_finalize, id=id), OrderStatus.PROCESSING)
-    order = await server().orders.look_up(id)
-    if response.status_code != 200 or order is None or HOP in current_request().headers:
+    response = await _write_order_until_replicated(
+        partial(_finalize_order_on_leader, id=id), AcmeOrderStatus.PROCESSING
+    )
+    order = await current_acme_server().orders.look_up_order(id)
+    if response.status_code != 200 or order is None or HOP_HEADER in current_request().headers:
         return response
-    return await _ended(order, shows_errors=False)
+    return await _respond_when_order_is_processed(order, client_shows_order_errors=False)
 
 
-@on_leader
-@signed
-async def _finalize(request: Signed, id: str) -> Response:
-    order = await _order(request, id)
-    csr = request.wanted.get("csr")
-    order = await server().ordering.finalize(request.sender, order, csr, address=current_place())
-    current_request().action = None  # the order's creation was already audited
-    return _order_answer(order)
+@run_on_leader_with_retries
+@require_signature
+async def _finalize_order_on_leader(request: VerifiedAcmeRequest, id: str) -> Response:
+    order = await _require_own_order(request, id)
+    csr = request.required_payload.get("csr")
+    order = await current_acme_server().order_service.finalize_order(
+        request.required_account, order, csr, address=describe_client_address()
+    )
+    current_request().audit_action = None  # the order's creation was already audited
+    return _build_order_response(order)
 
 
-async def _until_known(write: Callable[[], Awaitable[Response]], status: OrderStatus) -> Response:
+async def _write_order_until_replicated(write: Callable[[], Awaitable[Response]], status: AcmeOrderStatus) -> Response:
     """Have the leader move an order to `status`, and return its response once this node has that change too.
 
     A leader may die after its response, but before any other node has the order. The next leader then has to repeat the
     write.
     """
-    cluster = services().cluster
-    orders = server().orders
-    deadline = trio.current_time() + LEADERLESS
+    cluster = current_services().cluster
+    orders = current_acme_server().orders
+    deadline = trio.current_time() + LEADER_WAIT_SECONDS
     while True:
-        leader = cluster.leader()
+        leader = cluster.get_leader_name()
         response = await write()
         order_id = response.headers.get("Location", "").rpartition("/")[2]
         while response.status_code < 400 and trio.current_time() < deadline:
-            order = await orders.look_up(order_id)
-            if order is not None and (order.finalized_at or status is OrderStatus.READY):
-                if status is OrderStatus.READY and cluster.leads() and HOP not in current_request().headers:
-                    with trio.move_on_after(_LAG):  # this node may die, and the client continue at another
-                        await cluster.replicated()
+            order = await orders.look_up_order(order_id)
+            if order is not None and (order.finalized_at or status is AcmeOrderStatus.READY):
+                if (
+                    status is AcmeOrderStatus.READY
+                    and cluster.is_leader()
+                    and HOP_HEADER not in current_request().headers
+                ):
+                    with trio.move_on_after(
+                        _REPLICATION_TIMEOUT_SECONDS
+                    ):  # this node may die, and the client continue at another
+                        await cluster.wait_until_replicated()
                 return response
-            if cluster.leader() not in {leader, None}:
+            if cluster.get_leader_name() not in {leader, None}:
                 break
-            await orders.news_of(order_id, _GLANCE)
+            await orders.wait_for_order_change(order_id, _LEADER_POLL_SECONDS)
         else:
             return response
 
 
-async def _ended(order: AcmeOrder, *, shows_errors: bool) -> Response:
+async def _respond_when_order_is_processed(order: AcmeOrder, *, client_shows_order_errors: bool) -> Response:
     """Return an order once it is processed, or after `longest_wait`, which saves clients dozens of polls.
 
     If the order has failed, raise its error, unless the client displays the `error` field of an order.
     """
     request = current_request()
     started_at = trio.current_time()
-    order = await server().orders.ended(order, server().config.longest_wait)
-    request.waited = trio.current_time() - started_at
-    if order.error is not None and not shows_errors:
-        raise order.error.final()
-    return _order_answer(order)
+    order = await current_acme_server().orders.wait_until_processed(order, current_acme_server().config.longest_wait)
+    request.long_poll_seconds = trio.current_time() - started_at
+    if order.error is not None and not client_shows_order_errors:
+        raise order.error.to_non_retryable_problem()
+    return _build_order_response(order)
 
 
-def _order_answer(order: AcmeOrder, status: int = 200) -> Response:
+def _build_order_response(order: AcmeOrder, status: int = 200) -> Response:
     # Clients built on Go's library expect `Location` in the finalize response too.
-    acme = server()
-    response = json_answer(order_record(acme, order), status, Location=acme.url("order", order.id))
-    if order.status is OrderStatus.PROCESSING:
-        response.headers["Retry-After"] = _AGAIN
+    acme = current_acme_server()
+    response = build_json_response(build_order_object(acme, order), status, Location=acme.build_url("order", order.id))
+    if order.status is AcmeOrderStatus.PROCESSING:
+        response.headers["Retry-After"] = _ORDER_RETRY_AFTER_SECONDS
     return response
 
 
-async def _order(request: Signed, id: str, number: int = 0) -> AcmeOrder:
+async def _require_own_order(request: VerifiedAcmeRequest, order_id: str, authorization_index: int = 0) -> AcmeOrder:
     """Return the sender's order, which must have an authorization at that index. Raises AcmeProblem."""
-    order = await server().orders.find(id, _LAG if services().cluster.leader() else LEADERLESS)
+    order = await current_acme_server().orders.wait_for_order(
+        order_id, _REPLICATION_TIMEOUT_SECONDS if current_services().cluster.get_leader_name() else LEADER_WAIT_SECONDS
+    )
     if order is None:
         raise AcmeProblem(
             "malformed",
             "the order does not exist or has expired: run the client again to create a new order",
             status=404,
         )
-    if order.account != request.sender.id:
+    if order.account != request.required_account.id:
         raise AcmeProblem(
             "unauthorized", "this order belongs to a different ACME account: create a new order with your own account"
         )
-    if number >= len(order.names):
+    if authorization_index >= len(order.names):
         raise AcmeProblem(
             "malformed", "the authorization does not exist: use a URL from the order's 'authorizations'", status=404
         )
@@ -368,75 +408,79 @@ async def _order(request: Signed, id: str, number: int = 0) -> AcmeOrder:
 
 
 @routes.post("/order/<id>/certificate")
-@answered
-@signed
-async def certificate(request: Signed, id: str) -> Response:
+@as_acme_endpoint
+@require_signature
+async def download_certificate(request: VerifiedAcmeRequest, id: str) -> Response:
     """Return the certificate of an order, with its chain."""
-    order = await _order(request, id)
-    if order.status is OrderStatus.READY:  # another node may have just received the CSR
-        await server().orders.news_of(id, _LAG)
+    order = await _require_own_order(request, id)
+    if order.status is AcmeOrderStatus.READY:  # another node may have just received the CSR
+        await current_acme_server().orders.wait_for_order_change(id, _REPLICATION_TIMEOUT_SECONDS)
     # Another node may have reported the order as valid, and died since.
-    order = await server().orders.ended(order, LEADERLESS)
-    server().ordering.rights(request.sender)
-    stored = await _stored(order)
-    note_fetch(stored.certificate.id, by=f"ACME account {order.account}")
+    order = await current_acme_server().orders.wait_until_processed(order, LEADER_WAIT_SECONDS)
+    current_acme_server().order_service.require_authorized_token(request.required_account)
+    stored = await _load_certificate_of_order(order)
+    record_certificate_fetch(stored.certificate.id, by=f"ACME account {order.account}")
     chain = "".join(f"{part.strip()}\n" for part in (stored.cert, stored.ca_issuer) if part.strip())
     return Response(chain.encode(), content_type="application/pem-certificate-chain")
 
 
-async def _stored(order: AcmeOrder) -> StoredCertificate:
+async def _load_certificate_of_order(order: AcmeOrder) -> StoredCertificate:
     """Return the certificate that an order produced, even if it has been renewed since. Raises AcmeProblem."""
     certificate_id = CertificateId.from_key(order.certificate)
-    certificates = services().certificates
+    certificates = current_services().certificates
     if not order.serial:
         raise AcmeProblem(
             "orderNotReady",
             "this order has no certificate: download the certificate only after the order's status is 'valid'",
         )
-    certificate_table = server().serials.state.certificates  # may lag behind the order's result
-    await arrives(partial(certificate_table.get, order.certificate), certificate_table.watched_by, _LAG)
+    certificate_table = current_acme_server().serials.state.certificates  # may lag behind the order's result
+    await wait_for_condition(
+        partial(certificate_table.get, order.certificate), certificate_table.watch_changes, _REPLICATION_TIMEOUT_SECONDS
+    )
     with suppress(CertificateNotFound):
         stored = await certificates.get(certificate_id)
         if stored.certificate.serial == order.serial:
             return stored
-        for version in await certificates.versions(certificate_id):
+        for version in await certificates.list_versions(certificate_id):
             if version.serial == order.serial:
-                return await certificates.version(certificate_id, version.version)
+                return await certificates.get_version(certificate_id, version.version)
     raise AcmeProblem("malformed", "this certificate was revoked or deleted: create a new order", status=404)
 
 
 @routes.post("/authz/<order_id>/<int:number>")
-@answered
-@signed
-async def authorization(request: Signed, order_id: str, number: int) -> Response:
+@as_acme_endpoint
+@require_signature
+async def get_authorization(request: VerifiedAcmeRequest, order_id: str, number: int) -> Response:
     """Return an authorization. Deactivating it has no effect: the next order would be authorized again."""
-    order = await _order(request, order_id, number)
-    document = dict(authorization_record(server(), order, number))
+    order = await _require_own_order(request, order_id, number)
+    document = dict(build_authorization_object(current_acme_server(), order, number))
     if request.payload and request.payload.get("status") == "deactivated":
         document["status"] = "deactivated"
-    return json_answer(document)
+    return build_json_response(document)
 
 
 @routes.post("/challenge/<order_id>/<int:number>/<kind>")
-@answered
-@signed
-async def challenge(request: Signed, order_id: str, number: int, kind: str) -> Response:
+@as_acme_endpoint
+@require_signature
+async def get_challenge(request: VerifiedAcmeRequest, order_id: str, number: int, kind: str) -> Response:
     """Return a challenge, which is already valid; some clients answer it nevertheless."""
-    order = await _order(request, order_id, number)
-    response = json_answer(challenge_record(server(), order, number, kind))
-    response.headers.add("Link", f'<{server().url("authz", order_id, str(number))}>;rel="up"')
+    order = await _require_own_order(request, order_id, number)
+    response = build_json_response(build_challenge_object(current_acme_server(), order, number, kind))
+    response.headers.add("Link", f'<{current_acme_server().build_url("authz", order_id, str(number))}>;rel="up"')
     return response
 
 
 @routes.post("/revoke-cert")
-@recorded_as("certificate.revoke")
-@answered
-@on_leader
-@signed
-async def revoke(request: Signed) -> Response:
+@with_audit_action("certificate.revoke")
+@as_acme_endpoint
+@run_on_leader_with_retries
+@require_signature
+async def revoke_certificate(request: VerifiedAcmeRequest) -> Response:
     """Revoke a certificate, for an account or with the certificate's own key."""
     http_request = current_request()
-    http_request.audited = await server().revocations.revoke(request.wanted, request.account, request.key)
+    http_request.audit_object = await current_acme_server().revocations.revoke_certificate(
+        request.required_payload, request.account, request.key
+    )
     if request.account is None:
         http_request.actor = "holder of the certificate's private key"
     return Response(b"", 200)
@@ -446,12 +490,12 @@ async def revoke(request: Signed) -> Response:
 
 
 @routes.route("/<path:rest>", methods=["GET", "POST", "PUT", "PATCH", "DELETE"])
-@answered
-async def nothing(rest: str) -> Response:
+@as_acme_endpoint
+async def reject_unknown_resource(rest: str) -> Response:
     """Answer an unknown URL or a wrong method with an ACME problem."""
-    if has_proxy_path(current_request().path):
+    if has_unstripped_proxy_prefix(current_request().path):
         abort(404)  # `/acme` may also be a proxy's path to this server
-    server()
+    current_acme_server()
     post_endpoint = current_app.url_map.bind("").match(f"/acme/{rest}", "POST")[0]
     if post_endpoint != current_request().endpoint:
         message = (
@@ -468,10 +512,10 @@ async def nothing(rest: str) -> Response:
 
 # --- the protocol's objects (RFC 8555 section 7.1): each rule here keeps some client from failing --------------------
 
-_SHORTEST = timedelta(minutes=1)
+_MIN_RENEWAL_WINDOW = timedelta(minutes=1)
 
 
-def directory_of(server: AcmeServer, issuer: str, facts: IssuerFacts) -> Mapping[str, Any]:
+def build_directory_object(server: AcmeServer, issuer: str, facts: IssuerMetadata) -> Mapping[str, Any]:
     """Return the directory of an issuer, or of the default issuer if `issuer` is empty.
 
     There are no terms of service that clients must accept.
@@ -485,82 +529,86 @@ def directory_of(server: AcmeServer, issuer: str, facts: IssuerFacts) -> Mapping
         "profiles": dict(facts.profiles),
     }
     return {
-        "newNonce": server.url("new-nonce"),
-        "newAccount": server.url("new-account"),
-        "newOrder": server.url(*issuer_path, "new-order"),
-        "revokeCert": server.url("revoke-cert"),
-        "keyChange": server.url("key-change"),
-        "renewalInfo": server.url("renewal-info"),
+        "newNonce": server.build_url("new-nonce"),
+        "newAccount": server.build_url("new-account"),
+        "newOrder": server.build_url(*issuer_path, "new-order"),
+        "revokeCert": server.build_url("revoke-cert"),
+        "keyChange": server.build_url("key-change"),
+        "renewalInfo": server.build_url("renewal-info"),
         "meta": {name: value for name, value in meta.items() if value},
     }
 
 
-def account_record(server: AcmeServer, one: AcmeAccount) -> Mapping[str, Any]:
+def build_account_object(server: AcmeServer, account: AcmeAccount) -> Mapping[str, Any]:
     """Return the ACME account object (RFC 8555 section 7.1.2)."""
-    orders_url = server.url("account", one.id, "orders")
-    return {"status": one.status.value, "contact": list(one.contact), "orders": orders_url}
+    orders_url = server.build_url("account", account.id, "orders")
+    return {"status": account.status.value, "contact": list(account.contact), "orders": orders_url}
 
 
-def order_record(server: AcmeServer, one: AcmeOrder) -> Mapping[str, Any]:
+def build_order_object(server: AcmeServer, order: AcmeOrder) -> Mapping[str, Any]:
     """Return the complete ACME order object.
 
     `certificate` is set only once the certificate exists, because some clients take that field as the end of the order.
     """
     document: dict[str, Any] = {
-        "status": one.status.value,
-        "expires": _instant(one.expires_at),
-        "identifiers": [_identifier(identifier) for identifier in one.identifiers],
-        "authorizations": [server.url("authz", one.id, str(index)) for index in range(len(one.names))],
-        "finalize": server.url("order", one.id, "finalize"),
+        "status": order.status.value,
+        "expires": _format_timestamp(order.expires_at),
+        "identifiers": [_build_identifier_object(identifier) for identifier in order.identifiers],
+        "authorizations": [server.build_url("authz", order.id, str(index)) for index in range(len(order.names))],
+        "finalize": server.build_url("order", order.id, "finalize"),
     }
-    if one.profile:
-        document["profile"] = one.profile
-    if one.replaces:
-        document["replaces"] = one.replaces
-    if one.granted_not_after:
-        document["notAfter"] = _instant(one.granted_not_after)
-    if one.status is OrderStatus.VALID:
-        document["certificate"] = server.url("order", one.id, "certificate")
-    if one.error is not None:
-        document["error"] = msgspec.to_builtins(one.error)
+    if order.profile:
+        document["profile"] = order.profile
+    if order.replaces:
+        document["replaces"] = order.replaces
+    if order.granted_not_after:
+        document["notAfter"] = _format_timestamp(order.granted_not_after)
+    if order.status is AcmeOrderStatus.VALID:
+        document["certificate"] = server.build_url("order", order.id, "certificate")
+    if order.error is not None:
+        document["error"] = msgspec.to_builtins(order.error)
     return document
 
 
-def authorization_record(server: AcmeServer, one: AcmeOrder, number: int) -> Mapping[str, Any]:
+def build_authorization_object(server: AcmeServer, order: AcmeOrder, index: int) -> Mapping[str, Any]:
     """Return an ACME authorization object, which is valid from the start because the token allows the name."""
-    identifier = one.identifiers[number]
+    identifier = order.identifiers[index]
     challenge_types: Sequence[str] = ("dns-01",) if identifier.wildcard else ("http-01", "dns-01", "tls-alpn-01")
     if identifier.type is IdentifierType.IP:
         challenge_types = ("http-01", "tls-alpn-01")  # RFC 8738 section 7
     document: dict[str, Any] = {
-        "status": OrderStatus.VALID.value,
-        "expires": _instant(one.expires_at),
-        "identifier": {**_identifier(identifier), "value": identifier.base},
-        "challenges": [challenge_record(server, one, number, challenge_type) for challenge_type in challenge_types],
+        "status": AcmeOrderStatus.VALID.value,
+        "expires": _format_timestamp(order.expires_at),
+        "identifier": {**_build_identifier_object(identifier), "value": identifier.base},
+        "challenges": [
+            build_challenge_object(server, order, index, challenge_type) for challenge_type in challenge_types
+        ],
     }
     if identifier.wildcard:
         document["wildcard"] = True
     return document
 
 
-def challenge_record(server: AcmeServer, one: AcmeOrder, number: int, kind: str) -> Mapping[str, Any]:
+def build_challenge_object(server: AcmeServer, order: AcmeOrder, index: int, challenge_type: str) -> Mapping[str, Any]:
     """Return an ACME challenge object. It never has to be solved, but some clients read all its fields."""
-    token_bytes = hashlib.sha256(f"{one.id} {number} {kind}".encode()).digest()
+    token_bytes = hashlib.sha256(f"{order.id} {index} {challenge_type}".encode()).digest()
     return {
-        "type": kind,
-        "url": server.url("challenge", one.id, str(number), kind),
-        "status": OrderStatus.VALID.value,
-        "token": b64(token_bytes),
-        "validated": _instant(one.created_at),
+        "type": challenge_type,
+        "url": server.build_url("challenge", order.id, str(index), challenge_type),
+        "status": AcmeOrderStatus.VALID.value,
+        "token": encode_base64url(token_bytes),
+        "validated": _format_timestamp(order.created_at),
     }
 
 
-def info_of(plan: RenewalPlan | None, state: RenewalState, asked: Demands, now: datetime) -> dict[str, Any] | None:
+def build_renewal_info_object(
+    plan: RenewalPlan | None, state: RenewalState, requirements: BulkOperationRequirements, now: datetime
+) -> dict[str, Any] | None:
     """Return the renewal window (RFC 9773), or None if it is unknown. A bulk operation can make it immediate."""
-    if asked.new_key or (asked.forced and (plan is None or plan.due <= now)):
-        document = renewal_at_once(now)
+    if requirements.new_key or (requirements.force_reason and (plan is None or plan.due <= now)):
+        document = build_immediate_renewal_info(now)
     elif plan is not None:
-        document = _window(plan.start, max(plan.end, plan.start + _SHORTEST))
+        document = _build_suggested_window(plan.start, max(plan.end, plan.start + _MIN_RENEWAL_WINDOW))
     else:
         return None
     if state.ari is not None and state.ari.explanation:
@@ -568,18 +616,18 @@ def info_of(plan: RenewalPlan | None, state: RenewalState, asked: Demands, now: 
     return document
 
 
-def renewal_at_once(now: datetime) -> dict[str, Any]:
+def build_immediate_renewal_info(now: datetime) -> dict[str, Any]:
     """Return renewal information with a window in the past, so that the client renews immediately."""
-    return _window(now - timedelta(days=1), now)
+    return _build_suggested_window(now - timedelta(days=1), now)
 
 
-def _window(start: datetime, end: datetime) -> dict[str, Any]:
-    return {"suggestedWindow": {"start": rfc3339(start), "end": rfc3339(end)}}
+def _build_suggested_window(start: datetime, end: datetime) -> dict[str, Any]:
+    return {"suggestedWindow": {"start": format_rfc3339(start), "end": format_rfc3339(end)}}
 
 
-def _identifier(name: Identifier) -> dict[str, str]:
-    return {"type": name.type.value, "value": name.value}
+def _build_identifier_object(identifier: Identifier) -> dict[str, str]:
+    return {"type": identifier.type.value, "value": identifier.value}
 
 
-def _instant(milliseconds: int) -> str:
-    return rfc3339(from_milliseconds(milliseconds))
+def _format_timestamp(milliseconds: int) -> str:
+    return format_rfc3339(from_unix_milliseconds(milliseconds))

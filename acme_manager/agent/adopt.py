@@ -25,28 +25,28 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
-from acme_manager.agent.config.model import ClientConfig, CommonSection, WantedCertificate, names_of
+from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate, get_certificate_names
 from acme_manager.agent.diff import DEFAULT_KEY_TYPE
 from acme_manager.agent.files.certificate_files import CertificateFiles
-from acme_manager.agent.files.formats import key_type, read_key
+from acme_manager.agent.files.formats import detect_key_type, parse_rsa_or_ecdsa_key
 from acme_manager.agent.files.install import InstallRefused
-from acme_manager.agent.files.layout import VERSIONS, paths_of
+from acme_manager.agent.files.layout import VERSIONS_FOLDER_NAME, get_certificate_paths
 from acme_manager.agent.flags import PASSWORD_HINT
-from acme_manager.agent.planning import Unknown
-from acme_manager.agent.run import INVALID, OK, UNREACHABLE, Runner
-from acme_manager.agent.state.model import Imported, KnownCertificate
+from acme_manager.agent.planning import FailedServerQuery
+from acme_manager.agent.run import INVALID, OK, UNREACHABLE, AgentRunner
+from acme_manager.agent.state.model import CertificateStateEntry, ImportRecord
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.chain import Parts
-from acme_manager.domain.keys import KeyType, describe, fingerprint, spki
+from acme_manager.domain.chain import PemBundle
+from acme_manager.domain.keys import KeyType, encode_public_key_info, hash_pem_text, parse_leaf_certificate
 from acme_manager.domain.names import parse_identifier
-from acme_manager.domain.renewal_plan import draw, parse_window
-from acme_manager.domain.request import listed
-from acme_manager.domain.service_snippets import entry_lines
+from acme_manager.domain.renewal_plan import parse_renewal_window, pick_renewal_time
+from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.service_snippets import format_config_entry_as_yaml
 from acme_manager.errors import AcmeManagerError, InvalidRequest
 from acme_manager.util.pki_files import MAX_FILE_BYTES, PkiFile
 
-_MOST_FILES = 20_000
-_LONGEST_CHAIN = 8
+_MAX_FILES = 20_000
+_MAX_CHAIN_LENGTH = 8
 
 
 class ImportRefused(AcmeManagerError):
@@ -54,7 +54,7 @@ class ImportRefused(AcmeManagerError):
 
 
 @attrs.frozen(kw_only=True)
-class FoundCertificate:
+class ImportableCertificate:
     """A certificate on disk whose private key was found, too. Certificate, chain and key are PEM."""
 
     names: frozenset[str]
@@ -68,89 +68,93 @@ class FoundCertificate:
     source: Path
 
 
-def find(folder: Path, password: str = "") -> Search:
+def scan_for_certificates(folder: Path, password: str = "") -> CertificateFileScan:
     """Scan a folder recursively, or a single file, for certificates and their keys. Raises ImportRefused."""
     if not (folder.is_dir() or folder.is_file()):
         raise ImportRefused(
             f"there is no file or directory {folder}: give -import the directory where certbot, lego or acme.sh keeps "
             "its files, or a PKCS#12 or PEM file with a certificate and its key"
         )
-    scan = Search(password)
-    files = files_below(folder, {VERSIONS}, scan.troubles) if folder.is_dir() else [folder]
+    scan = CertificateFileScan(password)
+    files = list_files_recursively(folder, {VERSIONS_FOLDER_NAME}, scan.errors) if folder.is_dir() else [folder]
     for index, file in enumerate(files):
-        if index == _MOST_FILES:
+        if index == _MAX_FILES:
             raise ImportRefused(
-                f"{folder} has more than {_MOST_FILES} files: give -import a directory that contains only certificates"
+                f"{folder} has more than {_MAX_FILES} files: give -import a directory that contains only certificates"
             )
-        scan.read(file)
-    scan.match()
+        scan.collect_from_file(file)
+    scan.match_keys_and_chains()
     return scan
 
 
-class Search:
+class CertificateFileScan:
     """Collects certificates and keys from files, and matches each certificate with its key and chain.
 
     `by_names` has the newest certificate for each set of names. `errors` describes the files that could not be read.
     """
 
     def __init__(self, password: str = "") -> None:
-        self.found: dict[frozenset[str], FoundCertificate] = {}
-        self.by_type: dict[tuple[frozenset[str], str], FoundCertificate] = {}  # a service may have several key types
-        self.troubles: list[str] = []
+        self.by_names: dict[frozenset[str], ImportableCertificate] = {}
+        self.by_names_and_key_type: dict[
+            tuple[frozenset[str], str], ImportableCertificate
+        ] = {}  # a service may have several key types
+        self.errors: list[str] = []
         self.needs_password = False
         self._password = password
-        self._keys: dict[bytes, str] = {}
-        self._certificates: dict[x509.Certificate, Path] = {}
+        self._keys_by_public_key: dict[bytes, str] = {}
+        self._source_by_certificate: dict[x509.Certificate, Path] = {}
 
-    def read(self, path: Path) -> None:
+    def collect_from_file(self, path: Path) -> None:
         """Collect the certificates and private keys in a file. Files of other kinds are skipped."""
         try:
             if path.stat().st_size > MAX_FILE_BYTES:
                 return
             file = PkiFile.read(path, password=self._password)
         except OSError as error:
-            self.troubles.append(f"{path}: {error.strerror}")
+            self.errors.append(f"{path}: {error.strerror}")
             return
         for certificate in file.certificates:
-            self._certificates.setdefault(certificate, path)
+            self._source_by_certificate.setdefault(certificate, path)
         for private_key in file.private_keys:
-            with self._odd_one(path):
-                self._keys[spki(read_key(private_key.pem))] = private_key.pem
-        self.troubles += [f"{path}: the file {problem}" for problem in file.problems]
+            with self._recording_parse_error(path):
+                self._keys_by_public_key[encode_public_key_info(parse_rsa_or_ecdsa_key(private_key.pem))] = (
+                    private_key.pem
+                )
+        self.errors += [f"{path}: the file {problem}" for problem in file.problems]
         self.needs_password |= file.needs_password
 
     @contextmanager
-    def _odd_one(self, file: Path) -> Iterator[None]:
+    def _recording_parse_error(self, file: Path) -> Iterator[None]:
         """Record an invalid key or certificate and continue: the rest of the file may be all that is needed."""
         try:
             yield
         except (ValueError, InvalidRequest) as error:
-            self.troubles.append(f"{file}: {error}")
+            self.errors.append(f"{file}: {error}")
 
-    def match(self) -> None:
+    def match_keys_and_chains(self) -> None:
         """Find the key and the chain of each certificate."""
-        oldest_first = sorted(self._certificates.items(), key=lambda item: item[0].not_valid_before_utc)
+        oldest_first = sorted(self._source_by_certificate.items(), key=lambda item: item[0].not_valid_before_utc)
         for leaf, source in oldest_first:
-            key = self._keys.get(spki(leaf))
+            key = self._keys_by_public_key.get(encode_public_key_info(leaf))
             if key:
-                with self._odd_one(source):
-                    importable = self._whole(leaf, key, source)
-                    self.found[importable.names] = importable
-                    self.by_type[importable.names, key_type(key)] = importable
+                with self._recording_parse_error(source):
+                    importable = self._build_importable_certificate(leaf, key, source)
+                    self.by_names[importable.names] = importable
+                    self.by_names_and_key_type[importable.names, detect_key_type(key)] = importable
 
-    def _whole(self, leaf: x509.Certificate, key: str, source: Path) -> FoundCertificate:
-        pem = _pem(leaf)
-        details = describe(pem)
+    def _build_importable_certificate(self, leaf: x509.Certificate, key: str, source: Path) -> ImportableCertificate:
+        pem = _encode_as_pem(leaf)
+        details = parse_leaf_certificate(pem)
         names = [identifier.value for identifier in details.names]
         if not names:  # without SANs, the common name is the certificate's name
             common_names = leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[:1]
             names = [parse_identifier("".join(str(attribute.value) for attribute in common_names)).value]
         organisation = leaf.issuer.get_attributes_for_oid(x509.NameOID.ORGANIZATION_NAME)
-        return FoundCertificate(
+        return ImportableCertificate(
             names=frozenset(names),
             domain=next((name for name in names if not name.startswith("*")), "".join(names[:1])),
             certificate=pem,
-            chain="".join(map(_pem, self._chain(leaf))),
+            chain="".join(map(_encode_as_pem, self._walk_chain(leaf))),
             key=key,
             not_before=details.not_before,
             not_after=details.not_after,
@@ -158,96 +162,98 @@ class Search:
             source=source,
         )
 
-    def _chain(self, leaf: x509.Certificate) -> Iterator[x509.Certificate]:
+    def _walk_chain(self, leaf: x509.Certificate) -> Iterator[x509.Certificate]:
         """Yield the certificates between a leaf and its root."""
         current = leaf
-        for _ in range(_LONGEST_CHAIN):
-            issuer = next((candidate for candidate in self._certificates if _issued(current, candidate)), None)
+        for _ in range(_MAX_CHAIN_LENGTH):
+            issuer = next(
+                (candidate for candidate in self._source_by_certificate if _is_issued_by(current, candidate)), None
+            )
             if issuer is None or issuer.subject == issuer.issuer:
                 return
             yield issuer
             current = issuer
 
 
-def files_below(folder: Path, apart: Collection[str], troubles: list[str]) -> Sequence[Path]:
+def list_files_recursively(folder: Path, excluded_folders: Collection[str], errors: list[str]) -> Sequence[Path]:
     """Return all files below a folder. Unreadable folders are added to `errors`.
 
     Symbolic links come first, because certbot's links point to the files in use.
     """
     files = []
     for directory, subfolders, file_names in os.walk(
-        folder, onerror=lambda error: troubles.append(f"{error.filename}: {error.strerror}")
+        folder, onerror=lambda error: errors.append(f"{error.filename}: {error.strerror}")
     ):
-        subfolders[:] = [subfolder for subfolder in subfolders if subfolder not in apart]
+        subfolders[:] = [subfolder for subfolder in subfolders if subfolder not in excluded_folders]
         files += [Path(directory, name) for name in file_names if Path(directory, name).is_file()]
     return sorted(files, key=lambda path: (not path.is_symlink(), path))
 
 
-def _issued(one: x509.Certificate, by: x509.Certificate) -> bool:
+def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
-        one.verify_directly_issued_by(by)
+        certificate.verify_directly_issued_by(issuer)
     except (ValueError, TypeError, InvalidSignature):
         return False
     return True
 
 
-def _pem(certificate: x509.Certificate) -> str:
+def _encode_as_pem(certificate: x509.Certificate) -> str:
     return certificate.public_bytes(Encoding.PEM).decode()
 
 
-_ISSUER = "CHANGE-ME"
+_ISSUER_PLACEHOLDER = "CHANGE-ME"
 _KEY_TYPES = {member.lower() for member in KeyType}
 
 
-class Adopted(msgspec.Struct, frozen=True, kw_only=True):
+class ImportResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of importing one configured certificate: its state file entry, or the reason for skipping it."""
 
     identity: str
     source: Path
-    entry: KnownCertificate | None = None
-    why: str = ""
-    other_key: str = ""  # the imported key's type, if the next order would change that type unasked
+    entry: CertificateStateEntry | None = None
+    reason: str = ""
+    replaced_key_type: str = ""  # the imported key's type, if the next order would change that type unasked
 
     def __str__(self) -> str:
         result = "imported" if self.entry else "not imported"
-        details = f": {self.why}" if self.why else ""
-        if self.other_key:
-            advice = f"unless you set 'key_type: {self.other_key}' on the certificate in the configuration"
+        details = f": {self.reason}" if self.reason else ""
+        if self.replaced_key_type:
+            advice = f"unless you set 'key_type: {self.replaced_key_type}' on the certificate in the configuration"
             details += f"; the next certificate will get a new {DEFAULT_KEY_TYPE} key, {advice}"
         return f"{self.identity} {result} from {self.source}{details}"
 
 
-def adopt(
-    config: ClientConfig,
-    finding: Search,
+def import_certificates(
+    config: AgentConfig,
+    scan: CertificateFileScan,
     now: datetime,
     *,
-    taken: Mapping[str, Certificate],
+    server_certificates: Mapping[str, Certificate],
     issuers: Sequence[str] = (),
-) -> list[Adopted]:
+) -> list[ImportResult]:
     """Install the scanned certificates that are configured, unless the server has a different one of that name.
 
     Certificates that are due for renewal are skipped: the next run orders them. If the server's `issuers` are known,
     certificates with any other issuer are skipped too: otherwise the mistake would go unnoticed until renewal.
     """
     results = []
-    for identity, configured in config.wanted.items():
-        names = names_of(configured)
-        importable = finding.by_type.get((names, configured.key_type.lower())) or finding.found.get(names)
+    for identity, configured in config.certificates_by_identity.items():
+        names = get_certificate_names(configured)
+        importable = scan.by_names_and_key_type.get((names, configured.key_type.lower())) or scan.by_names.get(names)
         if importable is None:
             continue
-        imported_key_type = key_type(importable.key)
-        result = Adopted(
+        imported_key_type = detect_key_type(importable.key)
+        result = ImportResult(
             identity=identity,
             source=importable.source,
-            other_key=imported_key_type
+            replaced_key_type=imported_key_type
             if not configured.key_type and imported_key_type in _KEY_TYPES - {DEFAULT_KEY_TYPE}
             else "",
         )
         try:
-            server_certificate = taken.get(identity)
+            server_certificate = server_certificates.get(identity)
             installed_pem = importable.certificate + importable.chain if configured.bundle else importable.certificate
-            if server_certificate and server_certificate.fingerprint != fingerprint(installed_pem):
+            if server_certificate and server_certificate.fingerprint != hash_pem_text(installed_pem):
                 raise InstallRefused(
                     "the server already has a different certificate with this name, which the agent uses instead. To "
                     "import this certificate as well, give it a different 'name' in the agent's configuration"
@@ -255,16 +261,16 @@ def adopt(
             if issuers and not server_certificate and configured.issuer not in issuers:
                 raise InstallRefused(
                     f"the server has no issuer '{configured.issuer}' for this token: set 'issuer' to one of "
-                    f"{listed(issuers)}"
+                    f"{format_truncated_name_list(issuers)}"
                 )
-            entry = _take(config.common, configured, importable, now)
+            entry = _install_imported_certificate(config.common, configured, importable, now)
             results.append(replace(result, entry=attrs.evolve(entry, imported=None) if server_certificate else entry))
         except (InstallRefused, InvalidRequest) as error:
-            results.append(replace(result, why=str(error)))
+            results.append(replace(result, reason=str(error)))
     return results
 
 
-def suggestion(config: ClientConfig, finding: Search) -> str:
+def suggest_config_entries(config: AgentConfig, scan: CertificateFileScan) -> str:
     """Return client-config.yml entries for the scanned certificates that are not configured; empty if none.
 
     The entries are valid whichever issuers the user fills in, even if all get the same issuer.
@@ -272,14 +278,14 @@ def suggestion(config: ClientConfig, finding: Search) -> str:
     common = attrs.evolve(config.common, certificate_dir=config.common.certificate_dir or Path())
 
     def installed_paths(name: str, domain: str) -> set[Path]:
-        return set(paths_of(common, name or f"{_ISSUER}/{domain}").every())
+        return set(get_certificate_paths(common, name or f"{_ISSUER_PLACEHOLDER}/{domain}").list_public_paths())
 
     used_paths = {
         file for configured in config.certificates for file in installed_paths(configured.name, configured.domain)
     }
-    configured_name_sets = {names_of(configured) for configured in config.certificates}
+    configured_name_sets = {get_certificate_names(configured) for configured in config.certificates}
     snippets = []
-    for importable in sorted(finding.found.values(), key=lambda candidate: candidate.domain):
+    for importable in sorted(scan.by_names.values(), key=lambda candidate: candidate.domain):
         if importable.names in configured_name_sets:
             continue
         candidate_names = chain([""], (f"{importable.domain.removeprefix('*.')}-{number}" for number in count(2)))
@@ -287,10 +293,10 @@ def suggestion(config: ClientConfig, finding: Search) -> str:
             candidate for candidate in candidate_names if not used_paths & installed_paths(candidate, importable.domain)
         )
         used_paths |= installed_paths(name, importable.domain)
-        entry = {"domain": importable.domain, "issuer": _ISSUER}
+        entry = {"domain": importable.domain, "issuer": _ISSUER_PLACEHOLDER}
         if name:
             entry["name"] = name
-        imported_key_type = key_type(importable.key)
+        imported_key_type = detect_key_type(importable.key)
         if imported_key_type in _KEY_TYPES:
             entry["key_type"] = imported_key_type
         alternative_names = sorted(importable.names - {importable.domain})
@@ -299,11 +305,13 @@ def suggestion(config: ClientConfig, finding: Search) -> str:
         comment = (
             f"  # {importable.source}: issued by {importable.authority}, valid until {importable.not_after:%Y-%m-%d}\n"
         )
-        snippets.append(comment + entry_lines(entry))
+        snippets.append(comment + format_config_entry_as_yaml(entry))
     return "".join(snippets)
 
 
-def _take(common: CommonSection, wanted: WantedCertificate, found: FoundCertificate, now: datetime) -> KnownCertificate:
+def _install_imported_certificate(
+    common: CommonSection, configured: ConfiguredCertificate, importable: ImportableCertificate, now: datetime
+) -> CertificateStateEntry:
     """Install an importable certificate, and return its state file entry.
 
     Raises InstallRefused, and InvalidRequest for an invalid renewal window.
@@ -313,41 +321,41 @@ def _take(common: CommonSection, wanted: WantedCertificate, found: FoundCertific
             "installing files is disabled: in the 'common' section of the agent's configuration, set "
             "'certificate_deploy: true' and 'certificate_dir: DIRECTORY'"
         )
-    window = parse_window(wanted.renewal_days or common.cert_days_renewal)
-    order_from = draw(found.not_before, found.not_after, window, wanted.identity).at
+    window = parse_renewal_window(configured.renewal_days or common.cert_days_renewal)
+    order_from = pick_renewal_time(importable.not_before, importable.not_after, window, configured.identity).at
     if order_from <= now:
         raise InstallRefused(
             f"the certificate has been due for renewal since {order_from:%Y-%m-%d}, so it is not imported. No action "
             "is needed: the agent's next run orders a new certificate"
         )
-    certificate_files = CertificateFiles(common=common, identity=wanted.identity, wanted=wanted)
-    certificate = found.certificate + found.chain if wanted.bundle else found.certificate
-    installed = certificate_files.installed().certificate
-    if installed and not installed.startswith(found.certificate):
+    certificate_files = CertificateFiles(common=common, identity=configured.identity, configured=configured)
+    certificate = importable.certificate + importable.chain if configured.bundle else importable.certificate
+    installed = certificate_files.read_installed().certificate
+    if installed and not installed.startswith(importable.certificate):
         raise InstallRefused(
             "a different certificate is already installed. To replace it, run this command and then repeat the import: "
             f"rm {quote(str(certificate_files.paths.certificate))}"
         )
-    parts = Parts(certificate=certificate, chain=found.chain, key=found.key)
-    files = certificate_files.install(parts, now, bundle=wanted.bundle)
-    imported = Imported(
-        source=str(found.source),
-        names=tuple(sorted(found.names)),
-        not_after=found.not_after.timestamp(),
+    parts = PemBundle(certificate=certificate, chain=importable.chain, key=importable.key)
+    files = certificate_files.install(parts, now, bundle=configured.bundle)
+    imported = ImportRecord(
+        source=str(importable.source),
+        names=tuple(sorted(importable.names)),
+        not_after=importable.not_after.timestamp(),
         order_from=order_from.timestamp(),
     )
-    return KnownCertificate(
-        issuer=wanted.issuer,
-        domain=wanted.domain,
-        name=wanted.name,
-        fingerprint=fingerprint(certificate),
+    return CertificateStateEntry(
+        issuer=configured.issuer,
+        domain=configured.domain,
+        name=configured.name,
+        fingerprint=hash_pem_text(certificate),
         files=files,
         installed_at=now.timestamp(),
         imported=imported,
     )
 
 
-async def import_from(runner: Runner, folder: Path) -> tuple[int, str]:
+async def run_import_command(runner: AgentRunner, folder: Path) -> tuple[int, str]:
     """Scan a folder and install the configured certificates. Return the exit code and the text to print.
 
     Raises ImportRefused and ConfigInvalid. While no server responds, nothing is installed, because the server may
@@ -359,30 +367,38 @@ async def import_from(runner: Runner, folder: Path) -> tuple[int, str]:
             "certificates. Request the certificates on the server instead"
         )
     password = runner.flags.read_password()
-    async with runner.view() as view:
-        server = view.situation.server
-        if isinstance(server, Unknown):
+    async with runner.prepare_run() as view:
+        server = view.plan_input.server
+        if isinstance(server, FailedServerQuery):
             return UNREACHABLE, (
-                f"nothing was imported, because the server's certificates could not be fetched: {server.why}"
+                f"nothing was imported, because the server's certificates could not be fetched: {server.reason}"
             )
-        scan = await trio.to_thread.run_sync(find, folder, password)
-        lines = [f"skipped, can't be read: {error}" for error in scan.troubles]
-        issuers = await view.tools.manager.issuers()
-        import_all = partial(adopt, view.tools.config, scan, runner.clock.now(), taken=server, issuers=issuers)
+        scan = await trio.to_thread.run_sync(scan_for_certificates, folder, password)
+        lines = [f"skipped, can't be read: {error}" for error in scan.errors]
+        issuers = await view.context.server_client.list_issuers()
+        import_all = partial(
+            import_certificates,
+            view.context.config,
+            scan,
+            runner.clock.now(),
+            server_certificates=server,
+            issuers=issuers,
+        )
         for result in await trio.to_thread.run_sync(import_all):
             if result.entry is not None:
-                await view.tools.state_file.note(result.identity, result.entry)
+                await view.context.state_file.set_entry(result.identity, result.entry)
             lines.append(str(result))
-        suggested_entries = suggestion(view.tools.config, scan)
+        suggested_entries = suggest_config_entries(view.context.config, scan)
         if suggested_entries:
-            choices = listed(issuers) or "see the server's Issuers page"
+            choices = format_truncated_name_list(issuers) or "see the server's Issuers page"
             lines += [
-                f"These certificates are not configured yet. Add the entries below to the 'certificate' list in "
-                f"{runner.flags.config_path}, replace {_ISSUER} with an issuer ({choices}), and run -import again:",
+                "These certificates are not configured yet. Add the entries below to the 'certificate' list in "
+                f"{runner.flags.config_path}, replace {_ISSUER_PLACEHOLDER} with an issuer ({choices}), and run "
+                "-import again:",
                 suggested_entries,
             ]
-        elif not scan.found:
+        elif not scan.by_names:
             lines.append(f"no certificate with its private key was found in {folder}")
         if scan.needs_password and not password:
             lines.append(PASSWORD_HINT)
-    return OK if scan.found else INVALID, "\n".join(lines)
+    return OK if scan.by_names else INVALID, "\n".join(lines)

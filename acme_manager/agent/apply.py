@@ -15,96 +15,117 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.agent.config.model import WantedCertificate
-from acme_manager.agent.context import Tools
-from acme_manager.agent.destinations import DestinationProgram, request_of
-from acme_manager.agent.diff import DEFAULT_KEY_TYPE, differences, is_older, wish_of
-from acme_manager.agent.files.backup import Backup
-from acme_manager.agent.files.formats import asked_with, made_for, new_key, signing_request
-from acme_manager.agent.files.install import InstallRefused, remove
-from acme_manager.agent.files.key_copies import align_stored_copies
-from acme_manager.agent.files.layout import clashes
-from acme_manager.agent.hooks import can_revoke_later
-from acme_manager.agent.planning import PlannedStep, StepKind
-from acme_manager.agent.server.client import KeyRefused, ManagerRefused, OrderFailed, as_requested, params_of
-from acme_manager.agent.server.report import listed_elsewhere
-from acme_manager.agent.state.model import PAUSES, Delivery, KnownCertificate
+from acme_manager.agent.config.model import ConfiguredCertificate
+from acme_manager.agent.context import RunContext
+from acme_manager.agent.destinations import DestinationProgram, request_csr_from_device
+from acme_manager.agent.diff import (
+    DEFAULT_KEY_TYPE,
+    digest_configured_settings,
+    find_differing_fields,
+    is_older_than_installed,
+)
+from acme_manager.agent.files.backup import VaultKeyBackup
+from acme_manager.agent.files.formats import (
+    build_base64_csr,
+    generate_private_key_pem,
+    key_matches_certificate,
+    key_matches_csr,
+)
+from acme_manager.agent.files.install import InstallRefused, remove_certificate_files
+from acme_manager.agent.files.key_copies import sync_permissions_of_stored_versions
+from acme_manager.agent.files.layout import find_file_name_collisions
+from acme_manager.agent.hooks import try_defer_revocation
+from acme_manager.agent.planning import PlannedStep, StepAction
+from acme_manager.agent.server.client import (
+    KeyRefused,
+    OrderFailed,
+    ServerRejectedRequest,
+    build_request_from_config,
+    build_request_params,
+)
+from acme_manager.agent.server.report import list_other_hosts_using_certificate
+from acme_manager.agent.state.model import DEPLOYMENT_BACKOFF, CertificateStateEntry, LocalDeploymentState
 from acme_manager.domain.certificate import AGENT_EDITS, Certificate, StoredCertificate
-from acme_manager.domain.chain import Parts
-from acme_manager.domain.clock_skew import waits
-from acme_manager.domain.keys import describe, fingerprint
-from acme_manager.domain.times import span
-from acme_manager.errors import AcmeManagerError, OrderUnderWay
+from acme_manager.domain.chain import PemBundle
+from acme_manager.domain.clock_skew import should_wait_until
+from acme_manager.domain.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.times import format_approximate_duration
+from acme_manager.errors import AcmeManagerError, OrderInProgress
 from acme_manager.plugin_runner import PluginRunner
 
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)
-_CA_AHEAD = 900.0
-_ORDERS = frozenset({StepKind.CREATE, StepKind.REMAKE})
-_PAUSES = replace(PAUSES, most=3600.0)  # after failed orders, since CAs rate-limit failures
+_MAX_CA_CLOCK_AHEAD_SECONDS = 900.0
+_ORDERING_ACTIONS = frozenset({StepAction.CREATE, StepAction.REISSUE})
+_ORDER_BACKOFF = replace(DEPLOYMENT_BACKOFF, max_delay=3600.0)  # after failed orders, since CAs rate-limit failures
 
 
-class StepFailed(AcmeManagerError):
+class PlannedStepFailed(AcmeManagerError):
     """A planned step can't be applied; the message says how to fix the cause."""
 
 
-class StepResult(msgspec.Struct, frozen=True, kw_only=True):
+class PlannedStepResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of applying a planned step. `problem` is empty unless the step failed."""
 
     step: PlannedStep
     problem: str = ""
-    under_way: bool = False  # the CA is still issuing the certificate, which a later run fetches
+    order_pending: bool = False  # the CA is still issuing the certificate, which a later run fetches
 
 
-class FailedOrder(msgspec.Struct, frozen=True):
+class OrderRetryState(msgspec.Struct, frozen=True):
     """The last error of a failed order, the number of consecutive failures, and the retry time in Unix seconds."""
 
     problem: str = ""
-    tries: int = 0
-    next_try: float = 0.0
+    attempts: int = 0
+    retry_at: float = 0.0
     csr: str = ""  # a device's CSR, reused on retry: with a new key, the device could not use the pending certificate
 
 
 @attrs.frozen(kw_only=True)
-class StepRunner:
+class PlanExecutor:
     """Applies planned steps. With `pull_only`, files are installed regardless of `certificate_deploy`."""
 
-    tools: Tools
-    backup: Backup | None = None
-    pull: bool = False
-    refused: Mapping[str, str] = attrs.field(factory=dict)  # by identity; these certificates are not ordered
-    troubles: list[str] = attrs.field(factory=list)  # errors that did not make a step fail
-    arrived: dict[str, Certificate] = attrs.field(factory=dict)  # from the server in this run, by identity
-    failed: dict[str, FailedOrder] = attrs.field(factory=dict)  # by identity, including earlier runs
+    context: RunContext
+    backup: VaultKeyBackup | None = None
+    pull_only: bool = False
+    refusal_reasons: Mapping[str, str] = attrs.field(factory=dict)  # by identity; these certificates are not ordered
+    nonfatal_errors: list[str] = attrs.field(factory=list)  # errors that did not make a step fail
+    received_certificates: dict[str, Certificate] = attrs.field(
+        factory=dict
+    )  # from the server in this run, by identity
+    failed_orders: dict[str, OrderRetryState] = attrs.field(factory=dict)  # by identity, including earlier runs
 
-    def rests(self, step: PlannedStep) -> bool:
+    def is_in_order_backoff(self, step: PlannedStep) -> bool:
         """Return whether the step would repeat a failed order before that order's retry time."""
-        retry_state = self.failed.get(step.identity, FailedOrder())
+        retry_state = self.failed_orders.get(step.identity, OrderRetryState())
         return (
-            step.action in _ORDERS
-            and not self.tools.forced
-            and waits(retry_state.next_try, self.tools.now, _PAUSES.most)
+            step.action in _ORDERING_ACTIONS
+            and not self.context.forced
+            and should_wait_until(retry_state.retry_at, self.context.now, _ORDER_BACKOFF.max_delay)
         )
 
-    async def carry_out(self, step: PlannedStep) -> StepResult:
+    async def apply_step(self, step: PlannedStep) -> PlannedStepResult:
         """Apply one step. A failure is logged and returned in the result, not raised."""
-        if self.rests(step):
-            retry_state = self.failed[step.identity]
-            retry_hint = f"the order is retried in {span(retry_state.next_try - self.tools.now)}. To retry now, run:"
-            return StepResult(
+        if self.is_in_order_backoff(step):
+            retry_state = self.failed_orders[step.identity]
+            retry_hint = (
+                f"the order is retried in {format_approximate_duration(retry_state.retry_at - self.context.now)}. To "
+                "retry now, run:"
+            )
+            return PlannedStepResult(
                 step=step, problem=f"{retry_state.problem}; {retry_hint} systemctl reload acme-manager-client"
             )
         log_fields = {"step": str(step.action), "certificate": step.identity}
         try:
-            await self._with_key_retry(step)
-        except OrderUnderWay as error:
+            await self._apply_retrying_with_new_key(step)
+        except OrderInProgress as error:
             _log.info(
                 "certificate is still being issued; a later agent run fetches it. No action is needed",
                 **log_fields,
                 reason=str(error),
             )
-            self.tools.metrics.steps.labels(step.action, "under way").inc()
-            return StepResult(step=step, under_way=True)
+            self.context.metrics.steps.labels(step.action, "under way").inc()
+            return PlannedStepResult(step=step, order_pending=True)
         except Exception as error:  # noqa: BLE001 an unexpected error must not stop the other steps
             traceback_fields = {} if isinstance(error, AcmeManagerError | OSError | ValueError) else {"exc_info": error}
             _log.error(
@@ -112,32 +133,32 @@ class StepRunner:
                 **log_fields,
                 err=str(error),
                 **traceback_fields,
-                told="undone",
+                alerted_as="undone",
             )
-            self.tools.metrics.steps.labels(step.action, "failed").inc()
+            self.context.metrics.steps.labels(step.action, "failed").inc()
             problem = f"{step.action} {step.identity}: {error}"
-            if step.spared:
-                problem += f"; {step.spared}"
+            if step.revocation_skip_reason:
+                problem += f"; {step.revocation_skip_reason}"
             if isinstance(error, OrderFailed):
-                attempts = self.failed.get(step.identity, FailedOrder()).tries
-                self.failed[step.identity] = FailedOrder(
-                    problem, attempts + 1, self.tools.now + _PAUSES.after(attempts)
+                attempts = self.failed_orders.get(step.identity, OrderRetryState()).attempts
+                self.failed_orders[step.identity] = OrderRetryState(
+                    problem, attempts + 1, self.context.now + _ORDER_BACKOFF.get_delay(attempts)
                 )
-            elif isinstance(error, ManagerRefused):
-                self.failed.pop(step.identity, None)
-            return StepResult(step=step, problem=problem)
-        self.failed.pop(step.identity, None)
-        if step.action is not StepKind.KEEP:
+            elif isinstance(error, ServerRejectedRequest):
+                self.failed_orders.pop(step.identity, None)
+            return PlannedStepResult(step=step, problem=problem)
+        self.failed_orders.pop(step.identity, None)
+        if step.action is not StepAction.KEEP:
             _log.info("certificate operation completed", **log_fields, reason=step.reason)
-            self.tools.metrics.steps.labels(step.action, "success").inc()
-        return StepResult(step=step)
+            self.context.metrics.steps.labels(step.action, "success").inc()
+        return PlannedStepResult(step=step)
 
-    async def _with_key_retry(self, step: PlannedStep) -> None:
+    async def _apply_retrying_with_new_key(self, step: PlannedStep) -> None:
         """Apply a step. If its key is refused, for example after a revocation, order once more with a new key."""
         try:
-            await self._actions[step.action](step)
+            await self._handlers_by_action[step.action](step)
         except KeyRefused as refusal:
-            if self.tools.config.common.certificate_keyfile_no_generate:
+            if self.context.config.common.certificate_keyfile_no_generate:
                 advice = (
                     "the agent can't generate a new key, because certificate_keyfile_no_generate is set: replace the "
                     "key file, then reload the agent"
@@ -153,176 +174,190 @@ class StepRunner:
             refused_csr = refusal.csr
         else:
             return
-        if step.identity in self.failed:  # a device has to generate a new key, too
-            self.failed[step.identity] = replace(self.failed[step.identity], csr="")
-        place_order = self._create if step.present is None else self._remake
+        if step.identity in self.failed_orders:  # a device has to generate a new key, too
+            self.failed_orders[step.identity] = replace(self.failed_orders[step.identity], csr="")
+        place_order = self._create_certificate if step.server_certificate is None else self._reissue_certificate
         await place_order(replace(step, new_key=True, refused_csr=refused_csr))
 
     @property
-    def _actions(self) -> Mapping[StepKind, Callable[[PlannedStep], Awaitable[None]]]:
+    def _handlers_by_action(self) -> Mapping[StepAction, Callable[[PlannedStep], Awaitable[None]]]:
         return {
-            StepKind.KEEP: self._keep,
-            StepKind.CREATE: self._create,
-            StepKind.REMAKE: self._remake,
-            StepKind.CHANGE: self._change,
-            StepKind.FETCH: self._fetch,
-            StepKind.RESTORE: self._fetch,
-            StepKind.REPAIR: self._repair,
-            StepKind.SCHEDULE: self._schedule,
-            StepKind.DELETE: self._delete,
-            StepKind.REMOVE: self._remove,
+            StepAction.KEEP: self._keep_certificate,
+            StepAction.CREATE: self._create_certificate,
+            StepAction.REISSUE: self._reissue_certificate,
+            StepAction.CHANGE: self._update_certificate_settings,
+            StepAction.FETCH: self._fetch_and_install,
+            StepAction.RESTORE: self._fetch_and_install,
+            StepAction.REPAIR: self._repair_installed_files,
+            StepAction.SCHEDULE: self._schedule_deletion,
+            StepAction.DELETE: self._delete_on_server_and_host,
+            StepAction.REMOVE: self._remove_local_files,
         }
 
-    async def _keep(self, step: PlannedStep) -> None:
+    async def _keep_certificate(self, step: PlannedStep) -> None:
         if (
-            self._deploys and step.identity in self.tools.state_file.record
+            self._installs_files and step.identity in self.context.state_file.entries
         ):  # permissions may have been changed manually
-            await trio.to_thread.run_sync(align_stored_copies, self.tools.files(step.identity).paths)
+            await trio.to_thread.run_sync(
+                sync_permissions_of_stored_versions, self.context.certificate_files(step.identity).paths
+            )
         if step.blocked:
-            raise StepFailed(step.reason)
-        if step.present is not None and (step.wanted is not None or self.pull):
-            await self._recognize(step, step.present, step.present.fingerprint)
+            raise PlannedStepFailed(step.reason)
+        if step.server_certificate is not None and (step.configured is not None or self.pull_only):
+            await self._record_existing_installation(step, step.server_certificate, step.server_certificate.fingerprint)
 
-    async def _create(self, step: PlannedStep) -> None:
-        configured = _wanted(step)
-        key = await self._key(step)
-        params = await self._params(configured, key)
-        may_change_key = not (step.new_key or self.tools.config.common.certificate_keyfile_no_generate)
+    async def _create_certificate(self, step: PlannedStep) -> None:
+        configured = _require_configured_certificate(step)
+        key = await self._obtain_order_key(step)
+        params = await self._build_order_params(configured, key)
+        may_change_key = not (step.new_key or self.context.config.common.certificate_keyfile_no_generate)
         try:
-            stored = await self.tools.manager.create(params, refuse_revoked_key=may_change_key)
-        except ManagerRefused as refusal:
+            stored = await self.context.server_client.create_certificate(params, refuse_revoked_key=may_change_key)
+        except ServerRejectedRequest as refusal:
             if refusal.status != httpx.codes.CONFLICT:
                 raise
-            stored, key = await self._made_meanwhile(step, refusal)
-        await self.tools.state_file.claim(step.identity, stored.certificate)
-        self.tools.metrics.operation(configured.issuer, "created")
-        await self._arrived(step, stored, key)
+            stored, key = await self._fetch_concurrently_created_certificate(step, refusal)
+        await self.context.state_file.mark_as_created_here(step.identity, stored.certificate)
+        self.context.metrics.count_certificate_operation(configured.issuer, "created")
+        await self._store_received_certificate(step, stored, key)
 
-    async def _made_meanwhile(self, step: PlannedStep, refusal: ManagerRefused) -> tuple[StoredCertificate, str]:
+    async def _fetch_concurrently_created_certificate(
+        self, step: PlannedStep, refusal: ServerRejectedRequest
+    ) -> tuple[StoredCertificate, str]:
         """Return the certificate that another agent with this folder has requested since planning, and its key."""
-        configured = _wanted(step)
-        reference = KnownCertificate(issuer=configured.issuer, domain=configured.domain, name=configured.name)
+        configured = _require_configured_certificate(step)
+        reference = CertificateStateEntry(issuer=configured.issuer, domain=configured.domain, name=configured.name)
         try:
-            stored = await self.tools.manager.fetch(reference)
-        except ManagerRefused:
+            stored = await self.context.server_client.fetch_certificate(reference)
+        except ServerRejectedRequest:
             raise refusal from None
-        key = await self._fitting(step, stored)
+        key = await self._find_matching_key(step, stored)
         if not key:
             raise refusal
         return stored, key
 
-    async def _remake(self, step: PlannedStep) -> None:
-        configured = _wanted(step)
-        key = await self._key(step)
-        revoke = self.tools.config.common.revoke_on_update and not step.spared
-        if revoke and self._deploys and step.present:
-            installed = (await self._installed(step)).certificate
+    async def _reissue_certificate(self, step: PlannedStep) -> None:
+        configured = _require_configured_certificate(step)
+        key = await self._obtain_order_key(step)
+        revoke = self.context.config.common.revoke_on_update and not step.revocation_skip_reason
+        if revoke and self._installs_files and step.server_certificate:
+            installed = (await self._read_installed_files(step)).certificate
             if installed:
-                await self._recognize(step, step.present, fingerprint(installed))
-        revoke = revoke and not await can_revoke_later(step.identity, self.tools)
-        params = await self._params(configured, key)
+                await self._record_existing_installation(step, step.server_certificate, hash_pem_text(installed))
+        revoke = revoke and not await try_defer_revocation(step.identity, self.context)
+        params = await self._build_order_params(configured, key)
         if revoke:
             params = params | {"revoke": True}
-        stored = await self.tools.manager.update(params)
-        if step.spared:
+        stored = await self.context.server_client.update_certificate(params)
+        if step.revocation_skip_reason:
             _log.warning(
                 "old certificate replaced, but not revoked, because it may still be in use; it stays valid until it "
                 "expires. No action is needed unless its key is compromised; in that case, revoke it in the web UI",
                 certificate=step.identity,
-                reason=step.spared,
+                reason=step.revocation_skip_reason,
             )
-        await self._arrived(step, stored, key)
+        await self._store_received_certificate(step, stored, key)
 
-    async def _change(self, step: PlannedStep) -> None:
-        configured = _wanted(step)
-        server_certificate = step.present
+    async def _update_certificate_settings(self, step: PlannedStep) -> None:
+        configured = _require_configured_certificate(step)
+        server_certificate = step.server_certificate
         assert server_certificate is not None
         settings = {name: getattr(configured, name) for name in AGENT_EDITS}
-        stored = await self.tools.manager.update(params_of(server_certificate, csr=server_certificate.csr, **settings))
-        if step.identity in self.tools.state_file.record:
-            await self.tools.state_file.amend(step.identity, asked=wish_of(self.tools.config.common, configured))
-        if not self._deploys or configured.device_key:
+        stored = await self.context.server_client.update_certificate(
+            build_request_params(server_certificate, csr=server_certificate.csr, **settings)
+        )
+        if step.identity in self.context.state_file.entries:
+            await self.context.state_file.update_entry(
+                step.identity, asked=digest_configured_settings(self.context.config.common, configured)
+            )
+        if not self._installs_files or configured.device_key:
             return
-        parts = await self._installed(step)
-        entry = self.tools.state_file.record.get(step.identity)
+        parts = await self._read_installed_files(step)
+        entry = self.context.state_file.entries.get(step.identity)
         rolled_back_fingerprint = entry.given_up if entry else ""
-        if stored.certificate.fingerprint not in {fingerprint(parts.certificate), rolled_back_fingerprint}:
-            if await self._is_older(step, stored):
-                await self._replace_older(step, stored)
+        if stored.certificate.fingerprint not in {hash_pem_text(parts.certificate), rolled_back_fingerprint}:
+            if await self._is_server_version_older(step, stored):
+                await self._replace_older_server_version(step, stored)
             else:
-                await self._arrived(step, stored, await self._fitting(step, stored))
+                await self._store_received_certificate(step, stored, await self._find_matching_key(step, stored))
 
-    async def _fetch(self, step: PlannedStep) -> None:
-        assert step.present is not None
-        stored = await self.tools.manager.fetch(step.present)
-        if await self._is_older(step, stored):
-            await self._replace_older(step, stored)
+    async def _fetch_and_install(self, step: PlannedStep) -> None:
+        assert step.server_certificate is not None
+        stored = await self.context.server_client.fetch_certificate(step.server_certificate)
+        if await self._is_server_version_older(step, stored):
+            await self._replace_older_server_version(step, stored)
             return
-        key = await self._fitting(step, stored)
+        key = await self._find_matching_key(step, stored)
         if key:
-            if step.action is StepKind.FETCH and self._deploys:
-                await self._require_begun(step, stored)
-            await self._arrived(step, stored, key)
+            if step.action is StepAction.FETCH and self._installs_files:
+                await self._postpone_if_not_yet_valid(step, stored)
+            await self._store_received_certificate(step, stored, key)
             return
-        if self.pull or step.wanted is None:
-            raise StepFailed(
+        if self.pull_only or step.configured is None:
+            raise PlannedStepFailed(
                 "the certificate's private key is neither on this host nor in the backup. Copy the key file from the "
                 "host that requested the certificate to the same place in this host's certificate_dir. If this host "
                 "doesn't need the certificate, give the agent a token that excludes it, so that the agent skips it"
             )
-        if step.action is StepKind.RESTORE:
+        if step.action is StepAction.RESTORE:
             _log.info(
                 "private key not found in the backup, requesting a new certificate with a new key",
                 certificate=step.identity,
             )
-            await self._remake(replace(step, new_key=True))
+            await self._reissue_certificate(replace(step, new_key=True))
             return
-        await self._replace_with_other_key(step, step.present)
+        await self._reissue_for_local_key(step, step.server_certificate)
 
-    async def _replace_with_other_key(self, step: PlannedStep, present: Certificate) -> None:
+    async def _reissue_for_local_key(self, step: PlannedStep, server_certificate: Certificate) -> None:
         """Order a certificate for this host's key, for example after the host was restored from a backup.
 
         Fails if another host lists the same certificate. Hosts with the same host name can't be told apart. So that
         they don't keep replacing each other's certificate, each first uses its own for half of its lifetime.
         """
         mismatch = "the server's certificate does not match the key on this host"
-        other_hosts = await listed_elsewhere(self.tools.manager, present)
+        other_hosts = await list_other_hosts_using_certificate(self.context.server_client, server_certificate)
         if other_hosts:
-            key_holders = [host for host, installed in other_hosts.items() if installed == present.fingerprint]
+            key_holders = [
+                host for host, installed in other_hosts.items() if installed == server_certificate.fingerprint
+            ]
             hosts = " or ".join(sorted(key_holders or other_hosts))
-            raise StepFailed(
+            raise PlannedStepFailed(
                 f"{mismatch}, because {hosts} requests the same certificate with another key. Do one of these: copy "
                 "the key file from that host; give the certificate a different 'name' on this host; or set "
                 "certificate_backup on both hosts (needs storage.vault in each agent's configuration)"
             )
-        installed = describe((await self._installed(step)).certificate)
+        installed = parse_leaf_certificate((await self._read_installed_files(step)).certificate)
         half_lifetime_at = installed.not_before + (installed.not_after - installed.not_before) / 2
-        if self.tools.clock.now() < half_lifetime_at and not self.tools.forced:
+        if self.context.clock.now() < half_lifetime_at and not self.context.forced:
             schedule_hint = (
                 f"on {half_lifetime_at:%Y-%m-%d}, automatically. To order now, run: "
                 "systemctl reload acme-manager-client"
             )
-            raise StepFailed(
+            raise PlannedStepFailed(
                 f"{mismatch}, possibly because this host was restored from a backup. A new certificate for this host's "
                 f"private key will be ordered {schedule_hint}"
             )
-        await self._remake(
-            replace(step, spared="another host with the same host name may still use the old certificate")
+        await self._reissue_certificate(
+            replace(
+                step, revocation_skip_reason="another host with the same host name may still use the old certificate"
+            )
         )
 
-    async def _is_older(self, step: PlannedStep, stored: StoredCertificate) -> bool:
+    async def _is_server_version_older(self, step: PlannedStep, stored: StoredCertificate) -> bool:
         """Return whether this host has a newer version of the certificate than the server, and the matching key."""
-        if not self._deploys:
+        if not self._installs_files:
             return False
-        parts = await self._installed(step)
-        entry = self.tools.state_file.record.get(step.identity)
-        has_matching_key = bool(parts.key and parts.certificate) and made_for(parts.key, parts.certificate)
-        return has_matching_key and is_older(stored, parts.certificate, entry, self.tools.clock.now())
+        parts = await self._read_installed_files(step)
+        entry = self.context.state_file.entries.get(step.identity)
+        has_matching_key = bool(parts.key and parts.certificate) and key_matches_certificate(
+            parts.key, parts.certificate
+        )
+        return has_matching_key and is_older_than_installed(stored, parts.certificate, entry, self.context.clock.now())
 
-    async def _replace_older(self, step: PlannedStep, stored: StoredCertificate) -> None:
+    async def _replace_older_server_version(self, step: PlannedStep, stored: StoredCertificate) -> None:
         """Have the server reissue its older version for this host's key. The installed version stays until then."""
-        if self.pull or step.wanted is None:
-            raise StepFailed(
+        if self.pull_only or step.configured is None:
+            raise PlannedStepFailed(
                 "the server has an older version of the certificate than this host, for example after a restore, and "
                 "that version may have been revoked. This host keeps the installed version. To fix this, renew the "
                 "certificate on the server"
@@ -331,62 +366,69 @@ class StepRunner:
             "the server's copy of the certificate is older than the one on this host; requesting a new certificate",
             certificate=step.identity,
         )
-        key = await self._key(replace(step, new_key=False))
-        if not stored.certificate.csr or asked_with(key, stored.certificate.csr):
-            renewed = await self.tools.manager.renew(stored.certificate)
+        key = await self._obtain_order_key(replace(step, new_key=False))
+        if not stored.certificate.csr or key_matches_csr(key, stored.certificate.csr):
+            renewed = await self.context.server_client.renew_certificate(stored.certificate)
         else:
-            renewed = await self.tools.manager.update(await self._params(step.wanted, key))
-        await self._arrived(step, renewed, await self._fitting(step, renewed))
+            renewed = await self.context.server_client.update_certificate(
+                await self._build_order_params(step.configured, key)
+            )
+        await self._store_received_certificate(step, renewed, await self._find_matching_key(step, renewed))
 
-    async def _require_begun(self, step: PlannedStep, stored: StoredCertificate) -> None:
+    async def _postpone_if_not_yet_valid(self, step: PlannedStep, stored: StoredCertificate) -> None:
         """Raise OrderUnderWay if the certificate only becomes valid in a few minutes, and the installed one lasts.
 
         A short wait means that the CA's clock is ahead. A longer wait would mean that this host's clock is behind.
         """
-        now = self.tools.clock.now()
-        valid_from = describe(stored.cert).not_before
-        if now < valid_from <= now + timedelta(seconds=_CA_AHEAD):
-            installed = (await self._installed(step)).certificate
-            if installed and describe(installed).not_after > valid_from:
-                raise OrderUnderWay(
-                    f"the new certificate only becomes valid in {span((valid_from - now).total_seconds())}, so the "
-                    "current certificate stays installed for now"
+        now = self.context.clock.now()
+        valid_from = parse_leaf_certificate(stored.cert).not_before
+        if now < valid_from <= now + timedelta(seconds=_MAX_CA_CLOCK_AHEAD_SECONDS):
+            installed = (await self._read_installed_files(step)).certificate
+            if installed and parse_leaf_certificate(installed).not_after > valid_from:
+                raise OrderInProgress(
+                    "the new certificate only becomes valid in "
+                    f"{format_approximate_duration((valid_from - now).total_seconds())}, so the current certificate "
+                    "stays installed for now"
                 )
 
-    async def _repair(self, step: PlannedStep) -> None:
-        parts = await self._installed(step)
-        if step.present is not None:
-            await self._install(step, parts, step.present)
+    async def _repair_installed_files(self, step: PlannedStep) -> None:
+        parts = await self._read_installed_files(step)
+        if step.server_certificate is not None:
+            await self._install_and_record(step, parts, step.server_certificate)
             return
         # The certificate was imported, and is not on the server yet.
-        previous_entry = self.tools.state_file.record[step.identity]
-        configured = _wanted(step)
+        previous_entry = self.context.state_file.entries[step.identity]
+        configured = _require_configured_certificate(step)
         metadata = Certificate(
             issuer=configured.issuer, domain=configured.domain, name=configured.name, bundle=configured.bundle
         )
-        await self._install(step, parts, metadata)
-        await self.tools.state_file.amend(step.identity, imported=previous_entry.imported)
+        await self._install_and_record(step, parts, metadata)
+        await self.context.state_file.update_entry(step.identity, imported=previous_entry.imported)
 
-    async def _schedule(self, step: PlannedStep) -> None:
-        await self.tools.state_file.amend(step.identity, delete_from=step.at)
+    async def _schedule_deletion(self, step: PlannedStep) -> None:
+        await self.context.state_file.update_entry(step.identity, delete_from=step.at)
 
-    async def _delete(self, step: PlannedStep) -> None:
-        assert step.present is not None
-        await self.tools.manager.delete(step.present, revoke=self.tools.config.common.revoke_on_delete)
-        self.tools.metrics.operation(step.present.issuer, "deleted")
-        await self._remove(step)
+    async def _delete_on_server_and_host(self, step: PlannedStep) -> None:
+        assert step.server_certificate is not None
+        await self.context.server_client.delete_certificate(
+            step.server_certificate, revoke=self.context.config.common.revoke_on_delete
+        )
+        self.context.metrics.count_certificate_operation(step.server_certificate.issuer, "deleted")
+        await self._remove_local_files(step)
 
-    async def _remove(self, step: PlannedStep) -> None:
-        if self._deploys:
-            await self._change_files(step, partial(remove, self.tools.files(step.identity).paths))
-        await self.tools.state_file.note(step.identity, None)
+    async def _remove_local_files(self, step: PlannedStep) -> None:
+        if self._installs_files:
+            await self._change_files_and_queue_hooks(
+                step, partial(remove_certificate_files, self.context.certificate_files(step.identity).paths)
+            )
+        await self.context.state_file.set_entry(step.identity, None)
 
-    async def _arrived(self, step: PlannedStep, stored: StoredCertificate, key: str) -> None:
+    async def _store_received_certificate(self, step: PlannedStep, stored: StoredCertificate, key: str) -> None:
         """Store a certificate from the server in the backup, on this host, or both, as configured."""
         metadata = stored.certificate
-        self.arrived[step.identity] = metadata
-        differs = metadata.fingerprint != fingerprint(stored.cert)
-        self.tools.metrics.listed.differ[step.identity] = differs
+        self.received_certificates[step.identity] = metadata
+        differs = metadata.fingerprint != hash_pem_text(stored.cert)
+        self.context.metrics.server_list.metadata_mismatches[step.identity] = differs
         if differs:
             _log.warning(
                 "the certificate from the server does not have the fingerprint that the server lists for it. The "
@@ -394,27 +436,29 @@ class StepRunner:
                 "repeats; in that case, renew the certificate on the server",
                 certificate=step.identity,
             )
-        on_device = step.wanted is not None and step.wanted.device_key  # `destinations` delivers the certificate
-        backed_up = on_device or await self._back_up(step, stored, key)
-        if on_device or not self._deploys:
-            await self._remember(step, metadata, metadata.fingerprint, ())
-            if backed_up and self.tools.config.common.certificate_dir is not None:
-                pending_key_path = self.tools.files(step.identity).paths.pending
+        on_device = (
+            step.configured is not None and step.configured.device_key
+        )  # `destinations` delivers the certificate
+        backed_up = on_device or await self._back_up_certificate(step, stored, key)
+        if on_device or not self._installs_files:
+            await self._write_state_entry(step, metadata, metadata.fingerprint, ())
+            if backed_up and self.context.config.common.certificate_dir is not None:
+                pending_key_path = self.context.certificate_files(step.identity).paths.pending_key
                 await trio.to_thread.run_sync(partial(pending_key_path.unlink, missing_ok=True))
         else:
-            parts = Parts(certificate=stored.cert, chain=stored.ca_issuer, key=key)
-            installed = await self._installed(step)
-            if parts == installed or not await self._install(step, parts, metadata, installed.certificate):
-                await self._recognize(step, metadata, fingerprint(parts.certificate))
-        if step.identity in self.tools.state_file.record:
-            await self.tools.state_file.amend(step.identity, unsaved=not backed_up)
+            parts = PemBundle(certificate=stored.cert, chain=stored.ca_issuer, key=key)
+            installed = await self._read_installed_files(step)
+            if parts == installed or not await self._install_and_record(step, parts, metadata, installed.certificate):
+                await self._record_existing_installation(step, metadata, hash_pem_text(parts.certificate))
+        if step.identity in self.context.state_file.entries:
+            await self.context.state_file.update_entry(step.identity, unsaved=not backed_up)
 
-    async def _back_up(self, step: PlannedStep, stored: StoredCertificate, key: str) -> bool:
+    async def _back_up_certificate(self, step: PlannedStep, stored: StoredCertificate, key: str) -> bool:
         """Back up a certificate and its key. Return False if the backup is still outstanding.
 
         The certificate is installed in either case, and backed up by the next run that can.
         """
-        if self.pull:
+        if self.pull_only:
             return True
         if self.backup is None:
             return False
@@ -425,141 +469,171 @@ class StepRunner:
                 "backup to Vault failed, the next run retries. If this repeats, fix the cause in the err field",
                 certificate=step.identity,
                 err=str(error),
-                told="undone",
+                alerted_as="undone",
             )
-            self.troubles.append(f"{step.identity} could not be backed up: {error}")
+            self.nonfatal_errors.append(f"{step.identity} could not be backed up: {error}")
             return False
         return True
 
-    async def _install(self, step: PlannedStep, parts: Parts, told: Certificate, before: str | None = None) -> bool:
+    async def _install_and_record(
+        self, step: PlannedStep, parts: PemBundle, metadata: Certificate, expected_certificate: str | None = None
+    ) -> bool:
         """Install a certificate's files and update the state file. Return whether any files were installed."""
-        install = partial(self.tools.files(step.identity).install, bundle=told.bundle, before=before)
-        files = await self._change_files(step, partial(install, parts, self.tools.clock.now()))
+        install = partial(
+            self.context.certificate_files(step.identity).install,
+            bundle=metadata.bundle,
+            previous_certificate=expected_certificate,
+        )
+        files = await self._change_files_and_queue_hooks(step, partial(install, parts, self.context.clock.now()))
         if files:
-            self.tools.metrics.installed.inc()
-            await self._remember(step, told, fingerprint(parts.certificate), files)
+            self.context.metrics.installed.inc()
+            await self._write_state_entry(step, metadata, hash_pem_text(parts.certificate), files)
         return bool(files)
 
-    async def _change_files(self, step: PlannedStep, change: Callable[[], T]) -> T:
+    async def _change_files_and_queue_hooks(self, step: PlannedStep, change_files: Callable[[], T]) -> T:
         """Change a certificate's files. The pending deployment is recorded first, so that a crash can't lose it."""
-        previous_deployment = self.tools.state_file.notes.deliveries.get(step.identity)
-        await self.tools.state_file.change(lambda state: state.with_deliveries({step.identity: Delivery()}))
+        previous_deployment = self.context.state_file.state.deliveries.get(step.identity)
+        await self.context.state_file.apply_change(
+            lambda state: state.with_deployments({step.identity: LocalDeploymentState()})
+        )
         try:
-            return await trio.to_thread.run_sync(change)
+            return await trio.to_thread.run_sync(change_files)
         except InstallRefused:  # nothing has changed
             # Without this reset, the post-deployment commands would run needlessly.
-            await self.tools.state_file.change(
-                lambda state: state.with_deliveries({step.identity: previous_deployment})
+            await self.context.state_file.apply_change(
+                lambda state: state.with_deployments({step.identity: previous_deployment})
             )  # noqa: ASYNC120
             raise
 
-    async def _recognize(self, step: PlannedStep, told: Certificate, seen: str) -> None:
+    async def _record_existing_installation(
+        self, step: PlannedStep, metadata: Certificate, installed_fingerprint: str
+    ) -> None:
         """Record a version that is already in use, although this run did not install it.
 
         The state file may have been lost, the agent may have died before recording the installation, or the server may
         have renewed a device's certificate.
         """
-        entry = self.tools.state_file.record.get(step.identity)
-        on_device = step.wanted and step.wanted.device_key
-        if entry is None or entry.fingerprint != seen:
+        entry = self.context.state_file.entries.get(step.identity)
+        on_device = step.configured and step.configured.device_key
+        if entry is None or entry.fingerprint != installed_fingerprint:
             with suppress(OSError, ValueError):
-                await self.tools.state_file.reread()
-            if self.tools.state_file.record.get(step.identity) != entry:
+                await self.context.state_file.reload_from_disk()
+            if self.context.state_file.entries.get(step.identity) != entry:
                 return  # another host with this folder has installed the version meanwhile
-            list_existing_files = self.tools.files(step.identity).there  # services may not have loaded these files
-            files = await self._change_files(step, list_existing_files) if self._deploys and not on_device else ()
-            await self._remember(step, told, seen, files)
+            list_existing_files = self.context.certificate_files(
+                step.identity
+            ).list_existing_files  # services may not have loaded these files
+            files = (
+                await self._change_files_and_queue_hooks(step, list_existing_files)
+                if self._installs_files and not on_device
+                else ()
+            )
+            await self._write_state_entry(step, metadata, installed_fingerprint, files)
 
-    async def _remember(self, step: PlannedStep, told: Certificate, seen: str, files: tuple[str, ...]) -> None:
-        previous_entry = self.tools.state_file.record.get(step.identity)
-        common = self.tools.config.common
+    async def _write_state_entry(
+        self, step: PlannedStep, metadata: Certificate, installed_fingerprint: str, files: tuple[str, ...]
+    ) -> None:
+        previous_entry = self.context.state_file.entries.get(step.identity)
+        common = self.context.config.common
         settings_digest = "" if previous_entry is None else previous_entry.asked
-        if step.wanted is not None and not differences(common, step.wanted, told):
-            settings_digest = wish_of(common, step.wanted)
-        entry = KnownCertificate(
-            issuer=told.issuer,
-            domain=told.domain,
-            name=told.name,
-            ours=not self.pull and previous_entry is not None and previous_entry.ours,
+        if step.configured is not None and not find_differing_fields(common, step.configured, metadata):
+            settings_digest = digest_configured_settings(common, step.configured)
+        entry = CertificateStateEntry(
+            issuer=metadata.issuer,
+            domain=metadata.domain,
+            name=metadata.name,
+            ours=not self.pull_only and previous_entry is not None and previous_entry.ours,
             asked=settings_digest,
             doomed="" if previous_entry is None else previous_entry.doomed,
-            fingerprint=seen,
-            issued_at=told.issued_at,
+            fingerprint=installed_fingerprint,
+            issued_at=metadata.issued_at,
             files=files,
-            installed_at=self.tools.now if files else 0.0,
+            installed_at=self.context.now if files else 0.0,
         )
-        await self.tools.state_file.note(step.identity, entry)
+        await self.context.state_file.set_entry(step.identity, entry)
 
-    async def _key(self, step: PlannedStep) -> str:
+    async def _obtain_order_key(self, step: PlannedStep) -> str:
         """Return the private key for an order: the existing key if it may be reused, otherwise a new key.
 
         Returns an empty string if a device generates the key. This method runs before every order, so it also refuses
         certificates that could not be installed afterwards.
         """
-        configured = _wanted(step)
-        common = self.tools.config.common
+        configured = _require_configured_certificate(step)
+        common = self.context.config.common
         if configured.device_key:
             return ""
-        if self._deploys:
+        if self._installs_files:
             await trio.to_thread.run_sync(
-                partial(self.tools.files(step.identity).rehearse, self._objections.get(step.identity, ""))
+                partial(
+                    self.context.certificate_files(step.identity).check_installable,
+                    self._install_blockers.get(step.identity, ""),
+                )
             )
         if not step.new_key or common.certificate_keyfile_no_generate:
             key = ""
             if common.certificate_dir is not None:
-                key = (await self._installed(step)).key
-            if not key and self.backup is not None and step.present is not None:
-                key = await self.backup.load(step.present) or ""
+                key = (await self._read_installed_files(step)).key
+            if not key and self.backup is not None and step.server_certificate is not None:
+                key = await self.backup.load(step.server_certificate) or ""
             if key:
                 return key
             if common.certificate_keyfile_no_generate:
-                raise StepFailed(
+                raise PlannedStepFailed(
                     "there is no key file, and certificate_keyfile_no_generate is set: put the private key into "
                     "certificate_dir, named like the certificate file but with the key extension "
                     "(certificate_keyfile_ext), or remove certificate_keyfile_no_generate"
                 )
         key_type = configured.key_type or DEFAULT_KEY_TYPE
-        previous_csr = step.present.csr if step.new_key and step.present is not None else ""
-        generate_and_store = partial(self.tools.files(step.identity).new_key, used=step.refused_csr or previous_csr)
-        generate = new_key if common.certificate_dir is None else generate_and_store
+        previous_csr = step.server_certificate.csr if step.new_key and step.server_certificate is not None else ""
+        generate_and_store = partial(
+            self.context.certificate_files(step.identity).get_or_create_pending_key,
+            previous_csr=step.refused_csr or previous_csr,
+        )
+        generate = generate_private_key_pem if common.certificate_dir is None else generate_and_store
         return await trio.to_thread.run_sync(generate, key_type)
 
-    async def _fitting(self, step: PlannedStep, stored: StoredCertificate) -> str:
+    async def _find_matching_key(self, step: PlannedStep, stored: StoredCertificate) -> str:
         """Return a certificate's private key from this host, the server or the backup; empty if none has it."""
-        keys = [*await trio.to_thread.run_sync(self.tools.files(step.identity).keys), stored.private_key]
-        matching_key = next((key for key in keys if key and made_for(key, stored.cert)), "")
+        keys = [
+            *await trio.to_thread.run_sync(self.context.certificate_files(step.identity).read_all_private_keys),
+            stored.private_key,
+        ]
+        matching_key = next((key for key in keys if key and key_matches_certificate(key, stored.cert)), "")
         if not matching_key and self.backup is not None:
             backup_key = await self.backup.load(stored.certificate)
-            matching_key = backup_key if backup_key and made_for(backup_key, stored.cert) else ""
+            matching_key = backup_key if backup_key and key_matches_certificate(backup_key, stored.cert) else ""
         return matching_key
 
     @cached_property
-    def _objections(self) -> Mapping[str, str]:
+    def _install_blockers(self) -> Mapping[str, str]:
         """The reasons why certificates can't be installed, by identity."""
-        return {**clashes(self.tools.config.common, self.tools.config.wanted), **self.refused}
+        return {
+            **find_file_name_collisions(self.context.config.common, self.context.config.certificates_by_identity),
+            **self.refusal_reasons,
+        }
 
     @property
-    def _deploys(self) -> bool:
-        common = self.tools.config.common
-        return common.certificate_dir is not None and (self.pull or common.certificate_deploy)
+    def _installs_files(self) -> bool:
+        common = self.context.config.common
+        return common.certificate_dir is not None and (self.pull_only or common.certificate_deploy)
 
-    async def _installed(self, step: PlannedStep) -> Parts:
-        return await trio.to_thread.run_sync(self.tools.files(step.identity).installed)
+    async def _read_installed_files(self, step: PlannedStep) -> PemBundle:
+        return await trio.to_thread.run_sync(self.context.certificate_files(step.identity).read_installed)
 
-    async def _params(self, wanted: WantedCertificate, key: str) -> dict[str, Any]:
-        if wanted.device_key:
-            retry_state = self.failed.get(wanted.identity, FailedOrder())
-            (destination_name,) = wanted.destinations
-            runner = PluginRunner(self.tools.metrics.programs, self.tools.clock)
-            program = DestinationProgram(self.tools.config.destinations[destination_name], runner)
-            csr = retry_state.csr or await request_of(program, wanted)
-            self.failed[wanted.identity] = replace(retry_state, csr=csr)
+    async def _build_order_params(self, configured: ConfiguredCertificate, key: str) -> dict[str, Any]:
+        if configured.device_key:
+            retry_state = self.failed_orders.get(configured.identity, OrderRetryState())
+            (destination_name,) = configured.destinations
+            runner = PluginRunner(self.context.metrics.programs, self.context.clock)
+            program = DestinationProgram(self.context.config.destinations[destination_name], runner)
+            csr = retry_state.csr or await request_csr_from_device(program, configured)
+            self.failed_orders[configured.identity] = replace(retry_state, csr=csr)
         else:
-            csr = signing_request(key, wanted.domain, wanted.san)
-        return as_requested(wanted, self.tools.config.common, csr)
+            csr = build_base64_csr(key, configured.domain, configured.san)
+        return build_request_from_config(configured, self.context.config.common, csr)
 
 
-def _wanted(step: PlannedStep) -> WantedCertificate:
+def _require_configured_certificate(step: PlannedStep) -> ConfiguredCertificate:
     """Return the step's configuration entry. Only steps for unconfigured certificates lack an entry."""
-    assert step.wanted is not None
-    return step.wanted
+    assert step.configured is not None
+    return step.configured

@@ -6,21 +6,21 @@ from datetime import datetime
 
 import msgspec
 
-from acme_manager.agent.config.model import ClientConfig
+from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.files.certificate_files import CertificateFiles
-from acme_manager.agent.metrics import ClientMetrics
-from acme_manager.agent.server.client import Manager
-from acme_manager.agent.state.state_file import StateFile
+from acme_manager.agent.metrics import AgentMetrics
+from acme_manager.agent.server.client import ServerClient
+from acme_manager.agent.state.state_file import AgentStateFile
 from acme_manager.ports.clock import Clock
 
 
-class Tools(msgspec.Struct, frozen=True):
+class RunContext(msgspec.Struct, frozen=True):
     """The configuration and dependencies of one agent run. A `forced` run ignores all retry delays."""
 
-    config: ClientConfig
-    manager: Manager
-    state_file: StateFile
-    metrics: ClientMetrics
+    config: AgentConfig
+    server_client: ServerClient
+    state_file: AgentStateFile
+    metrics: AgentMetrics
     clock: Clock
     forced: bool = False
 
@@ -32,8 +32,10 @@ class Tools(msgspec.Struct, frozen=True):
     @property
     def server_time(self) -> datetime:
         """The server's time if a server has responded, since this host's clock may be wrong; else the local time."""
-        return self.manager.date or self.clock.now()
+        return self.server_client.server_time or self.clock.now()
 
-    def files(self, identity: str) -> CertificateFiles:
+    def certificate_files(self, identity: str) -> CertificateFiles:
         """Return a certificate's files on this host."""
-        return CertificateFiles(common=self.config.common, identity=identity, wanted=self.config.wanted.get(identity))
+        return CertificateFiles(
+            common=self.config.common, identity=identity, configured=self.config.certificates_by_identity.get(identity)
+        )

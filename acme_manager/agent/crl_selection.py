@@ -18,9 +18,9 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPublicKeyTypes
 
-from acme_manager.agent.server.client import Manager, ManagerRefused, ManagerUnavailable
-from acme_manager.domain.crl_bundle import Crl, CrlSigner, parse_crl_bundle
-from acme_manager.domain.times import span
+from acme_manager.agent.server.client import ServerClient, ServerRejectedRequest, ServerUnavailable
+from acme_manager.domain.crl_bundle import BundledCrl, CrlSigner, parse_crl_bundle
+from acme_manager.domain.times import format_approximate_duration
 from acme_manager.ports.clock import Clock
 
 _log = structlog.get_logger(__name__)
@@ -28,7 +28,7 @@ _log = structlog.get_logger(__name__)
 _MAX_CLOCK_WAIT_SECONDS = 5.0  # a run waits out a smaller clock difference
 _MAX_SERIALS_PER_QUERY = 10_000
 _MAX_SERIALS_IN_MESSAGE = 3
-_SAME_EXPIRY = timedelta(minutes=1)
+_EXPIRY_TOLERANCE = timedelta(minutes=1)
 _ROUTE_MISSING = frozenset({httpx.codes.NOT_FOUND, httpx.codes.METHOD_NOT_ALLOWED})
 
 
@@ -36,7 +36,7 @@ _ROUTE_MISSING = frozenset({httpx.codes.NOT_FOUND, httpx.codes.METHOD_NOT_ALLOWE
 class CrlSelection:
     """The CRLs to install (none: leave the file as it is), and why any of the server's CRLs were held back."""
 
-    crls: Sequence[Crl] = ()
+    crls: Sequence[BundledCrl] = ()
     problems: Sequence[str] = ()
 
 
@@ -45,26 +45,26 @@ class CrlSelector:
     """Selects the CRLs of one issuer in one run. `roots` are the root certificates that the host is going to trust."""
 
     issuer: str
-    installed: Mapping[CrlSigner, Crl]
+    installed: Mapping[CrlSigner, BundledCrl]
     roots: Sequence[x509.Certificate]
-    manager: Manager
+    server_client: ServerClient
     clock: Clock
     # Serial numbers that need not stay in a CRL, because their certificates have expired.
     _droppable: dict[CrlSigner, Set[int]] = attrs.field(factory=dict, init=False)
     _restore_errors: dict[CrlSigner, str] = attrs.field(factory=dict, init=False)
 
-    async def select(self, bundle: str) -> CrlSelection:
+    async def select_crls_to_install(self, bundle: str) -> CrlSelection:
         """Select the CRLs to install from the server's bundle (PEM). Raises the server client's errors.
 
         The CRL of a CA that is no longer in the bundle is removed, which makes services refuse that CA's clients. The
         CRL of a trusted root is kept instead.
         """
         try:
-            offered = await _parse_offered(bundle)
+            offered = await _parse_offered_crls(bundle)
             restore_requested = [await self._restore_revocations(crl) for crl in offered]
             if any(restore_requested):
-                _, bundle = await self.manager.trust(self.issuer)
-                offered = await _parse_offered(bundle)
+                _, bundle = await self.server_client.fetch_roots_and_crls(self.issuer)
+                offered = await _parse_offered_crls(bundle)
         except ValueError as error:
             problem = (
                 f"the server sent no usable CRL ({error}), so no CRL was installed. Check the issuer on the Issuers "
@@ -72,17 +72,17 @@ class CrlSelector:
             )
             return CrlSelection(problems=[problem])
         await self._wait_until_valid(offered)
-        return await trio.to_thread.run_sync(self._choose, offered)
+        return await trio.to_thread.run_sync(self._choose_offered_or_installed_crls, offered)
 
-    async def _restore_revocations(self, offered: Crl) -> bool:
+    async def _restore_revocations(self, offered: BundledCrl) -> bool:
         """Report revocations that a CRL lacks. Returns True if the server was asked to revoke them again."""
-        dropped = await trio.to_thread.run_sync(self._dropped_serials, offered)
+        dropped = await trio.to_thread.run_sync(self._find_dropped_serials, offered)
         if not dropped:
             return False
         signer = offered.signer
         try:
             if len(dropped) <= _MAX_SERIALS_PER_QUERY:
-                self._droppable[signer] = await self.manager.droppable_serials(self.issuer, dropped)
+                self._droppable[signer] = await self.server_client.find_serials_droppable_from_crl(self.issuer, dropped)
                 if dropped <= self._droppable[signer]:
                     return False
             _log.info(
@@ -91,16 +91,18 @@ class CrlSelector:
                 issuer=self.issuer,
                 count=len(dropped),
             )
-            self._droppable[signer] = await self.manager.restore_revocations(self.issuer, self.installed[signer].pem)
-        except (ManagerUnavailable, ManagerRefused) as error:
-            if isinstance(error, ManagerRefused) and error.status in _ROUTE_MISSING:
-                self._handle_old_server(offered, dropped)
+            self._droppable[signer] = await self.server_client.restore_revocations(
+                self.issuer, self.installed[signer].pem
+            )
+        except (ServerUnavailable, ServerRejectedRequest) as error:
+            if isinstance(error, ServerRejectedRequest) and error.status in _ROUTE_MISSING:
+                self._judge_dropped_serials_by_crl_number(offered, dropped)
             else:
                 self._restore_errors[signer] = str(error)
             return False
         return True
 
-    def _handle_old_server(self, offered: Crl, dropped: Set[int]) -> None:
+    def _judge_dropped_serials_by_crl_number(self, offered: BundledCrl, dropped: Set[int]) -> None:
         """Judge by the CRL number, since a server of an earlier release can't say which certificates have expired.
 
         The number grows when the CA removes expired entries, and falls back when the CA is restored.
@@ -111,20 +113,20 @@ class CrlSelector:
         else:
             self._restore_errors[offered.signer] = "the server's version can't restore revocations. Upgrade the server"
 
-    async def _wait_until_valid(self, offered: Sequence[Crl]) -> None:
+    async def _wait_until_valid(self, offered: Sequence[BundledCrl]) -> None:
         seconds = (max(crl.this_update for crl in offered) - self.clock.now()).total_seconds()
         if 0 < seconds <= _MAX_CLOCK_WAIT_SECONDS:
             await trio.sleep(seconds)
 
-    def _choose(self, offered: Sequence[Crl]) -> CrlSelection:
-        chosen = list[Crl]()
+    def _choose_offered_or_installed_crls(self, offered: Sequence[BundledCrl]) -> CrlSelection:
+        chosen = list[BundledCrl]()
         problems = list[str]()
         for crl in offered:
             installed = self.installed.get(crl.signer)
-            if installed is not None and _is_equivalent(installed, crl):
+            if installed is not None and _is_equivalent_crl(installed, crl):
                 chosen.append(installed)
                 continue
-            problem = self._why_not_yet_valid(crl) or self._why_incomplete(crl)
+            problem = self._explain_if_not_yet_valid(crl) or self._explain_if_revocations_missing(crl)
             if not problem:
                 chosen.append(crl)
                 continue
@@ -143,25 +145,32 @@ class CrlSelector:
             return CrlSelection(problems=problems)
         return CrlSelection(crls=chosen, problems=problems)
 
-    def _is_signed_by_a_root(self, crl: Crl) -> bool:
+    def _is_signed_by_a_root(self, crl: BundledCrl) -> bool:
         candidates = (root for root in self.roots if root.subject == crl.parsed.issuer)
         keys = (cast("CertificateIssuerPublicKeyTypes", root.public_key()) for root in candidates)
         return any(crl.parsed.is_signature_valid(key) for key in keys)
 
-    def _why_not_yet_valid(self, offered: Crl) -> str:
+    def _explain_if_not_yet_valid(self, offered: BundledCrl) -> str:
         if offered.this_update <= self.clock.now():
             return ""
         advice = "Correct the clock of this host or of the CA"
-        lag = 0.0 if self.manager.date is None else (self.manager.date - self.clock.now()).total_seconds()
+        lag = (
+            0.0
+            if self.server_client.server_time is None
+            else (self.server_client.server_time - self.clock.now()).total_seconds()
+        )
         if lag > _MAX_CLOCK_WAIT_SECONDS:
-            advice = f"This host's clock is {span(lag)} behind the server's. Correct the clock that is wrong"
+            advice = (
+                f"This host's clock is {format_approximate_duration(lag)} behind the server's. Correct the clock that "
+                "is wrong"
+            )
         return (
             f"the new CRL of '{offered.signer.name}' was not installed: it is not valid before "
             f"{offered.this_update:%Y-%m-%d %H:%M:%S} UTC, so services would refuse all clients. {advice}"
         )
 
-    def _why_incomplete(self, offered: Crl) -> str:
-        missing = self._dropped_serials(offered).difference(self._droppable.get(offered.signer, ()))
+    def _explain_if_revocations_missing(self, offered: BundledCrl) -> str:
+        missing = self._find_dropped_serials(offered).difference(self._droppable.get(offered.signer, ()))
         if not missing:
             return ""
         serials = ", ".join(f"{serial:x}" for serial in sorted(missing)[:_MAX_SERIALS_IN_MESSAGE])
@@ -172,26 +181,26 @@ class CrlSelector:
             f"{reason}"
         )
 
-    def _dropped_serials(self, offered: Crl) -> set[int]:
+    def _find_dropped_serials(self, offered: BundledCrl) -> set[int]:
         installed = self.installed.get(offered.signer)
         if installed is None or installed.pem == offered.pem:
             return set()
-        return installed.serials() - offered.serials()
+        return installed.read_revoked_serials() - offered.read_revoked_serials()
 
 
-async def _parse_offered(bundle: str) -> list[Crl]:
+async def _parse_offered_crls(bundle: str) -> list[BundledCrl]:
     crls = await trio.to_thread.run_sync(parse_crl_bundle, bundle)
     if not crls:
         raise ValueError("the answer has no CRL")
     return crls
 
 
-def _is_equivalent(installed: Crl, offered: Crl) -> bool:
+def _is_equivalent_crl(installed: BundledCrl, offered: BundledCrl) -> bool:
     """Return True if replacing the CRL would only cause a needless reload: each node may sign its own copy."""
     if installed.pem == offered.pem:
         return True
     if installed.number != offered.number or installed.next_update is None or offered.next_update is None:
         return False
-    if offered.next_update > installed.next_update + _SAME_EXPIRY:
+    if offered.next_update > installed.next_update + _EXPIRY_TOLERANCE:
         return False
-    return installed.serials() == offered.serials()
+    return installed.read_revoked_serials() == offered.read_revoked_serials()

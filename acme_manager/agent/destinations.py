@@ -23,39 +23,71 @@ import trio
 from prometheus_client import CollectorRegistry
 
 from acme_manager import __version__
-from acme_manager.agent.config.devices import device_of, lacks, unfit
-from acme_manager.agent.config.model import REFERENCE, Destination, WantedCertificate, names_of
-from acme_manager.agent.context import Tools
-from acme_manager.agent.diff import has_gone_back
-from acme_manager.agent.optional_work import OptionalTask, isolated
-from acme_manager.agent.server.client import as_requested
-from acme_manager.agent.server.report import printable, served_as, this_host
-from acme_manager.agent.state.model import PAUSES, UNSEEN, FailureCause, Handover, Stage, key_of
-from acme_manager.agent.verification.probe import RELOAD, ProbeResult, parse_check, probe
-from acme_manager.agent.verification.verifier import CHECK_TIMEOUT_SECONDS, not_verified
+from acme_manager.agent.config.devices import (
+    describe_missing_variables,
+    describe_unsupported_key_type,
+    find_device_type,
+)
+from acme_manager.agent.config.model import (
+    FILE_REFERENCE_PREFIX,
+    ConfiguredCertificate,
+    Destination,
+    get_certificate_names,
+)
+from acme_manager.agent.context import RunContext
+from acme_manager.agent.diff import has_server_version_regressed
+from acme_manager.agent.optional_work import OptionalTask, isolate_optional_task
+from acme_manager.agent.server.client import build_request_from_config
+from acme_manager.agent.server.report import (
+    convert_probe_result_for_report,
+    get_reported_host_name,
+    sanitize_report_text,
+)
+from acme_manager.agent.state.model import (
+    DEPLOYMENT_BACKOFF,
+    UNVERIFIED_DELIVERY_MESSAGE,
+    DeliveryFailureCause,
+    DeliveryStage,
+    DestinationDeliveryState,
+    destination_delivery_key,
+)
+from acme_manager.agent.verification.probe import (
+    RELOAD_WAIT_SECONDS,
+    TlsProbeResult,
+    parse_probe_target,
+    verify_served_certificate,
+)
+from acme_manager.agent.verification.verifier import CHECK_TIMEOUT_SECONDS, make_unverified_result
 from acme_manager.config.model import Plugin
 from acme_manager.domain import host_report
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.chain import Parts
-from acme_manager.domain.keys import describe, fingerprint, key_type_for, parse_csr
-from acme_manager.domain.request import listed
-from acme_manager.domain.sanitize import csr_as_sent
-from acme_manager.errors import AGENTS_LOG, AcmeManagerError, Complaint, InvalidRequest, OrderUnderWay
-from acme_manager.plugin_runner import INTERPRETER, PluginFailed, PluginMetrics, PluginRunner, plugin_file, texts
+from acme_manager.domain.chain import PemBundle
+from acme_manager.domain.keys import encryption_to_key_type, hash_pem_text, parse_csr, parse_leaf_certificate
+from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.sanitize import normalize_pasted_csr
+from acme_manager.errors import AGENT_LOG_HINT, AcmeManagerError, InvalidRequest, OrderInProgress, ValidationError
+from acme_manager.plugin_runner import (
+    SHIPPED_PLUGIN_INTERPRETER,
+    PluginFailed,
+    PluginMetrics,
+    PluginRunner,
+    extract_string_items,
+    locate_shipped_plugin,
+)
 from acme_manager.sandbox.program import ProgramRefused
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import KeyedLocks, together
-from acme_manager.util.files import read_value
+from acme_manager.util.concurrency import KeyedLocks, map_concurrently
+from acme_manager.util.files import read_single_value_file
 
-_VERSION = 1
-_AT_ONCE = 4  # programs, or certificates
-_WITH_LIBRARIES = ("aws-acm", "redfish")  # users install these libraries for a Python in PATH
+_PROTOCOL_VERSION = 1
+_MAX_CONCURRENCY = 4  # programs, or certificates
+_PROGRAMS_NEEDING_LIBRARIES = ("aws-acm", "redfish")  # users install these libraries for a Python in PATH
 
 
-class ProgramFailed(AcmeManagerError):
+class DestinationProgramFailed(AcmeManagerError):
     """A destination's program could not perform the requested action."""
 
-    def __init__(self, message: str, cause: FailureCause = FailureCause.UNKNOWN) -> None:
+    def __init__(self, message: str, cause: DeliveryFailureCause = DeliveryFailureCause.UNKNOWN) -> None:
         super().__init__(message)
         self.cause = cause
 
@@ -67,71 +99,78 @@ class DestinationProgram:
     destination: Destination
     runner: PluginRunner
 
-    async def actions(self) -> Collection[str]:
+    async def list_supported_actions(self) -> Collection[str]:
         """Return the program's actions; none for a script that can't describe itself.
 
         Raises DestinationProgramFailed.
         """
-        with _failures():
-            return texts((await self.runner.describe(await self._plugin(), self._interpreter)).get("actions"))
+        with _translating_plugin_errors():
+            return extract_string_items(
+                (await self.runner.describe(await self._load_plugin_settings(), self._interpreter)).get("actions")
+            )
 
-    async def can(self, action: str) -> bool:
+    async def supports_action(self, action: str) -> bool:
         """Return whether the program supports an optional action."""
-        with suppress(ProgramFailed):
-            return action in await self.actions()
+        with suppress(DestinationProgramFailed):
+            return action in await self.list_supported_actions()
         return False
 
-    async def trouble(self) -> str:
+    async def find_setup_error(self) -> str:
         """Start the program, and return the error that keeps it from working; empty if there is none."""
         try:
-            return await self.runner.trouble(await self._plugin(), self._interpreter) or lacks(self.destination)
+            return await self.runner.check_requirements(
+                await self._load_plugin_settings(), self._interpreter
+            ) or describe_missing_variables(self.destination)
         except (OSError, ValueError) as error:
             return str(error)
 
-    async def deliver(self, facts: Mapping[str, object]) -> None:
+    async def deliver_certificate(self, payload: Mapping[str, object]) -> None:
         """Run the program's `deploy` action. Raises DestinationProgramFailed."""
-        device = device_of(self.destination)
+        device = find_device_type(self.destination)
         try:
-            await self.run("deploy", **facts)
-        except ProgramFailed as error:
-            if device is None or not (device.hook and device.limits):
+            await self.run_action("deploy", **payload)
+        except DestinationProgramFailed as error:
+            if device is None or not (device.hook and device.limitations):
                 raise
-            raise ProgramFailed(
+            raise DestinationProgramFailed(
                 f"{error} (check that the certificate's settings respect this limitation of {device.name}: "
-                f"{device.limits})",
+                f"{device.limitations})",
                 error.cause,
             ) from None
 
-    async def run(self, action: str, **facts: object) -> Mapping[str, Any]:
+    async def run_action(self, action: str, **payload: object) -> Mapping[str, Any]:
         """Run one action of the program, and return its JSON output. Raises DestinationProgramFailed."""
-        document = json.dumps({"version": _VERSION, "action": action, **facts}).encode()
-        with _failures():
-            plugin = await self._plugin()
+        document = json.dumps({"version": _PROTOCOL_VERSION, "action": action, **payload}).encode()
+        with _translating_plugin_errors():
+            plugin = await self._load_plugin_settings()
             result = await self.runner.run(plugin, action, [action], document, interpreter=self._interpreter)
         if result.returncode:
-            message = result.said.get("error") or (
-                f"the destination's program exited with code {result.returncode}; {AGENTS_LOG}"
+            message = result.output.get("error") or (
+                f"the destination's program exited with code {result.returncode}; {AGENT_LOG_HINT}"
             )
-            cause = str(result.said.get("cause"))
-            raise ProgramFailed(
-                str(message), FailureCause(cause) if cause in set(FailureCause) else FailureCause.UNKNOWN
+            cause = str(result.output.get("cause"))
+            raise DestinationProgramFailed(
+                str(message),
+                DeliveryFailureCause(cause) if cause in set(DeliveryFailureCause) else DeliveryFailureCause.UNKNOWN,
             )
-        return result.said
+        return result.output
 
-    def changed_at(self, configured: float) -> float:
+    def read_last_change_time(self, config_changed_at: float) -> float:
         """Return when the configuration, the program or a file that the destination names was last changed.
 
         Times are Unix seconds. Blocks.
         """
-        return max([configured, *map(file_changed_at, (Path(self.destination.program), *self.destination.files))])
+        return max(
+            [config_changed_at, *map(file_changed_at, (Path(self.destination.program), *self.destination.files))]
+        )
 
-    async def _plugin(self) -> Plugin:
-        return await trio.to_thread.run_sync(partial(_plugin, self.destination))
+    async def _load_plugin_settings(self) -> Plugin:
+        return await trio.to_thread.run_sync(partial(_build_plugin_settings, self.destination))
 
     @property
     def _interpreter(self) -> tuple[str, ...]:
         program = self.destination.program
-        return () if "/" in program or program in _WITH_LIBRARIES else INTERPRETER
+        return () if "/" in program or program in _PROGRAMS_NEEDING_LIBRARIES else SHIPPED_PLUGIN_INTERPRETER
 
 
 def file_changed_at(path: Path) -> float:
@@ -143,53 +182,53 @@ def file_changed_at(path: Path) -> float:
 
 
 @contextmanager
-def _failures() -> Iterator[None]:
+def _translating_plugin_errors() -> Iterator[None]:
     try:
         yield
     except (OSError, ValueError) as error:
-        raise ProgramFailed(str(error), FailureCause.CREDENTIALS) from None
+        raise DestinationProgramFailed(str(error), DeliveryFailureCause.CREDENTIALS) from None
     except PluginFailed as error:
         refused_to_start = isinstance(error.__cause__, ProgramRefused)
-        raise ProgramFailed(
-            str(error), FailureCause.CREDENTIALS if refused_to_start else FailureCause.UNKNOWN
+        raise DestinationProgramFailed(
+            str(error), DeliveryFailureCause.CREDENTIALS if refused_to_start else DeliveryFailureCause.UNKNOWN
         ) from None
 
 
-async def unseen(destinations: Mapping[str, Destination]) -> tuple[Complaint, ...]:
+async def find_unverifiable_destinations(destinations: Mapping[str, Destination]) -> tuple[ValidationError, ...]:
     """Return a `-config-check` error for each destination whose deliveries can't be verified."""
     runner = PluginRunner(PluginMetrics(CollectorRegistry()), SystemClock())
     message = "has no 'check', so deliveries to this destination can't be verified: add 'check: host:port'"
     errors = []
     for index, destination in enumerate(destinations.values()):
-        if not destination.check and not await DestinationProgram(destination, runner).can("verify"):
-            errors.append(Complaint(f"destinations[{index}]", message))
+        if not destination.check and not await DestinationProgram(destination, runner).supports_action("verify"):
+            errors.append(ValidationError(f"destinations[{index}]", message))
     return tuple(errors)
 
 
-async def broken(destinations: Mapping[str, Destination]) -> tuple[Complaint, ...]:
+async def find_broken_destination_programs(destinations: Mapping[str, Destination]) -> tuple[ValidationError, ...]:
     """Start the program of each destination, and return a `-config-check` error for each that can't work."""
     runner = PluginRunner(PluginMetrics(CollectorRegistry()), SystemClock())
     programs = [DestinationProgram(destination, runner) for destination in destinations.values()]
-    errors = await together(DestinationProgram.trouble, programs, at_once=_AT_ONCE)
-    return tuple(Complaint(f"destinations[{index}]", error) for index, error in enumerate(errors) if error)
+    errors = await map_concurrently(DestinationProgram.find_setup_error, programs, max_concurrency=_MAX_CONCURRENCY)
+    return tuple(ValidationError(f"destinations[{index}]", error) for index, error in enumerate(errors) if error)
 
 
-async def request_of(program: DestinationProgram, wanted: WantedCertificate) -> str:
+async def request_csr_from_device(program: DestinationProgram, configured: ConfiguredCertificate) -> str:
     """Have a device generate a key, and return its CSR in the API's encoding. Raises DestinationProgramFailed."""
-    names = sorted(names_of(wanted))
-    output = await program.run("request", domain=wanted.domain, names=names, key_type=wanted.key_type)
-    csr = csr_as_sent(str(output.get("csr")))
+    names = sorted(get_certificate_names(configured))
+    output = await program.run_action("request", domain=configured.domain, names=names, key_type=configured.key_type)
+    csr = normalize_pasted_csr(str(output.get("csr")))
     try:
         parse_csr(csr)
     except InvalidRequest as error:
-        raise ProgramFailed(
+        raise DestinationProgramFailed(
             f"{program.destination.name} did not return a valid certificate signing request (CSR): {error}. Fix the "
             "'csr' field in the JSON output of the program that is configured for this entry of 'destinations'"
         ) from None
     return csr
 
 
-def _plugin(destination: Destination) -> Plugin:
+def _build_plugin_settings(destination: Destination) -> Plugin:
     """Return the plugin settings that run a destination's program.
 
     Raises OSError, and ValueError if an environment variable refers to a file that can't be read.
@@ -197,15 +236,15 @@ def _plugin(destination: Destination) -> Plugin:
     path = Path(destination.program)
     checksum = destination.checksum
     if "/" not in destination.program:
-        path = plugin_file(f"destinations/{destination.program}")
+        path = locate_shipped_plugin(f"destinations/{destination.program}")
         checksum = hashlib.sha256(path.read_bytes()).hexdigest()
     env = dict[str, str]()
     for name, value in destination.env.items():
         env[name] = value
-        if value.startswith(REFERENCE):
-            file = value.removeprefix(REFERENCE)
+        if value.startswith(FILE_REFERENCE_PREFIX):
+            file = value.removeprefix(FILE_REFERENCE_PREFIX)
             try:
-                env |= {name: read_value(file), f"{name}_FILE": file}  # the _FILE variable marks a secret
+                env |= {name: read_single_value_file(file), f"{name}_FILE": file}  # the _FILE variable marks a secret
             except ValueError as error:
                 raise ValueError(f"{name}: {file} can't be read: {error}") from None
     return Plugin(
@@ -214,140 +253,169 @@ def _plugin(destination: Destination) -> Plugin:
 
 
 _log = structlog.get_logger(__name__)
-_FAIR = 2  # per version, at a destination where another certificate keeps replacing it
-_ASKED_AGAIN = 3600.0  # how often a program is asked whether the certificate is still there
-_SETTLED = timedelta(days=3)  # a device that refuses a certificate of this age was probably replaced
-_LONGEST = 600.0  # no delivery starts later: a run also has to renew other certificates
+_ATTEMPTS_BEFORE_CONFLICT_CHECK = 2  # per version, at a destination where another certificate keeps replacing it
+_PROGRAM_VERIFY_INTERVAL_SECONDS = 3600.0  # how often a program is asked whether the certificate is still there
+_DEVICE_REKEY_MIN_AGE = timedelta(days=3)  # a device that refuses a certificate of this age was probably replaced
+_PROGRAM_START_WINDOW_SECONDS = 600.0  # no delivery starts later: a run also has to renew other certificates
 
 
-class Seen(msgspec.Struct, frozen=True, kw_only=True):
+class DestinationStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a certificate's delivery to one destination, and the probe result if a probe was possible."""
 
-    wanted: WantedCertificate
+    configured: ConfiguredCertificate
     destination: Destination
-    handover: Handover
-    shown: ProbeResult | None
+    delivery: DestinationDeliveryState
+    probe_result: TlsProbeResult | None
     at: float  # Unix seconds
-    plan: str = ""  # what a delivery would change; only set in a dry run
-    rival: str = ""  # another configured certificate that the destination serves instead
+    preview: str = ""  # what a delivery would change; only set in a dry run
+    conflicting_identity: str = ""  # another configured certificate that the destination serves instead
 
     @property
-    def in_words(self) -> str:
+    def status_text(self) -> str:
         """The result, as shown to users."""
-        return self.wrong or self.plan or self.unseen or self.handover.stage
+        return self.error or self.preview or self.unverified_reason or self.delivery.stage
 
     @property
-    def wrong(self) -> str:
+    def error(self) -> str:
         """The delivery or probe error; empty if there is none, or the delivery waits for another destination."""
-        if self.shown is None or self.shown.unseen:
-            return self.handover.why
-        if self.shown.ok:
+        if self.probe_result is None or self.probe_result.unverified:
+            return self.delivery.why
+        if self.probe_result.ok:
             return ""
-        if self.handover.why:
-            return self.handover.why
-        return self.shown.why if self.handover.done else ""
+        if self.delivery.why:
+            return self.delivery.why
+        return self.probe_result.message if self.delivery.done else ""
 
     @property
-    def unseen(self) -> str:
+    def unverified_reason(self) -> str:
         """Why a delivery that the program reported as successful is not verified; otherwise empty."""
-        if not self.handover.done or self.handover.verified or self.wrong:
+        if not self.delivery.done or self.delivery.verified or self.error:
             return ""
-        return self.handover.in_words if self.handover.unverified else UNSEEN
+        return self.delivery.status_text if self.delivery.unverified else UNVERIFIED_DELIVERY_MESSAGE
 
 
 @attrs.frozen(kw_only=True, eq=False)
-class Distribution:
+class DestinationDeliveryPass:
     """Performs one pass of deliveries to all destinations, or to those in `selected` if that is not empty.
 
     Destinations in `redeliver` wait neither for their backoff nor for earlier destinations that have failed.
     """
 
-    tools: Tools
+    context: RunContext
     runner: PluginRunner
-    only: frozenset[str] = frozenset()
-    wished: Collection[str] = frozenset()
-    changed: Collection[str] = frozenset()  # new settings may point to another device
-    configured_at: float = 0.0  # Unix seconds
-    troubles: list[str] = attrs.field(factory=list)
+    selected: frozenset[str] = frozenset()
+    redeliver: Collection[str] = frozenset()
+    reconfigured: Collection[str] = frozenset()  # new settings may point to another device
+    config_changed_at: float = 0.0  # Unix seconds
+    errors: list[str] = attrs.field(factory=list)
     _locks: KeyedLocks = attrs.field(factory=KeyedLocks)
-    _until: float = attrs.field(factory=lambda: trio.current_time() + _LONGEST)
+    _start_deadline: float = attrs.field(factory=lambda: trio.current_time() + _PROGRAM_START_WINDOW_SECONDS)
 
-    async def make_round(self) -> Sequence[Seen]:
+    async def deliver_and_verify_all(self) -> Sequence[DestinationStatus]:
         """Perform the deliveries that are due, and verify all destinations."""
-        certificates = [configured for configured in self.tools.config.certificates if self._chosen(configured)]
-        statuses_per_certificate = await together(self._spread, certificates, at_once=_AT_ONCE)
+        certificates = [
+            configured
+            for configured in self.context.config.certificates
+            if self._selected_destination_names(configured)
+        ]
+        statuses_per_certificate = await map_concurrently(
+            self._deliver_to_destinations_in_order, certificates, max_concurrency=_MAX_CONCURRENCY
+        )
         return [status for statuses in statuses_per_certificate for status in statuses]
 
-    async def rehearse(self) -> Sequence[Seen]:
+    async def preview_all_deliveries(self) -> Sequence[DestinationStatus]:
         """Perform a dry run: probe each destination, test its login, and report what its program would do."""
         statuses = []
-        for configured in self.tools.config.certificates:
-            for name in self._chosen(configured):
-                parts = await self._installed(configured)
+        for configured in self.context.config.certificates:
+            for name in self._selected_destination_names(configured):
+                parts = await self._load_certificate_for_delivery(configured)
                 if parts is not None:
-                    statuses.append(await self._preview(configured, parts, self.tools.config.destinations[name]))
+                    statuses.append(
+                        await self._preview_delivery(configured, parts, self.context.config.destinations[name])
+                    )
         return statuses
 
-    async def _preview(self, wanted: WantedCertificate, parts: Parts, destination: Destination) -> Seen:
+    async def _preview_delivery(
+        self, configured: ConfiguredCertificate, parts: PemBundle, destination: Destination
+    ) -> DestinationStatus:
         program = DestinationProgram(destination, self.runner)
-        delivery = Handover()
-        probe_result = await _look(self.tools, program, wanted, parts)
+        delivery = DestinationDeliveryState()
+        probe_result = await _verify_destination(self.context, program, configured, parts)
         preview = "the destination's program doesn't support dry runs, so the login was not tested"
         try:
-            self._require_fit(wanted, parts, program)
-            if "preview" in await program.actions():
-                output = await program.run("preview", **facts(wanted, parts))
+            self._require_device_compatibility(configured, parts, program)
+            if "preview" in await program.list_supported_actions():
+                output = await program.run_action("preview", **build_program_payload(configured, parts))
                 preview = f"the login works; a delivery {output.get('would', 'would replace the certificate')}"
-        except ProgramFailed as error:
-            delivery = delivery.failed(str(error), error.cause, self.tools.now)
+        except DestinationProgramFailed as error:
+            delivery = delivery.failed(str(error), error.cause, self.context.now)
             probe_result = None
         if probe_result is not None:
-            preview += "; the destination already has this certificate" if probe_result.ok else f"; {probe_result.why}"
-        return Seen(
-            wanted=wanted, destination=destination, handover=delivery, shown=None, at=self.tools.now, plan=preview
+            preview += (
+                "; the destination already has this certificate" if probe_result.ok else f"; {probe_result.message}"
+            )
+        return DestinationStatus(
+            configured=configured,
+            destination=destination,
+            delivery=delivery,
+            probe_result=None,
+            at=self.context.now,
+            preview=preview,
         )
 
-    async def _spread(self, wanted: WantedCertificate) -> Sequence[Seen]:
+    async def _deliver_to_destinations_in_order(self, configured: ConfiguredCertificate) -> Sequence[DestinationStatus]:
         """Deliver a certificate to its destinations. The first that it may have harmed holds back the rest."""
-        statuses = list[Seen]()
+        statuses = list[DestinationStatus]()
         held = False
-        parts = await self._installed(wanted)
+        parts = await self._load_certificate_for_delivery(configured)
         if parts is None:
             return statuses
-        for name in self._chosen(wanted):
+        for name in self._selected_destination_names(configured):
             async with self._locks.hold(name):
-                status = await self._deliver(
-                    wanted, parts, self.tools.config.destinations[name], held=held and name not in self.wished
+                status = await self._verify_and_deliver_if_due(
+                    configured, parts, self.context.config.destinations[name], held=held and name not in self.redeliver
                 )
-            held = held or status.handover.holds_back(self.tools.now)
-            labels = (name, wanted.issuer, wanted.name, wanted.domain)
-            served = status.handover.done and not status.wrong
-            self.tools.metrics.destinations.tell(*labels, unseen=bool(status.unseen), ok=served)
+            held = held or status.delivery.blocks_later_destinations(self.context.now)
+            labels = (name, configured.issuer, configured.name, configured.domain)
+            served = status.delivery.done and not status.error
+            self.context.metrics.destinations.set_verification_result(
+                *labels, unverified=bool(status.unverified_reason), ok=served
+            )
             statuses.append(status)
         return statuses
 
-    async def _deliver(self, wanted: WantedCertificate, parts: Parts, destination: Destination, *, held: bool) -> Seen:
+    async def _verify_and_deliver_if_due(
+        self, configured: ConfiguredCertificate, parts: PemBundle, destination: Destination, *, held: bool
+    ) -> DestinationStatus:
         """Verify one destination, and deliver the certificate if that is due and not `held` back by another."""
-        key = key_of(destination.name, wanted.identity)
+        key = destination_delivery_key(destination.name, configured.identity)
         program = DestinationProgram(destination, self.runner)
-        state = self.tools.state_file.notes
-        version = fingerprint(parts.certificate)
-        delivery = state.handover(destination.name, wanted.identity).of(version)
-        in_backoff = await self._rests(delivery, program)
-        partly_delivered = delivery.stage is Stage.FAILED and delivery.halfway
-        probe_result = await _look(self.tools, program, wanted, parts, rests=in_backoff or held or partly_delivered)
-        now = self.tools.now
+        state = self.context.state_file.state
+        version = hash_pem_text(parts.certificate)
+        delivery = state.get_destination_delivery(destination.name, configured.identity).of(version)
+        in_backoff = await self._is_destination_in_backoff(delivery, program)
+        partly_delivered = delivery.stage is DeliveryStage.FAILED and delivery.halfway
+        probe_result = await _verify_destination(
+            self.context, program, configured, parts, avoid_login=in_backoff or held or partly_delivered
+        )
+        now = self.context.now
         responds = probe_result is not None and bool(probe_result.serial)
-        delivery = _after_look(delivery, probe_result, now, other=responds or not destination.check)
+        delivery = _apply_probe_result(
+            delivery, probe_result, now, serves_other_certificate=responds or not destination.check
+        )
         if delivery.done and not (in_backoff or destination.check):
-            delivery = attrs.evolve(delivery, next_try=now + _ASKED_AGAIN)
-        past_deadline = trio.current_time() > self._until
-        requested = destination.name in {*self.only, *self.wished, *self.changed}
-        confirmed = delivery.stage is Stage.SERVED and not (probe_result is not None and probe_result.unseen)
+            delivery = attrs.evolve(delivery, next_try=now + _PROGRAM_VERIFY_INTERVAL_SECONDS)
+        past_deadline = trio.current_time() > self._start_deadline
+        requested = destination.name in {*self.selected, *self.redeliver, *self.reconfigured}
+        confirmed = delivery.stage is DeliveryStage.SERVED and not (
+            probe_result is not None and probe_result.unverified
+        )
         done = confirmed if requested else delivery.done  # a requested destination may have been reset
         conflicting_identity = ""
-        if not (done or requested or self.tools.forced or delivery.tries < _FAIR):
-            conflicting_identity = self._rival(wanted, delivery, destination.name, probe_result)
+        if not (done or requested or self.context.forced or delivery.tries < _ATTEMPTS_BEFORE_CONFLICT_CHECK):
+            conflicting_identity = self._find_conflicting_certificate(
+                configured, delivery, destination.name, probe_result
+            )
         if conflicting_identity:
             delivery = attrs.evolve(
                 delivery,
@@ -359,228 +427,267 @@ class Distribution:
             or held
             or past_deadline
             or conflicting_identity
-            or (in_backoff and delivery.waits(now, answers=responds))
+            or (in_backoff and delivery.is_in_backoff(now, destination_responds=responds))
         ):
-            delivery = delivery.begun(now)
-            await self._note(key, delivery)
+            delivery = delivery.with_attempt_started(now)
+            await self._save_delivery_state(key, delivery)
             try:
-                self._require_fit(wanted, parts, program)
-                await program.deliver(facts(wanted, parts))
-                delivery = delivery.delivered(self.tools.now)
-                probe_result = await _look(self.tools, program, wanted, parts, delivered=True)
-            except ProgramFailed as error:
-                probe_result = await _look(
-                    self.tools, program, wanted, parts, rests=error.cause is not FailureCause.UNAVAILABLE
+                self._require_device_compatibility(configured, parts, program)
+                await program.deliver_certificate(build_program_payload(configured, parts))
+                delivery = delivery.delivered(self.context.now)
+                probe_result = await _verify_destination(self.context, program, configured, parts, just_delivered=True)
+            except DestinationProgramFailed as error:
+                probe_result = await _verify_destination(
+                    self.context,
+                    program,
+                    configured,
+                    parts,
+                    avoid_login=error.cause is not DeliveryFailureCause.UNAVAILABLE,
                 )
                 is_down = (
                     bool(destination.check)
                     and probe_result is not None
-                    and not (probe_result.serial or probe_result.unseen)
+                    and not (probe_result.serial or probe_result.unverified)
                 )
-                cause = FailureCause.UNAVAILABLE if is_down else error.cause
-                delivery = delivery.failed(str(error), cause, self.tools.now, off=is_down)
-                device_refused = wanted.device_key and not cause and (probe_result is None or probe_result.wrong)
-                rekey_from = describe(parts.certificate).not_before + _SETTLED
-                if device_refused and (requested or rekey_from < (self.tools.manager.date or self.tools.clock.now())):
-                    delivery = await self._begin_anew(wanted, program, delivery)
-            delivery = _after_look(
-                delivery, probe_result, self.tools.now, other=probe_result is not None and bool(probe_result.serial)
+                cause = DeliveryFailureCause.UNAVAILABLE if is_down else error.cause
+                delivery = delivery.failed(str(error), cause, self.context.now, destination_down=is_down)
+                device_refused = (
+                    configured.device_key and not cause and (probe_result is None or probe_result.is_failure)
+                )
+                rekey_from = parse_leaf_certificate(parts.certificate).not_before + _DEVICE_REKEY_MIN_AGE
+                if device_refused and (
+                    requested or rekey_from < (self.context.server_client.server_time or self.context.clock.now())
+                ):
+                    delivery = await self._reissue_for_new_device_key(configured, program, delivery)
+            delivery = _apply_probe_result(
+                delivery,
+                probe_result,
+                self.context.now,
+                serves_other_certificate=probe_result is not None and bool(probe_result.serial),
             )
-            log = _log.info if delivery.stage is Stage.SERVED else _log.warning
+            log = _log.info if delivery.stage is DeliveryStage.SERVED else _log.warning
             log(
                 "delivery to a destination finished",
                 destination=destination.name,
-                certificate=wanted.identity,
-                result=delivery.in_words,
+                certificate=configured.identity,
+                result=delivery.status_text,
             )
-        await self._note(key, delivery)
-        return Seen(
-            wanted=wanted,
+        await self._save_delivery_state(key, delivery)
+        return DestinationStatus(
+            configured=configured,
             destination=destination,
-            handover=delivery,
-            shown=probe_result,
-            at=self.tools.now,
-            rival=conflicting_identity,
+            delivery=delivery,
+            probe_result=probe_result,
+            at=self.context.now,
+            conflicting_identity=conflicting_identity,
         )
 
-    def _rival(self, wanted: WantedCertificate, known: Handover, name: str, shown: ProbeResult | None) -> str:
+    def _find_conflicting_certificate(
+        self,
+        configured: ConfiguredCertificate,
+        delivery: DestinationDeliveryState,
+        destination_name: str,
+        probe_result: TlsProbeResult | None,
+    ) -> str:
         """Return the identity of another certificate that keeps replacing this one at a destination, or empty."""
-        served_fingerprint = shown.fingerprint if shown else ""  # a program reports no fingerprint
-        for other in self.tools.config.certificates:
-            other_delivery = self.tools.state_file.notes.handover(name, other.identity)
+        served_fingerprint = probe_result.fingerprint if probe_result else ""  # a program reports no fingerprint
+        for other in self.context.config.certificates:
+            other_delivery = self.context.state_file.state.get_destination_delivery(destination_name, other.identity)
             if served_fingerprint:
                 took_its_place = other_delivery.has == served_fingerprint
             else:
-                took_its_place = bool(other_delivery.has) and other_delivery.tried > known.tried
-            if took_its_place and other != wanted and name in other.destinations:
+                took_its_place = bool(other_delivery.has) and other_delivery.tried > delivery.tried
+            if took_its_place and other != configured and destination_name in other.destinations:
                 return other.identity
         return ""
 
-    async def _begin_anew(self, wanted: WantedCertificate, program: DestinationProgram, known: Handover) -> Handover:
+    async def _reissue_for_new_device_key(
+        self, configured: ConfiguredCertificate, program: DestinationProgram, delivery: DestinationDeliveryState
+    ) -> DestinationDeliveryState:
         """Order a certificate for a new key of a device that has lost its key, and allow the order a day."""
         try:
-            csr = await request_of(program, wanted)
-            with suppress(OrderUnderWay):
-                await self.tools.manager.update(as_requested(wanted, self.tools.config.common, csr))
+            csr = await request_csr_from_device(program, configured)
+            with suppress(OrderInProgress):
+                await self.context.server_client.update_certificate(
+                    build_request_from_config(configured, self.context.config.common, csr)
+                )
         except AcmeManagerError as error:
-            self.troubles.append(
-                f"{wanted.identity}: {program.destination.name} rejected the certificate, and ordering a certificate "
-                f"for a new device key failed: {error}"
+            self.errors.append(
+                f"{configured.identity}: {program.destination.name} rejected the certificate, and ordering a "
+                f"certificate for a new device key failed: {error}"
             )
-            return known
-        return attrs.evolve(known, next_try=self.tools.now + PAUSES.most)
+            return delivery
+        return attrs.evolve(delivery, next_try=self.context.now + DEPLOYMENT_BACKOFF.max_delay)
 
-    def _require_fit(self, wanted: WantedCertificate, parts: Parts, program: DestinationProgram) -> None:
+    def _require_device_compatibility(
+        self, configured: ConfiguredCertificate, parts: PemBundle, program: DestinationProgram
+    ) -> None:
         """Raise DestinationProgramFailed for a known incompatibility, unless an earlier delivery succeeded."""
-        delivery = self.tools.state_file.notes.handover(program.destination.name, wanted.identity)
+        delivery = self.context.state_file.state.get_destination_delivery(program.destination.name, configured.identity)
         device = program.destination
         if delivery.has:
             return
-        incompatibility = lacks(device) or unfit(device, key_type_of(parts.certificate))
+        incompatibility = describe_missing_variables(device) or describe_unsupported_key_type(
+            device, read_certificate_key_type(parts.certificate)
+        )
         if incompatibility:
-            raise ProgramFailed(incompatibility, FailureCause.CREDENTIALS)
+            raise DestinationProgramFailed(incompatibility, DeliveryFailureCause.CREDENTIALS)
 
-    async def _rests(self, known: Handover, program: DestinationProgram) -> bool:
+    async def _is_destination_in_backoff(self, delivery: DestinationDeliveryState, program: DestinationProgram) -> bool:
         """Return whether a destination's next attempt is not due yet. A change of its settings ends the backoff."""
-        now = self.tools.now
-        requested = program.destination.name in {*self.wished, *self.changed}
-        if self.tools.forced or requested or not known.waits(now, answers=False):
+        now = self.context.now
+        requested = program.destination.name in {*self.redeliver, *self.reconfigured}
+        if self.context.forced or requested or not delivery.is_in_backoff(now, destination_responds=False):
             return False
-        changed_at = await trio.to_thread.run_sync(program.changed_at, self.configured_at)
-        changed_since_last_attempt = known.tried < changed_at <= now
+        changed_at = await trio.to_thread.run_sync(program.read_last_change_time, self.config_changed_at)
+        changed_since_last_attempt = delivery.tried < changed_at <= now
         return not changed_since_last_attempt
 
-    def _chosen(self, wanted: WantedCertificate) -> Sequence[str]:
-        return [name for name in wanted.destinations if not self.only or name in self.only]
+    def _selected_destination_names(self, configured: ConfiguredCertificate) -> Sequence[str]:
+        return [name for name in configured.destinations if not self.selected or name in self.selected]
 
-    async def _installed(self, wanted: WantedCertificate) -> Parts | None:
+    async def _load_certificate_for_delivery(self, configured: ConfiguredCertificate) -> PemBundle | None:
         """Return the leaf, its chain and the key; None if they can't be delivered.
 
         They are read from the installed files. If the device generated the key, the certificate comes from the server.
         """
         try:
-            if wanted.device_key:
-                entry = self.tools.state_file.record.get(wanted.identity)
-                stored = None if entry is None else await self.tools.manager.fetch(entry)
-                if stored is None or has_gone_back(stored.certificate, entry, self.tools.now):
+            if configured.device_key:
+                entry = self.context.state_file.entries.get(configured.identity)
+                stored = None if entry is None else await self.context.server_client.fetch_certificate(entry)
+                if stored is None or has_server_version_regressed(stored.certificate, entry, self.context.now):
                     return None
-                parts = Parts.of(stored)
+                parts = PemBundle.from_stored_certificate(stored)
             else:
-                parts = await trio.to_thread.run_sync(self.tools.files(wanted.identity).installed)
+                parts = await trio.to_thread.run_sync(
+                    self.context.certificate_files(configured.identity).read_installed
+                )
             if not parts.certificate:
                 return None
             leaf, end_marker, chain = parts.fullchain.partition("-----END CERTIFICATE-----\n")
         except (AcmeManagerError, ValueError) as error:
-            self.troubles.append(f"{wanted.identity} can't be delivered: {error}")
+            self.errors.append(f"{configured.identity} can't be delivered: {error}")
             return None
         return attrs.evolve(parts, certificate=leaf + end_marker, chain=chain)
 
-    async def _note(self, key: str, handover: Handover) -> None:
-        await self.tools.state_file.change(lambda state: state.with_handover(key, handover), self.troubles)
+    async def _save_delivery_state(self, key: str, delivery: DestinationDeliveryState) -> None:
+        await self.context.state_file.apply_change(
+            lambda state: state.with_destination_delivery(key, delivery), self.errors
+        )
 
 
-def facts(wanted: WantedCertificate, parts: Parts) -> Mapping[str, object]:
+def build_program_payload(configured: ConfiguredCertificate, parts: PemBundle) -> Mapping[str, object]:
     """Return the fields that describe a certificate in the JSON input of a destination's program."""
     return {
-        "name": wanted.identity,
-        "domain": wanted.domain,
-        "names": sorted(names_of(wanted)),
+        "name": configured.identity,
+        "domain": configured.domain,
+        "names": sorted(get_certificate_names(configured)),
         "certificate": parts.certificate,
         "chain": parts.chain,
         "fullchain": parts.certificate + parts.chain,
         "key": parts.key,
-        "key_type": key_type_of(parts.certificate),
+        "key_type": read_certificate_key_type(parts.certificate),
     }
 
 
-def key_type_of(certificate: str) -> str:
+def read_certificate_key_type(certificate: str) -> str:
     """Return the type of a certificate's key, as in the configuration: `rsa2048`, `ec256`."""
-    return key_type_for(describe(certificate).encryption)
+    return encryption_to_key_type(parse_leaf_certificate(certificate).encryption)
 
 
-async def _look(
-    tools: Tools,
+async def _verify_destination(
+    context: RunContext,
     program: DestinationProgram,
-    wanted: WantedCertificate,
-    parts: Parts,
+    configured: ConfiguredCertificate,
+    parts: PemBundle,
     *,
-    delivered: bool = False,
-    rests: bool = False,
-) -> ProbeResult | None:
+    just_delivered: bool = False,
+    avoid_login: bool = False,
+) -> TlsProbeResult | None:
     """Check whether the destination has the certificate; return None if that can't be checked.
 
     Without a `check`, the program's `verify` action is used, which has to log in, so `avoid_login` skips it. With
     `just_delivered`, the probe gives the destination time to load the certificate.
     """
     if program.destination.check:
-        check = parse_check(program.destination.check)
-        wait_seconds = RELOAD if delivered else 0.0
-        with isolated(OptionalTask.VERIFICATION, tools.metrics, CHECK_TIMEOUT_SECONDS) as outcome:
-            return await probe(
-                check, parts.certificate, name=wanted.domain, patience=wait_seconds, now=tools.server_time
+        check = parse_probe_target(program.destination.check)
+        wait_seconds = RELOAD_WAIT_SECONDS if just_delivered else 0.0
+        with isolate_optional_task(OptionalTask.VERIFICATION, context.metrics, CHECK_TIMEOUT_SECONDS) as outcome:
+            return await verify_served_certificate(
+                check, parts.certificate, name=configured.domain, retry_timeout=wait_seconds, now=context.server_time
             )
-        return not_verified(outcome.failure)
-    if rests or not await program.can("verify"):
+        return make_unverified_result(outcome.failure)
+    if avoid_login or not await program.supports_action("verify"):
         return None
     try:
-        await program.run("verify", **facts(wanted, parts))
-    except ProgramFailed as error:  # a failure with a known cause says nothing about the certificate
-        return ProbeResult(ok=False, unseen=error.cause is not FailureCause.UNKNOWN, why=str(error))
-    return ProbeResult(ok=True)
+        await program.run_action("verify", **build_program_payload(configured, parts))
+    except DestinationProgramFailed as error:  # a failure with a known cause says nothing about the certificate
+        return TlsProbeResult(ok=False, unverified=error.cause is not DeliveryFailureCause.UNKNOWN, message=str(error))
+    return TlsProbeResult(ok=True)
 
 
-def _after_look(known: Handover, shown: ProbeResult | None, now: float, *, other: bool) -> Handover:
-    if shown is None:
-        return known
-    if shown.unseen:
-        return known.not_verified(shown.why) if known.done else known
-    return known.looked(shown.why, now, other=other)
+def _apply_probe_result(
+    delivery: DestinationDeliveryState,
+    probe_result: TlsProbeResult | None,
+    now: float,
+    *,
+    serves_other_certificate: bool,
+) -> DestinationDeliveryState:
+    if probe_result is None:
+        return delivery
+    if probe_result.unverified:
+        return delivery.not_verified(probe_result.message) if delivery.done else delivery
+    return delivery.with_verification_result(
+        probe_result.message, now, serves_other_certificate=serves_other_certificate
+    )
 
 
-def result_of(round_: Sequence[Seen], troubles: Iterable[str]) -> Round:
+def summarize_delivery_pass(statuses: Sequence[DestinationStatus], errors: Iterable[str]) -> DeliveryPassResult:
     """Return the problems of a delivery pass, including postponed destinations and `errors`."""
     problems = list[str]()
-    for status in round_:
-        if status.wrong:
-            retry_hint = f"; next try after {datetime.fromtimestamp(status.handover.next_try, UTC):%H:%M} UTC"
-            problem = f"{status.wanted.identity} is not served by {status.destination.name}: {status.wrong}"
-            if not (status.handover.done or status.rival):
+    for status in statuses:
+        if status.error:
+            retry_hint = f"; next try after {datetime.fromtimestamp(status.delivery.next_try, UTC):%H:%M} UTC"
+            problem = f"{status.configured.identity} is not served by {status.destination.name}: {status.error}"
+            if not (status.delivery.done or status.conflicting_identity):
                 problem += retry_hint
             problems.append(problem)
-    postponed = [status.destination.name for status in round_ if not (status.wrong or status.handover.done)]
+    postponed = [status.destination.name for status in statuses if not (status.error or status.delivery.done)]
     if postponed:
         problems.append(
-            f"delivery to {listed(postponed)} is postponed until the certificate has been delivered to the earlier "
-            "entries of its 'destinations'"
+            f"delivery to {format_truncated_name_list(postponed)} is postponed until the certificate has been "
+            "delivered to the earlier entries of its 'destinations'"
         )
     unverified = [
-        f"{status.wanted.identity} at {status.destination.name}: {status.unseen}" for status in round_ if status.unseen
+        f"{status.configured.identity} at {status.destination.name}: {status.unverified_reason}"
+        for status in statuses
+        if status.unverified_reason
     ]
-    return Round((*problems, *troubles), tuple(unverified))
+    return DeliveryPassResult((*problems, *errors), tuple(unverified))
 
 
-def reports_of(
-    round_: Iterable[Seen], server: Mapping[str, Certificate], *, redelivers: bool
-) -> Sequence[host_report.Report]:
+def build_destination_reports(
+    statuses: Iterable[DestinationStatus], server: Mapping[str, Certificate], *, redelivers: bool
+) -> Sequence[host_report.AgentHostReport]:
     """Build a report for each destination. `server` has the server's certificates by identity."""
-    certificates_by_destination = dict[str, list[host_report.Installed]]()
-    for status in round_:
-        configured = status.wanted
-        delivered_fingerprint = status.handover.has
-        probe_result = status.shown
+    certificates_by_destination = dict[str, list[host_report.InstalledCertificate]]()
+    for status in statuses:
+        configured = status.configured
+        delivered_fingerprint = status.delivery.has
+        probe_result = status.probe_result
         server_certificate = server.get(configured.identity)
         served = None
-        if status.wrong or (probe_result is not None and not probe_result.unseen):
-            probe_result = probe_result or ProbeResult(ok=False)
-            reason = status.wrong or probe_result.why
-            if status.handover.stage is Stage.DUE and not probe_result.ok:
+        if status.error or (probe_result is not None and not probe_result.unverified):
+            probe_result = probe_result or TlsProbeResult(ok=False)
+            reason = status.error or probe_result.message
+            if status.delivery.stage is DeliveryStage.DUE and not probe_result.ok:
                 reason = (
                     "delivery is postponed until the certificate has been delivered to the destinations listed before "
                     "this destination"
                 )
-            served = served_as(probe_result, reason, status.at)
+            served = convert_probe_result_for_report(probe_result, reason, status.at)
         certificates_by_destination.setdefault(status.destination.name, []).append(
-            host_report.Installed(
+            host_report.InstalledCertificate(
                 issuer=configured.issuer,
                 domain=configured.domain,
                 name=configured.name,
@@ -590,55 +697,59 @@ def reports_of(
                 else "",
                 check=status.destination.check,
                 served=served,
-                unseen=printable(status.unseen),
+                unseen=sanitize_report_text(status.unverified_reason),
             )
         )
-    version = f"{__version__} on {this_host()}"
+    version = f"{__version__} on {get_reported_host_name()}"
     return [
-        host_report.Report(host=name, version=version, redelivers=redelivers, certificates=tuple(certificates))
+        host_report.AgentHostReport(host=name, version=version, redelivers=redelivers, certificates=tuple(certificates))
         for name, certificates in certificates_by_destination.items()
     ]
 
 
 # In the service, delivery passes run in the background: the host's own certificates must not wait for a device.
 
-_PATIENCE = 20.0  # how long a run waits for its deliveries
+_FOREGROUND_WAIT_SECONDS = 20.0  # how long a run waits for its deliveries
 
 
-class Round(msgspec.Struct, frozen=True):
+class DeliveryPassResult(msgspec.Struct, frozen=True):
     """The result of a delivery pass: errors, and deliveries that a program reported but no probe confirmed."""
 
     problems: tuple[str, ...] = ()
-    unseen: tuple[str, ...] = ()
+    unverified: tuple[str, ...] = ()
 
 
-class Rounds:
+class DeliveryPassScheduler:
     """Runs one delivery pass at a time, in `nursery`. Without a nursery, the caller waits for each pass to end."""
 
     def __init__(self) -> None:
         self.nursery: trio.Nursery | None = None
-        self._turn = trio.Lock()
+        self._lock = trio.Lock()
 
-    async def make(self, round_: Callable[[], Awaitable[Round]]) -> Round:
+    async def run_delivery_pass(self, delivery_pass: Callable[[], Awaitable[DeliveryPassResult]]) -> DeliveryPassResult:
         """Run a delivery pass and return its result. A slow pass continues in the background, and logs its result."""
         if self.nursery is None:
-            return await round_()
-        if not self._turn.statistics().tasks_waiting:  # otherwise a queued pass starts as soon as this one could
-            result_sender, result_receiver = trio.open_memory_channel[Round](1)
-            self.nursery.start_soon(self._make, round_, result_sender)
-            with result_receiver, trio.move_on_after(_PATIENCE):
+            return await delivery_pass()
+        if not self._lock.statistics().tasks_waiting:  # otherwise a queued pass starts as soon as this one could
+            result_sender, result_receiver = trio.open_memory_channel[DeliveryPassResult](1)
+            self.nursery.start_soon(self._run_pass_in_background, delivery_pass, result_sender)
+            with result_receiver, trio.move_on_after(_FOREGROUND_WAIT_SECONDS):
                 return await result_receiver.receive()
-        return Round(
+        return DeliveryPassResult(
             (
                 "deliveries continue in the background because a destination is slow; the result will be in the "
                 "agent's log",
             )
         )
 
-    async def _make(self, round_: Callable[[], Awaitable[Round]], tell: trio.MemorySendChannel[Round]) -> None:
-        async with self._turn:
+    async def _run_pass_in_background(
+        self,
+        delivery_pass: Callable[[], Awaitable[DeliveryPassResult]],
+        result_sender: trio.MemorySendChannel[DeliveryPassResult],
+    ) -> None:
+        async with self._lock:
             try:
-                result = await round_()
+                result = await delivery_pass()
             except Exception as error:  # noqa: BLE001 the next pass may succeed
                 _log.error(
                     "certificate deliveries to destinations failed with an unexpected error; the next run retries. If "
@@ -646,47 +757,49 @@ class Rounds:
                     err=f"{type(error).__name__}: {error}",
                     exc_info=error,
                 )
-                result = Round((f"deliveries failed: {error}",))
+                result = DeliveryPassResult((f"deliveries failed: {error}",))
         try:
-            tell.send_nowait(result)
+            result_sender.send_nowait(result)
         except trio.BrokenResourceError:  # the run has stopped waiting
             for problem in result.problems:
-                _log.error("agent run incomplete; fix the problem in the err field", err=problem, told="refused")
+                _log.error("agent run incomplete; fix the problem in the err field", err=problem, alerted_as="refused")
 
 
-class Wishes:
+class RedeliveryTracker:
     """Tracks which destinations need a new delivery, because a user requested it or their settings changed.
 
     The server repeats each redelivery request for a while; this class counts each request once.
     """
 
     def __init__(self) -> None:
-        self._heard = dict[str, int]()  # by destination, by the server's clock
-        self._open = set[str]()
-        self._last: Mapping[str, Destination] = {}
+        self._last_request_times = dict[str, int]()  # by destination, by the server's clock
+        self._pending = set[str]()
+        self._last_settings: Mapping[str, Destination] = {}
 
-    def hear(self, wished: Mapping[str, int], ours: Collection[str]) -> bool:
+    def add_redelivery_requests(self, request_times: Mapping[str, int], own_destinations: Collection[str]) -> bool:
         """Record the server's redelivery requests, and return whether any for this agent's destinations is new."""
         new_requests = {
             name: requested_at
-            for name, requested_at in wished.items()
-            if name in ours and requested_at > self._heard.get(name, 0)
+            for name, requested_at in request_times.items()
+            if name in own_destinations and requested_at > self._last_request_times.get(name, 0)
         }
-        self._heard |= new_requests
-        self._open |= new_requests.keys()
+        self._last_request_times |= new_requests
+        self._pending |= new_requests.keys()
         return bool(new_requests)
 
-    def take(self) -> Collection[str]:
+    def pop_pending_destinations(self) -> Collection[str]:
         """Return the destinations with a pending redelivery request, and mark those requests as fulfilled."""
-        pending = self._open
-        self._open = set()
+        pending = self._pending
+        self._pending = set()
         return pending
 
-    def changed(self, destinations: Mapping[str, Destination], earlier: Mapping[str, Destination]) -> Collection[str]:
+    def detect_reconfigured_destinations(
+        self, destinations: Mapping[str, Destination], initial_settings: Mapping[str, Destination]
+    ) -> Collection[str]:
         """Return the destinations whose settings changed since the last pass, and so may point to another device.
 
         The first pass compares with `initial_settings`.
         """
-        previous = self._last or earlier
-        self._last = destinations
+        previous = self._last_settings or initial_settings
+        self._last_settings = destinations
         return {name for name, destination in destinations.items() if previous.get(name, destination) != destination}

@@ -7,49 +7,59 @@ from datetime import datetime
 
 import attrs
 
-from acme_manager.agent.config.model import CommonSection, WantedCertificate
-from acme_manager.agent.state.model import KnownCertificate
-from acme_manager.domain.certificate import AGENT_EDITS, AGENT_SETTINGS, MADE_OF, Certificate, StoredCertificate
-from acme_manager.domain.clock_skew import is_ahead
-from acme_manager.domain.keys import describe, fingerprint
-from acme_manager.domain.names import names_in
+from acme_manager.agent.config.model import CommonSection, ConfiguredCertificate
+from acme_manager.agent.state.model import CertificateStateEntry
+from acme_manager.domain.certificate import AGENT_EDITS, AGENT_SETTINGS, REISSUE_FIELDS, Certificate, StoredCertificate
+from acme_manager.domain.clock_skew import is_recorded_in_future
+from acme_manager.domain.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.names import parse_san_leniently
 
 DEFAULT_KEY_TYPE = "ec256"
 
 
-def differences(common: CommonSection, wanted: WantedCertificate, present: Certificate) -> list[str]:
+def find_differing_fields(
+    common: CommonSection, configured: ConfiguredCertificate, server_certificate: Certificate
+) -> list[str]:
     """Return the fields in which the server's certificate differs from the configuration."""
-    edited_fields = [name for name in AGENT_EDITS if getattr(wanted, name) != getattr(present, name)]
-    return [*remade_for(common, wanted, present), *edited_fields]
+    edited_fields = [name for name in AGENT_EDITS if getattr(configured, name) != getattr(server_certificate, name)]
+    return [*find_fields_requiring_reissue(common, configured, server_certificate), *edited_fields]
 
 
-def wish_of(common: CommonSection, wanted: WantedCertificate) -> str:
+def digest_configured_settings(common: CommonSection, configured: ConfiguredCertificate) -> str:
     """Return a short digest that changes whenever the configuration asks for a different certificate."""
-    settings = common.cert_days, *(getattr(wanted, name) for name in AGENT_SETTINGS)
+    settings = common.cert_days, *(getattr(configured, name) for name in AGENT_SETTINGS)
     return hashlib.sha256(repr(settings).encode()).hexdigest()[:16]
 
 
-def remade_for(common: CommonSection, wanted: WantedCertificate, present: Certificate) -> list[str]:
+def find_fields_requiring_reissue(
+    common: CommonSection, configured: ConfiguredCertificate, server_certificate: Certificate
+) -> list[str]:
     """Return the fields that differ from the server's certificate and require a new certificate."""
-    effective = attrs.evolve(wanted, days=wanted.days or common.cert_days)
+    effective = attrs.evolve(configured, days=configured.days or common.cert_days)
     changed = [
-        field for field in MADE_OF if field in AGENT_SETTINGS and getattr(effective, field) != getattr(present, field)
+        field
+        for field in REISSUE_FIELDS
+        if field in AGENT_SETTINGS and getattr(effective, field) != getattr(server_certificate, field)
     ]
     changed += [
-        field for field in ("domain", "san") if names_in(getattr(wanted, field)) != names_in(getattr(present, field))
+        field
+        for field in ("domain", "san")
+        if parse_san_leniently(getattr(configured, field)) != parse_san_leniently(getattr(server_certificate, field))
     ]
     # A certificate requested without the agent may have no recorded key type, which does not count as a change.
-    if present.key_type and present.key_type.lower() != key_type_of(wanted):
+    if server_certificate.key_type and server_certificate.key_type.lower() != configured_key_type(configured):
         changed.append("key_type")
     return changed
 
 
-def key_type_of(wanted: WantedCertificate) -> str:
+def configured_key_type(configured: ConfiguredCertificate) -> str:
     """Return the key type that the configuration asks for, in lower case."""
-    return (wanted.key_type or DEFAULT_KEY_TYPE).lower()
+    return (configured.key_type or DEFAULT_KEY_TYPE).lower()
 
 
-def is_older(stored: StoredCertificate, installed: str, entry: KnownCertificate | None, now: datetime) -> bool:
+def is_older_than_installed(
+    stored: StoredCertificate, installed_pem: str, entry: CertificateStateEntry | None, now: datetime
+) -> bool:
     """Return whether the server's version is older than the installed version, and so must not replace it.
 
     An older version may have been revoked, which a restored server no longer knows. Both the server's clock and the
@@ -57,26 +67,28 @@ def is_older(stored: StoredCertificate, installed: str, entry: KnownCertificate 
     midnight.
     """
     try:
-        local = describe(installed)
-        remote = describe(stored.cert)
+        local = parse_leaf_certificate(installed_pem)
+        remote = parse_leaf_certificate(stored.cert)
     except ValueError:
         return False
     if local.not_after <= now:
         return False
     if remote.not_after <= now:
         return True
-    recorded_issued_ms = entry.issued_at if entry and entry.fingerprint == fingerprint(installed) else 0
+    recorded_issued_ms = entry.issued_at if entry and entry.fingerprint == hash_pem_text(installed_pem) else 0
     local_issued_ms = recorded_issued_ms or local.not_before.timestamp() * 1000
     # The Go original does not report when it issued a certificate.
     return remote.not_before <= local.not_before and 0 < stored.certificate.issued_at < local_issued_ms
 
 
-def has_gone_back(present: Certificate, entry: KnownCertificate | None, now: float) -> bool:
+def has_server_version_regressed(
+    server_certificate: Certificate, entry: CertificateStateEntry | None, now: float
+) -> bool:
     """Return whether the server now has an older version of a device's certificate than the state file records.
 
     The certificate is only on the device, so only the server's issue times can be compared. A recorded time after `now`
     (Unix seconds) comes from a clock that was ahead, and is ignored.
     """
-    if entry is None or is_ahead(entry.issued_at / 1000, now):
+    if entry is None or is_recorded_in_future(entry.issued_at / 1000, now):
         return False
-    return 0 < present.issued_at < entry.issued_at
+    return 0 < server_certificate.issued_at < entry.issued_at

@@ -7,17 +7,17 @@ from pathlib import Path
 import attrs
 
 from acme_manager.config.flag_types import flag
-from acme_manager.errors import wrong_setting
-from acme_manager.util.files import read_value
+from acme_manager.errors import make_setting_error
+from acme_manager.util.files import read_single_value_file
 
 DEFAULT_URL = "http://localhost:8989/api/v1"
 UNLIMITED = "unlimited"
 PASSWORD_HINT = "To read protected files as they are, save the password in a file and add -password-file=FILE."  # noqa: S105
-_SOON = 0.001  # zero would be a busy loop
+_MIN_INTERVAL_SECONDS = 0.001  # zero would be a busy loop
 
 
 @attrs.frozen(kw_only=True)
-class ClientFlags:
+class AgentFlags:
     """The agent's command line."""
 
     log_level: str = flag("log.level", "info", "Log level: debug, info, warn or error. Anything else means info.")
@@ -76,7 +76,7 @@ class ClientFlags:
         300.0,
         "How often the agent rereads its configuration, asks the server for new certificates, and installs them. "
         "A duration such as 5m.",
-        low=_SOON,
+        low=_MIN_INTERVAL_SECONDS,
     )
     cleanup_enabled: bool = flag(
         "client.cleanup-enabled",
@@ -87,7 +87,7 @@ class ClientFlags:
         "client.cleanup-interval",
         1800.0,
         "With -client.cleanup-enabled: how often to remove the files of deleted certificates.",
-        low=_SOON,
+        low=_MIN_INTERVAL_SECONDS,
     )
     max_deletions: str = flag(
         "client.max-deletions",
@@ -128,9 +128,9 @@ class ClientFlags:
     def read_password(self) -> str:
         """Return the password in -password-file, or an empty string without that flag. Raises ConfigInvalid."""
         try:
-            return read_value(self.password_file) if self.password_file else ""
+            return read_single_value_file(self.password_file) if self.password_file else ""
         except ValueError as error:
-            raise wrong_setting("-password-file", f"'{self.password_file}' can't be read: {error}") from None
+            raise make_setting_error("-password-file", f"'{self.password_file}' can't be read: {error}") from None
 
     @property
     def secret_files(self) -> tuple[Path, ...]:
@@ -138,7 +138,7 @@ class ClientFlags:
         return tuple(Path(name) for name in (self.token_file, self.client_key_file, self.tls_key_file) if name)
 
     @property
-    def most_deletions(self) -> int | None:
+    def deletion_limit(self) -> int | None:
         """`max_deletions` as a number; None means unlimited. Raises ValueError."""
         if self.max_deletions == UNLIMITED:
             return None

@@ -15,52 +15,66 @@ import attrs
 import structlog
 import trio
 
-from acme_manager.agent.commands import Command, run_command
+from acme_manager.agent.commands import HookCommand, run_hook_command
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.context import Tools
-from acme_manager.agent.files.install import InstallRefused, roll_back
-from acme_manager.agent.planning import GIVEN_UP_FOR, PlannedStep, StepKind
-from acme_manager.agent.server.client import ManagerUnavailable, params_of
-from acme_manager.agent.server.report import this_host
-from acme_manager.agent.state.model import After, Deliveries, Delivery, KnownCertificate, Stage, calls, due, looked
-from acme_manager.agent.state.state_file import reported
-from acme_manager.domain.chain import Parts
-from acme_manager.domain.keys import describe, fingerprint
+from acme_manager.agent.context import RunContext
+from acme_manager.agent.files.install import InstallRefused, roll_back_to_previous_version
+from acme_manager.agent.planning import ROLLBACK_RETRY_DELAY_SECONDS, PlannedStep, StepAction
+from acme_manager.agent.server.client import ServerUnavailable, build_request_params
+from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.agent.state.model import (
+    CertificateStateEntry,
+    DeliveryStage,
+    LocalDeployments,
+    LocalDeploymentState,
+    PostDeployHook,
+    group_deployments_by_command,
+    select_due_deployments,
+    update_deployments_after_verification,
+)
+from acme_manager.agent.state.state_file import collecting_state_write_errors
+from acme_manager.domain.chain import PemBundle
+from acme_manager.domain.keys import hash_pem_text, parse_leaf_certificate
 from acme_manager.errors import AcmeManagerError
 
 _log = structlog.get_logger(__name__)
-_ON_SERVER = frozenset({StepKind.CREATE, StepKind.REMAKE, StepKind.CHANGE, StepKind.DELETE})
+_SERVER_ACTIONS = frozenset({StepAction.CREATE, StepAction.REISSUE, StepAction.CHANGE, StepAction.DELETE})
 
 
 @attrs.frozen(kw_only=True)
-class CommandHooks:
+class HookRunner:
     """Runs `pre_cmd_run` and `post_cmd_run`, and rolls back certificates that make `post_cmd_run` fail."""
 
-    tools: Tools
+    context: RunContext
     environ: Mapping[str, str] = attrs.field(repr=False)
-    troubles: list[str] = attrs.field(factory=list)  # errors that did not make a command fail
+    nonfatal_errors: list[str] = attrs.field(factory=list)  # errors that did not make a command fail
 
     @property
     def common(self) -> CommonSection:
         """The `common` section of the configuration, which has the hook settings."""
-        return self.tools.config.common
+        return self.context.config.common
 
     @property
-    def due(self) -> Deliveries:
+    def due_deployments(self) -> LocalDeployments:
         """The deployments to attempt now. A deployment waits while its command is configured but not enabled."""
-        deployments = due(self.tools.state_file.notes.deliveries, self.tools.now, forced=self.tools.forced)
+        deployments = select_due_deployments(
+            self.context.state_file.state.deliveries, self.context.now, forced=self.context.forced
+        )
         return {
             identity: deployment
             for identity, deployment in deployments.items()
-            if self.common.cmd_enabled or not (self._own.get(identity) or self.common.post_cmd_run)
+            if self.common.cmd_enabled
+            or not (self._post_commands_by_identity.get(identity) or self.common.post_cmd_run)
         }
 
-    async def before(self, steps: Iterable[PlannedStep]) -> list[str]:
+    async def run_pre_command(self, steps: Iterable[PlannedStep]) -> list[str]:
         """Run `pre_cmd_run` if anything is about to change on the server, and return its errors."""
-        changing = [step.identity for step in steps if step.action in _ON_SERVER]
-        return await self._run(self._command(self.common.pre_cmd_run, self.common.pre_cmd_timeout), changing)
+        changing = [step.identity for step in steps if step.action in _SERVER_ACTIONS]
+        return await self._run_and_log_command(
+            self._build_command_if_enabled(self.common.pre_cmd_run, self.common.pre_cmd_timeout), changing
+        )
 
-    async def after(self) -> list[str]:
+    async def run_post_commands(self) -> list[str]:
         """Run the due `post_cmd_run` commands, the certificates' own before the common one, and return the errors.
 
         If a command fails, certificates with `rollback` return to their previous version, and the command runs again.
@@ -68,41 +82,60 @@ class CommandHooks:
         command is retried.
         """
         problems: list[str] = []
-        deployments = self.due
-        await self._note(deployments)
-        for command_line, hooks_by_identity in calls(deployments, self._own, self.common.post_cmd_run).items():
-            command = self._command(command_line, self.common.post_cmd_timeout)
-            errors = await self._try(command, hooks_by_identity)
+        deployments = self.due_deployments
+        await self._save_deployments(deployments)
+        for command_line, hooks_by_identity in group_deployments_by_command(
+            deployments, self._post_commands_by_identity, self.common.post_cmd_run
+        ).items():
+            command = self._build_command_if_enabled(command_line, self.common.post_cmd_timeout)
+            errors = await self._run_and_record_post_command(command, hooks_by_identity)
             problems += errors
             if errors:
-                problems += await self._try_previous(command, hooks_by_identity)
+                problems += await self._roll_back_and_retry_command(command, hooks_by_identity)
         return problems
 
-    async def settle(self, shown: Mapping[str, str], others: Collection[str]) -> dict[str, str]:
+    async def record_verification_results(
+        self, faults: Mapping[str, str], serving_other_certificate: Collection[str]
+    ) -> dict[str, str]:
         """Record what services serve, and return by identity why and when `post_cmd_run` will be retried.
 
         The arguments are those of `update_deployments_after_verification`.
         """
-        await self._note(looked(self.tools.state_file.notes.deliveries, shown, others))
+        await self._save_deployments(
+            update_deployments_after_verification(
+                self.context.state_file.state.deliveries, faults, serving_other_certificate
+            )
+        )
         advice = "; check the service's log, and that its configuration uses the new file"
         return {
-            identity: f"{deployment.why}{advice if identity in others else ''}; post_cmd_run is retried after "
-            f"{datetime.fromtimestamp(deployment.next_try, UTC):%H:%M} UTC"
-            for identity, deployment in self.tools.state_file.notes.deliveries.items()
+            identity: (
+                f"{deployment.why}{advice if identity in serving_other_certificate else ''}; post_cmd_run is retried "
+                f"after {datetime.fromtimestamp(deployment.next_try, UTC):%H:%M} UTC"
+            )
+            for identity, deployment in self.context.state_file.state.deliveries.items()
             if not deployment.served
-            and deployment.waits(self.tools.now)
-            and not deployment.may_be_running(self.tools.now, self.common.post_cmd_timeout)
-            and self._command(self._own.get(identity, "") or self.common.post_cmd_run, 0)
+            and deployment.is_in_backoff(self.context.now)
+            and not deployment.may_hook_be_running(self.context.now, self.common.post_cmd_timeout)
+            and self._build_command_if_enabled(
+                self._post_commands_by_identity.get(identity, "") or self.common.post_cmd_run, 0
+            )
         }
 
-    async def _try(self, command: Command | None, delivered: Mapping[str, frozenset[After]]) -> list[str]:
+    async def _run_and_record_post_command(
+        self, command: HookCommand | None, hooks_by_identity: Mapping[str, frozenset[PostDeployHook]]
+    ) -> list[str]:
         """Run a command and return its errors. The attempt is recorded first, as the command may stop this agent."""
-        previous = {identity: self.tools.state_file.notes.deliveries[identity] for identity in delivered}
+        previous = {identity: self.context.state_file.state.deliveries[identity] for identity in hooks_by_identity}
         if command is not None:
-            await self._note({identity: deployment.begun(self.tools.now) for identity, deployment in previous.items()})
-        errors = await self._run(command, list(delivered))
+            await self._save_deployments(
+                {
+                    identity: deployment.with_attempt_started(self.context.now)
+                    for identity, deployment in previous.items()
+                }
+            )
+        errors = await self._run_and_log_command(command, list(hooks_by_identity))
         updated = {
-            identity: deployment.without(delivered[identity], self.tools.now)
+            identity: deployment.without(hooks_by_identity[identity], self.context.now)
             for identity, deployment in previous.items()
         }
         if errors:
@@ -112,90 +145,99 @@ class CommandHooks:
                 "for the command's output"
             )
             updated = {identity: attrs.evolve(deployment, why=reason) for identity, deployment in previous.items()}
-        await self._note(updated)
+        await self._save_deployments(updated)
         return errors
 
-    async def _try_previous(self, command: Command | None, delivered: Mapping[str, frozenset[After]]) -> list[str]:
+    async def _roll_back_and_retry_command(
+        self, command: HookCommand | None, hooks_by_identity: Mapping[str, frozenset[PostDeployHook]]
+    ) -> list[str]:
         """Retry a failed command with the previous versions, and return a message if the rollback stays in place."""
-        deployments = self.tools.state_file.notes.deliveries
-        suspects = [identity for identity in delivered if not deployments[identity].blameless]
-        rolled_back: dict[str, Parts] = {}
+        deployments = self.context.state_file.state.deliveries
+        suspects = [identity for identity in hooks_by_identity if not deployments[identity].blameless]
+        rolled_back: dict[str, PemBundle] = {}
         for identity in suspects:
-            replaced_parts = await go_back(identity, self.tools)
+            replaced_parts = await roll_back_certificate(identity, self.context)
             if replaced_parts:
                 rolled_back[identity] = replaced_parts
         if not rolled_back:
             return []
-        if await self._try(command, {identity: delivered[identity] for identity in rolled_back}):
+        if await self._run_and_record_post_command(
+            command, {identity: hooks_by_identity[identity] for identity in rolled_back}
+        ):
             for identity, parts in rolled_back.items():
-                await go_forward(identity, parts, self.tools)
-            deployments = self.tools.state_file.notes.deliveries
-            await self._note(
+                await undo_rollback(identity, parts, self.context)
+            deployments = self.context.state_file.state.deliveries
+            await self._save_deployments(
                 {identity: attrs.evolve(deployments[identity], blameless=True) for identity in rolled_back}
             )
             return []
-        with reported(self.troubles):
+        with collecting_state_write_errors(self.nonfatal_errors):
             for identity, parts in rolled_back.items():
-                await give_up(identity, parts, self.tools)
+                await record_rollback(identity, parts, self.context)
         return [f"rolled back to the previous version: {', '.join(rolled_back)}"]
 
     @property
-    def _own(self) -> Mapping[str, str]:
-        return {identity: configured.post_cmd_run for identity, configured in self.tools.config.wanted.items()}
+    def _post_commands_by_identity(self) -> Mapping[str, str]:
+        return {
+            identity: configured.post_cmd_run
+            for identity, configured in self.context.config.certificates_by_identity.items()
+        }
 
-    async def _note(self, deliveries: Mapping[str, Delivery | None]) -> None:
-        await self.tools.state_file.change(lambda state: state.with_deliveries(deliveries), self.troubles)
+    async def _save_deployments(self, deployments: Mapping[str, LocalDeploymentState | None]) -> None:
+        await self.context.state_file.apply_change(
+            lambda state: state.with_deployments(deployments), self.nonfatal_errors
+        )
 
-    def _command(self, text: str, timeout: float) -> Command | None:
-        if not (self.common.cmd_enabled and text.strip()):
+    def _build_command_if_enabled(self, command_line: str, timeout: float) -> HookCommand | None:
+        if not (self.common.cmd_enabled and command_line.strip()):
             return None
-        return Command(text=text, timeout=timeout, shell=self.common.cmd_shell)
+        return HookCommand(text=command_line, timeout=timeout, shell=self.common.cmd_shell)
 
-    async def _run(self, command: Command | None, changed: Sequence[str]) -> list[str]:
-        if command is None or not changed:
+    async def _run_and_log_command(self, command: HookCommand | None, changed_identities: Sequence[str]) -> list[str]:
+        if command is None or not changed_identities:
             return []
-        problem = await run_command(command, changed, self.environ)
-        self.tools.metrics.command(command.program, succeeded=not problem)
+        problem = await run_hook_command(command, changed_identities, self.environ)
+        self.context.metrics.count_command_run(command.program, succeeded=not problem)
         if problem:
             _log.error(
                 "pre_cmd_run or post_cmd_run command failed: fix the cause shown in the err field",
                 command=command.program,
                 err=problem,
-                told="undone",
+                alerted_as="undone",
             )
         return [problem] if problem else []
 
 
-async def why_unfit(previous: str, entry: KnownCertificate, tools: Tools) -> str:
+async def explain_unusable_rollback_target(previous_pem: str, entry: CertificateStateEntry, context: RunContext) -> str:
     """Return why a previous version can't be used until the new version is retried; empty if it can."""
     try:
-        expires_at = describe(previous).not_after
+        expires_at = parse_leaf_certificate(previous_pem).not_after
     except ValueError:
         return "can't be read"
-    latest_now = max(filter(None, (tools.clock.now(), tools.manager.date)))
-    if (expires_at - latest_now).total_seconds() <= GIVEN_UP_FOR:
+    latest_now = max(filter(None, (context.clock.now(), context.server_client.server_time)))
+    if (expires_at - latest_now).total_seconds() <= ROLLBACK_RETRY_DELAY_SECONDS:
         return "has expired, or will expire before the new version is retried"
     revoked = None
-    with suppress(ManagerUnavailable):
-        revoked = await tools.manager.has_revoked(entry, fingerprint(previous))
-    return "is revoked" if revoked or (revoked is None and tools.config.common.revoke_on_update) else ""
+    with suppress(ServerUnavailable):
+        revoked = await context.server_client.is_version_revoked(entry, hash_pem_text(previous_pem))
+    return "is revoked" if revoked or (revoked is None and context.config.common.revoke_on_update) else ""
 
 
-async def go_back(identity: str, tools: Tools) -> Parts | None:
+async def roll_back_certificate(identity: str, context: RunContext) -> PemBundle | None:
     """Install the previous version, and return the version that it replaces; None if nothing was changed.
 
     A rollback needs the `rollback` setting, and a previous version that stays usable until the new one is retried.
     """
-    configured = tools.config.wanted.get(identity)
-    entry = tools.state_file.record.get(identity)
-    files = tools.files(identity)
+    configured = context.config.certificates_by_identity.get(identity)
+    entry = context.state_file.entries.get(identity)
+    files = context.certificate_files(identity)
     if configured is None or not configured.rollback or entry is None:
         return None
     try:
-        current = await trio.to_thread.run_sync(files.installed)
-        previous = await trio.to_thread.run_sync(files.previous)
-        differs = previous and fingerprint(previous) != fingerprint(current.certificate)
-        unusable_reason = await why_unfit(previous, entry, tools) if differs else ""
+        current = await trio.to_thread.run_sync(files.read_installed)
+        previous = await trio.to_thread.run_sync(files.read_previous_certificate)
+        differs = previous and hash_pem_text(previous) != hash_pem_text(current.certificate)
+        unusable_reason = await explain_unusable_rollback_target(previous, entry, context) if differs else ""
         if unusable_reason:
             _log.warning(
                 "post_cmd_run failed, but the certificate was not rolled back, because the previous version "
@@ -203,7 +245,7 @@ async def go_back(identity: str, tools: Tools) -> Parts | None:
                 certificate=identity,
             )
             return None
-        return current if await trio.to_thread.run_sync(roll_back, files.paths) else None
+        return current if await trio.to_thread.run_sync(roll_back_to_previous_version, files.paths) else None
     except InstallRefused as error:
         _log.error(
             "rollback to the previous certificate failed after post_cmd_run failed: fix the cause shown in "
@@ -214,10 +256,12 @@ async def go_back(identity: str, tools: Tools) -> Parts | None:
         return None
 
 
-async def go_forward(identity: str, newer: Parts, tools: Tools) -> None:
+async def undo_rollback(identity: str, newer_version: PemBundle, context: RunContext) -> None:
     """Reinstall the newer version, which did not cause the failure. If that fails, the next run fetches it."""
     try:
-        await trio.to_thread.run_sync(partial(tools.files(identity).install, newer, tools.clock.now(), bundle=False))
+        await trio.to_thread.run_sync(
+            partial(context.certificate_files(identity).install, newer_version, context.clock.now(), bundle=False)
+        )
     except InstallRefused as error:
         _log.error(
             "the rollback did not help, and the new certificate could not be put back, so the previous certificate "
@@ -227,12 +271,12 @@ async def go_forward(identity: str, newer: Parts, tools: Tools) -> None:
         )
 
 
-async def give_up(identity: str, newer: Parts, tools: Tools) -> None:
+async def record_rollback(identity: str, newer_version: PemBundle, context: RunContext) -> None:
     """Record that the previous version stays, because the newer version made the command fail. Raises OSError."""
     # Not from the state file, which lacks this version if the agent died right after installing it.
-    rejected_fingerprint = fingerprint(newer.certificate)
-    installed = await trio.to_thread.run_sync(tools.files(identity).installed)
-    installed_fingerprint = fingerprint(installed.certificate)
+    rejected_fingerprint = hash_pem_text(newer_version.certificate)
+    installed = await trio.to_thread.run_sync(context.certificate_files(identity).read_installed)
+    installed_fingerprint = hash_pem_text(installed.certificate)
     if installed_fingerprint == rejected_fingerprint:  # only other files had changed
         return
     _log.warning(
@@ -241,63 +285,73 @@ async def give_up(identity: str, newer: Parts, tools: Tools) -> None:
         "later",
         certificate=identity,
     )
-    tools.metrics.rollbacks.inc()
-    times = {"issued_at": 0, "installed_at": tools.now, "given_up_at": tools.now}
-    await tools.state_file.amend(
+    context.metrics.rollbacks.inc()
+    times = {"issued_at": 0, "installed_at": context.now, "given_up_at": context.now}
+    await context.state_file.update_entry(
         identity, fingerprint=installed_fingerprint, given_up=rejected_fingerprint, files=(), **times
     )
 
 
-async def can_revoke_later(identity: str, tools: Tools) -> bool:
+async def try_defer_revocation(identity: str, context: RunContext) -> bool:
     """Mark the installed version for revocation once its successor is verified. Return whether that worked.
 
     Returns False if no version is installed, or if the server does not support a later revocation.
     """
-    entry = tools.state_file.record.get(identity)
-    if entry is None or not entry.fingerprint or await tools.manager.has_revoked(entry, entry.fingerprint) is None:
+    entry = context.state_file.entries.get(identity)
+    if (
+        entry is None
+        or not entry.fingerprint
+        or await context.server_client.is_version_revoked(entry, entry.fingerprint) is None
+    ):
         return False
-    await tools.state_file.amend(identity, doomed=entry.fingerprint)
+    await context.state_file.update_entry(identity, doomed=entry.fingerprint)
     return True
 
 
-async def revoke_replaced(tools: Tools, shown: Collection[str]) -> list[str]:
+async def revoke_replaced_versions(context: RunContext, still_served: Collection[str]) -> list[str]:
     """Perform the deferred revocations of certificates whose new version is installed and served.
 
     `still_served` has the identities for which a service on this host still presents an earlier version. Returns the
     errors. Raises OSError.
     """
     problems: list[str] = []
-    server_client = tools.manager
-    state_file = tools.state_file
-    if not tools.config.common.revoke_on_update:
+    server_client = context.server_client
+    state_file = context.state_file
+    if not context.config.common.revoke_on_update:
         return problems
-    for identity, entry in state_file.record.items():
-        deployment = state_file.notes.deliveries.get(identity)
+    for identity, entry in state_file.entries.items():
+        deployment = state_file.state.deliveries.get(identity)
         if entry.fingerprint == entry.doomed or not entry.doomed or (deployment and not deployment.served):
             continue
-        if identity in shown or _is_on_its_way(identity, entry, tools):
+        if identity in still_served or _is_rollout_in_progress(identity, entry, context):
             continue
         try:
-            if (await server_client.listed_on(entry, old=True)).keys() - {this_host()}:
+            if (await server_client.list_hosts_using_certificate(entry, outdated=True)).keys() - {
+                get_reported_host_name()
+            }:
                 continue
-            server_certificate = (await server_client.fetch(entry)).certificate
+            server_certificate = (await server_client.fetch_certificate(entry)).certificate
             if (
                 server_certificate.fingerprint == entry.fingerprint
             ):  # otherwise the installed version would be revoked too
-                await server_client.update(params_of(server_certificate, csr=server_certificate.csr, revoke=True))
-                await state_file.amend(identity, doomed="")
+                await server_client.update_certificate(
+                    build_request_params(server_certificate, csr=server_certificate.csr, revoke=True)
+                )
+                await state_file.update_entry(identity, doomed="")
         except AcmeManagerError as error:
             problems.append(f"{identity}: the old certificate is not revoked yet: {error}")
     return problems
 
 
-def _is_on_its_way(identity: str, entry: KnownCertificate, tools: Tools) -> bool:
+def _is_rollout_in_progress(identity: str, entry: CertificateStateEntry, context: RunContext) -> bool:
     """Return whether a destination, or another host with this folder, may still have an earlier version."""
-    configured = tools.config.wanted.get(identity)
-    state = tools.state_file.notes
+    configured = context.config.certificates_by_identity.get(identity)
+    state = context.state_file.state
     destinations = configured.destinations if configured else ()
-    deliveries = [state.handover(name, identity) for name in destinations]
-    active_hosts = (section for section in state.others.values() if section.get("next_by", 0.0) > tools.now)
+    deliveries = [state.get_destination_delivery(name, identity) for name in destinations]
+    active_hosts = (section for section in state.others.values() if section.get("next_by", 0.0) > context.now)
     if any(identity in section["commands"] for section in active_hosts):
         return True
-    return not all(delivery.stage is Stage.SERVED and delivery.version == entry.fingerprint for delivery in deliveries)
+    return not all(
+        delivery.stage is DeliveryStage.SERVED and delivery.version == entry.fingerprint for delivery in deliveries
+    )

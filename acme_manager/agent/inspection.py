@@ -13,83 +13,93 @@ from pathlib import Path
 import trio
 from msgspec.structs import replace
 
-from acme_manager.agent.config.load import Loaded, kept_by_containers, load_client
-from acme_manager.agent.context import Tools
-from acme_manager.agent.files.certificate_files import observe
-from acme_manager.agent.files.layout import paths_of
-from acme_manager.agent.flags import ClientFlags
-from acme_manager.agent.hooks import why_unfit
-from acme_manager.agent.optional_work import OptionalTask, isolated
+from acme_manager.agent.config.load import LoadedAgentConfig, find_stale_container_mounts, load_agent_config
+from acme_manager.agent.context import RunContext
+from acme_manager.agent.files.certificate_files import inspect_certificate_files
+from acme_manager.agent.files.layout import get_certificate_paths
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.hooks import explain_unusable_rollback_target
+from acme_manager.agent.optional_work import OptionalTask, isolate_optional_task
 from acme_manager.agent.planning import (
-    Neighbour,
-    NeighbourState,
-    OnDisk,
-    Situation,
-    StepKind,
-    Unknown,
-    draft,
-    is_given_up,
-    may_harm_others,
+    FailedServerQuery,
+    InstalledFilesState,
+    OtherAgentConfig,
+    OtherConfigStatus,
+    PlanInput,
+    StepAction,
+    draft_steps,
+    may_affect_other_hosts,
+    would_reinstall_rolled_back_version,
 )
-from acme_manager.agent.server.client import ManagerRefused, ManagerUnavailable
-from acme_manager.agent.server.report import listed_elsewhere, this_host
-from acme_manager.agent.state.model import ListedCertificates
-from acme_manager.agent.verification.probe import parse_check, probe
-from acme_manager.agent.verification.service_config import place_of
-from acme_manager.agent.verification.verifier import CHECK_TIMEOUT_SECONDS, Verifier
+from acme_manager.agent.server.client import ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.report import get_reported_host_name, list_other_hosts_using_certificate
+from acme_manager.agent.state.model import ConfigListing
+from acme_manager.agent.verification.probe import parse_probe_target, verify_served_certificate
+from acme_manager.agent.verification.service_config import find_config_file_referencing
+from acme_manager.agent.verification.verifier import CHECK_TIMEOUT_SECONDS, DeploymentVerifier
 from acme_manager.errors import ConfigInvalid
 
 
-def survey(
-    situation: Situation,
-    loaded: Loaded,
-    own: str,
-    configurations: Mapping[str, ListedCertificates],
+def add_local_host_state(
+    plan_input: PlanInput,
+    loaded: LoadedAgentConfig,
+    own_config_path: str,
+    config_listings: Mapping[str, ConfigListing],
     environ: Mapping[str, str],
-) -> Situation:
+) -> PlanInput:
     """Return the plan input with the state of this host's files, and of other configurations in the same folder."""
-    own_listing = configurations.get(own, ListedCertificates())
-    folder = situation.config.common.certificate_dir
+    own_listing = config_listings.get(own_config_path, ConfigListing())
+    folder = plan_input.config.common.certificate_dir
     return replace(
-        situation,
-        disk=on_disk(situation),
-        unclear=_unclear(loaded, own_listing),
-        listed=own_listing.certificates,
-        kept=kept_by_containers(folder) if folder is not None else {},
-        neighbours=_neighbours_of(own, folder, configurations, environ) if folder is not None else (),
+        plan_input,
+        disk=inspect_installed_files(plan_input),
+        config_doubt=_explain_why_config_may_be_incomplete(loaded, own_listing),
+        previously_configured=own_listing.certificates,
+        kept=find_stale_container_mounts(folder) if folder is not None else {},
+        other_configs=_find_other_configs(own_config_path, folder, config_listings, environ)
+        if folder is not None
+        else (),
     )
 
 
-async def with_answers(situation: Situation, tools: Tools, verifier: Verifier) -> Situation:
+async def add_safety_checks(plan_input: PlanInput, context: RunContext, verifier: DeploymentVerifier) -> PlanInput:
     """Return the plan input with the facts that may rule out drafted steps: other hosts, rollbacks, files in use.
 
     Only the affected certificates are checked, each with one request or search.
     """
-    other_hosts = dict[str, Mapping[str, str] | Unknown]()
+    other_hosts = dict[str, Mapping[str, str] | FailedServerQuery]()
     unusable_reasons = dict[str, str]()
-    steps = draft(situation)
+    steps = draft_steps(plan_input)
     for step in steps:
-        if step.present is not None and may_harm_others(step):
+        if step.server_certificate is not None and may_affect_other_hosts(step):
             try:
-                other_hosts[step.identity] = await listed_elsewhere(tools.manager, step.present)
-            except (ManagerUnavailable, ManagerRefused) as error:
-                other_hosts[step.identity] = Unknown(str(error))
-        if is_given_up(situation, step):
-            installed = (await trio.to_thread.run_sync(tools.files(step.identity).installed)).certificate
-            unusable_reasons[step.identity] = await why_unfit(installed, situation.record[step.identity], tools)
-    to_delete = [step.identity for step in steps if step.action in {StepKind.DELETE, StepKind.REMOVE}]
-    common = situation.config.common
-    in_use = dict(await verifier.users(common, to_delete))
+                other_hosts[step.identity] = await list_other_hosts_using_certificate(
+                    context.server_client, step.server_certificate
+                )
+            except (ServerUnavailable, ServerRejectedRequest) as error:
+                other_hosts[step.identity] = FailedServerQuery(str(error))
+        if would_reinstall_rolled_back_version(plan_input, step):
+            installed = (
+                await trio.to_thread.run_sync(context.certificate_files(step.identity).read_installed)
+            ).certificate
+            unusable_reasons[step.identity] = await explain_unusable_rollback_target(
+                installed, plan_input.record[step.identity], context
+            )
+    to_delete = [step.identity for step in steps if step.action in {StepAction.DELETE, StepAction.REMOVE}]
+    common = plan_input.config.common
+    in_use = dict(await verifier.find_certificates_in_use(common, to_delete))
     with_files = to_delete if common.certificate_dir else []
     for identity in with_files:
-        location = await trio.to_thread.run_sync(place_of, paths_of(common, identity).every())
+        location = await trio.to_thread.run_sync(
+            find_config_file_referencing, get_certificate_paths(common, identity).list_public_paths()
+        )
         if location:
             in_use[identity] = (
                 f"{location} still refers to its files: configure that service to use another certificate"
             )
     for identity in to_delete:
-        with isolated(OptionalTask.VERIFICATION, tools.metrics, CHECK_TIMEOUT_SECONDS) as outcome:
-            destination = await _destination_with(identity, tools)
+        with isolate_optional_task(OptionalTask.VERIFICATION, context.metrics, CHECK_TIMEOUT_SECONDS) as outcome:
+            destination = await _find_destination_still_serving(identity, context)
             if destination:
                 in_use[identity] = (
                     f"the destination {destination} still serves it: deliver another certificate there, or remove the "
@@ -97,26 +107,32 @@ async def with_answers(situation: Situation, tools: Tools, verifier: Verifier) -
                 )
         if outcome.failure:
             in_use[identity] = f"a destination may still use the certificate ({outcome.failure})"
-    return replace(situation, elsewhere=other_hosts, unfit=unusable_reasons, in_use=in_use)
+    return replace(plan_input, other_hosts=other_hosts, rollback_unusable_reasons=unusable_reasons, in_use=in_use)
 
 
-async def _destination_with(identity: str, tools: Tools) -> str:
+async def _find_destination_still_serving(identity: str, context: RunContext) -> str:
     """Return the name of a destination that got this certificate from the agent and still serves it, or empty."""
-    state = tools.state_file.notes
-    common = tools.config.common
-    for destination in tools.config.destinations.values():
-        if destination.check and state.handover(destination.name, identity).has:
+    state = context.state_file.state
+    common = context.config.common
+    for destination in context.config.destinations.values():
+        if destination.check and state.get_destination_delivery(destination.name, identity).has:
             with suppress(OSError, ValueError):
-                installed = await trio.to_thread.run_sync(paths_of(common, identity).certificate.read_text)
+                installed = await trio.to_thread.run_sync(get_certificate_paths(common, identity).certificate.read_text)
                 name = state.certificates[identity].domain
                 if (
-                    await probe(parse_check(destination.check), installed, name=name, patience=0, now=tools.server_time)
+                    await verify_served_certificate(
+                        parse_probe_target(destination.check),
+                        installed,
+                        name=name,
+                        retry_timeout=0,
+                        now=context.server_time,
+                    )
                 ).ok:
                     return destination.name
     return ""
 
 
-def own_path(flags: ClientFlags) -> str:
+def absolute_config_path(flags: AgentFlags) -> str:
     """Return the configuration's key in the state file: its absolute path.
 
     Links may change, so they are not resolved.
@@ -124,72 +140,74 @@ def own_path(flags: ClientFlags) -> str:
     return os.path.abspath(flags.config_path)  # noqa: PTH100
 
 
-def on_disk(situation: Situation) -> dict[str, OnDisk]:
+def inspect_installed_files(plan_input: PlanInput) -> dict[str, InstalledFilesState]:
     """Return the state of the files of all certificates that this agent manages, or has managed."""
-    config = situation.config
-    server = situation.server
+    config = plan_input.config
+    server = plan_input.server
     if config.common.certificate_dir is None:
         return {}
-    on_server = {} if isinstance(server, Unknown) else server
-    pulled = on_server if situation.pull else ()
+    on_server = {} if isinstance(server, FailedServerQuery) else server
+    pulled = on_server if plan_input.pull_only else ()
     on_devices = {configured.identity for configured in config.certificates if configured.device_key}
-    identities = dict.fromkeys([*config.wanted, *pulled, *situation.record])
+    identities = dict.fromkeys([*config.certificates_by_identity, *pulled, *plan_input.record])
     return {
-        identity: observe(config.common, situation.subject(identity))
+        identity: inspect_certificate_files(config.common, plan_input.for_certificate(identity))
         for identity in identities
         if identity not in on_devices
     }
 
 
-def _unclear(loaded: Loaded, before: ListedCertificates) -> str:
+def _explain_why_config_may_be_incomplete(loaded: LoadedAgentConfig, previous_listing: ConfigListing) -> str:
     """Return why entries may be missing from a configuration; empty if it appears complete."""
-    if loaded.invalid:
+    if loaded.load_error:
         return "the configuration file is invalid"
-    if loaded.unknown:
-        return f"the configuration has an unknown key: {loaded.unknown[0]}"
-    if before.ended and not loaded.ended:
+    if loaded.unknown_keys:
+        return f"the configuration has an unknown key: {loaded.unknown_keys[0]}"
+    if previous_listing.ended and not loaded.ended:
         return "the configuration file may be truncated: its last line no longer ends with a line break"
     return ""
 
 
-def _neighbours_of(
-    own: str, folder: Path, configurations: Mapping[str, ListedCertificates], environ: Mapping[str, str]
-) -> list[Neighbour]:
+def _find_other_configs(
+    own_config_path: str, folder: Path, config_listings: Mapping[str, ConfigListing], environ: Mapping[str, str]
+) -> list[OtherAgentConfig]:
     """Return the other configurations in the state file of `folder`, starting with those that still use the folder.
 
     Two configurations with one folder are a mistake, but neither may lose a certificate because of it.
     """
-    own_identities = configurations.get(own, ListedCertificates()).certificates
+    own_identities = config_listings.get(own_config_path, ConfigListing()).certificates
     other_configs = []
-    for path, listing in configurations.items():
-        if path == own or _are_one(Path(path), Path(own)):
+    for path, listing in config_listings.items():
+        if path == own_config_path or _is_same_file(Path(path), Path(own_config_path)):
             continue
-        state, still_configured = _use_of(Path(path), listing.host, folder, environ)
+        state, still_configured = _determine_other_config_status(Path(path), listing.host, folder, environ)
         identities = listing.certificates
-        if state is not NeighbourState.PRESENT:
+        if state is not OtherConfigStatus.PRESENT:
             # A certificate that the other configuration has left behind belongs to this one, if this one lists it too.
             identities = identities - (own_identities - frozenset(still_configured))
-        other_configs.append(Neighbour(path=path, state=state, listed=identities))
+        other_configs.append(OtherAgentConfig(path=path, state=state, identities=identities))
     return sorted(other_configs, key=lambda other_config: other_config.state.value)
 
 
-def _are_one(path: Path, own: Path) -> bool:
+def _is_same_file(path: Path, other_path: Path) -> bool:
     with suppress(OSError):
-        return path.samefile(own)
+        return path.samefile(other_path)
     return False
 
 
-def _use_of(path: Path, host: str, folder: Path, environ: Mapping[str, str]) -> tuple[NeighbourState, Collection[str]]:
+def _determine_other_config_status(
+    path: Path, host: str, folder: Path, environ: Mapping[str, str]
+) -> tuple[OtherConfigStatus, Collection[str]]:
     """Return whether a configuration still uses the folder and, if it has moved, the identities that it lists now."""
     try:
         path.stat()
-        config = load_client(path, environ).config
+        config = load_agent_config(path, environ).config
     except FileNotFoundError:
         # The files of other hosts and containers can't be seen from here.
-        return (NeighbourState.GONE if host == this_host() else NeighbourState.PRESENT), ()
+        return (OtherConfigStatus.GONE if host == get_reported_host_name() else OtherConfigStatus.PRESENT), ()
     except (OSError, ConfigInvalid):
-        return NeighbourState.PRESENT, ()
+        return OtherConfigStatus.PRESENT, ()
     other_folder = config.common.certificate_dir
     if other_folder is not None and other_folder.resolve() == folder.resolve():
-        return NeighbourState.PRESENT, ()
-    return NeighbourState.MOVED, config.wanted
+        return OtherConfigStatus.PRESENT, ()
+    return OtherConfigStatus.MOVED, config.certificates_by_identity

@@ -21,63 +21,65 @@ from prometheus_client.registry import Collector
 from typing_extensions import override
 
 from acme_manager.agent.crl_metrics import CrlMetrics
-from acme_manager.agent.flags import ClientFlags
+from acme_manager.agent.flags import AgentFlags
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.labels import split_labels
-from acme_manager.domain.times import parse_time
-from acme_manager.errors import AGENTS_LOG, ConfigInvalid, wrong_setting
-from acme_manager.net.tls import server_tls
+from acme_manager.domain.times import parse_go_time
+from acme_manager.errors import AGENT_LOG_HINT, ConfigInvalid, make_setting_error
+from acme_manager.net.tls import create_server_tls_context
 from acme_manager.net.tls_files import UnusableTlsFile, load_certificate_and_key
-from acme_manager.observability.metrics import PREFIX
+from acme_manager.observability.metrics import METRIC_PREFIX
 from acme_manager.plugin_runner import PluginMetrics
 from acme_manager.storage.metrics import StorageMetrics
 from acme_manager.util.sockets import open_listeners
 
-FULL = 1
-PULL = 2
-_DAY = 86400.0
-_CERTIFICATE = ("issuer", "name", "domain")
+ROLE_FULL = 1
+ROLE_PULL_ONLY = 2
+_SECONDS_PER_DAY = 86400.0
+_CERTIFICATE_LABELS = ("issuer", "name", "domain")
 
 
-class Seen(msgspec.Struct, frozen=True):
+class ServedCertificateGauges(msgspec.Struct, frozen=True):
     """A pair of gauges for whether certificates are served. While `unverified` is 1, the `served` series is absent."""
 
-    shown: Gauge
-    unseen: Gauge
-    told: dict[tuple[str, ...], bool] = {}  # whether each series was set since `remove_stale_series`
+    served: Gauge
+    unverified: Gauge
+    is_fresh_by_labels: dict[tuple[str, ...], bool] = {}  # whether each series was set since `remove_stale_series`
 
-    def tell(self, *labels: str, unseen: bool, ok: bool) -> None:
+    def set_verification_result(self, *labels: str, unverified: bool, ok: bool) -> None:
         """Set both gauges for one certificate."""
-        self.told[labels] = True
-        self.unseen.labels(*labels).set(unseen)
-        if unseen:
-            self.shown.remove(*labels)
+        self.is_fresh_by_labels[labels] = True
+        self.unverified.labels(*labels).set(unverified)
+        if unverified:
+            self.served.remove(*labels)
         else:
-            self.shown.labels(*labels).set(ok)
+            self.served.labels(*labels).set(ok)
 
-    def forget_others(self) -> None:
+    def remove_stale_series(self) -> None:
         """Remove the series that were not set since the last call: their certificates are no longer configured."""
-        for labels, is_fresh in tuple(self.told.items()):
-            self.told[labels] = False
+        for labels, is_fresh in tuple(self.is_fresh_by_labels.items()):
+            self.is_fresh_by_labels[labels] = False
             if not is_fresh:
-                del self.told[labels]
-                self.unseen.remove(*labels)
-                self.shown.remove(*labels)
+                del self.is_fresh_by_labels[labels]
+                self.unverified.remove(*labels)
+                self.served.remove(*labels)
 
 
-class ClientMetrics:
+class AgentMetrics:
     """All metrics of the agent, in one registry."""
 
     def __init__(self, registry: CollectorRegistry, now: Callable[[], datetime]) -> None:
         def counter(name: str, help: str, *labels: str) -> Counter:
-            return Counter(f"{PREFIX}_{name}", help, labels, registry=registry)
+            return Counter(f"{METRIC_PREFIX}_{name}", help, labels, registry=registry)
 
         def gauge(name: str, help: str, *labels: str) -> Gauge:
-            return Gauge(f"{PREFIX}_{name}", help, labels, registry=registry)
+            return Gauge(f"{METRIC_PREFIX}_{name}", help, labels, registry=registry)
 
-        def served_gauges(name: str, served_help: str, unverified_help: str, *labels: str) -> Seen:
-            labels = (*labels, *_CERTIFICATE)
-            return Seen(gauge(name, served_help, *labels), gauge(f"{name}_unseen", unverified_help, *labels))
+        def served_gauges(name: str, served_help: str, unverified_help: str, *labels: str) -> ServedCertificateGauges:
+            labels = (*labels, *_CERTIFICATE_LABELS)
+            return ServedCertificateGauges(
+                gauge(name, served_help, *labels), gauge(f"{name}_unseen", unverified_help, *labels)
+            )
 
         self.created = counter("local_certificate_created_total", "Certificates that the agent requested for this host")
         self.deleted = counter("local_certificate_deleted_total", "Certificates that the agent deleted")
@@ -119,7 +121,7 @@ class ClientMetrics:
             "certificate_config_error",
             "1 while the agent can't load its configuration file (the agent's log says why), otherwise 0",
         )
-        self.config_objections = gauge(
+        self.config_warnings = gauge(
             "client_config_objections",
             "Number of invalid settings in the agent's configuration; the agent keeps running, and -config-check "
             "lists them",
@@ -127,7 +129,7 @@ class ClientMetrics:
         self.role = gauge(
             "client_role", "Mode of the agent: 1 in full mode (it requests certificates), 2 in pull-only mode"
         )
-        self.server_unknown = gauge(
+        self.server_unreachable = gauge(
             "client_server_unreachable", "1 while the agent can't fetch the list of certificates from any server"
         )
         self.clock_ahead = gauge(
@@ -141,7 +143,7 @@ class ClientMetrics:
             "client_last_run_timestamp_seconds",
             "Unix time at which the agent last checked all its certificates without an error",
         )
-        self.held_back = gauge(
+        self.deletions_held_back = gauge(
             "client_deletions_held_back",
             "Certificates that were removed from the configuration, but that the agent has not deleted yet, for "
             "example because of -client.max-deletions; `acme-manager-client status` shows why",
@@ -162,23 +164,23 @@ class ClientMetrics:
         self.programs = PluginMetrics(registry)
         self.storage = StorageMetrics(registry)
         self.crls = CrlMetrics(registry)
-        self.listed = _Listed(now)
-        registry.register(self.listed)
+        self.server_list = _CertificateExpiryCollector(now)
+        registry.register(self.server_list)
 
-    def operation(self, issuer: str, operation: str) -> None:
+    def count_certificate_operation(self, issuer: str, operation: str) -> None:
         """Count the creation or deletion of a certificate."""
         counter = self.created if operation == "created" else self.deleted
         counter.inc()
         self.operations.labels(issuer, operation).inc()
 
-    def command(self, program: str, *, succeeded: bool) -> None:
+    def count_command_run(self, program: str, *, succeeded: bool) -> None:
         """Count a run of `pre_cmd_run` or `post_cmd_run`."""
         counter = self.commands_ok if succeeded else self.commands_failed
         counter.inc()
         self.commands.labels(program, "success" if succeeded else "failed").inc()
 
 
-class _Listed(Collector):
+class _CertificateExpiryCollector(Collector):
     """Exports the expiry and metadata mismatches of the certificates that the server lists.
 
     Users can add labels to certificates, so the series have different sets of labels.
@@ -187,18 +189,24 @@ class _Listed(Collector):
     def __init__(self, now: Callable[[], datetime]) -> None:
         self._now = now
         self.certificates: Mapping[str, Certificate] = {}
-        self.differ: dict[str, bool] = {}  # by identity, for the certificates that were fetched
+        self.metadata_mismatches: dict[str, bool] = {}  # by identity, for the certificates that were fetched
 
     @override
     def collect(self) -> Iterator[Metric]:
-        family = GaugeMetricFamily(f"{PREFIX}_certificate_expiry", "Days until a certificate expires, with its labels")
+        family = GaugeMetricFamily(
+            f"{METRIC_PREFIX}_certificate_expiry", "Days until a certificate expires, with its labels"
+        )
         help_text = "1 if the content of the certificate does not match the server's metadata"
-        mismatch = GaugeMetricFamily(f"{PREFIX}_local_certificate_metadata_mismatch", help_text, labels=_CERTIFICATE)
+        mismatch = GaugeMetricFamily(
+            f"{METRIC_PREFIX}_local_certificate_metadata_mismatch", help_text, labels=_CERTIFICATE_LABELS
+        )
         for identity, certificate in self.certificates.items():
-            if identity in self.differ:
-                mismatch.add_metric((certificate.issuer, certificate.name, certificate.domain), self.differ[identity])
+            if identity in self.metadata_mismatches:
+                mismatch.add_metric(
+                    (certificate.issuer, certificate.name, certificate.domain), self.metadata_mismatches[identity]
+                )
             try:
-                remaining = parse_time(certificate.expires) - self._now()
+                remaining = parse_go_time(certificate.expires) - self._now()
             except ValueError:
                 continue
             labels = {
@@ -211,21 +219,21 @@ class _Listed(Collector):
                 "encryption": certificate.encryption,
                 "serial": certificate.serial,
             }
-            family.add_sample(family.name, labels, float(int(remaining.total_seconds() / _DAY)))
+            family.add_sample(family.name, labels, float(int(remaining.total_seconds() / _SECONDS_PER_DAY)))
         yield family
         yield mismatch
 
 
 _log = structlog.get_logger(__name__)
 
-_LARGEST_HEAD = 16 * 1024
-_CHUNK = 16 * 1024
-_MOST = 50  # idle clients must not use up the file descriptors that certificates need
-_AGAIN = 240.0  # shorter than the run interval, as each run only reports newly logged errors
-_TEXT = "text/plain; version=0.0.4; charset=utf-8"
+_MAX_REQUEST_HEAD_BYTES = 16 * 1024
+_RECEIVE_BYTES = 16 * 1024
+_MAX_CONNECTIONS = 50  # idle clients must not use up the file descriptors that certificates need
+_LISTEN_RETRY_SECONDS = 240.0  # shorter than the run interval, as each run only reports newly logged errors
+_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
-async def serve_metrics(flags: ClientFlags, registry: CollectorRegistry, in_flight: Gauge) -> None:
+async def serve_metrics(flags: AgentFlags, registry: CollectorRegistry, in_flight: Gauge) -> None:
     """Serve /metrics until cancelled, and count the requests in progress.
 
     A failure to listen, such as an address in use, must not stop the installation of certificates, so it is retried.
@@ -235,7 +243,7 @@ async def serve_metrics(flags: ClientFlags, registry: CollectorRegistry, in_flig
     host, _, port = flags.listen_address.rpartition(":")
     while True:
         try:
-            tls = _tls(flags)
+            tls = _create_metrics_tls_context(flags)
             listeners = await open_listeners(host.strip("[]") or None, int(port))
         except (OSError, ValueError, ConfigInvalid) as error:
             _log.error(
@@ -244,79 +252,83 @@ async def serve_metrics(flags: ClientFlags, registry: CollectorRegistry, in_flig
                 address=flags.listen_address,
                 err=str(error),
             )
-            await trio.sleep(_AGAIN)
+            await trio.sleep(_LISTEN_RETRY_SECONDS)
         else:
-            server = _Server(registry=registry, in_flight=in_flight, tls=tls, flags=flags)
-            await trio.serve_listeners(server.serve, listeners)
+            server = _MetricsHttpServer(registry=registry, in_flight=in_flight, tls=tls, flags=flags)
+            await trio.serve_listeners(server.serve_connection, listeners)
 
 
-def _tls(flags: ClientFlags) -> ssl.SSLContext | None:
+def _create_metrics_tls_context(flags: AgentFlags) -> ssl.SSLContext | None:
     if not (flags.tls_cert_file and flags.tls_key_file):
         return None
-    context = server_tls()
+    context = create_server_tls_context()
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_alpn_protocols(["http/1.1"])
     try:
         load_certificate_and_key(context, flags.tls_cert_file, flags.tls_key_file)
     except UnusableTlsFile as error:
         flag = "-server.tls-cert-file" if error.path == flags.tls_cert_file else "-server.tls-key-file"
-        raise wrong_setting(flag, str(error)) from error
+        raise make_setting_error(flag, str(error)) from error
     return context
 
 
 @attrs.frozen(kw_only=True)
-class _Server:
+class _MetricsHttpServer:
     """A minimal HTTP/1.1 server for /metrics."""
 
     registry: CollectorRegistry
     in_flight: Gauge
     tls: ssl.SSLContext | None
-    flags: ClientFlags
-    open: list[trio.abc.Stream] = attrs.field(factory=list, init=False)  # the oldest first
+    flags: AgentFlags
+    connections: list[trio.abc.Stream] = attrs.field(factory=list, init=False)  # the oldest first
 
-    async def serve(self, connection: trio.abc.Stream) -> None:
+    async def serve_connection(self, connection: trio.abc.Stream) -> None:
         """Serve one connection until either side closes it, or there are too many newer connections."""
         stream = connection
-        self.open.append(connection)
+        self.connections.append(connection)
         if self.tls:
             with suppress(OSError):  # the certificate may have been renewed
                 load_certificate_and_key(self.tls, self.flags.tls_cert_file, self.flags.tls_key_file)
             stream = trio.SSLStream(stream, self.tls, server_side=True, https_compatible=True)
         try:
-            if len(self.open) > _MOST:
-                await trio.aclose_forcefully(self.open.pop(0))
+            if len(self.connections) > _MAX_CONNECTIONS:
+                await trio.aclose_forcefully(self.connections.pop(0))
             with suppress(trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
-                await self._converse(stream)
+                await self._handle_http_requests(stream)
         finally:
-            self.open[:] = (other for other in self.open if other is not connection)
+            self.connections[:] = (other for other in self.connections if other is not connection)
             await trio.aclose_forcefully(stream)
 
-    async def _converse(self, stream: trio.abc.Stream) -> None:
-        http = h11.Connection(h11.SERVER, max_incomplete_event_size=_LARGEST_HEAD)
+    async def _handle_http_requests(self, stream: trio.abc.Stream) -> None:
+        http = h11.Connection(h11.SERVER, max_incomplete_event_size=_MAX_REQUEST_HEAD_BYTES)
         while True:
             try:
                 with trio.fail_after(self.flags.http_read_header_timeout):
-                    request = await _request(stream, http)
+                    request = await _receive_http_request(stream, http)
             except h11.RemoteProtocolError as error:
-                await self._send(stream, _response(http, error.error_status_hint, b"not a request in HTTP/1.1\n"))
+                await self._send_response(
+                    stream, _encode_http_response(http, error.error_status_hint, b"not a request in HTTP/1.1\n")
+                )
                 return
             if request is None:
                 return
             with self.in_flight.track_inprogress():
-                status, body = self._answer(request)
-                await self._send(stream, _response(http, status, body, only_head=request.method == b"HEAD"))
+                status, body = self._render_status_and_body(request)
+                await self._send_response(
+                    stream, _encode_http_response(http, status, body, only_head=request.method == b"HEAD")
+                )
             if http.our_state is not h11.DONE:
                 return
             http.start_next_cycle()
             if not http.trailing_data[0]:
                 with trio.fail_after(self.flags.http_read_timeout):
-                    http.receive_data(bytes(await stream.receive_some(_CHUNK)))
+                    http.receive_data(bytes(await stream.receive_some(_RECEIVE_BYTES)))
 
-    async def _send(self, stream: trio.abc.Stream, response: bytes) -> None:
+    async def _send_response(self, stream: trio.abc.Stream, response: bytes) -> None:
         with trio.fail_after(self.flags.http_read_timeout):
             await stream.send_all(response)
 
-    def _answer(self, request: h11.Request) -> tuple[int, bytes]:
+    def _render_status_and_body(self, request: h11.Request) -> tuple[int, bytes]:
         if request.target.partition(b"?")[0] != b"/metrics" or request.method not in {b"GET", b"HEAD"}:
             return 404, b"not found, only /metrics is served\n"
         try:
@@ -327,10 +339,10 @@ class _Server:
                 "it as a bug",
                 exc_info=error,
             )
-            return 500, f"the metrics can't be generated; {AGENTS_LOG}\n".encode()
+            return 500, f"the metrics can't be generated; {AGENT_LOG_HINT}\n".encode()
 
 
-async def _request(stream: trio.abc.Stream, http: h11.Connection) -> h11.Request | None:
+async def _receive_http_request(stream: trio.abc.Stream, http: h11.Connection) -> h11.Request | None:
     """Wait for a request, and skip its body. Return None if the connection is closed first."""
     request = None
     while True:
@@ -338,13 +350,13 @@ async def _request(stream: trio.abc.Stream, http: h11.Connection) -> h11.Request
         if isinstance(event, h11.Request):
             request = event
         elif event is h11.NEED_DATA:
-            http.receive_data(bytes(await stream.receive_some(_CHUNK)))
+            http.receive_data(bytes(await stream.receive_some(_RECEIVE_BYTES)))
         elif isinstance(event, h11.EndOfMessage | h11.ConnectionClosed):
             return request
 
 
-def _response(http: h11.Connection, status: int, body: bytes, *, only_head: bool = False) -> bytes:
-    headers = [("date", formatdate(usegmt=True)), ("content-type", _TEXT), ("content-length", str(len(body)))]
+def _encode_http_response(http: h11.Connection, status: int, body: bytes, *, only_head: bool = False) -> bytes:
+    headers = [("date", formatdate(usegmt=True)), ("content-type", _CONTENT_TYPE), ("content-length", str(len(body)))]
     if http.their_state is h11.ERROR:
         headers.append(("connection", "close"))
     head = h11.Response(status_code=status, headers=headers, reason=HTTPStatus(status).phrase)

@@ -8,35 +8,37 @@ from pathlib import Path
 import httpx
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.flags import ClientFlags
-from acme_manager.agent.server.client import HostCode, ManagerRefused, open_manager
-from acme_manager.agent.server.credentials import RenewedToken, access_for_code
-from acme_manager.agent.server.report import this_host
-from acme_manager.agent.verification.probe import parse_check, probe
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.server.client import HostEnrollment, ServerRejectedRequest, open_server_client
+from acme_manager.agent.server.credentials import RenewedTokenStore, build_enrollment_connection_settings
+from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.agent.verification.probe import parse_probe_target, verify_served_certificate
 from acme_manager.errors import NotAuthenticated
 
-__all__ = ["HostCode", "is_served", "use_code"]
+__all__ = ["HostEnrollment", "is_certificate_served", "submit_enrollment_token"]
 
 
-async def use_code(
-    url: str, tls: ClientFlags, code: str, token: str = "", folder: Path | None = None, *, for_good: bool, trouble: str
-) -> HostCode:
+async def submit_enrollment_token(
+    url: str, tls: AgentFlags, code: str, token: str = "", folder: Path | None = None, *, redeem: bool, setup_error: str
+) -> HostEnrollment:
     """Return what an enrollment token grants. With `redeem`, this host uses it up, or reports `setup_error`.
 
     `token` is an API token that this host already has, and `folder` is where its agent keeps certificates. Raises the
     server's error if it refuses the enrollment token, and NotAuthenticated if it refuses the API token.
     """
-    tokens = RenewedToken().tokens(folder, token) if token else ()
-    access = access_for_code(f"{url}/api/v1", tls, tokens, os.environ)
-    async with open_manager(access, CommonSection()) as server_client:
+    tokens = RenewedTokenStore().list_tokens(folder, token) if token else ()
+    access = build_enrollment_connection_settings(f"{url}/api/v1", tls, tokens, os.environ)
+    async with open_server_client(access, CommonSection()) as server_client:
         try:
-            return await server_client.use_code(code, this_host() if for_good else "", trouble)
-        except ManagerRefused as error:
+            return await server_client.redeem_enrollment_token(
+                code, get_reported_host_name() if redeem else "", setup_error
+            )
+        except ServerRejectedRequest as error:
             if error.status != httpx.codes.UNAUTHORIZED:
                 raise
             raise NotAuthenticated(str(error)) from error
 
 
-async def is_served(check: str, certificate: str, name: str) -> bool:
+async def is_certificate_served(check: str, certificate: str, name: str) -> bool:
     """Return whether a service presents a certificate (PEM). `check` is as in `client-config.yml`."""
-    return not (await probe(parse_check(check), certificate, name=name)).wrong
+    return not (await verify_served_certificate(parse_probe_target(check), certificate, name=name)).is_failure

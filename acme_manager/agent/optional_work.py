@@ -10,7 +10,7 @@ import attrs
 import structlog
 import trio
 
-from acme_manager.agent.metrics import ClientMetrics
+from acme_manager.agent.metrics import AgentMetrics
 from acme_manager.errors import AcmeManagerError
 
 _log = structlog.get_logger(__name__)
@@ -27,47 +27,49 @@ class OptionalTask(enum.StrEnum):
 
 
 @attrs.define
-class Outcome:
+class OptionalTaskOutcome:
     """How an isolated block ended. `failure` is empty if the block completed."""
 
     failure: str = ""
 
 
 @contextmanager
-def isolated(task: OptionalTask, metrics: ClientMetrics, timeout_seconds: float) -> Iterator[Outcome]:
+def isolate_optional_task(
+    task: OptionalTask, metrics: AgentMetrics, timeout_seconds: float
+) -> Iterator[OptionalTaskOutcome]:
     """Run a block of optional work. An error or a timeout ends only the block, and is logged and counted.
 
     Blocking calls in the block must run in a thread that can be abandoned (see `util.concurrency`), because the timeout
     can't interrupt other threads.
     """
-    outcome = Outcome()
+    outcome = OptionalTaskOutcome()
     try:
         with trio.fail_after(timeout_seconds):
             yield outcome
     except trio.TooSlowError:
         outcome.failure = f"{task} timed out"
-        _record_failure(task, metrics, "timeout", err="timed out")
+        _log_and_count_task_failure(task, metrics, "timeout", err="timed out")
     except (AcmeManagerError, OSError) as error:
         outcome.failure = f"{task} failed: {error}"
-        _record_failure(task, metrics, "error", err=str(error))
+        _log_and_count_task_failure(task, metrics, "error", err=str(error))
     except Exception as error:  # noqa: BLE001 a bug in optional work must not stop the main job
         description = f"{type(error).__name__}: {error}"
         outcome.failure = f"{task} failed: {description}. The agent's log has the traceback"
-        _record_failure(task, metrics, "error", err=description, exc_info=error)
+        _log_and_count_task_failure(task, metrics, "error", err=description, exc_info=error)
 
 
-def _record_failure(task: OptionalTask, metrics: ClientMetrics, reason: str, **fields: object) -> None:
+def _log_and_count_task_failure(task: OptionalTask, metrics: AgentMetrics, reason: str, **log_fields: object) -> None:
     metrics.optional_failures.labels(task, reason).inc()
     if task is OptionalTask.VERIFICATION:
         _log.warning(
             "the agent could not check which certificates the services use. Certificate installation is not "
             "affected. If this repeats, fix the cause shown in this log line",
-            told="unseen",
-            **fields,
+            alerted_as="unseen",
+            **log_fields,
         )
     else:
         _log.warning(
             f"{task} failed. Certificate installation is not affected. If this repeats, fix the cause shown in this "
             "log line",
-            **fields,
+            **log_fields,
         )

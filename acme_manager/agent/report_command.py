@@ -14,18 +14,18 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.agent.adopt import files_below
+from acme_manager.agent.adopt import list_files_recursively
 from acme_manager.agent.flags import PASSWORD_HINT
-from acme_manager.agent.run import INCOMPLETE, OK, Runner
-from acme_manager.agent.server.client import Manager, ManagerRefused, ManagerUnavailable
-from acme_manager.agent.server.report import this_host
-from acme_manager.domain.discovery import findings_in
+from acme_manager.agent.run import INCOMPLETE, OK, AgentRunner
+from acme_manager.agent.server.client import ServerClient, ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.domain.discovery import build_discovery_report_from_file
 from acme_manager.errors import AcmeManagerError, ConfigInvalid, InvalidRequest, NotFound
-from acme_manager.util.files import replace_text
+from acme_manager.util.files import write_text_atomically
 from acme_manager.util.pki_files import PkiFile
 
-Connect = Callable[[], AbstractAsyncContextManager[Manager]]
-Entry = dict[str, str]
+OpenServerClient = Callable[[], AbstractAsyncContextManager[ServerClient]]
+DiscoveryEntry = dict[str, str]
 """One element of `found` in a request to `POST /api/v1/findings`."""
 
 _CERTSPOTTER = "certspotter"
@@ -34,35 +34,35 @@ _QUEUE_FOLDER = "acme-manager-queue"
 _ARCHIVE_FOLDERS = frozenset({"archive", "archives"})  # where certbot and lego keep replaced certificates
 
 
-class QueueNotWritten(AcmeManagerError):
+class ReportQueueWriteFailed(AcmeManagerError):
     """A certificate from certspotter could be neither reported nor queued."""
 
 
 @attrs.define
-class _Collected:
+class _CollectedCertificates:
     """The certificates and errors from reading the files that the user named."""
 
-    entries_by_source: dict[str, dict[str, Entry]] = attrs.Factory(dict)
+    entries_by_source: dict[str, dict[str, DiscoveryEntry]] = attrs.Factory(dict)
     errors: list[str] = attrs.Factory(list)  # about files that were named
     skipped: list[str] = attrs.Factory(list)  # files and folders inside a named folder that could not be read
     needs_password: bool = False
 
 
-async def report(runner: Runner, connect: Connect, names: Sequence[str]) -> int:
+async def run_report_command(runner: AgentRunner, connect: OpenServerClient, paths: Sequence[str]) -> int:
     """Report the certificates in files and folders, or act as certspotter's hook. Returns the exit code."""
-    if names:
-        return await _report_files(runner, connect, names)
-    if not _has_event(runner.environ) and "CERTSPOTTER_STATE_DIR" not in runner.environ:
+    if paths:
+        return await _report_certificate_files(runner, connect, paths)
+    if not _has_certspotter_event(runner.environ) and "CERTSPOTTER_STATE_DIR" not in runner.environ:
         raise NotFound("specify files or directories with certificates, or the output of `nmap --script ssl-cert -oX`")
     return await _run_certspotter_hook(runner, connect)
 
 
-async def _report_files(runner: Runner, connect: Connect, names: Sequence[str]) -> int:
+async def _report_certificate_files(runner: AgentRunner, connect: OpenServerClient, paths: Sequence[str]) -> int:
     password = runner.flags.read_password()
-    collected = await trio.to_thread.run_sync(_collect, names, runner.clock.now(), password)
+    collected = await trio.to_thread.run_sync(_collect_certificates, paths, runner.clock.now(), password)
     async with connect() as server_client:
         for source, entries in collected.entries_by_source.items():
-            await server_client.tell_found({"by": source, "found": list(entries.values())})
+            await server_client.report_discovered_certificates({"by": source, "found": list(entries.values())})
             print(f"{len(entries)} certificate(s) reported to the server, source: {source}")
     for message in (*collected.errors, *collected.skipped):
         print(message, file=sys.stderr)
@@ -73,30 +73,32 @@ async def _report_files(runner: Runner, connect: Connect, names: Sequence[str]) 
     return OK
 
 
-def _collect(names: Sequence[str], now: datetime, password: str = "") -> _Collected:
+def _collect_certificates(paths: Sequence[str], now: datetime, password: str = "") -> _CollectedCertificates:
     """Read files and folders. Each certificate is collected once for each address. Blocks."""
-    collected = _Collected()
-    for named_path in map(Path, names):
+    collected = _CollectedCertificates()
+    for named_path in map(Path, paths):
         if not named_path.is_dir():
-            problem = _collect_file(named_path, now, password, collected, in_folder=False)
+            problem = _collect_certificates_from_file(named_path, now, password, collected, in_folder=False)
             if problem:
                 collected.errors.append(f"{named_path}: {problem}")
             continue
-        for path in files_below(named_path, _ARCHIVE_FOLDERS, collected.skipped):
-            problem = _collect_file(path, now, password, collected, in_folder=True)
+        for path in list_files_recursively(named_path, _ARCHIVE_FOLDERS, collected.skipped):
+            problem = _collect_certificates_from_file(path, now, password, collected, in_folder=True)
             if problem:
                 collected.skipped.append(f"{path}: {problem}")
     return collected
 
 
-def _collect_file(path: Path, now: datetime, password: str, collected: _Collected, *, in_folder: bool) -> str:
+def _collect_certificates_from_file(
+    path: Path, now: datetime, password: str, collected: _CollectedCertificates, *, in_folder: bool
+) -> str:
     """Add the certificates in a file to `collected`. Returns the problem to show, or an empty string."""
     try:
         file = PkiFile(path.read_bytes(), name=str(path), password=password)
     except OSError as error:
         return str(error.strerror)
     try:
-        findings = findings_in(file, now, f"{this_host()}:{path.absolute()}")
+        findings = build_discovery_report_from_file(file, now, f"{get_reported_host_name()}:{path.absolute()}")
     except InvalidRequest as error:
         collected.needs_password |= file.needs_password
         return "" if in_folder and not file.problems else str(error)  # a folder has other kinds of files, too
@@ -106,7 +108,7 @@ def _collect_file(path: Path, now: datetime, password: str, collected: _Collecte
     return ""
 
 
-async def _run_certspotter_hook(runner: Runner, connect: Connect) -> int:
+async def _run_certspotter_hook(runner: AgentRunner, connect: OpenServerClient) -> int:
     """Report the certificate that certspotter has just found, and any that could not be reported earlier.
 
     certspotter exits when a hook fails, which would leave the logs unmonitored. Therefore a certificate is queued on
@@ -115,19 +117,19 @@ async def _run_certspotter_hook(runner: Runner, connect: Connect) -> int:
     environ = runner.environ
     state_folder = environ.get("CERTSPOTTER_STATE_DIR") or Path(environ.get("HOME", "/"), ".certspotter")
     queue = Path(state_folder, _QUEUE_FOLDER)
-    if not _has_event(environ):
-        await _send_queue(queue, connect)
+    if not _has_certspotter_event(environ):
+        await _send_queued_reports(queue, connect)
         return OK
     if environ.get("EVENT", _DISCOVERY_EVENT) != _DISCOVERY_EVENT:
         print(environ.get("SUMMARY", ""), file=sys.stderr)  # such as a log that is down
         return OK
-    entries = await trio.to_thread.run_sync(_event_entries, environ, runner.clock.now())
+    entries = await trio.to_thread.run_sync(_read_certspotter_event_entries, environ, runner.clock.now())
     try:
-        await _send_queue(queue, connect)
+        await _send_queued_reports(queue, connect)
         async with connect() as server_client:
-            await _send(server_client, entries)
-    except (ManagerUnavailable, ManagerRefused, ConfigInvalid) as error:
-        await trio.to_thread.run_sync(_enqueue, queue, entries)
+            await _send_certspotter_entries(server_client, entries)
+    except (ServerUnavailable, ServerRejectedRequest, ConfigInvalid) as error:
+        await trio.to_thread.run_sync(_queue_entries_on_disk, queue, entries)
         print(
             f"the certificate could not be reported to the ACME Manager server: {error}. The report is queued in "
             f"{queue}, and is sent the next time this command runs",
@@ -136,13 +138,13 @@ async def _run_certspotter_hook(runner: Runner, connect: Connect) -> int:
     return OK
 
 
-def _has_event(environ: Mapping[str, str]) -> bool:
+def _has_certspotter_event(environ: Mapping[str, str]) -> bool:
     return "EVENT" in environ or "LOG_URI" in environ
 
 
-def _event_entries(environ: Mapping[str, str], now: datetime) -> list[Entry]:
+def _read_certspotter_event_entries(environ: Mapping[str, str], now: datetime) -> list[DiscoveryEntry]:
     """Read the certificate of a discovery event. Its location is the entry in the Certificate Transparency log."""
-    collected = _collect([environ["CERT_FILENAME"]] if environ.get("CERT_FILENAME") else [], now)
+    collected = _collect_certificates([environ["CERT_FILENAME"]] if environ.get("CERT_FILENAME") else [], now)
     for message in collected.errors:
         print(message, file=sys.stderr)
     location = f"{environ.get('LOG_URI', '').rstrip('/')}#{environ.get('ENTRY_INDEX', '')}"
@@ -151,7 +153,7 @@ def _event_entries(environ: Mapping[str, str], now: datetime) -> list[Entry]:
     ]
 
 
-def _enqueue(queue: Path, entries: Sequence[Entry]) -> None:
+def _queue_entries_on_disk(queue: Path, entries: Sequence[DiscoveryEntry]) -> None:
     """Write entries to the queue folder.
 
     Raises ReportQueueWriteFailed; certspotter then repeats the event at its next start.
@@ -159,15 +161,15 @@ def _enqueue(queue: Path, entries: Sequence[Entry]) -> None:
     text = json.dumps(entries)
     try:
         queue.mkdir(parents=True, exist_ok=True)
-        replace_text(queue / f"{hashlib.sha256(text.encode()).hexdigest()}.json", text)
+        write_text_atomically(queue / f"{hashlib.sha256(text.encode()).hexdigest()}.json", text)
     except OSError as error:
-        raise QueueNotWritten(
+        raise ReportQueueWriteFailed(
             f"the certificate could be neither reported to the server nor queued in {queue}: {error.strerror}. Set "
             "CERTSPOTTER_STATE_DIR to certspotter's state directory"
         ) from error
 
 
-async def _send_queue(queue: Path, connect: Connect) -> None:
+async def _send_queued_reports(queue: Path, connect: OpenServerClient) -> None:
     files = sorted(await trio.Path(queue).glob("*.json"))
     if not files:
         return
@@ -184,17 +186,17 @@ async def _send_queue(queue: Path, connect: Connect) -> None:
                     file=sys.stderr,
                 )
                 continue
-            await _send(server_client, entries)
+            await _send_certspotter_entries(server_client, entries)
             await file.unlink(missing_ok=True)
 
 
-async def _send(manager: Manager, entries: Sequence[Entry]) -> None:
+async def _send_certspotter_entries(server_client: ServerClient, entries: Sequence[DiscoveryEntry]) -> None:
     """Report certspotter's entries to the server. Raises the server client's errors if a retry may help."""
     if not entries:
         return
     try:
-        await manager.tell_found({"by": _CERTSPOTTER, "found": entries})
-    except ManagerRefused as error:
+        await server_client.report_discovered_certificates({"by": _CERTSPOTTER, "found": entries})
+    except ServerRejectedRequest as error:
         if error.status != httpx.codes.BAD_REQUEST:
             raise
         print(error, file=sys.stderr)

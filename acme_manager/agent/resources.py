@@ -14,7 +14,7 @@ _log = structlog.get_logger(__name__)
 T = TypeVar("T")
 
 
-class KeptOpen(Generic[T]):
+class ReusableResource(Generic[T]):
     """A resource that is opened once, and reopened when its key changes or it has failed.
 
     The resource lives in `nursery`; without a nursery, it is closed after each use.
@@ -22,51 +22,55 @@ class KeptOpen(Generic[T]):
 
     def __init__(self) -> None:
         self.nursery: trio.Nursery | None = None
-        self._turn = trio.Lock()
-        self._current: _Opened[T] | None = None
+        self._lock = trio.Lock()
+        self._current: _RefCountedResource[T] | None = None
 
     @asynccontextmanager
-    async def use(self, key: object, open: Callable[[], AbstractAsyncContextManager[T]]) -> AsyncIterator[T]:
+    async def open_or_reuse(
+        self, key: object, open_resource: Callable[[], AbstractAsyncContextManager[T]]
+    ) -> AsyncIterator[T]:
         """Yield the resource that is already open for an equal `key`, or else a new one from `open_resource`."""
         if self.nursery is None:
-            async with open() as value:
+            async with open_resource() as value:
                 yield value
             return
-        async with self._turn:
+        async with self._lock:
             opened = self._current
-            if opened is None or opened.key != key or opened.ended:
-                replacement = _Opened[T](key)
-                await self.nursery.start(replacement.run, open)
+            if opened is None or opened.key != key or opened.closed:
+                replacement = _RefCountedResource[T](key)
+                await self.nursery.start(replacement.hold_open_until_released, open_resource)
                 if opened is not None:
-                    opened.leave()
+                    opened.release_reference()
                 opened = replacement
                 self._current = replacement
             opened.users += 1
         try:
             yield opened.value
         finally:
-            opened.leave()
+            opened.release_reference()
 
 
-class _Opened(Generic[T]):
+class _RefCountedResource(Generic[T]):
     """An open resource that is closed when its last user releases it. Its `ReusableResource` counts as a user."""
 
     value: T
 
     def __init__(self, key: object) -> None:
         self.key = key
-        self.ended = False
+        self.closed = False
         self.users = 1
-        self._unneeded = trio.Event()
+        self._released = trio.Event()
 
-    async def run(self, open: Callable[[], AbstractAsyncContextManager[T]], task_status: trio.TaskStatus[None]) -> None:
+    async def hold_open_until_released(
+        self, open_resource: Callable[[], AbstractAsyncContextManager[T]], task_status: trio.TaskStatus[None]
+    ) -> None:
         """Open the resource, and close it once released. An error after opening is logged, and the next use reopens."""
         opened = False
         try:
-            async with open() as self.value:
+            async with open_resource() as self.value:
                 opened = True
                 task_status.started()
-                await self._unneeded.wait()
+                await self._released.wait()
         except Exception as error:
             if not opened:
                 raise
@@ -76,10 +80,10 @@ class _Opened(Generic[T]):
                 exc_info=error,
             )
         finally:
-            self.ended = True
+            self.closed = True
 
-    def leave(self) -> None:
+    def release_reference(self) -> None:
         """Record that one user no longer needs the resource."""
         self.users -= 1
         if not self.users:
-            self._unneeded.set()
+            self._released.set()

@@ -11,20 +11,28 @@ import trio
 from cryptography.exceptions import UnsupportedAlgorithm
 from msgspec.structs import replace
 
-from acme_manager.agent.config.model import ClientConfig, KeyRenewal
-from acme_manager.agent.files.layout import paths_of
-from acme_manager.agent.planning import FileState, OnDisk, Unknown
-from acme_manager.agent.run import COMMAND_FAILED, EMPTY_CONFIGURATION, INCOMPLETE, OK, UNREACHABLE, Runner, RunView
-from acme_manager.agent.state.model import Handover, Notes
-from acme_manager.agent.tables import StatusRow, days_until, row_of, show_certificates
-from acme_manager.agent.trust_store import expiry_warning, most_urgent_crls, trust_name
-from acme_manager.agent.verification.probe import Leaf, ProbeResult
-from acme_manager.agent.verification.verifier import Verification
+from acme_manager.agent.config.model import AgentConfig, KeyRenewal
+from acme_manager.agent.files.layout import get_certificate_paths
+from acme_manager.agent.planning import FailedServerQuery, FileState, InstalledFilesState
+from acme_manager.agent.run import (
+    COMMAND_FAILED,
+    EMPTY_CONFIGURATION,
+    INCOMPLETE,
+    OK,
+    UNREACHABLE,
+    AgentRunner,
+    PreparedRun,
+)
+from acme_manager.agent.state.model import AgentState, DestinationDeliveryState
+from acme_manager.agent.tables import StatusRow, build_status_row, days_until, print_certificate_table
+from acme_manager.agent.trust_store import find_most_urgent_crls, format_crl_expiry_warning, trust_files_identity
+from acme_manager.agent.verification.probe import LeafCertificate, TlsProbeResult
+from acme_manager.agent.verification.verifier import DeploymentVerificationResult
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.installed_crl import InstalledCrl
 from acme_manager.domain.names import parse_identifier
-from acme_manager.domain.tlsa import SMTP_PORT, owner_names, ports_in_check, record_to_publish
-from acme_manager.domain.verification import NameStatus
+from acme_manager.domain.tlsa import SMTP_PORT, build_recommended_tlsa_record, list_tlsa_record_names, parse_check_ports
+from acme_manager.domain.verification import ServedNameStatus
 from acme_manager.errors import InvalidRequest
 from acme_manager.util.pki_files import PkiFile
 
@@ -33,190 +41,208 @@ _SEE_BELOW = "see below"
 _NOT_SERVED = "not_served"
 _NOT_VERIFIED = "not_verified"
 _SERVED_LABELS: Mapping[str, str] = {
-    NameStatus.CURRENT: "yes",
-    NameStatus.OUTDATED: "outdated",
-    NameStatus.EXPIRED: "expired",
-    NameStatus.FOREIGN: "other certificate",
+    ServedNameStatus.CURRENT: "yes",
+    ServedNameStatus.OUTDATED: "outdated",
+    ServedNameStatus.EXPIRED: "expired",
+    ServedNameStatus.FOREIGN: "other certificate",
     _NOT_SERVED: "no",
     _NOT_VERIFIED: "not verified",
 }
 
 
-async def show_status(runner: Runner, names: Collection[str]) -> int:
+async def show_status(runner: AgentRunner, names: Collection[str]) -> int:
     """Print the status of these certificates, or of the whole host. Return the exit code that a run would have.
 
     Nothing is changed, and no service is reloaded.
     """
-    async with runner.view() as prepared:
-        context = prepared.tools
-        state = context.state_file.notes
-        verification = await runner.verifier.verify(context.config, prepared.situation.disk, context.server_time)
-        to_do = {**prepared.undone, _THIS_HOST: "; ".join(_host_problems(prepared))}
-        crls = {trust_name(crl.issuer): crl for crl in await most_urgent_crls(context.config.common.certificate_dir)}
+    async with runner.prepare_run() as prepared:
+        context = prepared.context
+        state = context.state_file.state
+        verification = await runner.verifier.verify_deployments(
+            context.config, prepared.plan_input.disk, context.server_time
+        )
+        to_do = {**prepared.manual_actions, _THIS_HOST: "; ".join(_list_host_problems(prepared))}
+        crls = {
+            trust_files_identity(crl.issuer): crl
+            for crl in await find_most_urgent_crls(context.config.common.certificate_dir)
+        }
         for name, crl in crls.items():
-            warning = expiry_warning(crl, context.clock.now(), agent_stopped=_is_idle(state, context.now))
+            warning = format_crl_expiry_warning(
+                crl, context.clock.now(), agent_stopped=_is_next_run_overdue(state, context.now)
+            )
             if warning:
                 to_do[name] = warning
         to_do = {subject: text for subject, text in to_do.items() if text}
-        subjects = dict.fromkeys([*context.config.wanted, *prepared.situation.disk, *crls, *to_do])
+        subjects = dict.fromkeys([*context.config.certificates_by_identity, *prepared.plan_input.disk, *crls, *to_do])
         selected = [subject for subject in subjects if not names or subject in names]
-        rows = await trio.to_thread.run_sync(_rows, prepared, verification, selected, to_do)
-        rows = [_with_crl(row, crls.get(row.certificate), context.clock.now()) for row in rows]
+        rows = await trio.to_thread.run_sync(_build_status_rows, prepared, verification, selected, to_do)
+        rows = [_add_crl_expiry_to_row(row, crls.get(row.certificate), context.clock.now()) for row in rows]
         if runner.flags.json:
-            show_certificates(rows, as_json=True)
+            print_certificate_table(rows, as_json=True)
         else:
-            _print_table(prepared, rows, to_do)
+            _print_status_table(prepared, rows, to_do)
         if not names:
             sys.stderr.writelines(f"warning: {warning}\n" for warning in state.warnings)
         if state.ran_at:
-            print(_last_run(state, context.now), file=sys.stderr)
-        return _exit_code(prepared, selected, {*to_do, *verification.problems}, whole_host=not names)
+            print(_describe_last_run(state, context.now), file=sys.stderr)
+        return _compute_status_exit_code(prepared, selected, {*to_do, *verification.problems}, whole_host=not names)
 
 
-def _exit_code(view: RunView, selected: Collection[str], with_problems: Collection[str], *, whole_host: bool) -> int:
-    state = view.tools.state_file.notes
-    if isinstance(view.situation.server, Unknown):
+def _compute_status_exit_code(
+    prepared: PreparedRun, selected: Collection[str], with_problems: Collection[str], *, whole_host: bool
+) -> int:
+    state = prepared.context.state_file.state
+    if isinstance(prepared.plan_input.server, FailedServerQuery):
         return UNREACHABLE
     if state.command_failed and (whole_host or any(_has_failed_command(state, identity) for identity in selected)):
         return COMMAND_FAILED
-    if any(subject in with_problems or _has_failed_destination(view, subject) for subject in selected):
+    if any(subject in with_problems or _has_failed_destination(prepared, subject) for subject in selected):
         return INCOMPLETE
     return OK
 
 
-def _has_failed_command(notes: Notes, identity: str) -> bool:
-    deployment = notes.deliveries.get(identity)
+def _has_failed_command(state: AgentState, identity: str) -> bool:
+    deployment = state.deliveries.get(identity)
     return deployment is not None and bool(deployment.why) and not deployment.next_try
 
 
-def _has_failed_destination(view: RunView, identity: str) -> bool:
-    return any(delivery.why or delivery.unreachable for delivery in _handovers(view, identity).values())
+def _has_failed_destination(prepared: PreparedRun, identity: str) -> bool:
+    return any(
+        delivery.why or delivery.unreachable for delivery in _get_deliveries_by_destination(prepared, identity).values()
+    )
 
 
-def _handovers(view: RunView, identity: str) -> Mapping[str, Handover]:
+def _get_deliveries_by_destination(prepared: PreparedRun, identity: str) -> Mapping[str, DestinationDeliveryState]:
     """Return the state of a certificate's delivery to each of its destinations."""
-    configured = view.tools.config.wanted.get(identity)
+    configured = prepared.context.config.certificates_by_identity.get(identity)
     destinations = configured.destinations if configured is not None else ()
-    return {name: view.tools.state_file.notes.handover(name, identity) for name in destinations}
+    return {name: prepared.context.state_file.state.get_destination_delivery(name, identity) for name in destinations}
 
 
-def _host_problems(view: RunView) -> Sequence[str]:
-    state = view.tools.state_file.notes
+def _list_host_problems(prepared: PreparedRun) -> Sequence[str]:
+    state = prepared.context.state_file.state
     problems = list(state.problems)
-    if _is_idle(state, view.tools.now):
-        problems.insert(0, _last_run(state, view.tools.now))
-    if view.tools.config == ClientConfig():
+    if _is_next_run_overdue(state, prepared.context.now):
+        problems.insert(0, _describe_last_run(state, prepared.context.now))
+    if prepared.context.config == AgentConfig():
         problems.append(EMPTY_CONFIGURATION)
-    if view.loaded.invalid and not any(str(view.loaded.invalid) in problem for problem in problems):
+    if prepared.loaded.load_error and not any(str(prepared.loaded.load_error) in problem for problem in problems):
         problems.append(
-            f"the configuration file is invalid, so the last valid configuration stays in use: {view.loaded.invalid}"
+            "the configuration file is invalid, so the last valid configuration stays in use: "
+            f"{prepared.loaded.load_error}"
         )
     return problems
 
 
-def _is_idle(notes: Notes, now: float) -> bool:
-    return bool(notes.ran_at) and notes.next_by < now
+def _is_next_run_overdue(state: AgentState, now: float) -> bool:
+    return bool(state.ran_at) and state.next_by < now
 
 
-def _last_run(notes: Notes, now: float) -> str:
-    text = f"the last run was at {datetime.fromtimestamp(notes.ran_at, UTC):%Y-%m-%d %H:%M} UTC"
-    if _is_idle(notes, now):
+def _describe_last_run(state: AgentState, now: float) -> str:
+    text = f"the last run was at {datetime.fromtimestamp(state.ran_at, UTC):%Y-%m-%d %H:%M} UTC"
+    if _is_next_run_overdue(state, now):
         text += ", and no further run is scheduled: start the agent (systemctl start acme-manager-client) or its timer"
     return text
 
 
-def _rows(
-    view: RunView, verification: Verification, subjects: Sequence[str], to_do: Mapping[str, str]
+def _build_status_rows(
+    prepared: PreparedRun, verification: DeploymentVerificationResult, subjects: Sequence[str], to_do: Mapping[str, str]
 ) -> Sequence[StatusRow]:
     """Return the rows with their full texts. Blocks."""
-    server = view.situation.server
-    on_server = {} if isinstance(server, Unknown) else server
-    steps = {step.identity: f"{step.action}: {step.reason}" for step in view.steps}
+    server = prepared.plan_input.server
+    on_server = {} if isinstance(server, FailedServerQuery) else server
+    steps = {step.identity: f"{step.action}: {step.reason}" for step in prepared.steps}
     results = verification.results
     problems = verification.problems
     rows = []
     for identity in subjects:
         server_certificate = on_server.get(identity)
         base_row = (
-            row_of(identity, server_certificate, view.tools.clock.now())
+            build_status_row(identity, server_certificate, prepared.context.clock.now())
             if server_certificate
-            else _row_from_files(view, identity)
+            else _build_row_from_installed_files(prepared, identity)
         )
         row = replace(
             base_row,
-            installed=_installed_state(view.situation.disk.get(identity), server_certificate),
-            delivered=_delivery_state(_handovers(view, identity), server_certificate),
+            installed=_summarize_installed_files(prepared.plan_input.disk.get(identity), server_certificate),
+            delivered=_summarize_destination_deliveries(
+                _get_deliveries_by_destination(prepared, identity), server_certificate
+            ),
             to_do=to_do.get(identity) or steps.get(identity),
-            tlsa=_tlsa_data(view, identity),
+            tlsa=_compute_tlsa_record_data(prepared, identity),
         )
         if identity in results:
-            served = problems.get(identity) or results[identity].why or "yes"
-            row = replace(row, served=served, verification=_verification_code(results[identity]))
+            served = problems.get(identity) or results[identity].message or "yes"
+            row = replace(row, served=served, verification=_probe_result_to_status_code(results[identity]))
         rows.append(row)
     return rows
 
 
-def _with_crl(row: StatusRow, crl: InstalledCrl | None, now: datetime) -> StatusRow:
+def _add_crl_expiry_to_row(row: StatusRow, crl: InstalledCrl | None, now: datetime) -> StatusRow:
     """Return the row of an issuer's trust files with the expiry of its CRL; any other row is unchanged."""
     if crl is None:
         return row
     return replace(row, installed="yes", days_left=days_until(crl.expires_at, now))
 
 
-def _row_from_files(view: RunView, identity: str) -> StatusRow:
+def _build_row_from_installed_files(prepared: PreparedRun, identity: str) -> StatusRow:
     """Return a row with the names and the expiry of the installed certificate, if it is readable. Blocks."""
-    if identity in view.situation.disk:
+    if identity in prepared.plan_input.disk:
         with suppress(OSError, ValueError):
-            leaf = Leaf.installed(paths_of(view.tools.config.common, identity).certificate.read_text())
-            days_left = days_until(leaf.ends, view.tools.clock.now())
+            leaf = LeafCertificate.from_pem_chain(
+                get_certificate_paths(prepared.context.config.common, identity).certificate.read_text()
+            )
+            days_left = days_until(leaf.ends, prepared.context.clock.now())
             return StatusRow(certificate=identity, names=sorted(leaf.names), days_left=days_left)
     return StatusRow(certificate=identity)
 
 
-def _tlsa_data(view: RunView, identity: str) -> str | None:
+def _compute_tlsa_record_data(prepared: PreparedRun, identity: str) -> str | None:
     """Return the data of the TLSA record for the installed certificate, if that is readable. Blocks."""
-    if identity in view.situation.disk:
+    if identity in prepared.plan_input.disk:
         with suppress(OSError, ValueError, UnsupportedAlgorithm):
-            file = PkiFile.read(paths_of(view.tools.config.common, identity).certificate)
-            return str(record_to_publish(file.require_certificates()[0]))
+            file = PkiFile.read(get_certificate_paths(prepared.context.config.common, identity).certificate)
+            return str(build_recommended_tlsa_record(file.require_certificates()[0]))
     return None
 
 
-def _tlsa_lines(view: RunView, row: StatusRow) -> Sequence[str]:
+def _format_tlsa_records(prepared: PreparedRun, row: StatusRow) -> Sequence[str]:
     """Return the TLSA records to publish, for a mail server's certificate or a certificate that keeps its key."""
-    configured = view.tools.config.wanted.get(row.certificate)
-    server = view.situation.server
-    server_certificate = None if isinstance(server, Unknown) else server.get(row.certificate)
-    ports = ports_in_check(configured.check) if configured else set()
+    configured = prepared.context.config.certificates_by_identity.get(row.certificate)
+    server = prepared.plan_input.server
+    server_certificate = None if isinstance(server, FailedServerQuery) else server.get(row.certificate)
+    ports = parse_check_ports(configured.check) if configured else set()
     keeps_key = (configured and configured.key_renewal is KeyRenewal.KEEP) or (
         server_certificate and server_certificate.reuse_key
     )
     if row.tlsa is None or not (keeps_key or SMTP_PORT in ports):
         return ()
     try:
-        names = owner_names(map(parse_identifier, row.names), ports or {SMTP_PORT})
+        names = list_tlsa_record_names(map(parse_identifier, row.names), ports or {SMTP_PORT})
     except InvalidRequest:
         return ()
     return [f"{row.certificate}: TLSA record for DANE: {name}. IN TLSA {row.tlsa}" for name in names]
 
 
-def _verification_code(result: ProbeResult) -> str:
-    if result.unseen:
+def _probe_result_to_status_code(result: TlsProbeResult) -> str:
+    if result.unverified:
         return _NOT_VERIFIED
     return result.status or _NOT_SERVED
 
 
-def _delivery_state(handovers: Mapping[str, Handover], present: Certificate | None) -> str | None:
+def _summarize_destination_deliveries(
+    deliveries: Mapping[str, DestinationDeliveryState], server_certificate: Certificate | None
+) -> str | None:
     """Return "yes" if all destinations serve the certificate, else the state of the others; None without any."""
-    if not handovers:
+    if not deliveries:
         return None
-    if present is not None:
-        handovers = {name: delivery.of(present.fingerprint) for name, delivery in handovers.items()}
-    pending = [f"{name}: {delivery.in_words}" for name, delivery in handovers.items() if not delivery.verified]
+    if server_certificate is not None:
+        deliveries = {name: delivery.of(server_certificate.fingerprint) for name, delivery in deliveries.items()}
+    pending = [f"{name}: {delivery.status_text}" for name, delivery in deliveries.items() if not delivery.verified]
     return "; ".join(pending) or "yes"
 
 
-def _installed_state(disk: OnDisk | None, present: Certificate | None) -> str:
+def _summarize_installed_files(disk: InstalledFilesState | None, server_certificate: Certificate | None) -> str:
     """Return the state of a certificate's files in a word or two."""
     if disk is None or disk.certificate is FileState.MISSING:
         return "no"
@@ -224,20 +250,20 @@ def _installed_state(disk: OnDisk | None, present: Certificate | None) -> str:
         return "unreadable"
     if disk.key is FileState.MISSING:
         return "without key"
-    if not disk.key_fits:
+    if not disk.key_matches:
         return "wrong key"
-    if present is not None and disk.fingerprint != present.fingerprint:
+    if server_certificate is not None and disk.fingerprint != server_certificate.fingerprint:
         return "outdated"
     return "yes"
 
 
-def _print_table(view: RunView, rows: Sequence[StatusRow], to_do: Mapping[str, str]) -> None:
+def _print_status_table(prepared: PreparedRun, rows: Sequence[StatusRow], to_do: Mapping[str, str]) -> None:
     """Print short cells in the table, and explanations and remedies below the table."""
-    server = view.situation.server
+    server = prepared.plan_input.server
     details: list[str] = []
-    if isinstance(server, Unknown):
+    if isinstance(server, FailedServerQuery):
         details.append(
-            f"names and dates are from the installed files, because the server's list is unavailable: {server.why}"
+            f"names and dates are from the installed files, because the server's list is unavailable: {server.reason}"
         )
     table = []
     for row in rows:
@@ -247,14 +273,14 @@ def _print_table(view: RunView, rows: Sequence[StatusRow], to_do: Mapping[str, s
             short_row = replace(short_row, delivered=_SEE_BELOW)
         if row.certificate in to_do:
             explanations.append(to_do[row.certificate])
-        if isinstance(server, Unknown):  # the reason of every step is the same error
+        if isinstance(server, FailedServerQuery):  # the reason of every step is the same error
             short_row = replace(short_row, to_do=None)
         if row.certificate in to_do or row.served not in {None, "yes"}:
             short_row = replace(short_row, to_do=_SEE_BELOW)
         details += [f"{row.certificate}: {text}" for text in explanations]
-        details += _tlsa_lines(view, row)
+        details += _format_tlsa_records(prepared, row)
         if row.certificate != _THIS_HOST:
             table.append(short_row)
-    show_certificates(table, as_json=False)
+    print_certificate_table(table, as_json=False)
     if details:
         print("", *details, sep="\n")

@@ -15,24 +15,24 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from acme_manager.agent.planning import StepKind
+from acme_manager.agent.planning import StepAction
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.times import parse_time
+from acme_manager.domain.times import parse_go_time
 
-_WIDE = 1000  # columns, so that nothing is cut off or wrapped
-_NONE = (
+_NON_TERMINAL_WIDTH = 1000  # columns, so that nothing is cut off or wrapped
+_NO_CERTIFICATES_MESSAGE = (
     "no certificates to show. `status` shows the certificates in the agent's configuration, and `list` shows those on "
     "the server that this token may read"
 )
-_SOON = 14
-_VERY_SOON = 3
-_DAY = 86400.0
-_COLOURS = {
-    StepKind.KEEP: "dim",
-    StepKind.CREATE: "green",
-    StepKind.DELETE: "red",
-    StepKind.REMOVE: "red",
-    StepKind.SCHEDULE: "yellow",
+_EXPIRY_WARNING_DAYS = 14
+_EXPIRY_CRITICAL_DAYS = 3
+_SECONDS_PER_DAY = 86400.0
+_ACTION_COLOURS = {
+    StepAction.KEEP: "dim",
+    StepAction.CREATE: "green",
+    StepAction.DELETE: "red",
+    StepAction.REMOVE: "red",
+    StepAction.SCHEDULE: "yellow",
 }
 
 
@@ -51,66 +51,66 @@ class StatusRow(msgspec.Struct, frozen=True, kw_only=True):
     tlsa: str | None = None  # the data of the TLSA record for the installed certificate's key
 
 
-def row_of(identity: str, present: Certificate | None, now: datetime) -> StatusRow:
+def build_status_row(identity: str, server_certificate: Certificate | None, now: datetime) -> StatusRow:
     """Return a row with the names, expiry and renewal date that the server reports for a certificate."""
-    if present is None:
+    if server_certificate is None:
         return StatusRow(certificate=identity)
-    names = [present.domain, *(name.strip() for name in present.san.split(",") if name.strip())]
+    names = [server_certificate.domain, *(name.strip() for name in server_certificate.san.split(",") if name.strip())]
     days_left: int | None = None
     with suppress(ValueError):
-        days_left = days_until(parse_time(present.expires), now)
-    renewal = present.renewal_date.split(" ")[0] or None
+        days_left = days_until(parse_go_time(server_certificate.expires), now)
+    renewal = server_certificate.renewal_date.split(" ")[0] or None
     return StatusRow(certificate=identity, names=names, days_left=days_left, next_renewal=renewal)
 
 
 def days_until(end: datetime, now: datetime) -> int:
     """Return the number of whole days until a time; negative once the time has passed."""
-    return int((end - now).total_seconds() // _DAY)
+    return int((end - now).total_seconds() // _SECONDS_PER_DAY)
 
 
-def show_certificates(rows: Sequence[StatusRow], *, as_json: bool) -> None:
+def print_certificate_table(rows: Sequence[StatusRow], *, as_json: bool) -> None:
     """Print a table of certificates; columns without any values are left out."""
     row_dicts = [msgspec.structs.asdict(row) for row in rows]
     columns = [name for name in StatusRow.__struct_fields__ if any(row[name] is not None for row in row_dicts)]
-    show(row_dicts, columns, as_json=as_json)
+    print_table_or_json(row_dicts, columns, as_json=as_json)
 
 
-def show(rows: Sequence[Mapping[str, Any]], columns: Sequence[str], *, as_json: bool) -> None:
+def print_table_or_json(rows: Sequence[Mapping[str, Any]], columns: Sequence[str], *, as_json: bool) -> None:
     """Print rows as a table with these columns, or with all their fields as JSON."""
     if as_json:
         print(json.dumps(rows, indent=2))
         return
     if not rows:
-        print(_NONE, file=sys.stderr)
+        print(_NO_CERTIFICATES_MESSAGE, file=sys.stderr)
         return
-    output = console()
+    output = create_stdout_console()
     table = Table(box=box.SIMPLE_HEAD if output.is_terminal else None, pad_edge=False, header_style="bold")
     for name in columns:
         table.add_column(name.replace("_", " ").upper(), justify="right" if name == "days_left" else "left")
     for row in rows:
-        cells = [_cell(name, row[name]) for name in columns]
+        cells = [_format_table_cell(name, row[name]) for name in columns]
         plain = [Text(cell.plain.replace("\n", ",")) for cell in cells]
         table.add_row(*(cells if output.is_terminal else plain))
     output.print(table)
 
 
-def _cell(name: str, value: Any) -> Text:
+def _format_table_cell(column: str, value: Any) -> Text:
     if value is None:
         return Text("-", "dim")
-    if name == "action":
-        return Text(value, _COLOURS.get(value, "cyan"))
-    if name == "names":
+    if column == "action":
+        return Text(value, _ACTION_COLOURS.get(value, "cyan"))
+    if column == "names":
         return Text("\n".join(value) if value else "-")
-    if name == "days_left":
-        if value < _VERY_SOON:
+    if column == "days_left":
+        if value < _EXPIRY_CRITICAL_DAYS:
             return Text(str(value), "bold red")
-        return Text(str(value), "yellow" if value < _SOON else "green")
-    if name in {"installed", "served", "delivered"}:
+        return Text(str(value), "yellow" if value < _EXPIRY_WARNING_DAYS else "green")
+    if column in {"installed", "served", "delivered"}:
         return Text(value, "green" if value == "yes" else "yellow")
     return Text(str(value))
 
 
-def console() -> Console:
+def create_stdout_console() -> Console:
     """Return the console for standard output."""
     default = Console(highlight=False)
-    return default if default.is_terminal else Console(highlight=False, width=_WIDE)
+    return default if default.is_terminal else Console(highlight=False, width=_NON_TERMINAL_WIDTH)

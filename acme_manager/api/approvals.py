@@ -9,31 +9,36 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.auth import require_caller, require_scope, require_token
-from acme_manager.api.bodies import read_body
-from acme_manager.api.forward import on_leader
-from acme_manager.api.openapi import API_KEY, BEARER, WRITE, Nothing, describe
-from acme_manager.api.request import current_request, services
-from acme_manager.api.responses import answer, filled
-from acme_manager.domain.approval import ALL_ISSUERS, ApprovalRequest, Participant, Status
+from acme_manager.api.auth import require_scope, require_token, require_token_or_api_key
+from acme_manager.api.bodies import read_json_body
+from acme_manager.api.forward import runs_on_leader
+from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.api.request import current_request, current_services
+from acme_manager.api.responses import build_struct_from_attributes, json_response
+from acme_manager.domain.approval import ALL_ISSUERS, ApprovalParticipant, ApprovalRequest, ApprovalStatus
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.names import bare_name, bare_names
-from acme_manager.domain.sizes import NAMES, NAMES_TEXT, check_sizes, text
-from acme_manager.domain.times import from_milliseconds, rfc3339
+from acme_manager.domain.names import clean_pasted_name, clean_pasted_names
+from acme_manager.domain.sizes import (
+    MAX_NAMES_BYTES,
+    MAX_NAMES_PER_CERTIFICATE,
+    limited_text_field,
+    validate_field_sizes,
+)
+from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
 from acme_manager.domain.token import Scope
 from acme_manager.errors import ApprovalPending, InvalidRequest, NotFound
-from acme_manager.services.access.approvals import check_purpose
+from acme_manager.services.access.approvals import check_purpose_length
 
 routes = Blueprint("approvals", __name__, url_prefix="/api/v1/approvals")
 question_routes = Blueprint("questions", __name__, url_prefix="/api/v1/question")
 
-_ANY_CALLER = (API_KEY, BEARER)
+_ANY_CALLER = (API_KEY_SCHEME, BEARER_SCHEME)
 _DECISION_PROBLEMS = (401, 403, 404, 409, 503, 504)
 
-Action = Callable[[str, Participant], Awaitable[ApprovalRequest]]
+ApprovalAction = Callable[[str, ApprovalParticipant], Awaitable[ApprovalRequest]]
 
 
-class DecisionAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class ApprovalDecisionResponse(msgspec.Struct, frozen=True, kw_only=True):
     """One team's decision on an approval request.
 
     `by` (who decided) and `at` (when) are empty if an administrator has put the name in the requesting team's
@@ -41,19 +46,19 @@ class DecisionAnswer(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     team: str
-    status: Status
+    status: ApprovalStatus
     by: str
     at: str
 
 
-class ApprovalAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class ApprovalResponse(msgspec.Struct, frozen=True, kw_only=True):
     """An approval request: an `owner` asks to get certificates for a `name` that other teams protect.
 
     All `teams` must approve. An empty `issuer` means that the request covers all issuers.
     """
 
     id: str
-    status: Status
+    status: ApprovalStatus
     owner: str
     name: str
     issuer: str
@@ -61,13 +66,15 @@ class ApprovalAnswer(msgspec.Struct, frozen=True, kw_only=True):
     requester: str
     requested_at: str
     teams: list[str]
-    decisions: list[DecisionAnswer]
+    decisions: list[ApprovalDecisionResponse]
 
 
 class ApprovalQuery(msgspec.Struct, frozen=True, kw_only=True):
     """The query string of GET `/api/v1/approvals`."""
 
-    status: Annotated[str, msgspec.Meta(description=f"Only requests with this status: {', '.join(Status)}.")] = ""
+    status: Annotated[
+        str, msgspec.Meta(description=f"Only requests with this status: {', '.join(ApprovalStatus)}.")
+    ] = ""
 
 
 @attrs.frozen(kw_only=True)
@@ -79,36 +86,38 @@ class ApprovalRequestParams:
     """
 
     issuer: str = ""
-    domain: str = attrs.field(default="", converter=bare_name)
-    san: str = text(NAMES_TEXT, NAMES, converter=bare_names)
+    domain: str = attrs.field(default="", converter=clean_pasted_name)
+    san: str = limited_text_field(MAX_NAMES_BYTES, MAX_NAMES_PER_CERTIFICATE, converter=clean_pasted_names)
     purpose: str = ""
 
 
 @routes.get("")
-@describe({200: list[ApprovalAnswer]}, query=ApprovalQuery, security=_ANY_CALLER, problems=(400, 401, 403, 503))
+@describe_route({200: list[ApprovalResponse]}, query=ApprovalQuery, security=_ANY_CALLER, problems=(400, 401, 403, 503))
 async def list_approvals() -> Response:
     """List approval requests and approvals.
 
     A token needs the scope `read`. The list contains the requests that the token's owner has sent or may decide. Only
     requests for the token's allowed names and issuers are listed. The admin API key sees all requests.
     """
-    requests = services().approvals.visible_to(_participant(Scope.READ))
+    requests = current_services().approvals.list_visible_requests(_authenticate_participant(Scope.READ))
     status = current_request().args.get("status", "")
-    if status not in {"", *Status}:
-        raise InvalidRequest(f"'status' must be one of: {', '.join(Status)}", "status")
-    return answer([approval_answer(request) for request in requests if status in {"", request.status}])
+    if status not in {"", *ApprovalStatus}:
+        raise InvalidRequest(f"'status' must be one of: {', '.join(ApprovalStatus)}", "status")
+    return json_response([build_approval_response(request) for request in requests if status in {"", request.status}])
 
 
 @routes.get("/<id>")
-@describe({200: ApprovalAnswer}, security=_ANY_CALLER, problems=(401, 403, 404, 503))
+@describe_route({200: ApprovalResponse}, security=_ANY_CALLER, problems=(401, 403, 404, 503))
 async def get_approval(id: str) -> Response:
     """Show an approval request."""
-    return answer(approval_answer(services().approvals.find(id, _participant(Scope.READ))))
+    return json_response(
+        build_approval_response(current_services().approvals.get_request(id, _authenticate_participant(Scope.READ)))
+    )
 
 
 @routes.post("")
-@describe({200: list[ApprovalAnswer]}, body=ApprovalRequestParams, problems=(*WRITE, 403))
-@on_leader("approval.request")
+@describe_route({200: list[ApprovalResponse]}, body=ApprovalRequestParams, problems=(*WRITE_PROBLEMS, 403))
+@runs_on_leader("approval.request")
 async def request_approval() -> Response:
     """Request approval for names that another team protects.
 
@@ -117,27 +126,27 @@ async def request_approval() -> Response:
     lists the pending approval requests, and is empty if no approval is needed.
     """
     caller = require_token(Scope.CREATE)
-    params = await read_body(ApprovalRequestParams, strict=True)
-    check_sizes(params)
-    check_purpose(params.purpose)
-    services().issuers.get(params.issuer)
+    params = await read_json_body(ApprovalRequestParams, strict=True)
+    validate_field_sizes(params)
+    check_purpose_length(params.purpose)
+    current_services().issuers.get(params.issuer)
     certificate = Certificate(owner=caller.username, issuer=params.issuer, domain=params.domain, san=params.san)
-    current_request().audited = certificate.id.key
+    current_request().audit_object = certificate.id.key
     try:
-        services().authorization.check(caller, certificate, request_approval=True)
+        current_services().authorization.authorize_certificate(caller, certificate, request_approval=True)
     except ApprovalPending as pending:
-        current_request().note_pending_approval(pending)
-        approvals = services().approvals
+        current_request().audit_pending_approval(pending)
+        approvals = current_services().approvals
         await approvals.set_purpose(certificate.owner, pending.ids, params.purpose.strip())
-        requests = [request for request in approvals.all(certificate.owner) if request.id in pending.ids]
-        return answer([approval_answer(request) for request in requests])
-    current_request().action = None  # nothing was requested
-    return answer([])
+        requests = [request for request in approvals.list_requests(certificate.owner) if request.id in pending.ids]
+        return json_response([build_approval_response(request) for request in requests])
+    current_request().audit_action = None  # nothing was requested
+    return json_response([])
 
 
 @routes.post("/<id>/approve")
-@describe({200: ApprovalAnswer}, security=_ANY_CALLER, problems=_DECISION_PROBLEMS)
-@on_leader("approval.approve")
+@describe_route({200: ApprovalResponse}, security=_ANY_CALLER, problems=_DECISION_PROBLEMS)
+@runs_on_leader("approval.approve")
 async def approve_request(id: str) -> Response:
     """Approve an approval request.
 
@@ -145,26 +154,34 @@ async def approve_request(id: str) -> Response:
     The token must also be allowed to use that name and the requested issuer. The admin API key approves for all teams.
     Nobody can approve their own request.
     """
-    participant = _participant(Scope.UPDATE)
-    return answer(approval_answer(await perform(services().approvals.approve, id, participant)))
+    participant = _authenticate_participant(Scope.UPDATE)
+    return json_response(
+        build_approval_response(
+            await perform_audited_approval_action(current_services().approvals.approve, id, participant)
+        )
+    )
 
 
 @routes.post("/<id>/deny")
-@describe({200: ApprovalAnswer}, security=_ANY_CALLER, problems=_DECISION_PROBLEMS)
-@on_leader("approval.deny")
+@describe_route({200: ApprovalResponse}, security=_ANY_CALLER, problems=_DECISION_PROBLEMS)
+@runs_on_leader("approval.deny")
 async def deny_request(id: str) -> Response:
     """Deny an approval request.
 
     Requires the same permissions as approving. The requester can't repeat the request for 30 days. A denied request can
     still be approved.
     """
-    participant = _participant(Scope.UPDATE)
-    return answer(approval_answer(await perform(services().approvals.deny, id, participant)))
+    participant = _authenticate_participant(Scope.UPDATE)
+    return json_response(
+        build_approval_response(
+            await perform_audited_approval_action(current_services().approvals.deny, id, participant)
+        )
+    )
 
 
 @routes.post("/<id>/withdraw")
-@describe({200: ApprovalAnswer}, security=_ANY_CALLER, problems=_DECISION_PROBLEMS)
-@on_leader("approval.withdraw")
+@describe_route({200: ApprovalResponse}, security=_ANY_CALLER, problems=_DECISION_PROBLEMS)
+@runs_on_leader("approval.withdraw")
 async def withdraw_request(id: str) -> Response:
     """Withdraw a pending approval request, or an approval.
 
@@ -172,13 +189,17 @@ async def withdraw_request(id: str) -> Response:
     request can withdraw its approval (requires the scope `update`). Certificates that were already issued stay valid
     and are still renewed.
     """
-    participant = _participant(None)
-    if participant.token is not None and not Scope.CREATE.given_by(participant.token.scope):
+    participant = _authenticate_participant(None)
+    if participant.token is not None and not Scope.CREATE.is_granted_by(participant.token.scope):
         require_scope(participant.token, Scope.UPDATE)
-    return answer(approval_answer(await perform(services().approvals.withdraw, id, participant)))
+    return json_response(
+        build_approval_response(
+            await perform_audited_approval_action(current_services().approvals.withdraw, id, participant)
+        )
+    )
 
 
-class QuestionAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class LegacyApprovalResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A pending approval request, in the format of the deprecated `/api/v1/question`.
 
     `of` lists the teams that have not approved yet.
@@ -194,7 +215,7 @@ class QuestionAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @attrs.frozen(kw_only=True)
-class AnswerParams:
+class LegacyApprovalDecisionParams:
     """The body of the deprecated POST `/api/v1/question`: the decision on an approval request.
 
     `owner` and `name` identify the request. Set `issuer` if there are several requests for the same name. `agree` is
@@ -208,100 +229,117 @@ class AnswerParams:
 
 
 @question_routes.get("")
-@describe({200: list[QuestionAnswer]}, security=_ANY_CALLER, problems=(401, 403, 503), deprecated=True)
+@describe_route({200: list[LegacyApprovalResponse]}, security=_ANY_CALLER, problems=(401, 403, 503), deprecated=True)
 async def list_questions() -> Response:
     """List the requests that are waiting for approval by the caller's team.
 
     Deprecated: use GET `/api/v1/approvals`. A token needs the scope `read`.
     """
-    participant = _participant(Scope.READ)
+    participant = _authenticate_participant(Scope.READ)
     questions = []
-    for request in services().approvals.visible_to(participant):
+    for request in current_services().approvals.list_visible_requests(participant):
         teams = list(request.outstanding_teams)
-        if request.status is Status.PENDING and (participant.token is None or participant.token.username in teams):
-            asked_at = from_milliseconds(request.requested_at)
+        if request.status is ApprovalStatus.PENDING and (
+            participant.token is None or participant.token.username in teams
+        ):
+            asked_at = from_unix_milliseconds(request.requested_at)
             questions.append(
-                filled(QuestionAnswer, request, asked_by=request.requested_by, asked_at=asked_at, of=teams)
+                build_struct_from_attributes(
+                    LegacyApprovalResponse, request, asked_by=request.requested_by, asked_at=asked_at, of=teams
+                )
             )
-    return answer(questions)
+    return json_response(questions)
 
 
 @question_routes.post("")
-@describe({204: Nothing}, body=AnswerParams, security=_ANY_CALLER, problems=(*WRITE, 403, 404, 409), deprecated=True)
-@on_leader("team.answer")
+@describe_route(
+    {204: Nothing},
+    body=LegacyApprovalDecisionParams,
+    security=_ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409),
+    deprecated=True,
+)
+@runs_on_leader("team.answer")
 async def answer_question() -> Response:
     """Approve or deny an approval request, identified by the requester (`owner`) and the requested name (`name`).
 
     Deprecated: use `/api/v1/approvals/{id}/approve`, `/deny` and `/withdraw`. `agree: true` approves the oldest open
     request for the name. `agree: false` denies all open requests for the name, and withdraws its approvals.
     """
-    participant = _participant(Scope.UPDATE)
-    params = await read_body(AnswerParams, strict=True)
-    current_request().audited = f"{params.owner}/{params.name}"
-    current_request().note_change("yes" if params.agree else "no")
-    approvals = services().approvals
-    requests = _answerable(params, participant)
+    participant = _authenticate_participant(Scope.UPDATE)
+    params = await read_json_body(LegacyApprovalDecisionParams, strict=True)
+    current_request().audit_object = f"{params.owner}/{params.name}"
+    current_request().set_audit_detail("yes" if params.agree else "no")
+    approvals = current_services().approvals
+    requests = _find_decidable_requests(params, participant)
     if params.agree:
         await approvals.approve(requests[0].id, participant)
         return Response(b"", 204)
     for request in requests:
-        action = approvals.withdraw if request.status is Status.APPROVED else approvals.deny
+        action = approvals.withdraw if request.status is ApprovalStatus.APPROVED else approvals.deny
         await action(request.id, participant)
     return Response(b"", 204)
 
 
-def _answerable(params: AnswerParams, participant: Participant) -> Sequence[ApprovalRequest]:
+def _find_decidable_requests(
+    params: LegacyApprovalDecisionParams, participant: ApprovalParticipant
+) -> Sequence[ApprovalRequest]:
     """Return the approval requests that a decision applies to, pending first. Raises NotFound if there are none."""
     requests = []
-    for request in services().approvals.all(params.owner):
+    for request in current_services().approvals.list_requests(params.owner):
         if (request.owner, request.name) != (params.owner, params.name):
             continue
         if params.issuer and request.issuer not in {params.issuer, ALL_ISSUERS}:
             continue
-        teams = participant.decides_for(request)
+        teams = participant.list_represented_teams(request)
         if params.agree:
             teams = [team for team in teams if not request.is_approved_by(team)]
-        if teams and request.status is not Status.WITHDRAWN:
+        if teams and request.status is not ApprovalStatus.WITHDRAWN:
             requests.append(request)
     if not requests:
         raise NotFound(
             f"'{params.owner}' has no approval request for '{params.name}' that you can approve or deny. GET "
             "/api/v1/approvals lists the requests"
         )
-    return sorted(requests, key=lambda request: request.status is not Status.PENDING)
+    return sorted(requests, key=lambda request: request.status is not ApprovalStatus.PENDING)
 
 
-async def perform(action: Action, request_id: str, participant: Participant) -> ApprovalRequest:
+async def perform_audited_approval_action(
+    action: ApprovalAction, request_id: str, participant: ApprovalParticipant
+) -> ApprovalRequest:
     """Approve, deny or withdraw, and describe the request in the audit log. Raises what the action raises."""
-    request = services().approvals.find(request_id, participant)
-    current_request().audited = f"{request.owner}/{request.name}"
+    request = current_services().approvals.get_request(request_id, participant)
+    current_request().audit_object = f"{request.owner}/{request.name}"
     if participant.is_admin:
         current_request().owner = request.owner
-    current_request().note_change(f"issuer: {request.issuer or 'all'}; status before: {request.status}")
+    current_request().set_audit_detail(f"issuer: {request.issuer or 'all'}; status before: {request.status}")
     return await action(request_id, participant)
 
 
-def approval_answer(request: ApprovalRequest) -> ApprovalAnswer:
+def build_approval_response(request: ApprovalRequest) -> ApprovalResponse:
     """Convert an approval request to its API response."""
-    decisions = [filled(DecisionAnswer, decision, at=_timestamp(decision.at)) for decision in request.decisions]
-    return filled(
-        ApprovalAnswer,
+    decisions = [
+        build_struct_from_attributes(ApprovalDecisionResponse, decision, at=_format_timestamp(decision.at))
+        for decision in request.decisions
+    ]
+    return build_struct_from_attributes(
+        ApprovalResponse,
         request,
-        requester=services().approvals.requester_of(request),
-        requested_at=_timestamp(request.requested_at),
+        requester=current_services().approvals.describe_requester(request),
+        requested_at=_format_timestamp(request.requested_at),
         decisions=decisions,
     )
 
 
-def _timestamp(unix_milliseconds: int) -> str:
-    return rfc3339(from_milliseconds(unix_milliseconds)) if unix_milliseconds else ""
+def _format_timestamp(unix_milliseconds: int) -> str:
+    return format_rfc3339(from_unix_milliseconds(unix_milliseconds)) if unix_milliseconds else ""
 
 
-def _participant(scope: Scope | None) -> Participant:
+def _authenticate_participant(scope: Scope | None) -> ApprovalParticipant:
     """Authenticate the caller. Raises NotAuthenticated, MissingScope, and ReadOnly for a write with a read-only key."""
-    token = require_caller()
+    token = require_token_or_api_key()
     if token is None:
-        return Participant(name=current_request().who, is_admin=True)
+        return ApprovalParticipant(name=current_request().actor_display_name, is_admin=True)
     if scope is not None:
         require_scope(token, scope)
-    return Participant(name=token.id, token=token)
+    return ApprovalParticipant(name=token.id, token=token)

@@ -12,33 +12,33 @@ import trio
 from msgspec import Meta
 from quart import Blueprint, Response
 
-from acme_manager.api.auth import for_administrators, require_api_key, require_token, sends_token
-from acme_manager.api.listing import whole_number
-from acme_manager.api.openapi import API_KEY, BEARER, Csv, Lines, describe
-from acme_manager.api.request import current_request, services
-from acme_manager.api.responses import answer, filled
-from acme_manager.domain.access import EVERYTHING, Access
-from acme_manager.domain.audit import AuditRecord, AuditSearch, ChainBreak, entry_to_json
-from acme_manager.domain.bulk_operation import instant_of
-from acme_manager.domain.csv_text import csv_cell, csv_lines
-from acme_manager.domain.go_json import encode
-from acme_manager.domain.times import from_milliseconds
+from acme_manager.api.auth import describe_admin_route, has_bearer_authorization, require_api_key, require_token
+from acme_manager.api.listing import parse_integer_parameter
+from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, Csv, Lines, describe_route
+from acme_manager.api.request import current_request, current_services
+from acme_manager.api.responses import build_struct_from_attributes, json_response
+from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.audit import AuditChainBreak, AuditRecord, AuditSearchCriteria, audit_entry_to_json
+from acme_manager.domain.bulk_operation import parse_rfc3339_to_milliseconds
+from acme_manager.domain.csv_text import encode_csv_rows, escape_csv_cell
+from acme_manager.domain.go_json import encode_go_json
+from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.errors import InvalidRequest, StorageUnavailable, Unavailable
-from acme_manager.services.audit.log import Audit
+from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.audit.segments import AuditPage
 
 routes = Blueprint("audit", __name__, url_prefix="/api/v1/audit")
 
-_USUAL = 100
-_MOST = 1000
-_AT_ONCE = 4  # per node; each export reads storage at full speed
-_PAGE = 1000  # held in memory at a time
-_LASTS = 3600.0
-_ATTEMPTS = 10
-_PAUSE = 3.0
+_DEFAULT_PAGE_ENTRIES = 100
+_MAX_PAGE_ENTRIES = 1000
+_MAX_CONCURRENT_EXPORTS = 4  # per node; each export reads storage at full speed
+_EXPORT_BATCH_ENTRIES = 1000  # held in memory at a time
+_EXPORT_TIMEOUT_SECONDS = 3600.0
+_MAX_STORAGE_ATTEMPTS = 10
+_STORAGE_RETRY_DELAY_SECONDS = 3.0
 
-_open_exports = trio.CapacityLimiter(_AT_ONCE)
-_Instant = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
+_export_limiter = trio.CapacityLimiter(_MAX_CONCURRENT_EXPORTS)
+_DateTimeString = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
 
 
 class _AuditFilter(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,12 +50,12 @@ class _AuditFilter(msgspec.Struct, frozen=True, kw_only=True):
     object: Annotated[
         str, Meta(description="Only entries whose object, such as a certificate or a token ID, contains this text")
     ] = ""
-    since: Annotated[_Instant, Meta(description="Only entries from this time on (RFC 3339)")] | msgspec.UnsetType = (
-        msgspec.UNSET
-    )
-    until: Annotated[_Instant, Meta(description="Only entries up to this time (RFC 3339)")] | msgspec.UnsetType = (
-        msgspec.UNSET
-    )
+    since: (
+        Annotated[_DateTimeString, Meta(description="Only entries from this time on (RFC 3339)")] | msgspec.UnsetType
+    ) = msgspec.UNSET
+    until: (
+        Annotated[_DateTimeString, Meta(description="Only entries up to this time (RFC 3339)")] | msgspec.UnsetType
+    ) = msgspec.UNSET
 
 
 class AuditQuery(_AuditFilter, frozen=True, kw_only=True):
@@ -100,7 +100,7 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
     node: str = ""
 
 
-class AuditAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class AuditPageResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A page of the audit log, newest entries first.
 
     Unless `complete` is true, send `cursor` to get the next page. A page can be short or empty without being the last
@@ -126,11 +126,11 @@ class AuditVerifyQuery(msgspec.Struct, frozen=True, kw_only=True):
     ] = 1
 
 
-class AuditBreak(ChainBreak, frozen=True, kw_only=True):
+class AuditChainBreakResponse(AuditChainBreak, frozen=True, kw_only=True):
     """A place where the audit log was altered after it was written, with a description of the alteration."""
 
 
-class AuditVerdict(msgspec.Struct, frozen=True, kw_only=True):
+class AuditVerificationResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The result of an integrity check of the audit log, which is stored in numbered segments.
 
     - `ok`: true if no checked segment was altered. Otherwise `breaks` lists the alterations.
@@ -146,152 +146,179 @@ class AuditVerdict(msgspec.Struct, frozen=True, kw_only=True):
     segments: int
     entries: int
     next: int
-    breaks: list[AuditBreak]
+    breaks: list[AuditChainBreakResponse]
     digest: str
 
 
 @routes.get("")
-@describe({200: AuditAnswer}, query=AuditQuery, security=(API_KEY, BEARER), problems=(400, 401, 503))
+@describe_route(
+    {200: AuditPageResponse}, query=AuditQuery, security=(API_KEY_SCHEME, BEARER_SCHEME), problems=(400, 401, 503)
+)
 async def search_audit() -> Response:
     """Search the audit log.
 
     Returns the newest entries first: the admin API key sees all entries, and a token sees only its owner's entries. Any
     node can answer. While storage is unavailable, only the newest 1,000 entries are searched.
     """
-    query = asked_for(_access())
+    query = parse_audit_search(_require_read_access())
     args = current_request().args
-    limit = whole_number(args, "limit", _USUAL, range(1, _MOST + 1))
-    return answer(page_of(await services().audit.search(query, limit=limit, before=args.get("cursor", ""))))
+    limit = parse_integer_parameter(args, "limit", _DEFAULT_PAGE_ENTRIES, range(1, _MAX_PAGE_ENTRIES + 1))
+    return json_response(
+        build_audit_page_response(
+            await current_services().audit.search(query, limit=limit, before=args.get("cursor", ""))
+        )
+    )
 
 
-def asked_for(access: Access) -> AuditSearch:
+def parse_audit_search(access: CertificateAccessFilter) -> AuditSearchCriteria:
     """Parse the query string into a search of the entries that the caller may see. Raises InvalidRequest.
 
     A limited token sees its own actions, and the actions on certificates that are visible to the token.
     """
     request = current_request()
-    is_visible = services().certificates.sees
+    is_visible = current_services().certificates.is_visible
     args = request.args
     actor = request.actor
-    return AuditSearch(
+    return AuditSearchCriteria(
         **{name: args.get(name, "") for name in ("q", "action", "actor", "object")},
         owner=access.owner,
-        seen=(lambda entry: entry.actor == actor or is_visible(access, entry.object)) if access.limited else None,
-        since=instant_of(args.get("since", ""), "since"),
-        until=instant_of(args.get("until", ""), "until"),
+        seen=(lambda entry: entry.actor == actor or is_visible(access, entry.object)) if access.is_restricted else None,
+        since=parse_rfc3339_to_milliseconds(args.get("since", ""), "since"),
+        until=parse_rfc3339_to_milliseconds(args.get("until", ""), "until"),
     )
 
 
-def page_of(found: AuditPage) -> AuditAnswer:
+def build_audit_page_response(page: AuditPage) -> AuditPageResponse:
     """Convert a page of audit entries to its API response."""
-    back_to = instant(found.back_to) if found.back_to else ""
-    return filled(AuditAnswer, found, entries=[shown(entry) for entry in found.entries], back_to=back_to)
+    back_to = format_rfc3339_milliseconds(page.back_to) if page.back_to else ""
+    return build_struct_from_attributes(
+        AuditPageResponse, page, entries=[format_audit_entry(entry) for entry in page.entries], back_to=back_to
+    )
 
 
 @routes.get("/export")
-@describe({200: (Csv, Lines)}, query=AuditExportQuery, security=(API_KEY, BEARER), problems=(400, 401, 503))
+@describe_route(
+    {200: (Csv, Lines)}, query=AuditExportQuery, security=(API_KEY_SCHEME, BEARER_SCHEME), problems=(400, 401, 503)
+)
 async def export_audit() -> Response:
     """Export the audit log.
 
     Returns all matching entries, newest first, as JSON Lines or CSV. If storage fails during the export, the server
     aborts the connection, so that a partial file is not mistaken for a complete export.
     """
-    query = asked_for(_access())
-    requested_format = current_request().args.get("format", ExportFormat.JSONL)
-    if requested_format not in set(ExportFormat):
-        raise InvalidRequest(f"'format' must be one of {', '.join(ExportFormat)}", "format")
-    return await export(query, ExportFormat(requested_format))
+    query = parse_audit_search(_require_read_access())
+    requested_format = current_request().args.get("format", AuditExportFormat.JSONL)
+    if requested_format not in set(AuditExportFormat):
+        raise InvalidRequest(f"'format' must be one of {', '.join(AuditExportFormat)}", "format")
+    return await build_audit_export_response(query, AuditExportFormat(requested_format))
 
 
 @routes.get("/verify")
-@for_administrators({200: AuditVerdict}, query=AuditVerifyQuery, problems=(400, 401, 503))
+@describe_admin_route({200: AuditVerificationResponse}, query=AuditVerifyQuery, problems=(400, 401, 503))
 async def verify_audit() -> Response:
     """Verify the integrity of the audit log.
 
     Checks that no segment of the audit log has been changed, removed or moved in storage since it was written. One
     request checks at most 10,000 segments. To continue, send `next` from the response as `begin`.
     """
-    result = await services().audit.verify(whole_number(current_request().args, "begin", 1, range(1, 10**9 + 1)))
-    return answer(filled(AuditVerdict, result, ok=not result.breaks))
+    result = await current_services().audit.verify_hash_chain(
+        parse_integer_parameter(current_request().args, "begin", 1, range(1, 10**9 + 1))
+    )
+    return json_response(build_struct_from_attributes(AuditVerificationResponse, result, ok=not result.breaks))
 
 
-def _access() -> Access:
-    if sends_token():
+def _require_read_access() -> CertificateAccessFilter:
+    if has_bearer_authorization():
         return require_token().read_access
     require_api_key()
-    return EVERYTHING
+    return ALL_CERTIFICATES
 
 
-class ExportFormat(enum.StrEnum):
+class AuditExportFormat(enum.StrEnum):
     """The file format of an export: one JSON object per line, or CSV with a column for each field."""
 
     JSONL = "jsonl"
     CSV = "csv"
 
 
-def shown(entry: AuditRecord) -> dict[str, Any]:
+def format_audit_entry(entry: AuditRecord) -> dict[str, Any]:
     """Convert an audit entry to its JSON object in the API."""
-    return entry_to_json(entry) | {"at": instant(entry.at)}
+    return audit_entry_to_json(entry) | {"at": format_rfc3339_milliseconds(entry.at)}
 
 
-def instant(milliseconds: int) -> str:
+def format_rfc3339_milliseconds(unix_milliseconds: int) -> str:
     """Format a Unix time as RFC 3339 in UTC, with milliseconds."""
-    return from_milliseconds(milliseconds).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return from_unix_milliseconds(unix_milliseconds).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-async def export(
-    query: AuditSearch, format: ExportFormat, *, mark: str = "", last: Sequence[AuditRecord] = ()
+async def build_audit_export_response(
+    query: AuditSearchCriteria,
+    format: AuditExportFormat,
+    *,
+    csv_prefix: str = "",
+    trailing_entries: Sequence[AuditRecord] = (),
 ) -> Response:
     """Return the matching entries as a streamed file download. Raises Unavailable.
 
     A CSV file begins with `csv_prefix`. In both formats, `trailing_entries` follow the search results.
     """
-    if _open_exports.available_tokens < 1:
+    if _export_limiter.available_tokens < 1:
         raise Unavailable("too many exports of the audit log are running on this node: retry in a minute", 60.0)
-    audit = services().audit  # the request context is gone while the response is streamed
-    first_page = await _page(audit, query, "")
-    body = b"" if current_request().method == "HEAD" else _parts(audit, query, first_page, format, mark, last)
-    content_type = "text/csv; charset=utf-8" if format is ExportFormat.CSV else "application/jsonl"
+    audit = current_services().audit  # the request context is gone while the response is streamed
+    first_page = await _fetch_page_with_retries(audit, query, "")
+    body = (
+        b""
+        if current_request().method == "HEAD"
+        else _stream_export_chunks(audit, query, first_page, format, csv_prefix, trailing_entries)
+    )
+    content_type = "text/csv; charset=utf-8" if format is AuditExportFormat.CSV else "application/jsonl"
     headers = {"Content-Disposition": f'attachment; filename="audit.{format}"', "Cache-Control": "no-store"}
     response = Response(body, headers=headers, content_type=content_type)
-    response.timeout = _LASTS
+    response.timeout = _EXPORT_TIMEOUT_SECONDS
     return response
 
 
-async def _parts(
-    audit: Audit, query: AuditSearch, page: AuditPage, format: ExportFormat, mark: str, last: Sequence[AuditRecord]
+async def _stream_export_chunks(
+    audit: AuditLog,
+    query: AuditSearchCriteria,
+    page: AuditPage,
+    format: AuditExportFormat,
+    csv_prefix: str,
+    trailing_entries: Sequence[AuditRecord],
 ) -> AsyncIterator[bytes]:
     borrower = object()  # not the task: one task may start reading the stream, and another may close it
-    _open_exports.acquire_on_behalf_of_nowait(borrower)
+    _export_limiter.acquire_on_behalf_of_nowait(borrower)
     try:
         columns = [field.name for field in attrs.fields(AuditRecord)]
-        if format is ExportFormat.CSV:
-            yield mark.encode() + csv_lines([columns])
+        if format is AuditExportFormat.CSV:
+            yield csv_prefix.encode() + encode_csv_rows([columns])
         while True:
-            trailing = last if page.complete else ()
-            records = [shown(entry) for entry in (*page.entries, *trailing)]
-            if format is ExportFormat.JSONL:
-                yield b"".join(encode(record) + b"\n" for record in records)
+            trailing = trailing_entries if page.complete else ()
+            records = [format_audit_entry(entry) for entry in (*page.entries, *trailing)]
+            if format is AuditExportFormat.JSONL:
+                yield b"".join(encode_go_json(record) + b"\n" for record in records)
             elif records:
-                yield csv_lines([csv_cell(str(record.get(name, ""))) for name in columns] for record in records)
+                yield encode_csv_rows(
+                    [escape_csv_cell(str(record.get(name, ""))) for name in columns] for record in records
+                )
             if page.complete:
                 return
             # If storage keeps failing, the connection is aborted, so that the file is not mistaken for a complete
             # export.
-            page = await _page(audit, query, page.cursor)
+            page = await _fetch_page_with_retries(audit, query, page.cursor)
     finally:
-        _open_exports.release_on_behalf_of(borrower)
+        _export_limiter.release_on_behalf_of(borrower)
 
 
-async def _page(audit: Audit, query: AuditSearch, cursor: str) -> AuditPage:
+async def _fetch_page_with_retries(audit: AuditLog, query: AuditSearchCriteria, cursor: str) -> AuditPage:
     """Return a page of entries, retrying for up to 30 s while storage fails. Raises StorageUnavailable."""
     error = ""
-    for attempt in range(_ATTEMPTS):
-        page = await audit.search(query, limit=_PAGE, before=cursor)
+    for attempt in range(_MAX_STORAGE_ATTEMPTS):
+        page = await audit.search(query, limit=_EXPORT_BATCH_ENTRIES, before=cursor)
         if not page.trouble:
             return page
         error = page.trouble
         if not cursor and attempt:
             break
-        await trio.sleep(_PAUSE)
+        await trio.sleep(_STORAGE_RETRY_DELAY_SECONDS)
     raise StorageUnavailable(f"the audit log can't be read from storage: {error}. Retry when storage is available")

@@ -10,20 +10,26 @@ import structlog
 import trio
 from quart import Response
 
-from acme_manager.api.capacity import take_share
-from acme_manager.api.middleware import WRONG_KEY
-from acme_manager.api.openapi import API_KEY, describe
-from acme_manager.api.request import API_KEY_CHALLENGE, current_place, current_request, current_source, services
+from acme_manager.api.capacity import acquire_request_slot
+from acme_manager.api.middleware import WRONG_API_KEY_ACTION
+from acme_manager.api.openapi import API_KEY_SCHEME, describe_route
+from acme_manager.api.request import (
+    API_KEY_CHALLENGE,
+    current_request,
+    current_services,
+    describe_client_address,
+    get_throttling_source,
+)
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.token import Scope, Token
-from acme_manager.errors import MissingScope, NotAuthenticated, RateLimited, ReadOnly
+from acme_manager.errors import MissingScope, NotAuthenticated, RateLimited, ReadOnlyRole
 
 _log = structlog.get_logger(__name__)
-Handler = Callable[..., Awaitable[Response]]
+RouteHandler = Callable[..., Awaitable[Response]]
 
 API_KEY_ACTOR = "API key"
-_MISSING = "authorization Header is missing or empty"
-_READS = frozenset({"GET", "HEAD"})  # these change nothing, and return no secret to administrators
+_MISSING_HEADER_MESSAGE = "authorization Header is missing or empty"
+_READ_METHODS = frozenset({"GET", "HEAD"})  # these change nothing, and return no secret to administrators
 
 
 def require_token(scope: Scope | None = None) -> Token:
@@ -33,13 +39,13 @@ def require_token(scope: Scope | None = None) -> Token:
     """
     token = require_any_token()
     if scope is None:
-        refuse_report_only(token)
+        refuse_report_only_token(token)
     else:
         require_scope(token, scope)
     return token
 
 
-def refuse_report_only(token: Token) -> None:
+def refuse_report_only_token(token: Token) -> None:
     """Raise MissingScope if the token may only submit discovered certificates."""
     if token.is_report_only:
         raise MissingScope(Scope.READ)
@@ -51,20 +57,21 @@ def require_any_token() -> Token:
     header = request.headers.get("Authorization", "")
     if not header and "X-API-Key" in request.headers:
         raise NotAuthenticated(
-            f"{_MISSING}: this route needs an API token ('Authorization: Bearer TOKEN'), not the admin API key"
+            f"{_MISSING_HEADER_MESSAGE}: this route needs an API token ('Authorization: Bearer TOKEN'), not the admin "
+            "API key"
         )
-    bearer = bearer_of(header)
-    token = services().tokens.authenticate(bearer)
-    services().fetches.note_use(token.id)
-    request.renewal_due = services().tokens.renewal_due(token, bearer)
+    bearer = parse_bearer_token(header)
+    token = current_services().tokens.authenticate(bearer)
+    current_services().fetches.record_token_use(token.id)
+    request.is_token_renewal_due = current_services().tokens.is_renewal_due(token, bearer)
     request.owner = token.username
     request.actor = f"token {token.id}"
     request.purpose = token.purpose
-    take_share(token.username)
+    acquire_request_slot(token.username)
     return token
 
 
-def require_caller() -> Token | None:
+def require_token_or_api_key() -> Token | None:
     """Return the caller's token, or None if the caller sent a valid API key. Raises NotAuthenticated."""
     if "X-API-Key" in current_request().headers:
         require_api_key()
@@ -77,26 +84,26 @@ def require_scope(token: Token, scope: Scope) -> None:
 
     Call this after reading the request, so that the error names the certificate.
     """
-    if not scope.given_by(token.scope):
+    if not scope.is_granted_by(token.scope):
         raise MissingScope(scope)
 
 
-def sends_token() -> bool:
+def has_bearer_authorization() -> bool:
     """Return whether `Authorization` contains a bearer token. Browsers also send a proxy's credentials there."""
     return "bearer" in current_request().headers.get("Authorization", "").lower()
 
 
-def bearer_of(header: str) -> str:
+def parse_bearer_token(header: str) -> str:
     """Return the token in an `Authorization` header; anything before `Bearer ` is ignored. Raises NotAuthenticated."""
     if not header:
-        raise NotAuthenticated(_MISSING)
-    parts = typed(header).split("Bearer ")
+        raise NotAuthenticated(_MISSING_HEADER_MESSAGE)
+    parts = decode_utf8_header(header).split("Bearer ")
     if len(parts) != 2:
         raise NotAuthenticated("invalid token format")
     return parts[1]
 
 
-def typed(header: str) -> str:
+def decode_utf8_header(header: str) -> str:
     """Decode a header value as UTF-8 if possible: clients send UTF-8, but ASGI servers read Latin-1."""
     try:
         return header if header.isascii() else header.encode("latin-1").decode()
@@ -113,60 +120,62 @@ def require_api_key() -> ApiKey:
         header = request.headers.get("Authorization", "")
         hint = ": a token in Authorization needs 'Bearer ' before it" if header and " " not in header else ""
         raise NotAuthenticated(f"X-API-Key Header is missing or empty{hint}")
-    api_key = check_api_key(sent_key)
+    api_key = authenticate_api_key(sent_key)
     request.purpose = api_key.purpose
     request.actor = API_KEY_ACTOR
-    if api_key.read_only and request.method not in _READS:
-        raise ReadOnly
+    if api_key.read_only and request.method not in _READ_METHODS:
+        raise ReadOnlyRole
     return api_key
 
 
-def for_administrators(answers: Mapping[int, Any], **more: Any) -> Callable[[Handler], Handler]:
+def describe_admin_route(
+    responses: Mapping[int, Any], **describe_options: Any
+) -> Callable[[RouteHandler], RouteHandler]:
     """Return a decorator that makes a route require the API key, and documents the route as `describe` does.
 
     Place the decorator below `on_leader`, if the route has both.
     """
 
-    def decorate(handler: Handler) -> Handler:
+    def decorate(handler: RouteHandler) -> RouteHandler:
         @functools.wraps(handler)
         async def handle_with_api_key(**arguments: Any) -> Response:
             require_api_key()
             return await handler(**arguments)
 
-        return describe(answers, security=API_KEY, **more)(handle_with_api_key)
+        return describe_route(responses, security=API_KEY_SCHEME, **describe_options)(handle_with_api_key)
 
     return decorate
 
 
-def check_api_key(header: str) -> ApiKey:
+def authenticate_api_key(header: str) -> ApiKey:
     """Return the API key in a header. Raises NotAuthenticated, and RateLimited after too many wrong keys.
 
     A correct key is always accepted, so that an attacker can't lock out other clients behind the same address.
     """
-    throttle = services().wrong_api_keys
-    source = current_source()
+    throttle = current_services().wrong_api_keys
+    source = get_throttling_source()
     try:
-        api_key = services().tokens.check_api_key(typed(header))
+        api_key = current_services().tokens.authenticate_api_key(decode_utf8_header(header))
     except NotAuthenticated:
-        if current_request().method in _READS:  # writes are recorded in the audit log anyway
-            current_request().action = WRONG_KEY
+        if current_request().method in _READ_METHODS:  # writes are recorded in the audit log anyway
+            current_request().audit_action = WRONG_API_KEY_ACTION
         now = trio.current_time()
-        wait_seconds = throttle.wait(*source, now)
+        wait_seconds = throttle.compute_wait_seconds(*source, now)
         if wait_seconds > 0:
             raise RateLimited(
                 "too many wrong API keys were sent from your IP address: send the correct key in X-API-Key. "
                 "The correct key is accepted without waiting",
                 wait_seconds,
             ) from None
-        throttle.failed(*source, now)
+        throttle.record_failed_attempt(*source, now)
         raise
     if (
-        api_key.hash in services().settings.replaced_keys
+        api_key.hash in current_services().settings.replaced_keys
     ):  # the address is in the message, so that the Cluster page lists each caller
         user_agent = current_request().headers.get("User-Agent", "")
         _log.warning(
-            f"{current_place()} still uses an admin API key that was rotated: give that client the new key before the "
-            "old key expires ('whose' is the old key's purpose, 'program' is the client's User-Agent)",
+            f"{describe_client_address()} still uses an admin API key that was rotated: give that client the new key "
+            "before the old key expires ('whose' is the old key's purpose, 'program' is the client's User-Agent)",
             whose=api_key.purpose,
             program=user_agent,
         )

@@ -10,32 +10,32 @@ import msgspec
 import trio
 from quart import Blueprint, Response
 
-from acme_manager.api.auth import for_administrators
-from acme_manager.api.bodies import read_body
-from acme_manager.api.forward import on_leader
-from acme_manager.api.openapi import WRITE
-from acme_manager.api.request import current_request, sender_of, services
-from acme_manager.api.responses import answer, filled
-from acme_manager.api.tokens import revoke_noted
-from acme_manager.domain.audit import added_and_removed
-from acme_manager.domain.bulk_operation import Operation, OperationKind, OperationState, Outcome
+from acme_manager.api.auth import describe_admin_route
+from acme_manager.api.bodies import read_json_body
+from acme_manager.api.forward import runs_on_leader
+from acme_manager.api.openapi import WRITE_PROBLEMS
+from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
+from acme_manager.api.responses import build_struct_from_attributes, json_response
+from acme_manager.api.tokens import revoke_tokens_with_audit
+from acme_manager.domain.audit import describe_list_change
+from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationKind, BulkOperationState, DrillResult
 from acme_manager.domain.request import LabelParams, OperationParams
-from acme_manager.domain.times import from_milliseconds
+from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.token import Token
-from acme_manager.services.bulk_operations.actions import ChangedMany
-from acme_manager.services.bulk_operations.preview import FORMULA, Reader
+from acme_manager.services.bulk_operations.actions import BulkChangeResult
+from acme_manager.services.bulk_operations.preview import ESTIMATE_EXPLANATION, KeyReaderToken
 from acme_manager.services.certificates.cleanup import CleanupReport, Line
 
 routes = Blueprint("operations", __name__, url_prefix="/api/v1/operations")
 
-_WRITE = (*WRITE, 404, 409)
+_BULK_WRITE_PROBLEMS = (*WRITE_PROBLEMS, 404, 409)
 cleanup_routes = Blueprint("cleanup", __name__)
 
-_LINES = 5000  # 200 bytes each
-_LIMIT = 240.0
+_MAX_CLEANUP_PREVIEW_ACTIONS = 5000  # 200 bytes each
+_CLEANUP_PREVIEW_TIMEOUT_SECONDS = 240.0
 
 
-class CleanupAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class CleanupPreviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A preview of the storage cleanup: the actions that a cleanup run would take now.
 
     `enabled` says whether the cleanup is turned on. `totals` counts the actions by type: `keep`, `revoke`, `destroy`,
@@ -48,7 +48,7 @@ class CleanupAnswer(msgspec.Struct, frozen=True, kw_only=True):
     actions: list[Line]
 
 
-class IssuerPreviewAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class IssuerEstimateResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The estimate of a bulk operation for one CA.
 
     `seconds` is the estimated duration, and `limit` is the CA's rate limit that determines the duration. `room` is the
@@ -61,11 +61,11 @@ class IssuerPreviewAnswer(msgspec.Struct, frozen=True, kw_only=True):
     room: int | None
 
 
-class ReaderAnswer(Reader, frozen=True, kw_only=True):
+class KeyReaderTokenResponse(KeyReaderToken, frozen=True, kw_only=True):
     """A token that can read the new private keys. A host's token has the `purpose` `host HOSTNAME`."""
 
 
-class FailureAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class BulkOperationFailureResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A certificate that a bulk operation could not process, with the error and its category (`cause`)."""
 
     key: str
@@ -73,7 +73,7 @@ class FailureAnswer(msgspec.Struct, frozen=True, kw_only=True):
     error: str
 
 
-class PreviewAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class BulkOperationPreviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A preview of a bulk operation. Nothing has been changed.
 
     - `seconds`: the estimated duration; `formula` explains the estimate.
@@ -84,18 +84,18 @@ class PreviewAnswer(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     total: int
-    issuers: dict[str, IssuerPreviewAnswer]
+    issuers: dict[str, IssuerEstimateResponse]
     owners: dict[str, int]
     host_keys: int
     seconds: float
     warnings: list[str]
-    readers: list[ReaderAnswer]
-    unable: list[FailureAnswer]
+    readers: list[KeyReaderTokenResponse]
+    unable: list[BulkOperationFailureResponse]
     per_day: int
     formula: str
 
 
-class SelectorAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class CertificateSelectorResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The filters that select the certificates of a bulk operation. Empty fields are omitted."""
 
     all: bool = False
@@ -109,7 +109,7 @@ class SelectorAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     issued_before: str = ""
 
 
-class OperationAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class BulkOperationResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A bulk operation and its progress. The fields from `unasked` on are omitted if empty.
 
     - `left`: certificates that are not done yet, including `failed` and `waiting_for_host`.
@@ -127,9 +127,9 @@ class OperationAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     """
 
     id: str
-    kind: OperationKind
-    state: OperationState
-    selector: SelectorAnswer
+    kind: BulkOperationKind
+    state: BulkOperationState
+    selector: CertificateSelectorResponse
     total: int
     done: int
     left: int
@@ -146,23 +146,25 @@ class OperationAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     new_key_type: str = ""
     until: str = ""
     share: int = 0
-    outcome: Outcome | None = None
+    outcome: DrillResult | None = None
     created_by: str = ""
     started_at: str = ""
     ended_at: str = ""
     per_hour: float = 0.0
     estimated_end: str = ""
-    failures: list[FailureAnswer] = []
+    failures: list[BulkOperationFailureResponse] = []
     warnings: list[str] = []
-    readers: list[ReaderAnswer] = []
+    readers: list[KeyReaderTokenResponse] = []
 
 
-OperationsAnswer = list[OperationAnswer]
+BulkOperationListResponse = list[BulkOperationResponse]
 
 
 @routes.post("/replace")
-@on_leader("operation.start")
-@for_administrators({200: PreviewAnswer, 202: OperationAnswer}, body=OperationParams, problems=_WRITE)
+@runs_on_leader("operation.start")
+@describe_admin_route(
+    {200: BulkOperationPreviewResponse, 202: BulkOperationResponse}, body=OperationParams, problems=_BULK_WRITE_PROBLEMS
+)
 async def replace() -> Response:
     """Replace certificates and their keys in bulk.
 
@@ -174,24 +176,28 @@ async def replace() -> Response:
     `end_tokens` are revoked first. With `preview`, nothing is changed, and the response is an estimate. Unknown fields
     are refused, because a misspelled filter would select too many certificates.
     """
-    return await _begin(OperationKind.REPLACE)
+    return await _start_or_preview_operation(BulkOperationKind.REPLACE)
 
 
 @routes.post("/renew")
-@on_leader("operation.start")
-@for_administrators({200: PreviewAnswer, 202: OperationAnswer}, body=OperationParams, problems=_WRITE)
+@runs_on_leader("operation.start")
+@describe_admin_route(
+    {200: BulkOperationPreviewResponse, 202: BulkOperationResponse}, body=OperationParams, problems=_BULK_WRITE_PROBLEMS
+)
 async def renew() -> Response:
     """Renew certificates in bulk.
 
     Renews each selected certificate now, without waiting until it is due. With `preview`, nothing is changed, and the
     response is an estimate.
     """
-    return await _begin(OperationKind.RENEW)
+    return await _start_or_preview_operation(BulkOperationKind.RENEW)
 
 
 @routes.post("/revoke")
-@on_leader("operation.start")
-@for_administrators({200: PreviewAnswer, 202: OperationAnswer}, body=OperationParams, problems=_WRITE)
+@runs_on_leader("operation.start")
+@describe_admin_route(
+    {200: BulkOperationPreviewResponse, 202: BulkOperationResponse}, body=OperationParams, problems=_BULK_WRITE_PROBLEMS
+)
 async def revoke() -> Response:
     """Revoke and delete certificates in bulk.
 
@@ -199,12 +205,14 @@ async def revoke() -> Response:
     a certificate, only that version is revoked, and the current version stays. With `preview`, nothing is changed, and
     the response is an estimate.
     """
-    return await _begin(OperationKind.REVOKE)
+    return await _start_or_preview_operation(BulkOperationKind.REVOKE)
 
 
 @routes.post("/move")
-@on_leader("operation.start")
-@for_administrators({200: PreviewAnswer, 202: OperationAnswer}, body=OperationParams, problems=_WRITE)
+@runs_on_leader("operation.start")
+@describe_admin_route(
+    {200: BulkOperationPreviewResponse, 202: BulkOperationResponse}, body=OperationParams, problems=_BULK_WRITE_PROBLEMS
+)
 async def move() -> Response:
     """Migrate certificates to another CA in bulk.
 
@@ -212,35 +220,35 @@ async def move() -> Response:
     `issuer` field and its API path stay the same; `issued_by` and `moved_to` show the new issuer. With `preview`,
     nothing is changed, and the response is an estimate.
     """
-    return await _begin(OperationKind.MOVE)
+    return await _start_or_preview_operation(BulkOperationKind.MOVE)
 
 
 @routes.post("/labels")
-@on_leader("certificate.label")
-@for_administrators({200: ChangedMany}, body=LabelParams, problems=_WRITE)
+@runs_on_leader("certificate.label")
+@describe_admin_route({200: BulkChangeResult}, body=LabelParams, problems=_BULK_WRITE_PROBLEMS)
 async def label() -> Response:
     """Change the labels of certificates in bulk.
 
     No certificate is reissued. With `preview`, nothing is changed, and `changed` is the number of certificates that
     would be changed. If `left` is not 0, time ran out: repeat the request to process the remaining certificates.
     """
-    return answer(await label_noted(await read_body(LabelParams, strict=True)))
+    return json_response(await change_labels_with_audit(await read_json_body(LabelParams, strict=True)))
 
 
-async def label_noted(params: LabelParams) -> ChangedMany:
+async def change_labels_with_audit(params: LabelParams) -> BulkChangeResult:
     """Change labels in bulk, and record the change in the audit log."""
     request = current_request()
-    request.changed = added_and_removed(params.add, params.remove)
+    request.audit_detail = describe_list_change(params.add, params.remove)
     if params.preview:
-        request.action = None
-    result = await services().quick_changes.label(params)
+        request.audit_action = None
+    result = await current_services().quick_changes.change_labels(params)
     request.failure = result.why
     return result
 
 
 @routes.post("/transfer")
-@on_leader("certificate.transfer")
-@for_administrators({200: ChangedMany}, body=OperationParams, problems=_WRITE)
+@runs_on_leader("certificate.transfer")
+@describe_admin_route({200: BulkChangeResult}, body=OperationParams, problems=_BULK_WRITE_PROBLEMS)
 async def transfer() -> Response:
     """Transfer certificates to another owner in bulk.
 
@@ -251,154 +259,183 @@ async def transfer() -> Response:
     With `preview`, nothing is changed, and `changed` is the number of certificates that would be transferred. If `left`
     is not 0, time ran out: repeat the request to process the remaining certificates.
     """
-    return answer(await transfer_noted(await read_body(OperationParams, strict=True)))
+    return json_response(await transfer_certificates_with_audit(await read_json_body(OperationParams, strict=True)))
 
 
-async def transfer_noted(params: OperationParams) -> ChangedMany:
+async def transfer_certificates_with_audit(params: OperationParams) -> BulkChangeResult:
     """Transfer certificates, and record the transfers in the audit log.
 
     Each transfer gets an entry for both owners. All failures together get one entry.
     """
     request = current_request()
-    sender = sender_of(request, services().cluster)
+    sender = build_audit_sender_fields(request, current_services().cluster)
 
     def audit_transfer(old_key: str, new_key: str) -> None:
         for key, detail in ((old_key, f"now {new_key}"), (new_key, f"before {old_key}")):
-            services().audit.note(action="certificate.transfer", object=key, detail=detail, status=200, **sender)
+            current_services().audit.record_action(
+                action="certificate.transfer", object=key, detail=detail, status=200, **sender
+            )
 
     if params.preview:
-        request.action = None
-    result = await services().quick_changes.transfer(params, audit_transfer)
+        request.audit_action = None
+    result = await current_services().quick_changes.transfer_certificates(params, audit_transfer)
     request.failure = result.why
     if not result.failed:
-        request.action = None
+        request.audit_action = None
     return result
 
 
 @routes.get("")
-@for_administrators({200: OperationsAnswer}, problems=(401, 503))
+@describe_admin_route({200: BulkOperationListResponse}, problems=(401, 503))
 async def list_operations() -> Response:
     """List bulk operations.
 
     Returns all unfinished operations and the last 50 finished operations, newest first.
     """
-    return answer([await operation_record(operation) for operation in services().operations.list()])
+    return json_response(
+        [
+            await build_bulk_operation_response(operation)
+            for operation in current_services().operations.list_operations()
+        ]
+    )
 
 
 @routes.get("/<id>")
-@for_administrators({200: OperationAnswer}, problems=(401, 404, 503))
+@describe_admin_route({200: BulkOperationResponse}, problems=(401, 404, 503))
 async def get_operation(id: str) -> Response:
     """Show the progress of a bulk operation."""
-    return answer(await operation_record(services().operations.get(id)))
+    return json_response(await build_bulk_operation_response(current_services().operations.get_operation(id)))
 
 
 @routes.post("/<id>/pause")
-@on_leader("operation.pause")
-@for_administrators({200: OperationAnswer}, problems=_WRITE)
+@runs_on_leader("operation.pause")
+@describe_admin_route({200: BulkOperationResponse}, problems=_BULK_WRITE_PROBLEMS)
 async def pause(id: str) -> Response:
     """Pause a bulk operation.
 
     Certificates in progress are finished. No further certificates are processed until you resume the operation.
     """
-    return await _change(id, OperationState.PAUSED)
+    return await _change_operation_state(id, BulkOperationState.PAUSED)
 
 
 @routes.post("/<id>/resume")
-@on_leader("operation.resume")
-@for_administrators({200: OperationAnswer}, problems=_WRITE)
+@runs_on_leader("operation.resume")
+@describe_admin_route({200: BulkOperationResponse}, problems=_BULK_WRITE_PROBLEMS)
 async def resume(id: str) -> Response:
     """Resume a paused bulk operation."""
-    return await _change(id, OperationState.RUNNING)
+    return await _change_operation_state(id, BulkOperationState.RUNNING)
 
 
 @routes.post("/<id>/abort")
-@on_leader("operation.abort")
-@for_administrators({200: OperationAnswer}, problems=_WRITE)
+@runs_on_leader("operation.abort")
+@describe_admin_route({200: BulkOperationResponse}, problems=_BULK_WRITE_PROBLEMS)
 async def abort(id: str) -> Response:
     """Abort a bulk operation.
 
     Certificates in progress are finished, and the remaining certificates are skipped. An aborted operation can't be
     resumed.
     """
-    return await _change(id, OperationState.ABORTED)
+    return await _change_operation_state(id, BulkOperationState.ABORTED)
 
 
-async def _begin(kind: OperationKind) -> Response:
-    params = await read_body(OperationParams, strict=True)
-    operations = services().operations
+async def _start_or_preview_operation(kind: BulkOperationKind) -> Response:
+    params = await read_json_body(OperationParams, strict=True)
+    operations = current_services().operations
     if params.preview:
-        current_request().action = None
-        return answer(filled(PreviewAnswer, await operations.preview(kind, params), formula=FORMULA))
-    warnings = await (await operations.survey(kind, params)).unmatched() if params.serials else ()
-    operation, readers = await begin_noted(kind, params)
-    body = await operation_record(operation, warnings=warnings, readers=[Reader.of(token) for token in readers])
-    response = answer(body, 202)
+        current_request().audit_action = None
+        return json_response(
+            build_struct_from_attributes(
+                BulkOperationPreviewResponse,
+                await operations.preview_operation(kind, params),
+                formula=ESTIMATE_EXPLANATION,
+            )
+        )
+    warnings = (
+        await (await operations.scan_affected_certificates(kind, params)).describe_unmatched_serials()
+        if params.serials
+        else ()
+    )
+    operation, readers = await start_bulk_operation_with_audit(kind, params)
+    body = await build_bulk_operation_response(
+        operation, warnings=warnings, readers=[KeyReaderToken.from_token(token) for token in readers]
+    )
+    response = json_response(body, 202)
     response.headers["Location"] = f"/api/v1/operations/{operation.id}"
     return response
 
 
-async def begin_noted(kind: OperationKind, params: OperationParams) -> tuple[Operation, Sequence[Token]]:
+async def start_bulk_operation_with_audit(
+    kind: BulkOperationKind, params: OperationParams
+) -> tuple[BulkOperation, Sequence[Token]]:
     """Revoke the tokens in `end_tokens` and start a bulk operation.
 
     Return the operation, and the tokens that can still read its new keys. The audit log records the kind of operation
     and the number of certificates.
     """
     request = current_request()
-    operations = services().operations
-    readers = await operations.readers(kind, params)
+    operations = current_services().operations
+    readers = await operations.list_tokens_reading_new_keys(kind, params)
     tokens_to_revoke = [token for token in readers if token.id in params.end_tokens]
-    created_by = f"{request.who}, request {request.request_id}"
-    operation = await operations.start(kind, params, created_by, first=partial(revoke_noted, tokens_to_revoke))
+    created_by = f"{request.actor_display_name}, request {request.request_id}"
+    operation = await operations.start_operation(
+        kind, params, created_by, before_start=partial(revoke_tokens_with_audit, tokens_to_revoke)
+    )
     details = (
         operation.new_key_type,
         f"over {params.days} days" if params.days else "",
         "as a drill" if operation.share else "",
     )
-    request.audited = operation.id
-    request.changed = ", ".join((f"{operation.kind}: {operation.total} selected", *filter(None, details)))
+    request.audit_object = operation.id
+    request.audit_detail = ", ".join((f"{operation.kind}: {operation.total} selected", *filter(None, details)))
     return operation, [token for token in readers if token not in tokens_to_revoke]
 
 
-async def _change(id: str, to: OperationState) -> Response:
-    return answer(await operation_record(await services().operations.change(id, to)))
+async def _change_operation_state(operation_id: str, state: BulkOperationState) -> Response:
+    return json_response(
+        await build_bulk_operation_response(await current_services().operations.change_state(operation_id, state))
+    )
 
 
-async def operation_record(operation: Operation, **more: Any) -> OperationAnswer:
+async def build_bulk_operation_response(operation: BulkOperation, **extra_fields: Any) -> BulkOperationResponse:
     """Return the API response for a bulk operation, with its progress."""
-    now = services().clock.now()
+    now = current_services().clock.now()
     issued_before = operation.selector.issued_before
-    progress = await services().operations.progress(operation)
-    return filled(
-        OperationAnswer,
+    progress = await current_services().operations.get_progress(operation)
+    return build_struct_from_attributes(
+        BulkOperationResponse,
         progress,
         operation,
-        selector=filled(
-            SelectorAnswer, operation.selector, issued_before=issued_before and from_milliseconds(issued_before)
+        selector=build_struct_from_attributes(
+            CertificateSelectorResponse,
+            operation.selector,
+            issued_before=issued_before and from_unix_milliseconds(issued_before),
         ),
         reason=operation.reason and operation.reason.name,
-        started_at=from_milliseconds(operation.started_at),
-        ended_at=operation.ended_at and from_milliseconds(operation.ended_at),
-        outcome=operation.share and services().operations.drills.outcome(operation),
-        until=operation.until and from_milliseconds(operation.until),
-        per_hour=progress.per_hour(operation, now),
-        estimated_end=progress.ends_at(operation, now),
-        failures=[filled(FailureAnswer, failure) for failure in progress.failures],
-        **more,
+        started_at=from_unix_milliseconds(operation.started_at),
+        ended_at=operation.ended_at and from_unix_milliseconds(operation.ended_at),
+        outcome=operation.share and current_services().operations.drills.compute_outcome(operation),
+        until=operation.until and from_unix_milliseconds(operation.until),
+        per_hour=progress.compute_hourly_rate(operation, now),
+        estimated_end=progress.estimate_completion_time(operation, now),
+        failures=[build_struct_from_attributes(BulkOperationFailureResponse, failure) for failure in progress.failures],
+        **extra_fields,
     )
 
 
 @cleanup_routes.get("/api/v1/operations/cleanup")
-@on_leader()
-@for_administrators({200: CleanupAnswer}, problems=(401, 503, 504))
+@runs_on_leader()
+@describe_admin_route({200: CleanupPreviewResponse}, problems=(401, 503, 504))
 async def preview() -> Response:
     """Preview the storage cleanup.
 
     Returns the old certificate versions that the cleanup would revoke or destroy now, whether or not the cleanup is
     enabled. Changes nothing.
     """
-    cleanup = services().cleanup
-    report = CleanupReport(_LINES)
-    with trio.fail_after(_LIMIT):
-        await cleanup.survey.look(report.found)
+    cleanup = current_services().cleanup
+    report = CleanupReport(_MAX_CLEANUP_PREVIEW_ACTIONS)
+    with trio.fail_after(_CLEANUP_PREVIEW_TIMEOUT_SECONDS):
+        await cleanup.scanner.scan_secrets(report.found)
     totals = {action.value: number for action, number in report.totals.items()}
-    return answer(filled(CleanupAnswer, cleanup, report, totals=totals, actions=report.lines))
+    return json_response(
+        build_struct_from_attributes(CleanupPreviewResponse, cleanup, report, totals=totals, actions=report.lines)
+    )

@@ -11,32 +11,32 @@ from msgspec import Meta
 from quart import Blueprint, Response
 
 from acme_manager.api.auth import require_any_token, require_scope, require_token
-from acme_manager.api.bodies import read_body
-from acme_manager.api.forward import CERTIFICATE, on_leader
+from acme_manager.api.bodies import read_json_body
+from acme_manager.api.forward import TLS_CERTIFICATE_ATTRIBUTE, runs_on_leader
 from acme_manager.api.listing import (
-    Listing,
-    MetadataAnswer,
-    MetadataQuery,
+    CertificateListQuery,
+    CertificateListRequest,
+    CertificateListResponse,
+    CertificateLookupQuery,
     NameParameter,
-    OneCertificate,
-    is_set,
-    read_lines,
+    encode_certificate_metadata,
+    parse_boolean_parameter,
 )
-from acme_manager.api.openapi import WRITE, Nothing, describe
-from acme_manager.api.request import current_request, note_fetch, services
-from acme_manager.api.responses import answer, answer_lines, filled
-from acme_manager.domain.audit import KEY_READ
+from acme_manager.api.openapi import WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.api.request import current_request, current_services, record_certificate_fetch
+from acme_manager.api.responses import build_struct_from_attributes, json_response, stream_encoded_json_list
+from acme_manager.domain.audit import KEY_READ_ACTION
 from acme_manager.domain.certificate import (
     Certificate,
     CertificateId,
     CertificateParams,
     StoredCertificate,
-    stored_to_json,
+    stored_certificate_to_json,
 )
-from acme_manager.domain.confusables import did_you_mean
-from acme_manager.domain.go_json import extend
-from acme_manager.domain.lifetime import shortened_lifetime
-from acme_manager.domain.request import Finding, Reason, RenewParams, parse_reason
+from acme_manager.domain.confusables import format_did_you_mean
+from acme_manager.domain.go_json import append_json_members
+from acme_manager.domain.lifetime import describe_shortened_lifetime
+from acme_manager.domain.request import PreflightResult, RenewParams, RevocationReason, parse_revocation_reason
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.certificate_store.versions import CertificateVersion
@@ -46,7 +46,7 @@ P = TypeVar("P", CertificateParams, RenewParams)
 check_routes = Blueprint("check", __name__, url_prefix="/api/v1/certificate")
 
 
-class CertificateAnswer(Certificate, frozen=True, kw_only=True):
+class CertificateResponse(Certificate, frozen=True, kw_only=True):
     """A certificate with its PEM data.
 
     Empty fields are omitted, except `cert`, `ca_issuer` and `url`.
@@ -64,7 +64,7 @@ class CertificateAnswer(Certificate, frozen=True, kw_only=True):
     lifetime_notice: str = ""
 
 
-class FindingAnswer(Finding, frozen=True, kw_only=True, omit_defaults=True):
+class PreflightCheckResponse(PreflightResult, frozen=True, kw_only=True, omit_defaults=True):
     """The result of one preflight check.
 
     `ok` is null if the check was inconclusive. If `ok` is false, `remedy` says how to fix the problem, and `record`
@@ -72,23 +72,25 @@ class FindingAnswer(Finding, frozen=True, kw_only=True, omit_defaults=True):
     """
 
 
-class CheckAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class PreflightReportResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The results of all preflight checks of a certificate request. `ok` is false if any check failed."""
 
     ok: bool
-    findings: list[FindingAnswer]
+    findings: list[PreflightCheckResponse]
 
 
-_REASONS = {"enum": ["", *(text for reason in Reason for text in (reason.name, str(reason.value)))]}
+_REVOCATION_REASON_SCHEMA = {
+    "enum": ["", *(text for reason in RevocationReason for text in (reason.name, str(reason.value)))]
+}
 
 
-class NameQuery(msgspec.Struct, frozen=True, kw_only=True):
+class CertificateNameQuery(msgspec.Struct, frozen=True, kw_only=True):
     """The query string for looking up a certificate by its `name`."""
 
     name: NameParameter = ""
 
 
-class DeleteQuery(msgspec.Struct, frozen=True, kw_only=True):
+class DeleteCertificateQuery(msgspec.Struct, frozen=True, kw_only=True):
     """The query string for deleting a certificate, with or without revocation."""
 
     revoke: Annotated[bool, Meta(description="Revoke the certificate at the CA before deleting it")] = False
@@ -96,25 +98,25 @@ class DeleteQuery(msgspec.Struct, frozen=True, kw_only=True):
         str,
         Meta(
             description="Revocation reason (RFC 5280), by name or number; requires `revoke=true`",
-            extra_json_schema=_REASONS,
+            extra_json_schema=_REVOCATION_REASON_SCHEMA,
         ),
     ] = ""
 
 
-class NamedDeleteQuery(DeleteQuery, frozen=True, kw_only=True):
+class DeleteCertificateByNameQuery(DeleteCertificateQuery, frozen=True, kw_only=True):
     """The query string for deleting a certificate, with an optional `name` to look the certificate up by."""
 
     name: NameParameter = ""
 
 
-class StepAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class OrderStepResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A completed step of a certificate order, with its time (RFC 3339)."""
 
     step: str
     at: str
 
 
-class SightAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class NameServerProbeResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The latest response of one name server during the DNS propagation check.
 
     `complete` is true if the server returned the expected TXT record. `words` describes the response in a phrase that
@@ -127,17 +129,17 @@ class SightAnswer(msgspec.Struct, frozen=True, kw_only=True):
     since: str
 
 
-class WrittenRecord(msgspec.Struct, frozen=True, kw_only=True):
+class ChallengeTxtRecordResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A TXT record for a DNS-01 challenge: the DNS provider and credentials used, and each name server's response."""
 
     name: str
     value: str
     provider: str
     credentials: str = ""
-    servers: list[SightAnswer]
+    servers: list[NameServerProbeResponse]
 
 
-class AttemptAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class OrderAttemptResponse(msgspec.Struct, frozen=True, kw_only=True):
     """An attempt to issue a certificate, or to revoke and delete it.
 
     Empty fields are omitted. Times are in RFC 3339.
@@ -146,7 +148,7 @@ class AttemptAnswer(msgspec.Struct, frozen=True, kw_only=True):
       the certificate was no longer in storage.
     - `reason`: why the attempt was started.
     - `error`, `cause`, `problem`: for a failed attempt, the error message, its category (`dns`, `credentials`,
-      `rate_limit`, …) and the CA's response.
+      `read_rate_limit`, …) and the CA's response.
     - `request`: the requested settings, if the certificate does not exist yet.
     - `records`: the DNS-01 records; at most 20, with at most 8 name servers each.
     """
@@ -156,18 +158,18 @@ class AttemptAnswer(msgspec.Struct, frozen=True, kw_only=True):
     outcome: str
     reason: str
     issuer: str = ""
-    steps: list[StepAnswer]
-    records: list[WrittenRecord]
+    steps: list[OrderStepResponse]
+    records: list[ChallengeTxtRecordResponse]
     error: str = ""
     cause: str = ""
     problem: str = ""
     request: dict[str, Any] = {}
 
 
-AttemptsAnswer = list[AttemptAnswer]
+OrderAttemptListResponse = list[OrderAttemptResponse]
 
 
-class CreateQuery(msgspec.Struct, frozen=True, kw_only=True):
+class CreateCertificateQuery(msgspec.Struct, frozen=True, kw_only=True):
     """The query string of POST `/api/v1/certificate`."""
 
     refuse_revoked_key: Annotated[
@@ -176,8 +178,13 @@ class CreateQuery(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @routes.post("")
-@describe({201: CertificateAnswer}, body=CertificateParams, query=CreateQuery, problems=(*WRITE, 403, 409, 429, 500))
-@on_leader("certificate.request")
+@describe_route(
+    {201: CertificateResponse},
+    body=CertificateParams,
+    query=CreateCertificateQuery,
+    problems=(*WRITE_PROBLEMS, 403, 409, 429, 500),
+)
+@runs_on_leader("certificate.request")
 async def create_certificate() -> Response:
     """Request a certificate.
 
@@ -185,15 +192,17 @@ async def create_certificate() -> Response:
     request waits for the same result, and a different request for the same certificate gets 429. Requires the scope
     `create`.
     """
-    caller, params = await _asked(CertificateParams, Scope.CREATE)
-    if is_set(current_request().args, "refuse_revoked_key"):
-        services().certificates.refuse_revoked_key(params.csr)
-    return _certificate(await services().certificates.request(caller, params), caller, 201)
+    caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
+    if parse_boolean_parameter(current_request().args, "refuse_revoked_key"):
+        current_services().certificates.reject_revoked_key(params.csr)
+    return _build_certificate_response(await current_services().certificates.request(caller, params), caller, 201)
 
 
 @routes.put("")
-@describe({200: CertificateAnswer}, body=CertificateParams, problems=(*WRITE, 403, 404, 409, 412, 429, 500))
-@on_leader("certificate.update")
+@describe_route(
+    {200: CertificateResponse}, body=CertificateParams, problems=(*WRITE_PROBLEMS, 403, 404, 409, 412, 429, 500)
+)
+@runs_on_leader("certificate.update")
 async def update_certificate() -> Response:
     """Update a certificate.
 
@@ -202,18 +211,20 @@ async def update_certificate() -> Response:
     revoked after the new certificate is stored. With `If-Match`, the update fails with 412 unless the certificate still
     has that `ETag`. Requires the scope `update`.
     """
-    caller, params = await _asked(CertificateParams, Scope.UPDATE)
-    updated = await services().certificates.update(
-        caller, params, versions=current_request().versions, tell=current_request().note_change
+    caller, params = await _authorize_and_read_params(CertificateParams, Scope.UPDATE)
+    updated = await current_services().certificates.update(
+        caller, params, versions=current_request().if_match_versions, on_changes=current_request().set_audit_detail
     )
-    valid_versions = await services().certificates.valid_versions(updated.certificate.id)
+    valid_versions = await current_services().certificates.list_valid_versions(updated.certificate.id)
     earlier_versions = [version for version in valid_versions if version.fingerprint != updated.certificate.fingerprint]
-    return _certificate(updated, caller, 200, _still_valid(earlier_versions, "earlier version", '"revoke": true'))
+    return _build_certificate_response(
+        updated, caller, 200, _format_still_valid_notice(earlier_versions, "earlier version", '"revoke": true')
+    )
 
 
 @routes.post("/renew")
-@describe({200: CertificateAnswer}, body=RenewParams, problems=(*WRITE, 403, 404, 412, 429, 500))
-@on_leader("certificate.renew")
+@describe_route({200: CertificateResponse}, body=RenewParams, problems=(*WRITE_PROBLEMS, 403, 404, 412, 429, 500))
+@runs_on_leader("certificate.renew")
 async def renew_certificate() -> Response:
     """Renew a certificate now.
 
@@ -222,14 +233,16 @@ async def renew_certificate() -> Response:
     old certificate stays valid. Send the certificate's `ETag` in `If-Match` so that a repeated request does not renew
     twice. Requires the scope `update`.
     """
-    caller, params = await _asked(RenewParams, Scope.UPDATE)
-    renewed = await services().certificates.renew_for(caller, params, versions=current_request().versions)
-    return _certificate(renewed, caller, 200)
+    caller, params = await _authorize_and_read_params(RenewParams, Scope.UPDATE)
+    renewed = await current_services().certificates.renew_for_caller(
+        caller, params, versions=current_request().if_match_versions
+    )
+    return _build_certificate_response(renewed, caller, 200)
 
 
 @routes.post("/restore")
-@describe({200: CertificateAnswer}, body=RenewParams, problems=(*WRITE, 403, 404, 409, 429, 500))
-@on_leader("certificate.restore")
+@describe_route({200: CertificateResponse}, body=RenewParams, problems=(*WRITE_PROBLEMS, 403, 404, 409, 429, 500))
+@runs_on_leader("certificate.restore")
 async def restore_certificate() -> Response:
     """Restore a deleted certificate.
 
@@ -237,12 +250,14 @@ async def restore_certificate() -> Response:
     permanently removes it. A revoked certificate can't be restored. Returns 409 if the certificate was requested again
     after the deletion. Requires the scope `delete`.
     """
-    caller, params = await _asked(RenewParams, Scope.DELETE)
-    return _certificate(await services().removal.restore(params.id_for(caller.username), caller), caller, 200)
+    caller, params = await _authorize_and_read_params(RenewParams, Scope.DELETE)
+    return _build_certificate_response(
+        await current_services().removal.restore(params.to_certificate_id(caller.username), caller), caller, 200
+    )
 
 
 @routes.get("/metadata")
-@describe({200: MetadataAnswer}, query=MetadataQuery, problems=(400, 401, 404, 503))
+@describe_route({200: CertificateListResponse}, query=CertificateListQuery, problems=(400, 401, 404, 503))
 async def list_certificates() -> Response:
     """List certificates.
 
@@ -251,48 +266,54 @@ async def list_certificates() -> Response:
     if it does not exist. `versions=true` adds each certificate's stored history in `versions`, for at most 100
     certificates per request.
 
-    The response header `X-Total-Count` is the number of matches, and the header `Link` has the URLs of other pages (RFC
-    8288). Follow the `next` link, so that additions and deletions during paging don't make you skip a certificate. If
-    you sort by a field that changes on renewal, such as the expiry date, a certificate that is renewed while you are
-    paging can be missing from the results.
+    The response header `X-Total-Count` is the number of matches, and the header `Link` has the URLs of
+    other pages (RFC 8288). Follow the `next` link, so that additions and deletions during paging don't make you skip a
+    certificate. If you sort by a field that changes on renewal, such as the expiry date, a certificate that is renewed
+    while you are paging can be missing from the results.
 
     The header `Cluster-Nodes` lists the URLs of all nodes. This header is empty if the server is behind a proxy, or if
     `ui.external_url` is set.
     """
     caller = require_any_token()  # an agent that only reports discovered certificates needs its empty list
-    query = Listing(current_request().args)
-    page = await query.select(services().certificates, caller.read_access)
-    lines = read_lines(page.certificates, caller.read_access)
+    query = CertificateListRequest(current_request().args)
+    page = await query.select_page(current_services().certificates, caller.read_access)
+    lines = encode_certificate_metadata(page.certificates, caller.read_access)
     if query.versions:
-        versions = await services().certificates.versions_of([certificate.id for certificate in page.certificates])
-        lines = (extend(line, {"versions": history}) for line, history in zip(lines, versions, strict=True))
-    response = answer_lines(lines)
+        versions = await current_services().certificates.list_versions_of_many(
+            [certificate.id for certificate in page.certificates]
+        )
+        lines = (
+            append_json_members(line, {"versions": history}) for line, history in zip(lines, versions, strict=True)
+        )
+    response = stream_encoded_json_list(lines)
     response.headers["X-Total-Count"] = str(page.total)
-    response.headers["Cluster-Nodes"] = _node_addresses()
-    links = query.links(current_request().path, current_request().args, page)
+    response.headers["Cluster-Nodes"] = _format_cluster_nodes_header()
+    links = query.format_link_header(current_request().path, current_request().args, page)
     if links:
         response.headers["Link"] = links
     return response
 
 
-def _node_addresses() -> str:
+def _format_cluster_nodes_header() -> str:
     """Return the comma-separated URLs of all nodes, so that an agent can fail over if its configured node is down.
 
     The list is empty if the agent should keep using its configured URL, such as a proxy's. Agents send their tokens to
     these URLs, so only nodes that have the gossip key and use TLS are listed.
     """
-    cluster = services().cluster
+    cluster = current_services().cluster
     request = current_request()
-    if request.is_proxied or request.scheme != "https" or services().settings.config.ui.external_url:
+    if request.is_proxied or request.scheme != "https" or current_services().settings.config.ui.external_url:
         return ""
-    urls = {member["name"]: str(member.get("url", "")) for member in cluster.members()}
+    urls = {member["name"]: str(member.get("url", "")) for member in cluster.describe_members()}
     return ",".join(
-        url for name, url in urls.items() if url.startswith("https:") and cluster.proven_fact(name, CERTIFICATE)
+        url
+        for name, url in urls.items()
+        if url.startswith("https:") and cluster.get_authenticated_node_attribute(name, TLS_CERTIFICATE_ATTRIBUTE)
     )
 
 
 @routes.get("/attempts")
-@describe({200: AttemptsAnswer}, query=OneCertificate, problems=(400, 401, 403, 404, 503))
+@describe_route({200: OrderAttemptListResponse}, query=CertificateLookupQuery, problems=(400, 401, 403, 404, 503))
 async def list_attempts() -> Response:
     """Show the order history of a certificate.
 
@@ -301,7 +322,7 @@ async def list_attempts() -> Response:
     """
     query = current_request().args
     issuer, domain, name = (query.get(parameter, "") for parameter in ("issuer", "domain", "name"))
-    _note_names(issuer, domain, name)
+    _set_request_certificate_names(issuer, domain, name)
     caller = require_token(Scope.READ)
     if not name and not (issuer and domain):
         raise InvalidRequest(
@@ -309,32 +330,32 @@ async def list_attempts() -> Response:
             "domain" if issuer else "issuer",
         )
     id = CertificateId(caller.username, issuer, domain, name)
-    return answer(services().certificates.attempts(id, caller.read_access))
+    return json_response(current_services().certificates.get_attempts(id, caller.read_access))
 
 
 @routes.get("/<issuer>/<domain>")
-@describe({200: CertificateAnswer}, query=NameQuery, problems=(401, 403, 404, 500, 503))
+@describe_route({200: CertificateResponse}, query=CertificateNameQuery, problems=(401, 403, 404, 500, 503))
 async def read_certificate(issuer: str, domain: str) -> Response:
     """Read a certificate by issuer and domain.
 
     If the query parameter `name` is set, the certificate is looked up by that name instead. Requires the scope `read`.
     """
-    return await _read(issuer, domain, current_request().args.get("name", ""))
+    return await _read_certificate_response(issuer, domain, current_request().args.get("name", ""))
 
 
 @routes.get("/<name>")
-@describe({200: CertificateAnswer}, problems=(401, 403, 404, 500, 503))
+@describe_route({200: CertificateResponse}, problems=(401, 403, 404, 500, 503))
 async def read_named_certificate(name: str) -> Response:
     """Read a certificate by name.
 
     Requires the scope `read`.
     """
-    return await _read("", "", name)
+    return await _read_certificate_response("", "", name)
 
 
 @routes.delete("/<issuer>/<domain>")
-@describe({204: Nothing}, query=NamedDeleteQuery, problems=(*WRITE, 403, 404, 412, 429, 500))
-@on_leader("certificate.delete")
+@describe_route({204: Nothing}, query=DeleteCertificateByNameQuery, problems=(*WRITE_PROBLEMS, 403, 404, 412, 429, 500))
+@runs_on_leader("certificate.delete")
 async def delete_certificate(issuer: str, domain: str) -> Response:
     """Delete a certificate by issuer and domain.
 
@@ -343,12 +364,12 @@ async def delete_certificate(issuer: str, domain: str) -> Response:
     `reason`. The response header `Still-Valid`, if present, counts the certificates among these that were not revoked
     and have not expired. Requires the scope `delete`.
     """
-    return await _delete(issuer, domain, current_request().args.get("name", ""))
+    return await _handle_certificate_deletion(issuer, domain, current_request().args.get("name", ""))
 
 
 @routes.delete("/<name>")
-@describe({204: Nothing}, query=DeleteQuery, problems=(*WRITE, 403, 404, 412, 429, 500))
-@on_leader("certificate.delete")
+@describe_route({204: Nothing}, query=DeleteCertificateQuery, problems=(*WRITE_PROBLEMS, 403, 404, 412, 429, 500))
+@runs_on_leader("certificate.delete")
 async def delete_named_certificate(name: str) -> Response:
     """Delete a certificate by name.
 
@@ -356,84 +377,94 @@ async def delete_named_certificate(name: str) -> Response:
     the optional revocation `reason`. The response header `Still-Valid`, if present, counts the certificates among these
     that were not revoked and have not expired. Requires the scope `delete`.
     """
-    return await _delete("", "", name)
+    return await _handle_certificate_deletion("", "", name)
 
 
-async def _read(issuer: str, domain: str, name: str) -> Response:
-    _note_names(issuer, domain, name)
+async def _read_certificate_response(issuer: str, domain: str, name: str) -> Response:
+    _set_request_certificate_names(issuer, domain, name)
     caller = require_token(Scope.READ)
-    stored = await services().certificates.get(CertificateId(caller.username, issuer, domain, name), caller.read_access)
+    stored = await current_services().certificates.get(
+        CertificateId(caller.username, issuer, domain, name), caller.read_access
+    )
     request = current_request()
-    note_fetch(stored.certificate.id, by=request.actor)
-    if stored.private_key and request.method != "HEAD" and services().settings.common.audit_key_reads:
-        request.action = KEY_READ
-        request.audited = stored.certificate.id.key
-    return _certificate(stored, caller, 200)
+    record_certificate_fetch(stored.certificate.id, by=request.actor)
+    if stored.private_key and request.method != "HEAD" and current_services().settings.common.audit_key_reads:
+        request.audit_action = KEY_READ_ACTION
+        request.audit_object = stored.certificate.id.key
+    return _build_certificate_response(stored, caller, 200)
 
 
-async def _delete(issuer: str, domain: str, name: str) -> Response:
-    _note_names(issuer, domain, name)
+async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> Response:
+    _set_request_certificate_names(issuer, domain, name)
     caller = require_token(Scope.DELETE)
     query = current_request().args
-    revoke = is_set(query, "revoke")
-    reason = parse_reason(query.get("reason", ""))
+    revoke = parse_boolean_parameter(query, "revoke")
+    reason = parse_revocation_reason(query.get("reason", ""))
     if revoke:
-        current_request().action = "certificate.revoke"
+        current_request().audit_action = "certificate.revoke"
     if reason is not None and not revoke:
         raise InvalidRequest("'reason' is a revocation reason: add 'revoke=true', or remove 'reason'", "reason")
     id = CertificateId(caller.username, issuer, domain, name)
-    certificates = services().certificates
+    certificates = current_services().certificates
     versions_before: Sequence[CertificateVersion] = ()
     if not revoke:
-        stored_id = certificates.find(id, caller.read_access).id
-        versions_before = await certificates.valid_versions(stored_id)  # the deletion removes the newest version
-    await services().removal.delete(
-        id, revoke=revoke, reason=reason, versions=current_request().versions, caller=caller
+        stored_id = certificates.get_metadata(id, caller.read_access).id
+        versions_before = await certificates.list_valid_versions(stored_id)  # the deletion removes the newest version
+    await current_services().removal.delete(
+        id, revoke=revoke, reason=reason, versions=current_request().if_match_versions, caller=caller
     )
     response = Response(b"", 204)
-    remaining_versions = versions_before or await certificates.valid_versions(id)
-    notice = _still_valid(remaining_versions, "version", "revoke=true")
+    remaining_versions = versions_before or await certificates.list_valid_versions(id)
+    notice = _format_still_valid_notice(remaining_versions, "version", "revoke=true")
     if notice:
         response.headers["Still-Valid"] = notice
     return response
 
 
-def _still_valid(versions: Sequence[CertificateVersion], what: str, flag: str) -> str:
+def _format_still_valid_notice(versions: Sequence[CertificateVersion], noun: str, revoke_option: str) -> str:
     """Return a sentence about versions that are still valid, and how to revoke them; empty if there are none."""
     if not versions:
         return ""
-    subject = f"1 {what} is" if len(versions) == 1 else f"{len(versions)} {what}s are"
-    advice = f"the same request with {flag} revokes them"
+    subject = f"1 {noun} is" if len(versions) == 1 else f"{len(versions)} {noun}s are"
+    advice = f"the same request with {revoke_option} revokes them"
     if all(version.unrevoked for version in versions):
         advice = "the server keeps retrying the revocation"
     return f"{subject} still valid at the CA; {advice}"
 
 
-async def _asked(shape: type[P], scope: Scope) -> tuple[Token, P]:
+async def _authorize_and_read_params(params_class: type[P], scope: Scope) -> tuple[Token, P]:
     """Return the caller's token and the request body. If the token lacks the scope, the error names the certificate."""
     caller = require_any_token()
-    params = await read_body(shape)
-    _note_names(params.issuer, params.domain, params.name, whole=shape is CertificateParams)
+    params = await read_json_body(params_class)
+    _set_request_certificate_names(
+        params.issuer, params.domain, params.name, include_empty=params_class is CertificateParams
+    )
     require_scope(caller, scope)
     return caller, params
 
 
-def _note_names(issuer: str, domain: str, name: str, *, whole: bool = False) -> None:
+def _set_request_certificate_names(issuer: str, domain: str, name: str, *, include_empty: bool = False) -> None:
     by_name = {"name": name}
-    current_request().names = {"issuer": issuer, "domain": domain, **by_name} if issuer or whole else by_name
+    current_request().certificate_names = (
+        {"issuer": issuer, "domain": domain, **by_name} if issuer or include_empty else by_name
+    )
 
 
-def _certificate(stored: StoredCertificate, caller: Token, status: int, still_valid: str = "") -> Response:
-    if not Scope.READ.given_by(caller.scope):
+def _build_certificate_response(
+    stored: StoredCertificate, caller: Token, status: int, still_valid: str = ""
+) -> Response:
+    if not Scope.READ.is_granted_by(caller.scope):
         stored = attrs.evolve(stored, private_key="")
-    notices = {"still_valid": still_valid, "lifetime_notice": shortened_lifetime(stored.certificate)}
-    response = answer(stored_to_json(stored) | {name: text for name, text in notices.items() if text}, status)
+    notices = {"still_valid": still_valid, "lifetime_notice": describe_shortened_lifetime(stored.certificate)}
+    response = json_response(
+        stored_certificate_to_json(stored) | {name: text for name, text in notices.items() if text}, status
+    )
     response.set_etag(stored.certificate.version)
     return response
 
 
 @check_routes.post("/check")
-@describe({200: CheckAnswer}, body=CertificateParams, problems=(400, 401, 403, 408, 413, 500))
+@describe_route({200: PreflightReportResponse}, body=CertificateParams, problems=(400, 401, 403, 408, 413, 500))
 async def check_certificate() -> Response:
     """Check a certificate request without ordering a certificate (dry run).
 
@@ -448,10 +479,16 @@ async def check_certificate() -> Response:
     For `rfc2136`, the server sends a query signed with the TSIG key, which does not prove that the key may update the
     zone. The checks run in parallel, take at most 8 s each, and look up at most 100 names in DNS.
     """
-    caller, params = await _asked(CertificateParams, Scope.CREATE)
-    findings = await services().preflight.check(caller, params)
-    for key in filter(None, current_request().ignored.split(", ")):
-        suggestion = did_you_mean(key, attrs.fields_dict(CertificateParams))
-        findings.append(Finding(check="request", ok=None, detail=f"unknown field '{key}' will be ignored{suggestion}"))
+    caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
+    findings = await current_services().preflight.check_request(caller, params)
+    for key in filter(None, current_request().ignored_fields.split(", ")):
+        suggestion = format_did_you_mean(key, attrs.fields_dict(CertificateParams))
+        findings.append(
+            PreflightResult(check="request", ok=None, detail=f"unknown field '{key}' will be ignored{suggestion}")
+        )
     ok = all(finding.ok is not False for finding in findings)
-    return answer(CheckAnswer(ok=ok, findings=[filled(FindingAnswer, finding) for finding in findings]))
+    return json_response(
+        PreflightReportResponse(
+            ok=ok, findings=[build_struct_from_attributes(PreflightCheckResponse, finding) for finding in findings]
+        )
+    )

@@ -9,24 +9,24 @@ import msgspec
 import trio
 from quart import Blueprint, Response
 
-from acme_manager.api.auth import for_administrators
-from acme_manager.api.forward import on_leader
-from acme_manager.api.middleware import recorded_as
-from acme_manager.api.openapi import WRITE, Nothing, describe
-from acme_manager.api.request import current_request, is_browser, lead_to, services
-from acme_manager.api.responses import answer, filled
+from acme_manager.api.auth import describe_admin_route
+from acme_manager.api.forward import runs_on_leader
+from acme_manager.api.middleware import with_audit_action
+from acme_manager.api.openapi import WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.api.request import current_request, current_services, is_browser_request, redirect_to_page
+from acme_manager.api.responses import build_struct_from_attributes, json_response
 from acme_manager.domain.sanitize import refuse_private_keys
 from acme_manager.errors import InvalidRequest
 
 routes = Blueprint("cluster", __name__)
 resync_routes = Blueprint("resync", __name__, url_prefix="/api/v1/operations")
 
-_PATIENCE = 240.0  # 100,000 secrets take a minute or two
-_ELECTION = 30.0  # a node that has just started needs a few seconds before it can lead
-_MOST = 1000  # in each list of the resync response; the counts are exact
+_RESYNC_TIMEOUT_SECONDS = 240.0  # 100,000 secrets take a minute or two
+_ELECTION_TIMEOUT_SECONDS = 30.0  # a node that has just started needs a few seconds before it can lead
+_MAX_LISTED_KEYS = 1000  # in each list of the resync response; the counts are exact
 
 
-class ChangedKeys(msgspec.Struct, frozen=True, kw_only=True):
+class ResyncChangedKeys(msgspec.Struct, frozen=True, kw_only=True):
     """The number of certificates or tokens that a resync found changed or gone, and the first 1,000 of their keys.
 
     The key of a certificate is `owner/issuer/domain` or `owner/name`. The key of a token is its ID.
@@ -36,25 +36,25 @@ class ChangedKeys(msgspec.Struct, frozen=True, kw_only=True):
     keys: list[str]
 
 
-class ResyncAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class ResyncResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a resync: the totals in storage, and the differences found. New entries count as changed."""
 
     certificates: int
     tokens: int
-    certificates_changed: ChangedKeys
-    certificates_gone: ChangedKeys
-    tokens_changed: ChangedKeys
-    tokens_gone: ChangedKeys
+    certificates_changed: ResyncChangedKeys
+    certificates_gone: ResyncChangedKeys
+    tokens_changed: ResyncChangedKeys
+    tokens_gone: ResyncChangedKeys
     seconds: float
 
 
-class LeaderAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class LeaderResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The instance ID of the leader."""
 
     name: str
 
 
-class Shard(msgspec.Struct, frozen=True, kw_only=True):
+class ClusterNodeResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A node of the cluster. Fields whose value is unknown are omitted.
 
     `timestamp` is the node's latest heartbeat. `trouble` is set if the node uses different storage than the cluster,
@@ -73,46 +73,46 @@ class Shard(msgspec.Struct, frozen=True, kw_only=True):
     trouble: str = ""
 
 
-class RingAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class ClusterNodeListResponse(msgspec.Struct, frozen=True, kw_only=True):
     """All nodes of the cluster, as seen by the node that answers."""
 
-    shards: list[Shard]
+    shards: list[ClusterNodeResponse]
     now: str
 
 
-class MemberlistAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class MemberlistResponse(msgspec.Struct, frozen=True, kw_only=True):
     """Details of all cluster nodes, and the gossip statistics of the node that answers."""
 
     members: list[dict[str, Any]]
     statistics: dict[str, Any]
 
 
-class ForgetForm(msgspec.Struct, frozen=True, kw_only=True):
+class RemoveNodeForm(msgspec.Struct, frozen=True, kw_only=True):
     """The form of POST `/ring`: `forget` is the ID of the node to remove from the cluster."""
 
     forget: str
 
 
 @routes.get("/ring")
-@describe({200: RingAnswer, 303: Nothing}, security=())
+@describe_route({200: ClusterNodeListResponse, 303: Nothing}, security=())
 async def ring() -> Response:
     """List the cluster nodes.
 
     Returns all nodes as seen by the node that answers. Browsers are redirected to the Cluster page.
     """
-    return lead_to("ui/cluster") if is_browser() else answer(ring_record())
+    return redirect_to_page("ui/cluster") if is_browser_request() else json_response(build_cluster_nodes_json())
 
 
 @routes.post("/ring")
-@on_leader("ring.forget")
-@for_administrators({302: Nothing}, form=ForgetForm, problems=(*WRITE, 404, 409))
+@runs_on_leader("ring.forget")
+@describe_admin_route({302: Nothing}, form=RemoveNodeForm, problems=(*WRITE_PROBLEMS, 404, 409))
 async def forget() -> Response:
     """Remove a dead node from the cluster.
 
     Use this only for a node that will not come back. The node no longer counts as a voter, so the remaining nodes need
     fewer votes for a majority. Returns 409 if the node is still running.
     """
-    body = await current_request().content()
+    body = await current_request().read_body_bytes()
     name = parse_qs(body.decode(errors="replace")).get("forget", [""])[0]
     if not name:
         raise InvalidRequest(
@@ -121,46 +121,50 @@ async def forget() -> Response:
             "forget",
         )
     refuse_private_keys(name, "forget")
-    current_request().audited = name
-    services().cluster.forget(name)
+    current_request().audit_object = name
+    current_services().cluster.forget_member(name)
     return Response(b"", 302, headers={"Location": "#"})
 
 
 @routes.get("/ring/leader")
-@describe({200: LeaderAnswer}, security=(), problems=(503,))
+@describe_route({200: LeaderResponse}, security=(), problems=(503,))
 async def leader() -> Response:
     """Show the cluster's leader.
 
     Returns 503 while the cluster has no leader.
     """
-    return _leader()
+    return _build_leader_response()
 
 
 @routes.get("/memberlist")
-@describe({200: MemberlistAnswer}, security=())
+@describe_route({200: MemberlistResponse}, security=())
 async def memberlist() -> Response:
     """Show details of the cluster nodes.
 
     Returns the details of all nodes, and the gossip statistics of the node that answers.
     """
-    cluster = services().cluster
-    return answer(filled(MemberlistAnswer, members=list(cluster.members()), statistics=cluster.statistics()))
+    cluster = current_services().cluster
+    return json_response(
+        build_struct_from_attributes(
+            MemberlistResponse, members=list(cluster.describe_members()), statistics=cluster.get_statistics()
+        )
+    )
 
 
-def ring_record() -> dict[str, Any]:
+def build_cluster_nodes_json() -> dict[str, Any]:
     """Return the cluster's nodes and the current time. Fields that the Go program also has keep their Go names."""
-    cluster = services().cluster
+    cluster = current_services().cluster
     shards = list[dict[str, Any]]()
-    for member in cluster.members():
+    for member in cluster.describe_members():
         fields = {"id": member["name"], "timestamp": member.get("heartbeat"), **member, "name": None, "heartbeat": None}
         present_fields = {name: value for name, value in fields.items() if value is not None}
-        shards.append({**present_fields, "leader": member["name"] == cluster.leader()})
-    return {"shards": shards, "now": services().clock.now()}
+        shards.append({**present_fields, "leader": member["name"] == cluster.get_leader_name()})
+    return {"shards": shards, "now": current_services().clock.now()}
 
 
 @resync_routes.post("/resync")
-@on_leader("storage.resync")
-@for_administrators({200: ResyncAnswer}, problems=WRITE)
+@runs_on_leader("storage.resync")
+@describe_admin_route({200: ResyncResponse}, problems=WRITE_PROBLEMS)
 async def resync() -> Response:
     """Resync the cluster with storage now.
 
@@ -169,19 +173,19 @@ async def resync() -> Response:
     `-check-renewal-interval`. A request that arrives during a resync waits for the next resync. Returns 504 after 240
     s.
     """
-    with trio.fail_after(_PATIENCE):
-        result = await services().resync()
+    with trio.fail_after(_RESYNC_TIMEOUT_SECONDS):
+        result = await current_services().resync()
     changed = {
-        name: ChangedKeys(count=len(keys), keys=sorted(keys)[:_MOST])
+        name: ResyncChangedKeys(count=len(keys), keys=sorted(keys)[:_MAX_LISTED_KEYS])
         for name, keys in msgspec.structs.asdict(result).items()
         if isinstance(keys, list)
     }
-    return answer(filled(ResyncAnswer, result, **changed))
+    return json_response(build_struct_from_attributes(ResyncResponse, result, **changed))
 
 
 @resync_routes.post("/accept-storage")
-@recorded_as("storage.accept")
-@for_administrators({200: LeaderAnswer}, problems=(401, 409, 503))
+@with_audit_action("storage.accept")
+@describe_admin_route({200: LeaderResponse}, problems=(401, 409, 503))
 async def accept_storage() -> Response:
     """Switch the cluster to a different storage.
 
@@ -189,16 +193,16 @@ async def accept_storage() -> Response:
     cluster uses the certificates and tokens in that node's storage. Returns the new leader, or 409 while a leader that
     uses the old storage is still running.
     """
-    cluster = services().cluster
-    await cluster.storage.accept()
-    with trio.move_on_after(_ELECTION):
-        while cluster.leader() is None:
-            await cluster.leader_changed()
-    return _leader()
+    cluster = current_services().cluster
+    await cluster.storage.adopt_storage()
+    with trio.move_on_after(_ELECTION_TIMEOUT_SECONDS):
+        while cluster.get_leader_name() is None:
+            await cluster.wait_for_leader_change()
+    return _build_leader_response()
 
 
-def _leader() -> Response:
-    name = services().cluster.leader()
+def _build_leader_response() -> Response:
+    name = current_services().cluster.get_leader_name()
     if name is None:
-        raise services().cluster.why_not()
-    return answer(LeaderAnswer(name=name))
+        raise current_services().cluster.explain_why_not_writable()
+    return json_response(LeaderResponse(name=name))

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from quart import Blueprint, Response
 
-from acme_manager.api.openapi import File, describe
-from acme_manager.api.request import services
-from acme_manager.api.responses import TRANSFER
+from acme_manager.api.openapi import File, describe_route
+from acme_manager.api.request import current_services
+from acme_manager.api.responses import TRANSFER_TIMEOUT_SECONDS
 from acme_manager.domain.crl_location import CRL_PATH
 from acme_manager.services.issuers.published_crls import find_crl
 
 routes = Blueprint("crls", __name__)
 
-_CACHE_SECONDS = 60
+_CRL_CACHE_SECONDS = 60
 
 
 @routes.get(f"{CRL_PATH}<key_id>.crl")
-@describe({200: File}, security=(), problems=(404, 502, 503))
+@describe_route({200: File}, security=(), problems=(404, 502, 503))
 async def download_crl(key_id: str) -> Response:
     """Download a CRL of a private CA.
 
@@ -24,8 +24,8 @@ async def download_crl(key_id: str) -> Response:
     Certificates contain this URL as their CRL distribution point. CRLs are signed, so this route also works without
     TLS.
     """
-    crl = await find_crl(services().issuers, key_id)
-    headers = {"Cache-Control": f"max-age={_CACHE_SECONDS}"}
+    crl = await find_crl(current_services().issuers, key_id)
+    headers = {"Cache-Control": f"max-age={_CRL_CACHE_SECONDS}"}
     response = Response(crl, headers=headers, content_type="application/pkix-crl")
-    response.timeout = TRANSFER
+    response.timeout = TRANSFER_TIMEOUT_SECONDS
     return response

@@ -27,72 +27,83 @@ from quart import Response, current_app
 from werkzeug.datastructures import Headers
 from werkzeug.exceptions import NotFound
 
-from acme_manager.api.auth import Handler, typed
-from acme_manager.api.middleware import recorded_as
-from acme_manager.api.problem_kinds import KINDS
-from acme_manager.api.problems import problem_response
-from acme_manager.api.request import API_KEY_CHALLENGE, HOP, PREFIX, ApiRequest, current_request, services
-from acme_manager.api.tls import Tls
-from acme_manager.domain.runbook import runbook
+from acme_manager.api.auth import RouteHandler, decode_utf8_header
+from acme_manager.api.middleware import with_audit_action
+from acme_manager.api.problem_kinds import PROBLEM_KINDS
+from acme_manager.api.problems import build_problem_response
+from acme_manager.api.request import (
+    API_KEY_CHALLENGE,
+    HOP_HEADER,
+    INTERNAL_HEADER_PREFIX,
+    ApiRequest,
+    current_request,
+    current_services,
+)
+from acme_manager.api.tls import ServerTlsManager
+from acme_manager.domain.runbook import load_runbook_entries
 from acme_manager.errors import ConfigInvalid, InvalidRequest, NotAuthenticated, NotLeader, OutcomeUnknown, Unavailable
-from acme_manager.net.errors import causes, distrust
+from acme_manager.net.errors import find_certificate_verification_error, iter_error_chain
 from acme_manager.ports.cluster import Cluster
-from acme_manager.services.runtime.readiness import Findings
-from acme_manager.util.concurrency import aside, background
+from acme_manager.services.runtime.readiness import HealthResults
+from acme_manager.util.concurrency import run_in_background, run_in_thread_if
 
 _log = structlog.get_logger(__name__)
 
-EXTENSION = "acme_manager_forwarder"
-_OTHER_KEYS = (
+FORWARDER_EXTENSION = "acme_manager_forwarder"
+_API_KEY_MISMATCH_MESSAGE = (
     "this node accepts the API key, but the leader '{leader}' doesn't: give all nodes the same 'api_key_hash' and "
     "'api_keys' in config.yml, which they read within 30 s"
 )
-_READ_AGAIN = 1.0  # many agents may be waiting for a leader
-_MAYBE_DONE = "The request may or may not have been carried out: check the result before you send the request again"
-_NO_SUCH_PAGE = KINDS[NotFound].title.encode()  # in problem documents as well as on pages
+_READ_RETRY_DELAY_SECONDS = 1.0  # many agents may be waiting for a leader
+_OUTCOME_UNKNOWN_ADVICE = (
+    "The request may or may not have been carried out: check the result before you send the request again"
+)
+_UNKNOWN_ROUTE_TITLE = PROBLEM_KINDS[NotFound].title.encode()  # in problem documents as well as on pages
 
 
-class Waits(msgspec.Struct, frozen=True, kw_only=True):
+class ForwardingTimeouts(msgspec.Struct, frozen=True, kw_only=True):
     """Timeouts and delays for forwarding a request to the leader, in seconds."""
 
-    answer: float = 270.0  # for the leader's response if the caller sets no limit; only issuing takes this long
+    response: float = 270.0  # for the leader's response if the caller sets no limit; only issuing takes this long
     grace: float = 2.0  # added to the leader's deadline, so that the leader can report the timeout itself
-    leader: float = 5.0  # for a leader to become reachable; nothing has been done until then
-    pause: float = 0.1  # between attempts to reach the same leader
-    copy: float = 2.0  # for this node's copy of the shared map to receive the leader's write
+    leader_election: float = 5.0  # for a leader to become reachable; nothing has been done until then
+    retry_delay: float = 0.1  # between attempts to reach the same leader
+    replication: float = 2.0  # for this node's copy of the shared map to receive the leader's write
     takeover: float = 3.0  # for a former leader's late response
 
 
-class Forwarder:
+class LeaderForwarder:
     """Runs handlers on this node while it is the leader, and otherwise on the leader."""
 
-    def __init__(self, cluster: Cluster, tls: Tls, waits: Callable[[], Waits]) -> None:
+    def __init__(self, cluster: Cluster, tls: ServerTlsManager, get_timeouts: Callable[[], ForwardingTimeouts]) -> None:
         self._cluster = cluster
         self._tls = tls
-        self._waits = waits
-        self._context = _Replaceable(ssl.PROTOCOL_TLS_CLIENT)
-        self.wire = httpx.AsyncHTTPTransport(verify=self._context, trust_env=False, limits=_CONNECTIONS)
-        self._not_shown = b""  # expected from the leader, which presented a CA-signed one instead
+        self._get_timeouts = get_timeouts
+        self._ssl_context = _SwappableSslContext(ssl.PROTOCOL_TLS_CLIENT)
+        self.transport = httpx.AsyncHTTPTransport(verify=self._ssl_context, trust_env=False, limits=_CONNECTION_LIMITS)
+        self._unpresented_certificate = b""  # expected from the leader, which presented a CA-signed one instead
 
-    async def serve(self, request: ApiRequest, handler: Callable[[], Awaitable[Response]]) -> Response:
+    async def run_on_leader(self, request: ApiRequest, handler: Callable[[], Awaitable[Response]]) -> Response:
         """Run the handler on the leader, locally or by forwarding the request, and return the response.
 
         Raises the handler's errors; NoQuorum, NotLeader or RingNotReady if there is no leader; WrongStorage if this
         node can't show the result; OutcomeUnknown if the leader received the request but did not respond; and
         trio.TooSlowError if the caller's deadline passes.
         """
-        storage_error = self._cluster.storage.trouble
+        storage_error = self._cluster.storage.error
         if storage_error is not None:
             raise storage_error
         started_at = trio.current_time()
-        caller_timeout = _seconds_of(request)
-        while not self._cluster.leads():
-            if HOP in request.headers:
-                return self._refusal(request)
+        caller_timeout = _parse_deadline_header(request)
+        while not self._cluster.is_leader():
+            if HOP_HEADER in request.headers:
+                return self._refuse_second_hop(request)
             try:
-                response = await self._pass_on(request, started_at + min(caller_timeout, self._waits().answer))
+                response = await self._forward_to_leader(
+                    request, started_at + min(caller_timeout, self._get_timeouts().response)
+                )
             except NotLeader as error:  # nothing has been done, so the next leader can take the request
-                if trio.current_time() >= started_at + min(caller_timeout, self._waits().leader):
+                if trio.current_time() >= started_at + min(caller_timeout, self._get_timeouts().leader_election):
                     _log.warning(
                         "write request refused: it could not be forwarded to the leader, and nothing was changed. The "
                         "client can retry; if this repeats, check the Cluster page",
@@ -100,83 +111,87 @@ class Forwarder:
                         reason=error,
                     )
                     raise
-                with trio.move_on_after(self._waits().pause):
-                    await self._cluster.leader_changed()
+                with trio.move_on_after(self._get_timeouts().retry_delay):
+                    await self._cluster.wait_for_leader_change()
             else:
-                await self._catch_up(request, response.headers.get(STAMP))
+                await self._wait_for_replication(request, response.headers.get(STAMP_HEADER))
                 return response
         with trio.fail_at(started_at + caller_timeout):
             response = await handler()
-        response.headers[STAMP] = self._cluster.stamp()
+        response.headers[STAMP_HEADER] = self._cluster.get_latest_stamp()
         return response
 
-    async def read(self, request: ApiRequest) -> Response | None:
+    async def forward_read(self, request: ApiRequest) -> Response | None:
         """Forward a read that this node can't answer yet, retrying until the leader responds.
 
         Return None if this node must answer itself, because it is the leader or the request was forwarded to it. The
         caller sets a timeout.
         """
-        while not (self._cluster.leads() or HOP in request.headers):
+        while not (self._cluster.is_leader() or HOP_HEADER in request.headers):
             with suppress(Unavailable, trio.TooSlowError):
-                return await self._pass_on(request, trio.current_effective_deadline())
-            with trio.move_on_after(_READ_AGAIN):
-                await self._cluster.leader_changed()
+                return await self._forward_to_leader(request, trio.current_effective_deadline())
+            with trio.move_on_after(_READ_RETRY_DELAY_SECONDS):
+                await self._cluster.wait_for_leader_change()
         return None
 
-    def _refusal(self, request: ApiRequest) -> Response:
+    def _refuse_second_hop(self, request: ApiRequest) -> Response:
         """Refuse to forward a request again: nodes that disagree about the leader must not pass it back and forth."""
         error = NotLeader(
             f"the request was forwarded to the node '{self._cluster.name}', which is not the leader: retry in a few "
             "seconds",
-            self._cluster.leader(),
+            self._cluster.get_leader_name(),
         )
-        response = problem_response(error, request)
-        response.headers[HOP] = REFUSED
+        response = build_problem_response(error, request)
+        response.headers[HOP_HEADER] = HOP_REFUSED
         return response
 
-    async def _pass_on(self, request: ApiRequest, due: float) -> Response:
-        body = await request.content()
-        leader = self._cluster.leader()
-        url = self._url()
-        seconds_left = f"{max(due - trio.current_time(), 0.001):.3f}"
-        outgoing = build(request, url, body, {HOP: self._cluster.name, DEADLINE: seconds_left})
+    async def _forward_to_leader(self, request: ApiRequest, deadline: float) -> Response:
+        body = await request.read_body_bytes()
+        leader = self._cluster.get_leader_name()
+        url = self._get_leader_url()
+        seconds_left = f"{max(deadline - trio.current_time(), 0.001):.3f}"
+        outgoing = build_forwarded_request(
+            request, url, body, {HOP_HEADER: self._cluster.name, DEADLINE_HEADER: seconds_left}
+        )
         api_key = request.headers.get("X-API-Key", "")
-        key_accepted = bool(api_key) and _accepts_api_key(api_key)
+        key_accepted = bool(api_key) and _is_valid_api_key(api_key)
         if api_key and not key_accepted:
             # The leader may still have a key that this node's configuration has dropped. With a random key in its
             # place, the leader refuses the request, and counts and audits it like any other wrong key.
             outgoing.headers["X-API-Key"] = secrets.token_urlsafe()
-        with trio.fail_at(due + self._waits().grace):
-            async with background(partial(self._notice_takeover, leader)):
-                response = await self._ask(outgoing, leader)
-        if response.headers.get(HOP) == REFUSED:
+        with trio.fail_at(deadline + self._get_timeouts().grace):
+            async with run_in_background(partial(self._raise_after_leader_change, leader)):
+                response = await self._send_with_certificate_pinning(outgoing, leader)
+        if response.headers.get(HOP_HEADER) == HOP_REFUSED:
             raise NotLeader(f"'{leader}' is no longer the leader: retry in a few seconds", leader)
         body = await response.get_data(as_text=False)
         status = response.status_code
-        if status == 405 or (status == 404 and _NO_SUCH_PAGE in body):  # the leader does not have this route
+        if status == 405 or (status == 404 and _UNKNOWN_ROUTE_TITLE in body):  # the leader does not have this route
             raise Unavailable(
                 f"the leader '{leader}' does not support this request, probably because it runs an older release: "
                 "upgrade all nodes, then retry",
                 60.0,
             )
         if response.headers.get("WWW-Authenticate") == API_KEY_CHALLENGE and key_accepted:
-            response = problem_response(NotAuthenticated(_OTHER_KEYS.format(leader=leader)), request)
+            response = build_problem_response(
+                NotAuthenticated(_API_KEY_MISMATCH_MESSAGE.format(leader=leader)), request
+            )
         request.owner = response.headers.get("Owner", "")
-        request.passed_to = leader or str(url)
+        request.forwarded_to = leader or str(url)
         return response
 
-    async def _notice_takeover(self, leader: str | None) -> None:
+    async def _raise_after_leader_change(self, leader: str | None) -> None:
         """Raise OutcomeUnknown soon after the leader has changed: a leader that lost its network never responds."""
-        while self._cluster.leader() in {leader, None}:
-            await self._cluster.leader_changed()
-        await trio.sleep(self._waits().takeover)
-        raise OutcomeUnknown(f"'{leader}' stopped being the leader before it responded. {_MAYBE_DONE}", 1)
+        while self._cluster.get_leader_name() in {leader, None}:
+            await self._cluster.wait_for_leader_change()
+        await trio.sleep(self._get_timeouts().takeover)
+        raise OutcomeUnknown(f"'{leader}' stopped being the leader before it responded. {_OUTCOME_UNKNOWN_ADVICE}", 1)
 
-    async def _catch_up(self, request: ApiRequest, stamp: str | None) -> None:
+    async def _wait_for_replication(self, request: ApiRequest, stamp: str | None) -> None:
         if stamp is None:
             return
-        with trio.move_on_after(self._waits().copy) as waiting:
-            await self._cluster.wait_for(stamp)
+        with trio.move_on_after(self._get_timeouts().replication) as waiting:
+            await self._cluster.wait_for_stamp(stamp)
         if waiting.cancelled_caught:
             _log.warning(
                 "this node has not received the leader's latest write yet; reads from this node may briefly return "
@@ -185,15 +200,15 @@ class Forwarder:
                 stamp=stamp,
             )
 
-    def _url(self) -> httpx.URL:
+    def _get_leader_url(self) -> httpx.URL:
         """Return the leader's URL.
 
         Raises NotLeader, or the cluster's reason for having no leader, if none is usable.
         """
-        advertised_url = self._cluster.leader_url()
-        leader = self._cluster.leader()
+        advertised_url = self._cluster.get_leader_url()
+        leader = self._cluster.get_leader_name()
         if advertised_url is None:
-            reason = self._cluster.why_not()
+            reason = self._cluster.explain_why_not_writable()
             if leader and isinstance(reason, NotLeader):  # this node has just joined
                 raise NotLeader(
                     f"this node has just joined the cluster and does not know the URL of the leader '{leader}' yet: "
@@ -209,7 +224,7 @@ class Forwarder:
                 "-server.advertise-url on that node",
                 leader,
             ) from error
-        if self._tls.server and not self._tls.admits_plain and url.scheme != "https":
+        if self._tls.server_context and not self._tls.allows_plain_http and url.scheme != "https":
             raise NotLeader(
                 f"the request was not forwarded, because this node requires TLS and the leader '{leader}' serves "
                 f"{advertised_url} without TLS: enable TLS on the leader",
@@ -217,88 +232,97 @@ class Forwarder:
             )
         return url
 
-    async def _ask(self, request: httpx.Request, leader: str | None) -> Response:
+    async def _send_with_certificate_pinning(self, request: httpx.Request, leader: str | None) -> Response:
         """Send a request to the leader, trusting its expected certificate first and the CAs second.
 
         Raises the same errors as `send_to_leader`.
         """
-        expected = self._cluster.proven_fact(leader, CERTIFICATE) or self._tls.certificate
-        if expected != self._not_shown:
+        expected = (
+            self._cluster.get_authenticated_node_attribute(leader, TLS_CERTIFICATE_ATTRIBUTE) or self._tls.certificate
+        )
+        if expected != self._unpresented_certificate:
             try:
-                return await self._exchange(request, leader, expected)
+                return await self._send_trusting_certificate(request, leader, expected)
             except NotLeader as error:
-                if distrust(error) is None:
+                if find_certificate_verification_error(error) is None:
                     raise
         try:
-            response = await self._exchange(request, leader, b"")
+            response = await self._send_trusting_certificate(request, leader, b"")
         except NotLeader:
-            self._not_shown = b""  # the leader may present the expected certificate again
+            self._unpresented_certificate = b""  # the leader may present the expected certificate again
             raise
-        self._not_shown = expected
+        self._unpresented_certificate = expected
         return response
 
-    async def _exchange(self, request: httpx.Request, leader: str | None, certificate: bytes) -> Response:
+    async def _send_trusting_certificate(
+        self, request: httpx.Request, leader: str | None, certificate: bytes
+    ) -> Response:
         try:
             if request.url.scheme == "https":  # without the leader's own certificate, the system's CAs are loaded
-                self._context.current = await aside(not certificate, self._tls.toward, certificate)
+                self._ssl_context.current = await run_in_thread_if(
+                    not certificate, self._tls.get_peer_context, certificate
+                )
         except (ConfigInvalid, ssl.SSLError) as error:  # our own files are being replaced
             raise NotLeader(
                 f"the leader '{leader}' can't be reached, because this node can't load its own TLS files: {error}. "
                 "If the files are being replaced, retry. Otherwise, fix them first",
                 leader,
             ) from error
-        return await exchange(self.wire, request, leader)
+        return await send_to_leader(self.transport, request, leader)
 
-    async def look(self) -> Findings:
+    async def check_leader_reachable(self) -> HealthResults:
         """Probe the leader for `/ready`, and return the error if it is unreachable. Empty until a leader is known."""
-        leader = self._cluster.leader()
-        if self._cluster.leads():
-            return {PART: None}
-        if leader is None or self._cluster.leader_url() is None:  # the URL is unknown briefly after joining
+        leader = self._cluster.get_leader_name()
+        if self._cluster.is_leader():
+            return {READINESS_COMPONENT: None}
+        if leader is None or self._cluster.get_leader_url() is None:  # the URL is unknown briefly after joining
             return {}
         try:
-            url = self._url().copy_with(path="/health")
+            url = self._get_leader_url().copy_with(path="/health")
         except NotLeader as error:
-            return {PART: str(error)}
+            return {READINESS_COMPONENT: str(error)}
         try:
-            headers = {"Connection": "close", HOP: self._cluster.name}  # a new connection rechecks the certificate
-            probe = httpx.Request("GET", url, headers=headers, extensions={"timeout": TIMEOUT.as_dict()})
-            with trio.fail_after(_PATIENCE):
-                status = (await self._ask(probe, leader)).status_code
+            headers = {
+                "Connection": "close",
+                HOP_HEADER: self._cluster.name,
+            }  # a new connection rechecks the certificate
+            probe = httpx.Request("GET", url, headers=headers, extensions={"timeout": HTTP_TIMEOUT.as_dict()})
+            with trio.fail_after(_HEALTH_PROBE_TIMEOUT_SECONDS):
+                status = (await self._send_with_certificate_pinning(probe, leader)).status_code
         except OutcomeUnknown:
-            if not self._tls.refused:
+            if not self._tls.client_auth_error:
                 return {
-                    PART: (
+                    READINESS_COMPONENT: (
                         f"the leader '{leader}' at {url} closed the connection without a response: check the leader's "
                         "log"
                     )
                 }
             reason = (  # TLS 1.3 does not report this, but the leader is probably as strict as this node
                 f"the leader '{leader}' does not accept this node's TLS certificate as a client certificate "
-                f"({self._tls.refused}). Use a certificate from the CA in -server.tls-client-ca-file that allows "
-                "client authentication"
+                f"({self._tls.client_auth_error}). Use a certificate from the CA in -server.tls-client-ca-file that "
+                "allows client authentication"
             )
-            return {PART: reason}
+            return {READINESS_COMPONENT: reason}
         except NotLeader as error:
-            return {PART: str(error)}
+            return {READINESS_COMPONENT: str(error)}
         except trio.TooSlowError:
             return {
-                PART: (
-                    f"the leader '{leader}' at {url} did not respond within {_PATIENCE:g} s: check the network path "
-                    "and the leader's load"
+                READINESS_COMPONENT: (
+                    f"the leader '{leader}' at {url} did not respond within {_HEALTH_PROBE_TIMEOUT_SECONDS:g} s: "
+                    "check the network path and the leader's load"
                 )
             }
         if status == 200:
-            return {PART: None}
+            return {READINESS_COMPONENT: None}
         problem = f"the health check {url} of the leader '{leader}' returned status {status}"
-        return {PART: f"{problem}: check the leader's log and its -server.advertise-url"}
+        return {READINESS_COMPONENT: f"{problem}: check the leader's log and its -server.advertise-url"}
 
 
-def on_leader(action: str = "") -> Callable[[Handler], Handler]:
+def runs_on_leader(action: str = "") -> Callable[[RouteHandler], RouteHandler]:
     """Return a decorator that runs a handler on the leader. `action` is the route's name in the audit log."""
 
-    def decorate(handler: Handler) -> Handler:
-        @recorded_as(action)
+    def decorate(handler: RouteHandler) -> RouteHandler:
+        @with_audit_action(action)
         @functools.wraps(handler)
         async def handle_on_leader(**arguments: Any) -> Response:
             return await serve_on_leader(partial(handler, **arguments))
@@ -310,19 +334,21 @@ def on_leader(action: str = "") -> Callable[[Handler], Handler]:
 
 async def serve_on_leader(handler: Callable[[], Awaitable[Response]]) -> Response:
     """Run the handler for the current request on the leader. Raises as `LeaderForwarder.run_on_leader` does."""
-    return await cast("Forwarder", current_app.extensions[EXTENSION]).serve(current_request(), handler)
+    return await cast("LeaderForwarder", current_app.extensions[FORWARDER_EXTENSION]).run_on_leader(
+        current_request(), handler
+    )
 
 
-def _accepts_api_key(header: str) -> bool:
+def _is_valid_api_key(header: str) -> bool:
     try:
-        services().tokens.check_api_key(typed(header))
+        current_services().tokens.authenticate_api_key(decode_utf8_header(header))
     except NotAuthenticated:
         return False
     return True
 
 
-def _seconds_of(request: ApiRequest) -> float:
-    text = request.headers.get(DEADLINE)
+def _parse_deadline_header(request: ApiRequest) -> float:
+    text = request.headers.get(DEADLINE_HEADER)
     if text is None:
         return math.inf
     try:
@@ -330,43 +356,52 @@ def _seconds_of(request: ApiRequest) -> float:
     except ValueError:
         seconds = math.nan
     if not 0 < seconds < math.inf:
-        raise InvalidRequest(f"the header {DEADLINE} must be a number of seconds above 0, not '{text[:40]}'")
+        raise InvalidRequest(f"the header {DEADLINE_HEADER} must be a number of seconds above 0, not '{text[:40]}'")
     return seconds
 
 
 # The HTTP client for the leader's API.
 
-PART = "forwarding"  # in /ready
-CERTIFICATE = "tls"  # the gossiped node attribute that holds a node's certificate
-_CONNECTIONS = httpx.Limits(max_connections=256, max_keepalive_connections=32, keepalive_expiry=30)
-_PATIENCE = 5.0
-REFUSED = "refused"  # the value of the hop header in a response if nothing was done
-DEADLINE = PREFIX + "Deadline"  # how many seconds the caller will wait
-STAMP = PREFIX + "Stamp"  # the version of the shared map that contains the write
+READINESS_COMPONENT = "forwarding"  # in /ready
+TLS_CERTIFICATE_ATTRIBUTE = "tls"  # the gossiped node attribute that holds a node's certificate
+_CONNECTION_LIMITS = httpx.Limits(max_connections=256, max_keepalive_connections=32, keepalive_expiry=30)
+_HEALTH_PROBE_TIMEOUT_SECONDS = 5.0
+HOP_REFUSED = "refused"  # the value of the hop header in a response if nothing was done
+DEADLINE_HEADER = INTERNAL_HEADER_PREFIX + "Deadline"  # how many seconds the caller will wait
+STAMP_HEADER = INTERNAL_HEADER_PREFIX + "Stamp"  # the version of the shared map that contains the write
 
-_NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.UnsupportedProtocol)
-_WORDS: Mapping[type[httpx.HTTPError], str] = {
+_ERRORS_BEFORE_SENDING = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.UnsupportedProtocol)
+_ERROR_DESCRIPTIONS: Mapping[type[httpx.HTTPError], str] = {
     httpx.PoolTimeout: "too many forwarded requests are already in progress",
     httpx.ConnectTimeout: "the connection attempt timed out",
     httpx.ReadError: "the connection was lost",
     httpx.WriteError: "the connection was lost",
 }
-TIMEOUT = httpx.Timeout(connect=2, write=30, read=None, pool=5)  # the caller limits the wait for a response
-_TRUST = "With a gossip encryption key (ring_keys), nodes learn and trust each other's TLS certificates automatically"
+HTTP_TIMEOUT = httpx.Timeout(connect=2, write=30, read=None, pool=5)  # the caller limits the wait for a response
+_TRUST_ADVICE = (
+    "With a gossip encryption key (ring_keys), nodes learn and trust each other's TLS certificates automatically"
+)
 
 # RFC 9110 section 7.6.1, and similar headers that older programs send.
-_HOP_BY_HOP = frozenset(
+_HOP_BY_HOP_HEADERS = frozenset(
     {
         "connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "proxy-connection", "te", "trailer",
         "transfer-encoding", "upgrade",
     }
 )  # fmt: skip
 # The whole body is buffered, so its length is computed again and `Expect` is not needed.
-_NOT_PASSED_ON = _HOP_BY_HOP | {"host", "content-length", "expect", "http2-settings", "x-request-id", "x-forwarded-for"}
-_NOT_BROUGHT_BACK = _HOP_BY_HOP | {"content-length", "date"}
+_DROPPED_REQUEST_HEADERS = _HOP_BY_HOP_HEADERS | {
+    "host",
+    "content-length",
+    "expect",
+    "http2-settings",
+    "x-request-id",
+    "x-forwarded-for",
+}
+_DROPPED_RESPONSE_HEADERS = _HOP_BY_HOP_HEADERS | {"content-length", "date"}
 
 
-class _Replaceable(ssl.SSLContext):
+class _SwappableSslContext(ssl.SSLContext):
     """Delegates to a replaceable SSL context, because an httpx transport keeps its context permanently."""
 
     current: ssl.SSLContext
@@ -375,88 +410,109 @@ class _Replaceable(ssl.SSLContext):
         return self.current.wrap_bio(*args, **options)
 
 
-def _publish(cluster: Cluster, tls: Tls) -> None:
+def _publish_tls_settings(cluster: Cluster, tls: ServerTlsManager) -> None:
     """Publish this node's certificate to the other nodes, and whether they should connect with TLS.
 
     Without a gossip key, nodes that have no TLS yet can't learn the certificate. This node is then reached without TLS
     for as long as it accepts plain HTTP.
     """
-    if tls.certificate or cluster.proven_fact(cluster.name, CERTIFICATE):
-        cluster.put_fact(CERTIFICATE, tls.certificate)
-    is_certificate_published = cluster.proven_fact(cluster.name, CERTIFICATE) is not None
-    cluster.use_tls(tls.server is not None and (is_certificate_published or not tls.admits_plain))
+    if tls.certificate or cluster.get_authenticated_node_attribute(cluster.name, TLS_CERTIFICATE_ATTRIBUTE):
+        cluster.publish_node_attribute(TLS_CERTIFICATE_ATTRIBUTE, tls.certificate)
+    is_certificate_published = (
+        cluster.get_authenticated_node_attribute(cluster.name, TLS_CERTIFICATE_ATTRIBUTE) is not None
+    )
+    cluster.advertise_tls(tls.server_context is not None and (is_certificate_published or not tls.allows_plain_http))
 
 
 @asynccontextmanager
-async def open_forwarder(cluster: Cluster, tls: Tls, waits: Callable[[], Waits] = Waits) -> AsyncIterator[Forwarder]:
+async def open_leader_forwarder(
+    cluster: Cluster, tls: ServerTlsManager, get_timeouts: Callable[[], ForwardingTimeouts] = ForwardingTimeouts
+) -> AsyncIterator[LeaderForwarder]:
     """Keep connections to the leader open while the block runs, and publish how this node is reached."""
-    forwarder = Forwarder(cluster, tls, waits)
-    async with forwarder.wire, background(partial(tls.follow, partial(_publish, cluster, tls))):
+    forwarder = LeaderForwarder(cluster, tls, get_timeouts)
+    async with (
+        forwarder.transport,
+        run_in_background(partial(tls.watch_and_reload, partial(_publish_tls_settings, cluster, tls))),
+    ):
         yield forwarder
 
 
-def build(request: ApiRequest, url: httpx.URL, body: bytes, extra: dict[str, str]) -> httpx.Request:
+def build_forwarded_request(
+    request: ApiRequest, url: httpx.URL, body: bytes, extra_headers: dict[str, str]
+) -> httpx.Request:
     """Copy a request for another URL, with the method, path, query, headers and body as received."""
     headers = [
         (name, value)
         for name, value in request.scope["headers"]
-        if not _dropped(name.decode("latin-1"), _NOT_PASSED_ON, request.headers.getlist("Connection"))
+        if not _should_drop_header(
+            name.decode("latin-1"), _DROPPED_REQUEST_HEADERS, request.headers.getlist("Connection")
+        )
     ]
     client = request.scope.get("client")
     client_addresses = list(request.headers.getlist("X-Forwarded-For"))
     if client:
         client_addresses.append(client[0])
-    added_headers = {"X-Request-ID": request.request_id, "X-Forwarded-For": ", ".join(client_addresses), **extra}
+    added_headers = {
+        "X-Request-ID": request.request_id,
+        "X-Forwarded-For": ", ".join(client_addresses),
+        **extra_headers,
+    }
     headers = [(b"Host", url.netloc), (b"Content-Length", b"%d" % len(body)), *headers]
     headers += [(name.encode(), value.encode("latin-1")) for name, value in added_headers.items() if value]
     target = request.scope["raw_path"] + (b"?" + request.query_string if request.query_string else b"")
-    extensions = {"timeout": TIMEOUT.as_dict(), "target": target}
-    return httpx.Request(request.method, url, headers=headers, stream=_Body(body), extensions=extensions)
+    extensions = {"timeout": HTTP_TIMEOUT.as_dict(), "target": target}
+    return httpx.Request(
+        request.method, url, headers=headers, stream=_SingleChunkByteStream(body), extensions=extensions
+    )
 
 
-class _Body(httpx.AsyncByteStream):
+class _SingleChunkByteStream(httpx.AsyncByteStream):
     """A request body in one chunk. httpx uses a generator, which a failed write leaves to the garbage collector."""
 
     def __init__(self, content: bytes) -> None:
-        self._rest = content
+        self._unsent = content
 
-    def __aiter__(self) -> _Body:
+    def __aiter__(self) -> _SingleChunkByteStream:
         return self
 
     async def __anext__(self) -> bytes:
-        if not self._rest:
+        if not self._unsent:
             raise StopAsyncIteration
-        content = self._rest
-        self._rest = b""
+        content = self._unsent
+        self._unsent = b""
         return content
 
 
-async def exchange(wire: httpx.AsyncBaseTransport, request: httpx.Request, leader: str | None) -> Response:
+async def send_to_leader(transport: httpx.AsyncBaseTransport, request: httpx.Request, leader: str | None) -> Response:
     """Send the request, and convert the leader's response to a Quart response.
 
     Raises NotLeader if nothing was sent, and OutcomeUnknown if the request may have been sent.
     """
     server = f"the leader '{leader}' at {request.url.scheme}://{request.url.netloc.decode()}"
     try:
-        leader_response = await wire.handle_async_request(request)
+        leader_response = await transport.handle_async_request(request)
         try:
             body = b"".join([chunk async for chunk in leader_response.aiter_raw()])
         finally:
             with trio.move_on_after(1, shield=True):
                 await leader_response.aclose()
     except httpx.HTTPError as error:
-        reason = _WORDS.get(type(error)) or _reason(error)
-        if isinstance(error, _NOT_SENT):
+        reason = _ERROR_DESCRIPTIONS.get(type(error)) or _describe_root_cause(error)
+        if isinstance(error, _ERRORS_BEFORE_SENDING):
             raise NotLeader(
                 f"{server} can't be reached: {reason}. Check that the leader is running and that this node can "
                 "connect to it",
                 leader,
             ) from error
-        raise OutcomeUnknown(f"{server} did not respond ({reason}). {_MAYBE_DONE}") from error
+        raise OutcomeUnknown(f"{server} did not respond ({reason}). {_OUTCOME_UNKNOWN_ADVICE}") from error
     connection_headers = leader_response.headers.get_list("Connection")
     items = leader_response.headers.multi_items()
     headers = Headers(
-        [(name, value) for name, value in items if not _dropped(name, _NOT_BROUGHT_BACK, connection_headers)]
+        [
+            (name, value)
+            for name, value in items
+            if not _should_drop_header(name, _DROPPED_RESPONSE_HEADERS, connection_headers)
+        ]
     )
     response = Response(body, leader_response.status_code)
     response.headers = headers
@@ -464,17 +520,19 @@ async def exchange(wire: httpx.AsyncBaseTransport, request: httpx.Request, leade
     return response
 
 
-def _dropped(name: str, dropped: frozenset[str], connection: Iterable[str]) -> bool:
+def _should_drop_header(name: str, dropped_names: frozenset[str], connection_headers: Iterable[str]) -> bool:
     name = name.lower()
-    if name in dropped or (name.startswith(PREFIX.lower()) and dropped is _NOT_PASSED_ON):
+    if name in dropped_names or (
+        name.startswith(INTERNAL_HEADER_PREFIX.lower()) and dropped_names is _DROPPED_REQUEST_HEADERS
+    ):
         return True
-    return any(name == option.strip().lower() for line in connection for option in line.split(","))
+    return any(name == option.strip().lower() for line in connection_headers for option in line.split(","))
 
 
-def _reason(error: BaseException) -> str:
+def _describe_root_cause(error: BaseException) -> str:
     """Return the text of the innermost cause that has a text, because the wrapping libraries drop it."""
-    *_, cause = (cause for cause in causes(error) if str(cause) or cause is error)
+    *_, cause = (cause for cause in iter_error_chain(error) if str(cause) or cause is error)
     if isinstance(cause, ssl.SSLCertVerificationError):
-        remedy = f"{_TRUST}. {runbook()['encryption'].advice}"
+        remedy = f"{_TRUST_ADVICE}. {load_runbook_entries()['encryption'].advice}"
         return f"certificate verify failed: {cause.verify_message.rstrip('.')}. {remedy}"
     return str(cause) or type(cause).__name__

@@ -16,29 +16,47 @@ from msgspec import Meta, convert
 from quart import Blueprint, Response, send_from_directory
 from werkzeug.exceptions import NotFound as NoFile
 
-from acme_manager.api.auth import require_any_token, require_token, sends_token
-from acme_manager.api.bodies import read_body
-from acme_manager.api.forward import on_leader
-from acme_manager.api.listing import OneCertificate
-from acme_manager.api.openapi import WRITE, File, Nothing, Text, describe
-from acme_manager.api.request import NO_ROOM, current_place, current_request, current_source, sender_of, services
-from acme_manager.api.responses import TRANSFER, answer, answer_list, filled
-from acme_manager.build import how_to_add
-from acme_manager.domain.audit import difference
+from acme_manager.api.auth import has_bearer_authorization, require_any_token, require_token
+from acme_manager.api.bodies import read_json_body
+from acme_manager.api.forward import runs_on_leader
+from acme_manager.api.listing import CertificateLookupQuery
+from acme_manager.api.openapi import WRITE_PROBLEMS, File, Nothing, Text, describe_route
+from acme_manager.api.request import (
+    OVER_CAPACITY_EXTENSION,
+    build_audit_sender_fields,
+    current_request,
+    current_services,
+    describe_client_address,
+    get_throttling_source,
+)
+from acme_manager.api.responses import (
+    TRANSFER_TIMEOUT_SECONDS,
+    build_struct_from_attributes,
+    json_response,
+    stream_json_list,
+)
+from acme_manager.build import format_install_command
+from acme_manager.domain.audit import describe_field_changes
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.discovery import Findings
-from acme_manager.domain.go_json import encode
-from acme_manager.domain.host_report import HostUse, Installed, Report, Served, check_host
+from acme_manager.domain.discovery import DiscoveryReport
+from acme_manager.domain.go_json import encode_go_json
+from acme_manager.domain.host_report import (
+    AgentHostReport,
+    HostDeploymentStatus,
+    InstalledCertificate,
+    ServedCertificateProbe,
+    validate_host_name,
+)
 from acme_manager.domain.invitation_code import InvitationCode
-from acme_manager.domain.keys import key_type_for
+from acme_manager.domain.keys import encryption_to_key_type
 from acme_manager.domain.request import HostParams
-from acme_manager.domain.service_snippets import entry_of
-from acme_manager.domain.times import from_milliseconds
+from acme_manager.domain.service_snippets import build_agent_config_entry
+from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.token import Scope, Token
-from acme_manager.errors import Busy, InvalidRequest, NotFound, RateLimited, Unavailable
+from acme_manager.errors import InvalidRequest, NodeBusy, NotFound, RateLimited, Unavailable
 from acme_manager.services.access.invitations import Invitation
-from acme_manager.services.access.tokens import facts_of
-from acme_manager.services.activity.host_reports import HOSTS, HostReport
+from acme_manager.services.access.tokens import get_token_audit_fields
+from acme_manager.services.activity.host_reports import HOSTS_WORKER, HostReport
 
 routes = Blueprint("reports", __name__, url_prefix="/api/v1/certificate")
 invitation_routes = Blueprint("invitations", __name__, url_prefix="/api/v1/invitation")
@@ -47,11 +65,11 @@ discovery_routes = Blueprint("discovery", __name__, url_prefix="/api/v1/discover
 # Agents use this older path, because servers of earlier releases have no other.
 finding_routes = Blueprint("findings", __name__, url_prefix="/api/v1/findings")
 
-_WAIT = "25"
-_LONGEST = 300
+_DEFAULT_WAIT_SECONDS = "25"
+_MAX_WAIT_SECONDS = 300
 package_routes = Blueprint("packages", __name__, url_prefix="/install/packages")
 
-_PART = 64 * 1024
+_READ_CHUNK_BYTES = 64 * 1024
 
 
 class EventsQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,7 +85,7 @@ class EventsQuery(msgspec.Struct, frozen=True, kw_only=True):
     ] = []
 
 
-class ChangedCertificate(msgspec.Struct, frozen=True, kw_only=True):
+class ChangedCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The current version of a certificate. `updated_at` is in Unix milliseconds."""
 
     issuer: str
@@ -77,7 +95,7 @@ class ChangedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     updated_at: int
 
 
-class EventsAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class CertificateEventsResponse(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the owner's certificates have changed since the caller's `digest`; if so, all current certificates.
 
     Send `digest` with the next request. To compute it yourself, take the first 16 bytes of the SHA-256 of `key NUL
@@ -91,10 +109,10 @@ class EventsAnswer(msgspec.Struct, frozen=True, kw_only=True):
     digest: str
     changed: bool
     redeliver: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
-    certificates: list[ChangedCertificate]
+    certificates: list[ChangedCertificateResponse]
 
 
-class HostAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class HostDeploymentResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The deployment status of a certificate on one host, as reported by the host's agent.
 
     Times are in RFC 3339. `reported_at` uses the server's clock.
@@ -113,20 +131,20 @@ class HostAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     fingerprint: str
     serial: str
     current: bool
-    use: HostUse
+    use: HostDeploymentStatus
     installed_at: str
     check: str
     listed: bool
-    served: Served | msgspec.UnsetType = msgspec.UNSET
+    served: ServedCertificateProbe | msgspec.UnsetType = msgspec.UNSET
     unseen: str = ""
 
 
-HostsAnswer = list[HostAnswer]
+HostDeploymentListResponse = list[HostDeploymentResponse]
 
 
 @routes.post("/report")
-@describe({204: Nothing}, body=Report, problems=(*WRITE, 500))
-@on_leader()
+@describe_route({204: Nothing}, body=AgentHostReport, problems=(*WRITE_PROBLEMS, 500))
+@runs_on_leader()
 async def take_report() -> Response:
     """Report the certificates that are deployed on a host.
 
@@ -139,17 +157,19 @@ async def take_report() -> Response:
     its report is considered stale, and can be dropped to make room for other hosts.
     """
     caller = require_token()
-    report = await read_body(Report)
+    report = await read_json_body(AgentHostReport)
     is_visible = (
-        partial(services().hosts.covers, caller.read_access, caller.username) if caller.read_access.limited else None
+        partial(current_services().hosts.can_view_installed_certificate, caller.read_access, caller.username)
+        if caller.read_access.is_restricted
+        else None
     )
-    services().reports.take(caller.username, report, sees=is_visible, sender=caller.id)
+    current_services().reports.accept_report(caller.username, report, can_see=is_visible, sender=caller.id)
     return Response(b"", 204)
 
 
 @discovery_routes.post("")
-@describe({204: Nothing}, body=Findings, problems=(*WRITE, 403, 409))
-@on_leader()
+@describe_route({204: Nothing}, body=DiscoveryReport, problems=(*WRITE_PROBLEMS, 403, 409))
+@runs_on_leader()
 async def submit_discovered_certificates() -> Response:
     """Submit discovered certificates.
 
@@ -165,8 +185,8 @@ async def submit_discovered_certificates() -> Response:
 
 
 @finding_routes.post("")
-@describe({204: Nothing}, body=Findings, problems=(*WRITE, 403, 409), deprecated=True)
-@on_leader()
+@describe_route({204: Nothing}, body=DiscoveryReport, problems=(*WRITE_PROBLEMS, 403, 409), deprecated=True)
+@runs_on_leader()
 async def take_findings() -> Response:
     """Submit discovered certificates under the old path.
 
@@ -177,13 +197,13 @@ async def take_findings() -> Response:
 
 async def _store_discovered_certificates() -> Response:
     caller = require_token(Scope.REPORT)
-    discovered = await read_body(Findings, strict=True)
-    await services().sightings.take(caller.username, discovered, reporter=caller.id)
+    discovered = await read_json_body(DiscoveryReport, strict=True)
+    await current_services().discovery.record_submission(caller.username, discovered, reporter=caller.id)
     return Response(b"", 204)
 
 
 @routes.get("/reports")
-@describe({200: HostsAnswer}, query=OneCertificate, problems=(400, 401, 403, 404, 503))
+@describe_route({200: HostDeploymentListResponse}, query=CertificateLookupQuery, problems=(400, 401, 403, 404, 503))
 async def list_hosts() -> Response:
     """List the hosts on which a certificate is deployed.
 
@@ -198,21 +218,32 @@ async def list_hosts() -> Response:
             "missing 'issuer' and 'domain', or 'name': specify the certificate with these query parameters",
             "domain" if issuer else "issuer",
         )
-    certificate = services().certificates.find(CertificateId(caller.username, issuer, domain, name), caller.read_access)
-    if not services().worker_runs.has_ended(HOSTS):  # agents delete certificates that no other host lists
+    certificate = current_services().certificates.get_metadata(
+        CertificateId(caller.username, issuer, domain, name), caller.read_access
+    )
+    if not current_services().worker_runs.has_finished_a_run(
+        HOSTS_WORKER
+    ):  # agents delete certificates that no other host lists
         raise Unavailable("the server is still loading the hosts' reports from storage: retry in a few seconds", 1.0)
-    return answer([_shown(certificate, host, installed) for host, installed in services().reports.of(certificate.id)])
+    return json_response(
+        [
+            _build_host_deployment_response(certificate, host, installed)
+            for host, installed in current_services().reports.hosts_with_certificate(certificate.id)
+        ]
+    )
 
 
-def _shown(certificate: Certificate, host: HostReport, installed: Installed) -> HostAnswer:
+def _build_host_deployment_response(
+    certificate: Certificate, host: HostReport, installed: InstalledCertificate
+) -> HostDeploymentResponse:
     served = None if installed.unseen else installed.served
-    return filled(
-        HostAnswer,
+    return build_struct_from_attributes(
+        HostDeploymentResponse,
         installed,
         host.report,
-        reported_at=from_milliseconds(host.reported(installed)),
+        reported_at=from_unix_milliseconds(host.last_reported_at(installed)),
         current=installed.fingerprint == certificate.fingerprint,
-        use=services().hosts.use(host, installed).use,
+        use=current_services().hosts.evaluate_deployment(host, installed).use,
         served=served and attrs.asdict(served),  # msgspec sorts the attributes of attrs values
     )
 
@@ -222,7 +253,7 @@ def _shown(certificate: Certificate, host: HostReport, installed: Installed) -> 
 
 
 @event_routes.get("")
-@describe({200: EventsAnswer}, query=EventsQuery, problems=(400, 401, 503))
+@describe_route({200: CertificateEventsResponse}, query=EventsQuery, problems=(400, 401, 503))
 async def wait_for_change() -> Response:
     """Wait for a change to the owner's certificates (long polling).
 
@@ -237,61 +268,63 @@ async def wait_for_change() -> Response:
     """
     request = current_request()
     caller = require_any_token()
-    wait_seconds = _seconds(request.args.get("wait") or _WAIT)
+    wait_seconds = _parse_wait_seconds(request.args.get("wait") or _DEFAULT_WAIT_SECONDS)
     previous_digest = request.args.get("digest", "")
     watched_keys = dict.fromkeys(f"{caller.username}/{name}" for name in request.args.getlist("certificate") if name)
     started_at = trio.current_time()
     try:
-        await services().changes.wait(caller, previous_digest, wait_seconds, watched_keys)
+        await current_services().changes.wait_for_digest_change(caller, previous_digest, wait_seconds, watched_keys)
     finally:
-        request.waited = trio.current_time() - started_at
+        request.long_poll_seconds = trio.current_time() - started_at
     access = require_any_token().read_access
     if not watched_keys:
-        await services().changes.prepare(access)
-    digest = services().changes.digest(access, watched_keys)
+        await current_services().changes.prepare_digest(access)
+    digest = current_services().changes.get_digest(access, watched_keys)
     changed = digest != previous_digest
-    certificates = services().changes.listing(access, watched_keys) if changed else ()
+    certificates = current_services().changes.list_visible_certificates(access, watched_keys) if changed else ()
     fields: dict[str, Any] = {"digest": digest, "changed": changed}
-    is_visible = partial(services().hosts.covers, access, caller.username)
-    redeliveries = services().reports.to_redeliver(caller.username, is_visible)
+    is_visible = partial(current_services().hosts.can_view_installed_certificate, access, caller.username)
+    redeliveries = current_services().reports.pending_redeliveries(caller.username, is_visible)
     if redeliveries:
         fields["redeliver"] = redeliveries
-    prefix = encode(fields).removesuffix(b"}") + b',"certificates":'
-    return answer_list(
-        (convert(certificate, ChangedCertificate, from_attributes=True) for certificate in certificates), prefix, b"}"
+    prefix = encode_go_json(fields).removesuffix(b"}") + b',"certificates":'
+    return stream_json_list(
+        (convert(certificate, ChangedCertificateResponse, from_attributes=True) for certificate in certificates),
+        prefix,
+        b"}",
     )
 
 
-def _seconds(text: str) -> float:
+def _parse_wait_seconds(text: str) -> float:
     with suppress(ValueError):
         seconds = float(text)
-        if 0 <= seconds <= _LONGEST:
+        if 0 <= seconds <= _MAX_WAIT_SECONDS:
             return seconds
-    raise InvalidRequest(f"'wait' must be a number of seconds from 0 to {_LONGEST}, not '{text[:40]}'", "wait")
+    raise InvalidRequest(f"'wait' must be a number of seconds from 0 to {_MAX_WAIT_SECONDS}, not '{text[:40]}'", "wait")
 
 
 @package_routes.get("/<path:name>")
-@describe({200: File}, security=(), problems=(404, 503))
+@describe_route({200: File}, security=(), problems=(404, 503))
 async def package(name: str) -> Response:
     """Download an agent package.
 
     Serves the files of the package repository for apt, dnf and zypper.
     """
-    if current_request().is_marked(NO_ROOM):
-        raise Busy("this node has too many open connections: retry in a few seconds, or use another node")
-    packages = services().agent_packages
+    if current_request().has_scope_extension(OVER_CAPACITY_EXTENSION):
+        raise NodeBusy("this node has too many open connections: retry in a few seconds, or use another node")
+    packages = current_services().agent_packages
     try:
         response = await send_from_directory(packages.folder, name, conditional=True)
     except NoFile:
         if packages.folder.is_dir():
             raise
-        raise NotFound(f"this server has no agent packages to offer: {how_to_add('agent')}") from None
-    response.response.buffer_size = _PART  # type: ignore[attr-defined]
-    response.timeout = TRANSFER
+        raise NotFound(f"this server has no agent packages to offer: {format_install_command('agent')}") from None
+    response.response.buffer_size = _READ_CHUNK_BYTES  # type: ignore[attr-defined]
+    response.timeout = TRANSFER_TIMEOUT_SECONDS
     return response
 
 
-class HostCodeAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class HostEnrollmentResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The certificate that an enrollment token is for, and the host's new API token.
 
     `names` are the certificate's names, `certificate` is its entry for `client-config.yml`, and `key_type` is its key
@@ -306,8 +339,8 @@ class HostCodeAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @invitation_routes.post("/<id>")
-@describe({200: Text}, security=(), problems=(404, 409, 429, 503))
-@on_leader("ring.join")
+@describe_route({200: Text}, security=(), problems=(404, 409, 429, 503))
+@runs_on_leader("ring.join")
 async def take_invitation(id: str) -> Response:
     """Redeem an invitation for a new cluster node.
 
@@ -315,14 +348,14 @@ async def take_invitation(id: str) -> Response:
     the new node. An invitation works once, and expires after one hour.
     """
     invitation = await find_invitation(id)
-    current_request().audited = invitation.node
-    sealed = await services().invitations.take(invitation, by=current_place())
+    current_request().audit_object = invitation.node
+    sealed = await current_services().invitations.redeem_invitation(invitation, by=describe_client_address())
     return Response(sealed, content_type="text/plain; charset=utf-8")
 
 
 @invitation_routes.post("/host")
-@describe({200: HostCodeAnswer}, body=HostParams, security=(), problems=(*WRITE, 404, 409, 429))
-@on_leader("host.join")
+@describe_route({200: HostEnrollmentResponse}, body=HostParams, security=(), problems=(*WRITE_PROBLEMS, 404, 409, 429))
+@runs_on_leader("host.join")
 async def admit_host() -> Response:
     """Enroll a host.
 
@@ -334,55 +367,59 @@ async def admit_host() -> Response:
     `token` in the response is empty. To report a failed setup, send the error message in `trouble`. The server then
     only records the error, and the enrollment token stays valid.
     """
-    params = await read_body(HostParams)
+    params = await read_json_body(HostParams)
     request = current_request()
-    codes = services().host_codes
-    existing_token = require_token() if sends_token() else None
-    invitation = await find_invitation(InvitationCode.read(params.code).host_id)
-    certificate = codes.certificate(invitation)
+    codes = current_services().host_codes
+    existing_token = require_token() if has_bearer_authorization() else None
+    invitation = await find_invitation(InvitationCode.parse(params.code).host_id)
+    certificate = codes.get_invited_certificate(invitation)
     bearer = ""
     if params.host:
-        check_host(params.host)
-        request.audited = f"{certificate.owner}/{params.host}"
+        validate_host_name(params.host)
+        request.audit_object = f"{certificate.owner}/{params.host}"
     if params.host and params.trouble:
-        request.failure = await codes.note_trouble(invitation, params.host, params.trouble)
+        request.failure = await codes.record_enrollment_error(invitation, params.host, params.trouble)
     elif params.host:
-        token, bearer = await codes.admit(invitation, params.host, existing_token, by=current_place())
-        before = {"token": existing_token.id, **facts_of(existing_token)} if existing_token else None
-        request.changed = difference(before, {"token": token.id, **facts_of(token)})
+        token, bearer = await codes.enroll_host(invitation, params.host, existing_token, by=describe_client_address())
+        before = {"token": existing_token.id, **get_token_audit_fields(existing_token)} if existing_token else None
+        request.audit_detail = describe_field_changes(before, {"token": token.id, **get_token_audit_fields(token)})
         if bearer:
             _audit_host_token(token, invitation)
     else:
-        request.action = None
+        request.audit_action = None
     names = [str(identifier) for identifier in certificate.identifiers]
-    entry = entry_of(certificate)
-    key_type = key_type_for(certificate.encryption)
-    return answer(filled(HostCodeAnswer, certificate, names=names, certificate=entry, token=bearer, key_type=key_type))
+    entry = build_agent_config_entry(certificate)
+    key_type = encryption_to_key_type(certificate.encryption)
+    return json_response(
+        build_struct_from_attributes(
+            HostEnrollmentResponse, certificate, names=names, certificate=entry, token=bearer, key_type=key_type
+        )
+    )
 
 
 def _audit_host_token(token: Token, invitation: Invitation) -> None:
     """Record a host's new token in the audit log, attributed to the creator of the install command."""
     if not invitation.actor:  # an earlier release created the command
         return
-    sender = sender_of(current_request(), services().cluster)
+    sender = build_audit_sender_fields(current_request(), current_services().cluster)
     sender |= {"actor": invitation.actor, "purpose": invitation.actor_purpose}
-    detail = difference(None, facts_of(token))
-    services().audit.note(
+    detail = describe_field_changes(None, get_token_audit_fields(token))
+    current_services().audit.record_action(
         action="token.create", object=token.id, owner=token.username, detail=detail, status=201, **sender
     )
 
 
-async def find_invitation(id: str) -> Invitation:
+async def find_invitation(invitation_id: str) -> Invitation:
     """Return an invitation. Raises NotFound, RateLimited after too many wrong codes, and storage errors.
 
     A repeated wrong code counts once: hundreds of hosts behind one address may be made from an image that contains it.
     """
-    invitations = services().invitations
-    source = current_source()
+    invitations = current_services().invitations
+    source = get_throttling_source()
     now = trio.current_time()
-    is_repeated = invitations.missing.get(id)
+    is_repeated = invitations.missing_ids.get(invitation_id)
     if not is_repeated:
-        wait_seconds = invitations.wrong.wait(*source, now)
+        wait_seconds = invitations.failed_lookups.compute_wait_seconds(*source, now)
         if wait_seconds > 0:
             raise RateLimited(
                 "too many invalid enrollment tokens or invitation codes were sent from your IP address: check the "
@@ -390,8 +427,8 @@ async def find_invitation(id: str) -> Invitation:
                 wait_seconds,
             )
     try:
-        return await invitations.find(id)
+        return await invitations.get_invitation(invitation_id)
     except NotFound:
         if not is_repeated:
-            invitations.wrong.failed(*source, now)
+            invitations.failed_lookups.record_failed_attempt(*source, now)
         raise

@@ -9,27 +9,33 @@ from typing import Literal
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.auth import for_administrators, require_caller, require_scope
-from acme_manager.api.bodies import read_body
-from acme_manager.api.forward import on_leader
-from acme_manager.api.openapi import API_KEY, BEARER, WRITE, describe
-from acme_manager.api.request import current_request, services
-from acme_manager.api.responses import answer
-from acme_manager.api.tokens import revoke_noted
-from acme_manager.domain.bulk_operation import Operation
+from acme_manager.api.auth import describe_admin_route, require_scope, require_token_or_api_key
+from acme_manager.api.bodies import read_json_body
+from acme_manager.api.forward import runs_on_leader
+from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, WRITE_PROBLEMS, describe_route
+from acme_manager.api.request import current_request, current_services
+from acme_manager.api.responses import json_response
+from acme_manager.api.tokens import revoke_tokens_with_audit
+from acme_manager.domain.bulk_operation import BulkOperation
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.request import LockOutParams, Reason, ReplaceKeyParams, listed, parse_reason
+from acme_manager.domain.request import (
+    LockOutParams,
+    ReplaceKeyParams,
+    RevocationReason,
+    format_truncated_name_list,
+    parse_revocation_reason,
+)
 from acme_manager.domain.token import Scope
 from acme_manager.errors import Conflict, InvalidRequest
 from acme_manager.services.access.host_access import LockOutPlan
-from acme_manager.services.bulk_operations.preview import Reader, check_ending
+from acme_manager.services.bulk_operations.preview import KeyReaderToken, check_tokens_to_revoke
 
 routes = Blueprint("emergencies", __name__, url_prefix="/api/v1")
 
-_NOT_FINAL = frozenset({Reason.certificateHold, Reason.removeFromCRL})
+_NON_PERMANENT_REASONS = frozenset({RevocationReason.certificateHold, RevocationReason.removeFromCRL})
 
 
-class ReplaceKeyAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class KeyReplacementResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A key replacement that has started.
 
     - `operation`: the ID of the bulk operation that replaces the key.
@@ -41,7 +47,7 @@ class ReplaceKeyAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     operation: str
     old_serial: str
     key_generated_by: Literal["server", "host", "acme_client"]
-    readers: list[Reader] = []
+    readers: list[KeyReaderToken] = []
 
 
 class LockedOutToken(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,7 +71,7 @@ class LockedOutCertificate(msgspec.Struct, frozen=True, kw_only=True):
     shared_with: list[str]
 
 
-class LockOutAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class HostLockOutResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The tokens and certificates that the lock-out of a host revokes.
 
     `operations` are the IDs of the bulk operations that revoke the certificates.
@@ -77,10 +83,13 @@ class LockOutAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @routes.post("/certificate/replace-key")
-@describe(
-    {202: ReplaceKeyAnswer}, body=ReplaceKeyParams, security=(BEARER, API_KEY), problems=(*WRITE, 403, 404, 409, 429)
+@describe_route(
+    {202: KeyReplacementResponse},
+    body=ReplaceKeyParams,
+    security=(BEARER_SCHEME, API_KEY_SCHEME),
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 429),
 )
-@on_leader("certificate.replace_key")
+@runs_on_leader("certificate.replace_key")
 async def replace_key() -> Response:
     """Replace the private key of a certificate.
 
@@ -89,14 +98,14 @@ async def replace_key() -> Response:
     but with a token, each certificate's key can be replaced at most five times a day. Requires the scope `update`, or
     the admin API key.
     """
-    caller = require_caller()
-    params = await read_body(ReplaceKeyParams, strict=True)
+    caller = require_token_or_api_key()
+    params = await read_json_body(ReplaceKeyParams, strict=True)
     if caller is None and not params.owner:
         raise InvalidRequest(
             "missing 'owner': with the admin API key, set 'owner' to the owner of the certificate", "owner"
         )
-    id = params.id_for(caller.username if caller else params.owner)
-    current_request().audited = id.key
+    id = params.to_certificate_id(caller.username if caller else params.owner)
+    current_request().audit_object = id.key
     if caller is not None:
         require_scope(caller, Scope.UPDATE)
         if params.end_tokens or params.owner not in {"", caller.username}:
@@ -104,22 +113,24 @@ async def replace_key() -> Response:
             raise InvalidRequest(
                 f"'{field}' requires the admin API key: remove the field, or authenticate with X-API-Key", field
             )
-    certificate = services().certificates.present(id, caller)
-    reason = revocation_reason(params.reason)
-    operation = await start_key_replacement(certificate, reason, params.end_tokens, limited=caller is not None)
-    readers = await services().emergencies.readers(certificate) if caller is None else ()
-    body = ReplaceKeyAnswer(
+    certificate = current_services().certificates.get_for_change(id, caller)
+    reason = parse_permanent_revocation_reason(params.reason)
+    operation = await start_key_replacement(certificate, reason, params.end_tokens, is_rate_limited=caller is not None)
+    readers = await current_services().emergencies.list_tokens_reading_new_key(certificate) if caller is None else ()
+    body = KeyReplacementResponse(
         operation=operation.id,
         old_serial=certificate.serial,
-        key_generated_by=key_generator(certificate),
-        readers=[Reader.of(token) for token in readers],
+        key_generated_by=determine_who_generates_key(certificate),
+        readers=[KeyReaderToken.from_token(token) for token in readers],
     )
-    return answer(body, 202)
+    return json_response(body, 202)
 
 
 @routes.post("/hosts/lock-out")
-@on_leader("host.lock_out")
-@for_administrators({200: LockOutAnswer, 202: LockOutAnswer}, body=LockOutParams, problems=(*WRITE, 403, 404, 409))
+@runs_on_leader("host.lock_out")
+@describe_admin_route(
+    {200: HostLockOutResponse, 202: HostLockOutResponse}, body=LockOutParams, problems=(*WRITE_PROBLEMS, 403, 404, 409)
+)
 async def lock_out_host() -> Response:
     """Lock out a compromised host.
 
@@ -127,34 +138,35 @@ async def lock_out_host() -> Response:
     one of these tokens, the response is 409 unless `revoke_shared_tokens` is true. With `preview`, nothing is changed,
     and the response lists the tokens and certificates that would be revoked.
     """
-    params = await read_body(LockOutParams, strict=True)
+    params = await read_json_body(LockOutParams, strict=True)
     request = current_request()
-    request.audited = f"{params.owner}/{params.host}"
-    reason = revocation_reason(params.reason)
-    plan = services().host_access.lock_out_plan(params.owner, params.host)
+    request.audit_object = f"{params.owner}/{params.host}"
+    reason = parse_permanent_revocation_reason(params.reason)
+    plan = current_services().host_access.plan_lock_out(params.owner, params.host)
     if params.preview:
-        request.action = None
-        return answer(_lock_out_answer(plan, ()))
+        request.audit_action = None
+        return json_response(_build_lock_out_response(plan, ()))
     if plan.hosts_sharing_tokens and not params.revoke_shared_tokens:
         raise Conflict(
-            f"nothing was revoked: '{params.host}' shares its token with {listed(plan.hosts_sharing_tokens)}, which "
-            "would lose access too. Send 'revoke_shared_tokens': true to revoke the token anyway, then give a new "
-            "token to the other hosts that used it"
+            f"nothing was revoked: '{params.host}' shares its token with "
+            f"{format_truncated_name_list(plan.hosts_sharing_tokens)}, which would lose access too. Send "
+            "'revoke_shared_tokens': true to revoke the token anyway, then give a new token to the other hosts that "
+            "used it"
         )
-    return answer(_lock_out_answer(plan, await lock_out(plan, reason)), 202)
+    return json_response(_build_lock_out_response(plan, await execute_host_lock_out(plan, reason)), 202)
 
 
-def revocation_reason(text: str) -> Reason:
+def parse_permanent_revocation_reason(text: str) -> RevocationReason:
     """Parse the reason of a permanent revocation. Raises InvalidRequest."""
-    reason = parse_reason(text)
-    if reason is None or reason in _NOT_FINAL:
+    reason = parse_revocation_reason(text)
+    if reason is None or reason in _NON_PERMANENT_REASONS:
         raise InvalidRequest(
             "'reason' must be a permanent revocation reason, such as keyCompromise or superseded", "reason"
         )
     return reason
 
 
-def key_generator(certificate: Certificate) -> Literal["server", "host", "acme_client"]:
+def determine_who_generates_key(certificate: Certificate) -> Literal["server", "host", "acme_client"]:
     """Return who generates the key of a certificate."""
     if certificate.acme_account:
         return "acme_client"
@@ -162,54 +174,56 @@ def key_generator(certificate: Certificate) -> Literal["server", "host", "acme_c
 
 
 async def start_key_replacement(
-    certificate: Certificate, reason: Reason, end_tokens: Collection[str], *, limited: bool
-) -> Operation:
+    certificate: Certificate, reason: RevocationReason, end_tokens: Collection[str], *, is_rate_limited: bool
+) -> BulkOperation:
     """Revoke the tokens with the IDs in `end_tokens`, start replacing the key, and record both for the audit log.
 
     Raises InvalidRequest for a token that can't read the key, and the errors of `replace_keys`.
     """
     request = current_request()
-    emergencies = services().emergencies
-    readers = await emergencies.readers(certificate) if end_tokens else ()
-    check_ending(end_tokens, readers)
-    revoke_tokens = partial(revoke_noted, [token for token in readers if token.id in end_tokens])
-    operation = await emergencies.replace_keys([certificate], reason, request.who, limited=limited, first=revoke_tokens)
+    emergencies = current_services().emergencies
+    readers = await emergencies.list_tokens_reading_new_key(certificate) if end_tokens else ()
+    check_tokens_to_revoke(end_tokens, readers)
+    revoke_tokens = partial(revoke_tokens_with_audit, [token for token in readers if token.id in end_tokens])
+    operation = await emergencies.replace_keys(
+        [certificate], reason, request.actor_display_name, enforce_limits=is_rate_limited, before_start=revoke_tokens
+    )
     request.owner = certificate.owner
-    request.changed = f"reason: {reason.name}; bulk operation {operation.id}"
+    request.audit_detail = f"reason: {reason.name}; bulk operation {operation.id}"
     return operation
 
 
-async def lock_out(plan: LockOutPlan, reason: Reason) -> Sequence[Operation]:
+async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> Sequence[BulkOperation]:
     """Revoke a host's tokens and certificates, record that for the audit log, and return the started operations.
 
     The tokens are revoked first: otherwise the agent would obtain a new certificate. The host's report is removed last,
     so that the same request can be repeated after a failure. Raises Conflict, NotLeader, StorageUnavailable.
     """
     request = current_request()
-    emergencies = services().emergencies
+    emergencies = current_services().emergencies
     if not plan.report.senders and not plan.tokens:
         raise Conflict(
             f"the server does not know which token the host '{plan.report.report.host}' uses, because the host has "
             "not reported since the server was upgraded. Find out which token the agent on that host is configured "
             "with, and revoke that token on the Tokens page. Then revoke the host's certificates"
         )
-    await revoke_noted([used.token for used in plan.tokens], dismiss_hosts=False)
-    revoked = [used.certificate for used in plan.certificates if not used.is_replaced]
-    replaced = [used.certificate for used in plan.certificates if used.is_replaced]
+    await revoke_tokens_with_audit([used.token for used in plan.tokens], dismiss_hosts=False)
+    revoked = [used.certificate for used in plan.certificates if not used.needs_key_replacement]
+    replaced = [used.certificate for used in plan.certificates if used.needs_key_replacement]
     operations = []
     if revoked:
-        operations.append(await emergencies.revoke(revoked, reason, request.who))
+        operations.append(await emergencies.revoke_certificates(revoked, reason, request.actor_display_name))
     if replaced:
-        operations.append(await emergencies.replace_keys(replaced, reason, request.who))
-    await services().host_records.dismiss([plan.report])
-    tokens = listed(used.token.id for used in plan.tokens) or "none"
-    certificates = listed(used.certificate.key for used in plan.certificates) or "none"
+        operations.append(await emergencies.replace_keys(replaced, reason, request.actor_display_name))
+    await current_services().host_records.remove_hosts([plan.report])
+    tokens = format_truncated_name_list(used.token.id for used in plan.tokens) or "none"
+    certificates = format_truncated_name_list(used.certificate.key for used in plan.certificates) or "none"
     request.owner = plan.report.owner
-    request.changed = f"reason: {reason.name}; tokens: {tokens}; certificates: {certificates}"
+    request.audit_detail = f"reason: {reason.name}; tokens: {tokens}; certificates: {certificates}"
     return operations
 
 
-def _lock_out_answer(plan: LockOutPlan, operations: Sequence[Operation]) -> LockOutAnswer:
+def _build_lock_out_response(plan: LockOutPlan, operations: Sequence[BulkOperation]) -> HostLockOutResponse:
     tokens = [
         LockedOutToken(id=used.token.id, purpose=used.token.purpose, shared_with=list(used.shared_with))
         for used in plan.tokens
@@ -218,11 +232,11 @@ def _lock_out_answer(plan: LockOutPlan, operations: Sequence[Operation]) -> Lock
         LockedOutCertificate(
             key=used.certificate.key,
             serial=used.certificate.serial,
-            action="replace" if used.is_replaced else "revoke",
+            action="replace" if used.needs_key_replacement else "revoke",
             shared_with=list(used.shared_with),
         )
         for used in plan.certificates
     ]
-    return LockOutAnswer(
+    return HostLockOutResponse(
         tokens=tokens, certificates=certificates, operations=[operation.id for operation in operations]
     )

@@ -13,37 +13,37 @@ import msgspec
 from msgspec import Meta
 from werkzeug.datastructures import MultiDict
 
-from acme_manager.api.request import services
-from acme_manager.config.readers import truth
-from acme_manager.domain.access import Access, compared_name
-from acme_manager.domain.certificate import Certificate, CertificateId, Use, used_in
-from acme_manager.domain.go_json import Line
-from acme_manager.domain.labels import has_labels, parse_labels, wanted_labels
-from acme_manager.domain.names import as_stored, bare_name, searchable
-from acme_manager.domain.search import words_in
-from acme_manager.domain.times import parse_time
+from acme_manager.api.request import current_services
+from acme_manager.config.readers import read_boolean
+from acme_manager.domain.access import CertificateAccessFilter, normalize_primary_name
+from acme_manager.domain.certificate import Certificate, CertificateId, FieldUsage, list_fields_with_usage
+from acme_manager.domain.go_json import JsonFragments
+from acme_manager.domain.labels import matches_label_filter, parse_label_filter, parse_labels
+from acme_manager.domain.names import clean_pasted_name, normalize_for_search, normalize_name
+from acme_manager.domain.search import parse_search_terms
+from acme_manager.domain.times import parse_go_time
 from acme_manager.errors import CertificateNotFound, InvalidRequest
 from acme_manager.services.certificate_store.versions import CertificateVersion
-from acme_manager.services.certificates.actions import Certificates
-from acme_manager.util.concurrency import aside
+from acme_manager.services.certificates.actions import CertificateService
+from acme_manager.util.concurrency import run_in_thread_if
 
-SORTABLE = used_in(Use.API_SORT)
-_SEARCHED = used_in(Use.API_SEARCH)
-_MOST_WITH_VERSIONS = 100
-_MANY = 2000  # longer lists are filtered and sorted in a thread
-_TIMES = ("expires", "renewal_date")
+SORTABLE_FIELDS = list_fields_with_usage(FieldUsage.API_SORT)
+_SEARCHED_FIELDS = list_fields_with_usage(FieldUsage.API_SEARCH)
+_MAX_CERTIFICATES_WITH_VERSIONS = 100
+_THREAD_THRESHOLD_CERTIFICATES = 2000  # longer lists are filtered and sorted in a thread
+_TIME_FIELDS = ("expires", "renewal_date")
 # For each sort field whose value a change moves (mostly towards the end): the field with the time of that change.
-_CHANGED = dict.fromkeys((*_TIMES, "renewal_count"), "issued_at") | {"updated_at": "updated_at"}
+_CHANGE_TIME_FIELDS = dict.fromkeys((*_TIME_FIELDS, "renewal_count"), "issued_at") | {"updated_at": "updated_at"}
 
 
-class TimeSpan(msgspec.Struct, frozen=True, kw_only=True):
+class TimeWindowResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A time window: `start` and `end`, in RFC 3339."""
 
     start: str
     end: str
 
 
-class Suggested(TimeSpan, frozen=True, kw_only=True):
+class AriWindowResponse(TimeWindowResponse, frozen=True, kw_only=True):
     """The renewal window that the CA suggests for a certificate (ARI, RFC 9773).
 
     `explanation` is the URL of the CA's page about the reason. `ask_again` is when the server will next query the CA.
@@ -53,11 +53,12 @@ class Suggested(TimeSpan, frozen=True, kw_only=True):
     ask_again: str = ""
 
 
-class RenewalAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class RenewalPlanResponse(msgspec.Struct, frozen=True, kw_only=True):
     """When and why a certificate will be renewed. Empty fields are omitted, and times are in RFC 3339.
 
     - `reason`: how the renewal time was chosen, as text.
-    - `code`: the same as a code: `window`, `share`, `stored`, `ari`, `ari_late`, `last_moment`, `retry`, `calendar`,
+    - `code`: the same as a code: `window`, `share`, `stored`, `ari`, `ari_late`, `latest_first_attempt`, `retry`,
+      `calendar`,
       `overridden`, `forced`, `held` (by a bulk operation), `no_issuer` or `unknown`.
     - `cause`: the category of the last failure.
     - `cure`: what resolves the failure: `time` (waiting), `another_ca`, or `person` (a manual fix).
@@ -69,8 +70,8 @@ class RenewalAnswer(msgspec.Struct, frozen=True, kw_only=True):
     code: str
     reason: str
     due: str = ""
-    window: TimeSpan | msgspec.UnsetType = msgspec.UNSET
-    ari: Suggested | msgspec.UnsetType = msgspec.UNSET
+    window: TimeWindowResponse | msgspec.UnsetType = msgspec.UNSET
+    ari: AriWindowResponse | msgspec.UnsetType = msgspec.UNSET
     new_key_wanted: bool = False
     failures: int = 0
     last_error: str = ""
@@ -92,35 +93,35 @@ class ListedCertificate(Certificate, frozen=True, kw_only=True):
     - `versions`: with `versions=true`, the latest stored versions and all valid versions, newest first.
     """
 
-    renewal: RenewalAnswer
+    renewal: RenewalPlanResponse
     key_disclosed: bool = False
     lookalikes: Sequence[str] = ()
     versions: Sequence[CertificateVersion] = ()
 
 
-MetadataAnswer = list[ListedCertificate]
+CertificateListResponse = list[ListedCertificate]
 
 
-class OriginalCertificate(ListedCertificate, frozen=True, kw_only=True):
+class CertificateWithEffectiveChallenges(ListedCertificate, frozen=True, kw_only=True):
     """The metadata of a certificate, with the challenge settings in effect: its own, or the issuer's defaults."""
 
     EffectiveDNSChallenge: str
     EffectiveHTTPChallenge: str
 
 
-OriginalCertificatesAnswer = list[OriginalCertificate]
+LegacyCertificateListResponse = list[CertificateWithEffectiveChallenges]
 
 
-_SORTS = {"enum": ["", *(f"{sign}{field}" for field in SORTABLE for sign in ("", "-"))]}
+_SORT_SCHEMA = {"enum": ["", *(f"{sign}{field}" for field in SORTABLE_FIELDS for sign in ("", "-"))]}
 
 
-_LARGEST = 999_999_999
+_MAX_INTEGER_PARAMETER = 999_999_999
 
 
 NameParameter = Annotated[str, Meta(description="The certificate's `name`, if it was requested with a name")]
 
 
-class OneCertificate(msgspec.Struct, frozen=True, kw_only=True):
+class CertificateLookupQuery(msgspec.Struct, frozen=True, kw_only=True):
     """The query string that identifies a certificate: `issuer` and `domain`, or `name`."""
 
     issuer: Annotated[str, Meta(description="The certificate's issuer, as named in the server's configuration")] = ""
@@ -128,7 +129,7 @@ class OneCertificate(msgspec.Struct, frozen=True, kw_only=True):
     name: NameParameter = ""
 
 
-class MetadataQuery(OneCertificate, frozen=True, kw_only=True):
+class CertificateListQuery(CertificateLookupQuery, frozen=True, kw_only=True):
     """The query string of GET `/api/v1/certificate/metadata`: filters, sort order and paging."""
 
     q: Annotated[
@@ -138,19 +139,22 @@ class MetadataQuery(OneCertificate, frozen=True, kw_only=True):
         list[str], Meta(description="Only certificates with this label (`key` or `key=value`); can be repeated")
     ] = []
     sort: Annotated[
-        str, Meta(description="The field to sort by; prefix it with `-` for descending order", extra_json_schema=_SORTS)
+        str,
+        Meta(
+            description="The field to sort by; prefix it with `-` for descending order", extra_json_schema=_SORT_SCHEMA
+        ),
     ] = ""
     limit: Annotated[
-        int, Meta(ge=0, le=_LARGEST, description="Maximum number of certificates per page; 0 means all")
+        int, Meta(ge=0, le=_MAX_INTEGER_PARAMETER, description="Maximum number of certificates per page; 0 means all")
     ] = 0
-    offset: Annotated[int, Meta(ge=0, le=_LARGEST, description="Number of certificates to skip")] = 0
+    offset: Annotated[int, Meta(ge=0, le=_MAX_INTEGER_PARAMETER, description="Number of certificates to skip")] = 0
     after: Annotated[
         str, Meta(description="The paging cursor from the `next` link in the previous response; overrides `offset`")
     ] = ""
     versions: Annotated[bool, Meta(description="Include each certificate's stored versions")] = False
 
 
-class Cursor(msgspec.Struct, frozen=True, array_like=True):
+class PagingCursor(msgspec.Struct, frozen=True, array_like=True):
     """The end of a page: the key of its last certificate, and that certificate's value of the sort field.
 
     `newest` is the time of the latest change when the first page was built. Certificates that changed later are left
@@ -162,7 +166,7 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True):
     newest: int = 0
 
 
-class ListingPage(NamedTuple):
+class CertificateListPage(NamedTuple):
     """The certificates of a page, the page's offset, and the number of matches. See PagingCursor for `newest`."""
 
     certificates: Sequence[Certificate]
@@ -171,69 +175,69 @@ class ListingPage(NamedTuple):
     newest: int = 0
 
 
-class Listing:
+class CertificateListRequest:
     """The parsed filters, sort order and paging of a request for the certificate list."""
 
     def __init__(self, args: MultiDict[str, str]) -> None:
         """Read the query string, ignoring unknown parameters. Raises InvalidRequest."""
         params = args.to_dict()  # a missing key is much cheaper in a plain dict
         sort = params.get("sort", "")
-        words = words_in(params.get("q", ""))
-        if sort and sort.removeprefix("-") not in SORTABLE:
-            message = f"'sort' must be one of {', '.join(SORTABLE)}, with a leading '-' for the reverse order"
+        words = parse_search_terms(params.get("q", ""))
+        if sort and sort.removeprefix("-") not in SORTABLE_FIELDS:
+            message = f"'sort' must be one of {', '.join(SORTABLE_FIELDS)}, with a leading '-' for the reverse order"
             raise InvalidRequest(message, "sort")
         self.issuer = params.get("issuer", "")
         self.domain = params.get("domain", "")
         self.name = params.get("name", "")
-        self.domain = bare_name(self.domain)
+        self.domain = clean_pasted_name(self.domain)
         self.q = params.get("q", "").casefold()
         self.serials = words[0] if len(words) == 1 else ()  # serial numbers that `q` may mean, in stored form
-        self.labels = wanted_labels(args.getlist("label"))
+        self.labels = parse_label_filter(args.getlist("label"))
         self.sort = sort.removeprefix("-")
         self.descending = sort.startswith("-")
-        self.limit = whole_number(params, "limit") or None
-        self.offset = whole_number(params, "offset")
+        self.limit = parse_integer_parameter(params, "limit") or None
+        self.offset = parse_integer_parameter(params, "offset")
         # The cursor takes precedence over `offset`, which shifts whenever a certificate is added or deleted.
-        self.after = _read_cursor(params["after"], self.sort) if params.get("after") else None
-        self.versions = is_set(params, "versions")
+        self.after = _parse_cursor(params["after"], self.sort) if params.get("after") else None
+        self.versions = parse_boolean_parameter(params, "versions")
 
-    async def select(self, known: Certificates, access: Access) -> ListingPage:
+    async def select_page(self, service: CertificateService, access: CertificateAccessFilter) -> CertificateListPage:
         """Return the requested page.
 
         Raises CertificateNotFound if a lookup by issuer and domain finds nothing, and InvalidRequest if versions are
         requested for too many certificates.
         """
-        await known.prepare(access)
+        await service.prepare_name_index(access)
         if self.issuer or self.domain or self.name or self.q or self.labels or self.sort or self.after:
-            matches = await self._find(known, access)
-            start = bisect_left(matches, True, key=self._follows) if self.after else self.offset
-            newest = self.after.newest if self.after else max(map(self._changed_at, matches), default=0)
-            page = ListingPage(matches[self._part(start)], start, len(matches), newest)
+            matches = await self._find_matching_certificates(service, access)
+            start = bisect_left(matches, True, key=self._is_after_cursor) if self.after else self.offset
+            newest = self.after.newest if self.after else max(map(self._get_change_time, matches), default=0)
+            page = CertificateListPage(matches[self._make_page_slice(start)], start, len(matches), newest)
         else:
-            certificates, total = known.page(access, self._part(self.offset))
-            page = ListingPage(certificates, self.offset, total)
-        if self.versions and len(page.certificates) > _MOST_WITH_VERSIONS:
+            certificates, total = service.list_page(access, self._make_page_slice(self.offset))
+            page = CertificateListPage(certificates, self.offset, total)
+        if self.versions and len(page.certificates) > _MAX_CERTIFICATES_WITH_VERSIONS:
             message = (
-                f"'versions=true' works for at most {_MOST_WITH_VERSIONS} certificates at a time: add "
-                f"'limit={_MOST_WITH_VERSIONS}' and fetch the list in pages"
+                f"'versions=true' works for at most {_MAX_CERTIFICATES_WITH_VERSIONS} certificates at a time: add "
+                f"'limit={_MAX_CERTIFICATES_WITH_VERSIONS}' and fetch the list in pages"
             )
             raise InvalidRequest(message, "limit")
         return page
 
-    def _part(self, start: int) -> slice:
+    def _make_page_slice(self, start: int) -> slice:
         return slice(start, None if self.limit is None else start + self.limit)
 
-    def _follows(self, certificate: Certificate) -> bool:
+    def _is_after_cursor(self, certificate: Certificate) -> bool:
         """Return whether a certificate comes after the end of the previous page."""
         assert self.after is not None
         if self.sort:
-            sort_value = self._sort_key(certificate)
-            cursor_value = self._comparable(self.after.value)
+            sort_value = self._get_sort_key(certificate)
+            cursor_value = self._to_sortable_value(self.after.value)
             if sort_value != cursor_value:
                 return bool(sort_value < cursor_value if self.descending else sort_value > cursor_value)
         return certificate.key > self.after.key
 
-    def links(self, path: str, args: MultiDict[str, str], page: ListingPage) -> str:
+    def format_link_header(self, path: str, args: MultiDict[str, str], page: CertificateListPage) -> str:
         """Return `Link` (RFC 8288) with the first, previous, next and last page; empty without a limit.
 
         The next page begins after the last certificate of this one, whatever is added or deleted in between.
@@ -245,7 +249,7 @@ class Listing:
             paging_by_relation["prev"] = {"offset": max(0, page.start - self.limit)}
         if page.certificates and page.start + self.limit < page.total:
             last = page.certificates[-1]
-            cursor = Cursor(last.key, getattr(last, self.sort) if self.sort else "", page.newest)
+            cursor = PagingCursor(last.key, getattr(last, self.sort) if self.sort else "", page.newest)
             after = msgspec.json.encode(cursor).decode()
             paging_by_relation["next"] = {"offset": page.start + self.limit, "after": after}
         paging_by_relation["last"] = {"offset": max(0, (page.total - 1) // self.limit * self.limit)}
@@ -255,82 +259,98 @@ class Listing:
             for relation, paging in paging_by_relation.items()
         )
 
-    async def _find(self, known: Certificates, access: Access) -> Sequence[Certificate]:
+    async def _find_matching_certificates(
+        self, service: CertificateService, access: CertificateAccessFilter
+    ) -> Sequence[Certificate]:
         key = ""
         is_lookup = self.issuer and self.domain
         if self.name or is_lookup:
-            key = known.locate(CertificateId(access.owner or "", self.issuer, self.domain, self.name)).key
-        certificates = list(known.list(access, key))
+            key = service.resolve_id(CertificateId(access.owner or "", self.issuer, self.domain, self.name)).key
+        certificates = list(service.list(access, key))
         if is_lookup and not certificates:
             raise CertificateNotFound(key)
         if is_lookup:
             return certificates
-        return await aside(len(certificates) > _MANY, self._narrowed, certificates)
+        return await run_in_thread_if(
+            len(certificates) > _THREAD_THRESHOLD_CERTIFICATES, self._filter_and_sort, certificates
+        )
 
-    def _narrowed(self, found: list[Certificate]) -> list[Certificate]:
+    def _filter_and_sort(self, certificates: list[Certificate]) -> list[Certificate]:
         for field in ("issuer", "name"):
             required_value = getattr(self, field)
             if required_value:
-                found = [certificate for certificate in found if getattr(certificate, field) == required_value]
+                certificates = [
+                    certificate for certificate in certificates if getattr(certificate, field) == required_value
+                ]
         if self.domain:
-            stored_domain = as_stored(self.domain)
-            found = [
+            stored_domain = normalize_name(self.domain)
+            certificates = [
                 certificate
-                for certificate in found
-                if certificate.domain == self.domain or compared_name(certificate) == stored_domain
+                for certificate in certificates
+                if certificate.domain == self.domain or normalize_primary_name(certificate) == stored_domain
             ]
         if self.q:
-            found = [certificate for certificate in found if self._found_in(certificate)]
+            certificates = [certificate for certificate in certificates if self._matches_search_text(certificate)]
         if self.labels:
-            found = [certificate for certificate in found if has_labels(_labels(certificate), self.labels)]
+            certificates = [
+                certificate
+                for certificate in certificates
+                if matches_label_filter(_parse_labels_or_empty(certificate), self.labels)
+            ]
         if self.after:
             newest = self.after.newest
-            found = [certificate for certificate in found if self._changed_at(certificate) <= newest]
+            certificates = [certificate for certificate in certificates if self._get_change_time(certificate) <= newest]
         if self.sort:
-            found.sort(key=self._sort_key, reverse=self.descending)
-        return found
+            certificates.sort(key=self._get_sort_key, reverse=self.descending)
+        return certificates
 
-    def _changed_at(self, certificate: Certificate) -> int:
-        return getattr(certificate, _CHANGED[self.sort]) if self.sort in _CHANGED else 0
+    def _get_change_time(self, certificate: Certificate) -> int:
+        return getattr(certificate, _CHANGE_TIME_FIELDS[self.sort]) if self.sort in _CHANGE_TIME_FIELDS else 0
 
-    def _found_in(self, certificate: Certificate) -> bool:
+    def _matches_search_text(self, certificate: Certificate) -> bool:
         return certificate.serial in self.serials or any(
-            self.q in searchable(getattr(certificate, field)) for field in _SEARCHED
+            self.q in normalize_for_search(getattr(certificate, field)) for field in _SEARCHED_FIELDS
         )
 
-    def _sort_key(self, certificate: Certificate) -> Any:
-        return self._comparable(getattr(certificate, self.sort))
+    def _get_sort_key(self, certificate: Certificate) -> Any:
+        return self._to_sortable_value(getattr(certificate, self.sort))
 
-    def _comparable(self, value: Any) -> Any:
-        return _instant(value) if self.sort in _TIMES else value
+    def _to_sortable_value(self, value: Any) -> Any:
+        return _parse_sortable_timestamp(value) if self.sort in _TIME_FIELDS else value
 
 
-def read_lines(certificates: Iterable[Certificate], access: Access) -> Iterator[Line]:
+def encode_certificate_metadata(
+    certificates: Iterable[Certificate], access: CertificateAccessFilter
+) -> Iterator[JsonFragments]:
     """Yield the metadata of each certificate as encoded JSON."""
-    return services().plans.lines(certificates, partial(services().certificates.marks, access=access))
+    return current_services().plans.encode_list_entries(
+        certificates, partial(current_services().certificates.get_warning_fields, access=access)
+    )
 
 
-def is_set(args: Mapping[str, str], name: str) -> bool:
+def parse_boolean_parameter(args: Mapping[str, str], name: str) -> bool:
     """Parse a boolean query parameter; `True`, `1` and `yes` are also accepted. Raises InvalidRequest."""
     try:
-        return truth(args.get(name) or False)
+        return read_boolean(args.get(name) or False)
     except ValueError:
         raise InvalidRequest(f"'{name}' must be true or false", name) from None
 
 
-def whole_number(args: Mapping[str, str], name: str, usual: int = 0, numbers: range = range(_LARGEST + 1)) -> int:
+def parse_integer_parameter(
+    args: Mapping[str, str], name: str, default: int = 0, allowed: range = range(_MAX_INTEGER_PARAMETER + 1)
+) -> int:
     """Parse an integer query parameter that must be in the range `allowed`. Raises InvalidRequest."""
-    text = args.get(name) or str(usual)
-    if not (text.isascii() and text.isdigit()) or len(text) > 10 or int(text) not in numbers:
-        message = f"'{name}' must be a whole number from {numbers[0]} to {numbers[-1]}, not '{text[:40]}'"
+    text = args.get(name) or str(default)
+    if not (text.isascii() and text.isdigit()) or len(text) > 10 or int(text) not in allowed:
+        message = f"'{name}' must be a whole number from {allowed[0]} to {allowed[-1]}, not '{text[:40]}'"
         raise InvalidRequest(message, name)
     return int(text)
 
 
-def _read_cursor(text: str, sort: str) -> Cursor:
+def _parse_cursor(text: str, sort: str) -> PagingCursor:
     """Parse a paging cursor. Raises InvalidRequest unless it comes from a list with the same type of sort field."""
     with suppress(msgspec.MsgspecError, UnicodeEncodeError):
-        cursor = msgspec.json.decode(text, type=Cursor)
+        cursor = msgspec.json.decode(text, type=PagingCursor)
         sample_value = getattr(Certificate(), sort) if sort else ""
         if type(cursor.value) is type(sample_value):
             return cursor
@@ -341,15 +361,15 @@ def _read_cursor(text: str, sort: str) -> Cursor:
     )
 
 
-def _labels(certificate: Certificate) -> Mapping[str, str]:
+def _parse_labels_or_empty(certificate: Certificate) -> Mapping[str, str]:
     try:
         return parse_labels(certificate.labels)
     except InvalidRequest:  # written by another program
         return {}
 
 
-def _instant(text: str) -> float:
+def _parse_sortable_timestamp(text: str) -> float:
     try:
-        return parse_time(text).timestamp()
+        return parse_go_time(text).timestamp()
     except ValueError:
         return float("-inf")

@@ -19,18 +19,96 @@ from quart import Quart
 from werkzeug.routing import Rule
 
 from acme_manager import __version__
-from acme_manager.api.problem_kinds import ALL_KINDS
+from acme_manager.api.problem_kinds import ALL_PROBLEM_KINDS
 from acme_manager.api.problems import ProblemDocument
 from acme_manager.domain.certificate import CertificateParams
-from acme_manager.domain.host_report import Report
+from acme_manager.domain.host_report import AgentHostReport
 from acme_manager.domain.request import OperationParams, RenewParams, TokenParams
-from acme_manager.domain.sizes import limits_of
+from acme_manager.domain.sizes import get_field_size_limits
 
-BEARER = "bearer"
-API_KEY = "apiKey"
-WRITE = (400, 401, 408, 413, 503, 504)  # error statuses of every write that runs on the leader
+BEARER_SCHEME = "bearer"
+API_KEY_SCHEME = "apiKey"
+WRITE_PROBLEMS = (400, 401, 408, 413, 503, 504)  # error statuses of every write that runs on the leader
 
-PUBLISHED_SCHEMA_NAMES: Mapping[str, str] = {}
+PUBLISHED_SCHEMA_NAMES: Mapping[str, str] = {
+    "AcmeKeyResponse": "AcmeKeyAnswer",
+    "AgentHostReport": "Report",
+    "ApprovalDecisionResponse": "DecisionAnswer",
+    "ApprovalResponse": "ApprovalAnswer",
+    "ApprovalStatus": "Status",
+    "AriWindowResponse": "Suggested",
+    "AuditChainBreakResponse": "AuditBreak",
+    "AuditPageResponse": "AuditAnswer",
+    "AuditVerificationResponse": "AuditVerdict",
+    "BulkChangeResult": "ChangedMany",
+    "BulkOperationFailureResponse": "FailureAnswer",
+    "BulkOperationKind": "OperationKind",
+    "BulkOperationPreviewResponse": "PreviewAnswer",
+    "BulkOperationResponse": "OperationAnswer",
+    "BulkOperationState": "OperationState",
+    "CertificateEventsResponse": "EventsAnswer",
+    "CertificateListQuery": "MetadataQuery",
+    "CertificateLookupQuery": "OneCertificate",
+    "CertificateNameQuery": "NameQuery",
+    "CertificateResponse": "CertificateAnswer",
+    "CertificateSelectorResponse": "SelectorAnswer",
+    "CertificateWithEffectiveChallenges": "OriginalCertificate",
+    "ChallengeTxtRecordResponse": "WrittenRecord",
+    "ChangedCertificateResponse": "ChangedCertificate",
+    "CleanupPreviewResponse": "CleanupAnswer",
+    "ClusterNodeListResponse": "RingAnswer",
+    "ClusterNodeResponse": "Shard",
+    "CreateCertificateQuery": "CreateQuery",
+    "DeleteCertificateByNameQuery": "NamedDeleteQuery",
+    "DeleteCertificateQuery": "DeleteQuery",
+    "DiscoveryReport": "Findings",
+    "DiscoveryReportItem": "Found",
+    "DrillResult": "Outcome",
+    "FieldParser": "Reader",
+    "HostDeploymentResponse": "HostAnswer",
+    "HostDeploymentStatus": "HostUse",
+    "HostEnrollmentResponse": "HostCodeAnswer",
+    "HostLockOutResponse": "LockOutAnswer",
+    "InstalledCertificate": "Installed",
+    "IssuerEstimateResponse": "IssuerPreviewAnswer",
+    "IssuerHealthResponse": "IssuerHealthAnswer",
+    "IssuerPauseResponse": "PauseAnswer",
+    "IssuerResponse": "IssuerAnswer",
+    "KeyReaderToken": "Reader",
+    "KeyReaderTokenResponse": "ReaderAnswer",
+    "KeyReplacementResponse": "ReplaceKeyAnswer",
+    "LeaderResponse": "LeaderAnswer",
+    "LegacyApprovalDecisionParams": "AnswerParams",
+    "LegacyApprovalResponse": "QuestionAnswer",
+    "MemberlistResponse": "MemberlistAnswer",
+    "NameServerProbeResponse": "SightAnswer",
+    "OrderAttemptResponse": "AttemptAnswer",
+    "OrderStepResponse": "StepAnswer",
+    "OutageForecastResponse": "ForecastAnswer",
+    "PendingAccountResponse": "PendingAccountAnswer",
+    "PluginResponse": "PluginAnswer",
+    "PluginRunResponse": "PluginRunAnswer",
+    "PreflightCheckResponse": "FindingAnswer",
+    "PreflightReportResponse": "CheckAnswer",
+    "PrivateCaRevokeParams": "RevokeParams",
+    "RateLimitBudgetResponse": "BudgetAnswer",
+    "RateLimitUsageResponse": "RateLimit",
+    "ReadinessResponse": "ReadyAnswer",
+    "RemoveNodeForm": "ForgetForm",
+    "RenewalPlanResponse": "RenewalAnswer",
+    "RestoreRevocationsResponse": "RestoreRevocationsAnswer",
+    "ResyncChangedKeys": "ChangedKeys",
+    "ResyncResponse": "ResyncAnswer",
+    "RootCertificateResponse": "RootAnswer",
+    "ServedCertificateProbe": "Served",
+    "TeamResponse": "TeamAnswer",
+    "TimeWindowResponse": "TimeSpan",
+    "TokenResponse": "TokenAnswer",
+    "TokenWithSecretResponse": "NewTokenAnswer",
+    "TrustBundle": "Trust",
+    "UnmanagedCertificate": "Foreign",
+    "WorkerRunResponse": "WorkerAnswer",
+}
 """The schema name of each class that is published under another name than its own, by class name.
 
 Generated clients name their types after the schemas, so a schema keeps its name when its class is renamed.
@@ -38,9 +116,13 @@ Generated clients name their types after the schemas, so a schema keeps its name
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _REFERENCE_PREFIX = "#/components/schemas/"
-_ATTRIBUTE = "acme_manager_operation"
-_SIZED = (CertificateParams, RenewParams, TokenParams, OperationParams)
-_REQUIRED = {CertificateParams: ["domain", "issuer"], TokenParams: ["username", "scope"], Report: ["host"]}
+_OPERATION_ATTRIBUTE = "acme_manager_operation"
+_SIZE_LIMITED_PARAMS = (CertificateParams, RenewParams, TokenParams, OperationParams)
+_REQUIRED_FIELDS = {
+    CertificateParams: ["domain", "issuer"],
+    TokenParams: ["username", "scope"],
+    AgentHostReport: ["host"],
+}
 _OLD_TEAM_FIELDS = ("guards", "agreed", "most_certificates", "orders_a_week")
 _DEPRECATED_FIELDS = {"TeamAnswer": _OLD_TEAM_FIELDS, "TeamParams": _OLD_TEAM_FIELDS}  # by the name of the schema
 _EXAMPLES = {  # without an example, Swagger UI fills in every field
@@ -53,11 +135,11 @@ _EXAMPLES = {  # without an example, Swagger UI fills in every field
         "domains": ["example.com", "*.example.com"],
     },
     OperationParams: {"issuers": ["letsencrypt"], "preview": True},
-    Report: {"host": "web1.example.com", "certificates": []},
+    AgentHostReport: {"host": "web1.example.com", "certificates": []},
 }
 
 
-class Plain(enum.Enum):
+class NonJsonMediaType(enum.Enum):
     """The media type of a response that is not JSON."""
 
     NOTHING = ""
@@ -67,10 +149,10 @@ class Plain(enum.Enum):
     FILE = "application/octet-stream"
 
 
-Nothing, Text, Csv, Lines, File = Plain
+Nothing, Text, Csv, Lines, File = NonJsonMediaType
 
 
-class describe:  # noqa: N801 used as a decorator
+class describe_route:  # noqa: N801 used as a decorator
     """A decorator that gives the OpenAPI document the details that a handler's signature lacks.
 
     A caller needs one of the schemes in `security`; if `security` is empty, the route is public. If a response has
@@ -79,66 +161,72 @@ class describe:  # noqa: N801 used as a decorator
 
     def __init__(
         self,
-        answers: Mapping[int, Any],
+        responses: Mapping[int, Any],
         *,
         problems: tuple[int, ...] = (),
-        security: str | tuple[str, ...] = BEARER,
+        security: str | tuple[str, ...] = BEARER_SCHEME,
         body: type[attrs.AttrsInstance] | None = None,
         form: type[msgspec.Struct] | None = None,
         query: type[msgspec.Struct] | None = None,
         deprecated: bool = False,
     ) -> None:
         self.deprecated = deprecated
-        self.answers = answers
+        self.responses = responses
         self.body = body
         self.form = form
         self.query = query
         self.security = (security,) if isinstance(security, str) else security
         statuses = set(problems)
-        if API_KEY in self.security:
+        if API_KEY_SCHEME in self.security:
             statuses.add(429)  # after too many wrong keys
         self.problems = sorted(statuses)
 
     def __call__(self, handler: _F) -> _F:
         """Attach this description to the handler."""
-        setattr(handler, _ATTRIBUTE, self)
+        setattr(handler, _OPERATION_ATTRIBUTE, self)
         return handler
 
     @property
-    def types(self) -> Iterable[Any]:
+    def schema_types(self) -> Iterable[Any]:
         """The request and response types that need a schema."""
-        shapes = [shape for alternatives in self.answers.values() for shape in _alternatives(alternatives)]
-        yield from (shape for shape in shapes if not isinstance(shape, Plain))
+        shapes = [shape for alternatives in self.responses.values() for shape in _list_alternative_types(alternatives)]
+        yield from (shape for shape in shapes if not isinstance(shape, NonJsonMediaType))
         yield from (shape for shape in (self.body, self.form, self.query) if shape is not None)
 
 
-def document(app: Quart) -> dict[str, Any]:
+def build_openapi_document(app: Quart) -> dict[str, Any]:
     """Return the OpenAPI document of every described route."""
     # A rule with defaults is only another URL for a route that has its own rule.
     routes = [(rule, app.view_functions[rule.endpoint]) for rule in app.url_map.iter_rules() if not rule.defaults]
-    described = [(rule, view, getattr(view, _ATTRIBUTE)) for rule, view in routes if hasattr(view, _ATTRIBUTE)]
-    types = [ProblemDocument, *(shape for _, _, operation in described for shape in operation.types)]
+    described = [
+        (rule, view, getattr(view, _OPERATION_ATTRIBUTE))
+        for rule, view in routes
+        if hasattr(view, _OPERATION_ATTRIBUTE)
+    ]
+    types = [ProblemDocument, *(shape for _, _, operation in described for shape in operation.schema_types)]
     # Schemas of equal types are equal, and there are no unhashable types (`list[…]` is hashable).
     unique_types = list(dict.fromkeys(types))
     schemas, components = _generate_schemas(unique_types)
-    for shape, required in _REQUIRED.items():
-        components.get(_schema_name(shape), {})["required"] = required
+    for shape, required in _REQUIRED_FIELDS.items():
+        components.get(_get_published_schema_name(shape), {})["required"] = required
     for shape, example in _EXAMPLES.items():
-        components.get(_schema_name(shape), {})["example"] = example
+        components.get(_get_published_schema_name(shape), {})["example"] = example
     _mark_deprecated_fields(components)
-    for shape in _SIZED:
-        _add_limits(shape, components.get(_schema_name(shape), {}).get("properties", {}))
+    for shape in _SIZE_LIMITED_PARAMS:
+        _add_size_limits(shape, components.get(_get_published_schema_name(shape), {}).get("properties", {}))
     for component in components.values():
         if "description" in component:  # Markdown takes the indentation of a docstring for code
             component["description"] = inspect.cleandoc(component["description"])
         if not component.get("required", True):  # 3.0 requires at least one name in it
             del component["required"]
-        _spell_null(component.get("properties", {}))
-    builder = _Builder(dict(zip(unique_types, schemas, strict=True)), components)
+        _convert_null_types_to_nullable(component.get("properties", {}))
+    builder = _OpenApiOperationBuilder(dict(zip(unique_types, schemas, strict=True)), components)
     paths: dict[str, Any] = {}
     for rule, view, operation in described:
         for method in sorted((rule.methods or set()) - {"HEAD", "OPTIONS"}):
-            paths.setdefault(pattern(rule.rule), {})[method.lower()] = builder.operation(rule, view, operation)
+            paths.setdefault(format_route_pattern(rule.rule), {})[method.lower()] = builder.build_operation(
+                rule, view, operation
+            )
     return {
         "openapi": "3.0.3",
         "info": {
@@ -153,32 +241,38 @@ def document(app: Quart) -> dict[str, Any]:
         "components": {
             "schemas": components,
             "securitySchemes": {
-                BEARER: {
+                BEARER_SCHEME: {
                     "type": "http",
                     "scheme": "bearer",
                     "description": (
                         "An API token: the `token` field that `POST /api/v1/token` returns (base64 of `id:secret`)"
                     ),
                 },
-                API_KEY: {"type": "apiKey", "in": "header", "name": "X-API-Key"},
+                API_KEY_SCHEME: {"type": "apiKey", "in": "header", "name": "X-API-Key"},
             },
         },
     }
 
 
 @functools.cache
-def pattern(rule: str) -> str:
+def format_route_pattern(rule: str) -> str:
     """Return the path of a route as documentation and metrics show it: `/api/v1/certificate/{name}`."""
     return re.sub(r"<(?:[^:<>]+:)?([^<>]+)>", r"{\1}", rule)
 
 
-class _Builder(msgspec.Struct, frozen=True):
+class _OpenApiOperationBuilder(msgspec.Struct, frozen=True):
     schemas: Mapping[Any, Any]
     components: Mapping[str, Any]
 
-    def operation(self, rule: Rule, view: Callable[..., Any], operation: describe) -> dict[str, Any]:
+    def build_operation(
+        self, rule: Rule, view: Callable[..., Any], route_description: describe_route
+    ) -> dict[str, Any]:
         summary, _, description = (inspect.getdoc(view) or "").partition("\n")
-        query_properties = self.components[_schema_name(operation.query)]["properties"] if operation.query else {}
+        query_properties = (
+            self.components[_get_published_schema_name(route_description.query)]["properties"]
+            if route_description.query
+            else {}
+        )
         path_parameter = {"in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
         document: dict[str, Any] = {
             "operationId": rule.endpoint.rpartition(".")[2],
@@ -187,15 +281,21 @@ class _Builder(msgspec.Struct, frozen=True):
             "description": description.strip(),
             "parameters": [
                 *({"name": name, **path_parameter} for name in sorted(rule.arguments)),
-                *(_parameter(name, **schema) for name, schema in query_properties.items()),
+                *(_build_query_parameter(name, **schema) for name, schema in query_properties.items()),
             ],
-            "responses": {str(status): self._answer(status, shape) for status, shape in operation.answers.items()}
-            | {str(status): self._problem(status) for status in operation.problems},
-            "security": [{scheme: []} for scheme in operation.security],
+            "responses": {
+                str(status): self._build_success_response(status, shape)
+                for status, shape in route_description.responses.items()
+            }
+            | {str(status): self._build_problem_response(status) for status in route_description.problems},
+            "security": [{scheme: []} for scheme in route_description.security],
         }
-        if operation.deprecated:
+        if route_description.deprecated:
             document["deprecated"] = True
-        body_types = {"application/json": operation.body, "application/x-www-form-urlencoded": operation.form}
+        body_types = {
+            "application/json": route_description.body,
+            "application/x-www-form-urlencoded": route_description.form,
+        }
         content = {
             media_type: {"schema": self.schemas[shape]} for media_type, shape in body_types.items() if shape is not None
         }
@@ -203,27 +303,34 @@ class _Builder(msgspec.Struct, frozen=True):
             document["requestBody"] = {"required": True, "content": content}
         return document
 
-    def _answer(self, status: int, shape: Any) -> dict[str, Any]:
-        response: dict[str, Any] = {"description": HTTPStatus(status).phrase, "headers": _headers("X-Request-ID")}
-        content = dict(self._content(alternative) for alternative in _alternatives(shape) if alternative is not Nothing)
+    def _build_success_response(self, status: int, shape: Any) -> dict[str, Any]:
+        response: dict[str, Any] = {
+            "description": HTTPStatus(status).phrase,
+            "headers": _build_header_schemas("X-Request-ID"),
+        }
+        content = dict(
+            self._build_content_entry(alternative)
+            for alternative in _list_alternative_types(shape)
+            if alternative is not Nothing
+        )
         return response | ({"content": content} if content else {})
 
-    def _content(self, shape: Any) -> tuple[str, Any]:
-        if isinstance(shape, Plain):
+    def _build_content_entry(self, shape: Any) -> tuple[str, Any]:
+        if isinstance(shape, NonJsonMediaType):
             return shape.value, {"schema": {"type": "string"}}
         return "application/json", {"schema": self.schemas[shape]}
 
-    def _problem(self, status: int) -> dict[str, Any]:
-        titles = [kind.title for kind in ALL_KINDS if kind.status == status]
+    def _build_problem_response(self, status: int) -> dict[str, Any]:
+        titles = [kind.title for kind in ALL_PROBLEM_KINDS if kind.status == status]
         extra_headers = {401: ("WWW-Authenticate",), 429: ("Retry-After",), 503: ("Retry-After",)}.get(status, ())
         return {
             "description": "; ".join(titles) or HTTPStatus(status).phrase,
-            "headers": _headers("X-Request-ID", *extra_headers),
+            "headers": _build_header_schemas("X-Request-ID", *extra_headers),
             "content": {"application/problem+json": {"schema": self.schemas[ProblemDocument]}},
         }
 
 
-def _schema_name(shape: type) -> str:
+def _get_published_schema_name(shape: type) -> str:
     """Return the name under which the schema of a class is published."""
     return PUBLISHED_SCHEMA_NAMES.get(shape.__name__, shape.__name__)
 
@@ -253,7 +360,7 @@ def _rename_references(schema: Any) -> None:
             _rename_references(part)
 
 
-def _parameter(name: str, description: str, **schema: Any) -> dict[str, Any]:
+def _build_query_parameter(name: str, description: str, **schema: Any) -> dict[str, Any]:
     return {"name": name, "in": "query", "description": description, "schema": schema}
 
 
@@ -263,9 +370,9 @@ def _mark_deprecated_fields(components: Mapping[str, Any]) -> None:
             components[schema_name]["properties"][field_name]["deprecated"] = True
 
 
-def _add_limits(shape: type[attrs.AttrsInstance], properties: dict[str, Any]) -> None:
+def _add_size_limits(params_class: type[attrs.AttrsInstance], properties: dict[str, Any]) -> None:
     """Add what domain/sizes.py allows: the size of a text or of all texts of a list, and the number of elements."""
-    for name, limit in limits_of(shape).items():
+    for name, limit in get_field_size_limits(params_class).items():
         if name not in properties:
             continue
         if properties[name].get("type") == "array":
@@ -279,7 +386,7 @@ def _add_limits(shape: type[attrs.AttrsInstance], properties: dict[str, Any]) ->
                 properties[name]["description"] = f"At most {limit.elements} elements, separated by commas"
 
 
-def _spell_null(properties: dict[str, Any]) -> None:
+def _convert_null_types_to_nullable(properties: dict[str, Any]) -> None:
     """Use `nullable` instead of the type null, which 3.0 does not have."""
     for schema in properties.values():
         alternatives = schema.get("anyOf", [])
@@ -291,9 +398,9 @@ def _spell_null(properties: dict[str, Any]) -> None:
             schema |= {**(non_null[0] if has_single_type else {"type": "object", "allOf": non_null}), "nullable": True}
 
 
-def _alternatives(shape: Any) -> tuple[Any, ...]:
-    return shape if isinstance(shape, tuple) else (shape,)
+def _list_alternative_types(response_type: Any) -> tuple[Any, ...]:
+    return response_type if isinstance(response_type, tuple) else (response_type,)
 
 
-def _headers(*names: str) -> dict[str, Any]:
+def _build_header_schemas(*names: str) -> dict[str, Any]:
     return {name: {"schema": {"type": "string"}} for name in names}

@@ -19,20 +19,22 @@ from werkzeug.exceptions import MethodNotAllowed, NotFound
 from werkzeug.http import quote_etag
 
 from acme_manager import errors
-from acme_manager.api.problem_kinds import KINDS, ProblemKind, kind_of
-from acme_manager.api.request import ApiRequest, services, without_credentials
-from acme_manager.domain.go_json import encode
-from acme_manager.domain.sizes import shortened, shortened_but_links
-from acme_manager.util.concurrency import leaves
+from acme_manager.api.problem_kinds import PROBLEM_KINDS, HttpProblemKind, get_problem_kind
+from acme_manager.api.request import ApiRequest, current_services, redact_request_credentials
+from acme_manager.domain.go_json import encode_go_json
+from acme_manager.domain.sizes import truncate_keeping_final_link, truncate_text
+from acme_manager.util.concurrency import flatten_exception_group
 
 _log = structlog.get_logger(__name__)
 
 # Error texts may quote the caller's input, so their length is limited.
-_LONGEST = 4000
-_LONGEST_PART = 500  # of each validation error, name or message of the CA
-_LONGEST_FIELD = 100
-_WITH_PATH = re.compile(r"/(?!api/|ui/).+/(?:ui|api/v1|swagger)(?:/|$)")  # one of this server's paths, after a prefix
-_MOST = 100  # validation errors, or messages of the CA
+_MAX_DETAIL_CHARACTERS = 4000
+_MAX_ITEM_CHARACTERS = 500  # of each validation error, name or message of the CA
+_MAX_FIELD_NAME_CHARACTERS = 100
+_PREFIXED_ROUTE = re.compile(
+    r"/(?!api/|ui/).+/(?:ui|api/v1|swagger)(?:/|$)"
+)  # one of this server's paths, after a prefix
+_MAX_ITEMS = 100  # validation errors, or messages of the CA
 
 
 class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,19 +65,21 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
     pending_approvals: tuple[str, ...] = ()
 
 
-def problem_response(error: BaseException, request: ApiRequest) -> Response:
+def build_problem_response(error: BaseException, request: ApiRequest) -> Response:
     """Return the response to a failed request. Unexpected errors are logged here, once, and not shown."""
-    error = leaves(error)[0]
-    kind = kind_of(error)
-    if kind is KINDS[Exception]:
+    error = flatten_exception_group(error)[0]
+    kind = get_problem_kind(error)
+    if kind is PROBLEM_KINDS[Exception]:
         _log.error(
             "request failed unexpectedly; please report this as a bug", request_id=request.request_id, exc_info=error
         )
-    detail = without_credentials(_detail(error, kind, request), request, services().tokens)
+    detail = redact_request_credentials(
+        _format_problem_detail(error, kind, request), request, current_services().tokens
+    )
     # A caller who isn't authenticated may have sent anything, so none of it is logged.
     request.failure = kind.title if isinstance(error, errors.NotAuthenticated) else detail
     if isinstance(error, errors.ApprovalPending):
-        request.note_pending_approval(error)
+        request.audit_pending_approval(error)
     document = {
         "type": f"/problems/{kind.slug}",
         "title": kind.title,
@@ -83,87 +87,97 @@ def problem_response(error: BaseException, request: ApiRequest) -> Response:
         "detail": detail,
         "request_id": request.request_id,
         "error": detail,
-        **_context(request, detail),
-        **_extras(error, request),
+        **_build_legacy_error_fields(request, detail),
+        **_build_error_specific_fields(error, request),
     }
-    response = Response(encode(document) + b"\n", kind.status, content_type="application/problem+json")
-    response.headers.extend(_headers(error, request))
+    response = Response(encode_go_json(document) + b"\n", kind.status, content_type="application/problem+json")
+    response.headers.extend(_build_error_headers(error, request))
     return response
 
 
-def has_proxy_path(path: str) -> bool:
+def has_unstripped_proxy_prefix(path: str) -> bool:
     """Return whether a path is one of this server's paths with a prefix that a reverse proxy should have removed."""
-    return bool(_WITH_PATH.match(path))
+    return bool(_PREFIXED_ROUTE.match(path))
 
 
-def _detail(error: BaseException, kind: ProblemKind, request: ApiRequest) -> str:
+def _format_problem_detail(error: BaseException, kind: HttpProblemKind, request: ApiRequest) -> str:
     if isinstance(error, NotFound):
-        if has_proxy_path(request.path):
+        if has_unstripped_proxy_prefix(request.path):
             return f"{kind.title}: if a reverse proxy serves this server under a path prefix, it must strip the prefix"
         # A trailing slash is not ignored: in `DELETE …/$issuer/$domain`, a script's $domain may be empty.
         if request.path.endswith("/"):
             return f"{kind.title}: remove the trailing slash, or add the missing last part of the path"
     is_expected = isinstance(error, errors.AcmeManagerError)
-    detail = shortened_but_links(str(error), _LONGEST) if is_expected and str(error) else kind.title
-    has_unknown_fields = isinstance(error, errors.InvalidRequest) and request.ignored
-    return f"{detail} (unknown fields were ignored: {request.ignored})" if has_unknown_fields else detail
+    detail = (
+        truncate_keeping_final_link(str(error), _MAX_DETAIL_CHARACTERS) if is_expected and str(error) else kind.title
+    )
+    has_unknown_fields = isinstance(error, errors.InvalidRequest) and request.ignored_fields
+    return f"{detail} (unknown fields were ignored: {request.ignored_fields})" if has_unknown_fields else detail
 
 
-def _context(request: ApiRequest, detail: str) -> dict[str, str]:
-    if not request.owner or not request.names:
+def _build_legacy_error_fields(request: ApiRequest, detail: str) -> dict[str, str]:
+    if not request.owner or not request.certificate_names:
         return {}
-    tokens = services().tokens
-    names = {field: without_credentials(name, request, tokens) for field, name in request.names.items()}
+    tokens = current_services().tokens
+    names = {
+        field: redact_request_credentials(name, request, tokens) for field, name in request.certificate_names.items()
+    }
     return {
         "err": detail,
         "owner": request.owner,
-        **{field: shortened(name, _LONGEST_PART) for field, name in names.items()},
+        **{field: truncate_text(name, _MAX_ITEM_CHARACTERS) for field, name in names.items()},
     }
 
 
-def _extras(error: BaseException, request: ApiRequest) -> dict[str, Any]:
+def _build_error_specific_fields(error: BaseException, request: ApiRequest) -> dict[str, Any]:
     if isinstance(error, errors.InvalidRequest):
-        return {"complaints": list(_complaints(error.complaints, in_body=request.method in {"POST", "PUT"}))}
+        return {
+            "complaints": list(
+                _format_validation_errors(error.validation_errors, in_body=request.method in {"POST", "PUT"})
+            )
+        }
     if isinstance(error, errors.ApprovalPending):
         return {"pending_approvals": list(error.ids)}
-    if isinstance(error, errors.Outdated):
+    if isinstance(error, errors.EditConflict):
         return {"changes": [{"field": change.field, "now": change.now} for change in error.changes]}
     if isinstance(error, errors.IssuanceFailed) and error.problem is not None:
-        return {"issuer_problem": _issuer_problem(error.problem)}
+        return {"issuer_problem": _format_issuer_problem(error.problem)}
     return {}
 
 
-def _complaints(complaints: Iterable[errors.Complaint], *, in_body: bool) -> Iterable[dict[str, str]]:
-    for error in islice(complaints, _MOST):
-        field = shortened(error.where, _LONGEST_FIELD)
+def _format_validation_errors(
+    validation_errors: Iterable[errors.ValidationError], *, in_body: bool
+) -> Iterable[dict[str, str]]:
+    for error in islice(validation_errors, _MAX_ITEMS):
+        field = truncate_text(error.where, _MAX_FIELD_NAME_CHARACTERS)
         location = {"field": field} if field else {}
         pointer = {"pointer": f"#/{field}"} if field and in_body else {}
-        yield {**location, **pointer, "detail": shortened(error.message, _LONGEST_PART)}
+        yield {**location, **pointer, "detail": truncate_text(error.message, _MAX_ITEM_CHARACTERS)}
 
 
-def _issuer_problem(problem: errors.Problem) -> dict[str, Any]:
+def _format_issuer_problem(problem: errors.AcmeProblemDocument) -> dict[str, Any]:
     members = {
         "type": problem.type,
-        "detail": shortened_but_links(problem.detail, _LONGEST_PART),
+        "detail": truncate_keeping_final_link(problem.detail, _MAX_ITEM_CHARACTERS),
         "status": problem.status,
         "identifier": problem.identifier,
-        "subproblems": [_issuer_problem(subproblem) for subproblem in problem.subproblems[:_MOST]],
+        "subproblems": [_format_issuer_problem(subproblem) for subproblem in problem.subproblems[:_MAX_ITEMS]],
     }
     return {name: value for name, value in members.items() if value}
 
 
-def _headers(error: BaseException, request: ApiRequest) -> dict[str, str]:
+def _build_error_headers(error: BaseException, request: ApiRequest) -> dict[str, str]:
     if isinstance(error, errors.NotAuthenticated):
         return {"WWW-Authenticate": request.challenge}
-    if isinstance(error, errors.Outdated):
+    if isinstance(error, errors.EditConflict):
         return {"ETag": quote_etag(error.version)}
     if isinstance(error, MethodNotAllowed):
-        return {"Allow": ", ".join(sorted(_allowed(request.path, error.valid_methods or ())))}
-    retry_after = _retry_after(error)
+        return {"Allow": ", ".join(sorted(_list_allowed_methods(request.path, error.valid_methods or ())))}
+    retry_after = _get_retry_after_seconds(error)
     return {} if retry_after is None else {"Retry-After": str(max(1, math.ceil(retry_after)))}
 
 
-def _allowed(path: str, methods: Iterable[str]) -> Iterable[str]:
+def _list_allowed_methods(path: str, methods: Iterable[str]) -> Iterable[str]:
     """Return the methods of the most specific route for a path: `/token/self` also matches `/token/<id>`."""
     routes = current_app.url_map.bind("")
     rule_by_method = {method: routes.match(path, method, return_rule=True)[0].rule for method in methods}
@@ -171,7 +185,7 @@ def _allowed(path: str, methods: Iterable[str]) -> Iterable[str]:
     return [method for method, rule in rule_by_method.items() if rule == most_specific_rule]
 
 
-def _retry_after(error: BaseException) -> float | None:
+def _get_retry_after_seconds(error: BaseException) -> float | None:
     if isinstance(error, errors.RateLimited | errors.Unavailable | errors.IssuerRateLimited):
         return error.retry_after
     # How long the other operation takes is unknown; most orders take a few seconds.

@@ -12,11 +12,11 @@ from quart import request as proxy
 from quart_trio.wrappers import TrioRequest
 from werkzeug.local import LocalProxy
 
-from acme_manager.domain.audit import actor_name
+from acme_manager.domain.audit import format_actor_name
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.crl_location import CRL_PATH
-from acme_manager.domain.throttle import address_in
-from acme_manager.domain.token import split_bearer
+from acme_manager.domain.throttle import normalize_client_address
+from acme_manager.domain.token import decode_bearer_token
 from acme_manager.errors import ApprovalPending, NotAuthenticated
 from acme_manager.ports.cluster import Cluster
 from acme_manager.services.access.tokens import Tokens
@@ -24,18 +24,23 @@ from acme_manager.services.wiring import Services
 
 BEARER_CHALLENGE = 'Bearer realm="acme-manager"'
 API_KEY_CHALLENGE = 'ApiKey realm="acme-manager", header="X-API-Key"'
-CHALLENGES = "/.well-known/acme-challenge/"  # CAs fetch this without TLS (RFC 8555 section 8.3)
-PATHS_WITHOUT_TLS = (CHALLENGES, CRL_PATH)  # fetching a CRL over TLS would need a CRL first (RFC 5280 section 8)
-PREFIX = "X-Acme-Manager-"
-HOP = PREFIX + "Hop"  # the node that has forwarded a request
+ACME_CHALLENGE_PATH = "/.well-known/acme-challenge/"  # CAs fetch this without TLS (RFC 8555 section 8.3)
+PATHS_WITHOUT_TLS = (
+    ACME_CHALLENGE_PATH,
+    CRL_PATH,
+)  # fetching a CRL over TLS would need a CRL first (RFC 5280 section 8)
+INTERNAL_HEADER_PREFIX = "X-Acme-Manager-"
+HOP_HEADER = INTERNAL_HEADER_PREFIX + "Hop"  # the node that has forwarded a request
 # Extensions in the ASGI scope of a request:
-NEEDS_TLS = "acme_manager.needs_tls"  # the request came without TLS, but TLS is required
-NO_ROOM = "acme_manager.no_room"  # the connection exceeds the node's limit
-_MARK = "[a credential]"
-_COMPRESSED = re.compile("-(gzip|br|zstd|deflate)$")  # added by Apache and Caddy; nginx and HAProxy use `W/`
+NEEDS_TLS_EXTENSION = "acme_manager.needs_tls"  # the request came without TLS, but TLS is required
+OVER_CAPACITY_EXTENSION = "acme_manager.no_room"  # the connection exceeds the node's limit
+_CREDENTIAL_PLACEHOLDER = "[a credential]"
+_ETAG_COMPRESSION_SUFFIX = re.compile(
+    "-(gzip|br|zstd|deflate)$"
+)  # added by Apache and Caddy; nginx and HAProxy use `W/`
 _HTTP_1_0 = "1.0"  # nginx's default towards upstream servers; hardly any client uses it
-_BY_PROXIES = re.compile(r"Via|Forwarded|X-Forwarded-.+|X-Real-IP", re.IGNORECASE)
-_SHORTEST = 8  # in characters
+_PROXY_HEADER_NAME = re.compile(r"Via|Forwarded|X-Forwarded-.+|X-Real-IP", re.IGNORECASE)
+_MIN_CREDENTIAL_LENGTH = 8  # in characters
 
 
 class ApiRequest(TrioRequest):
@@ -49,36 +54,36 @@ class ApiRequest(TrioRequest):
     owner: str = ""  # the token's username, once it is authenticated
     actor: str = ""  # the caller in the audit log, once known: `token <id>`, `API key`, `oidc <subject>`
     purpose: str = ""  # of the caller's token or API key
-    renewal_due: bool = False
-    action: str | None = ""  # overrides the route's action; None: the request is not audited
-    audited: str = ""  # overrides `certificate_names`: the ID of a token or operation, or a node's name
-    changed: str = ""  # a description of the changes
-    begun: bool = False  # if True, the audit entry has status 202
-    for_anybody: bool = False  # if True, the audit log counts similar requests
+    is_token_renewal_due: bool = False
+    audit_action: str | None = ""  # overrides the route's action; None: the request is not audited
+    audit_object: str = ""  # overrides `certificate_names`: the ID of a token or operation, or a node's name
+    audit_detail: str = ""  # a description of the changes
+    continues_after_response: bool = False  # if True, the audit entry has status 202
+    is_open_to_anonymous: bool = False  # if True, the audit log counts similar requests
     failure: str = ""  # why the request was refused or failed
-    names: Mapping[str, str] = {}  # identifies the certificate in problem documents
+    certificate_names: Mapping[str, str] = {}  # identifies the certificate in problem documents
     credentials: tuple[str, ...] | None = None  # the credentials in the request, collected on first use
-    ignored: str = ""  # the unknown keys of the body
-    waited: float = 0.0  # excluded from the response time
-    passed_to: str = ""  # the node that the request was forwarded to
-    counts_for: str = ""  # the owner whose concurrency limit the request counts against (api/capacity.py)
+    ignored_fields: str = ""  # the unknown keys of the body
+    long_poll_seconds: float = 0.0  # excluded from the response time
+    forwarded_to: str = ""  # the node that the request was forwarded to
+    slot_owner: str = ""  # the owner whose concurrency limit the request counts against (api/capacity.py)
     challenge: str = BEARER_CHALLENGE  # how to authenticate for this route (RFC 9110 section 11.6.1)
 
     @property
-    def who(self) -> str:
+    def actor_display_name(self) -> str:
         """The sender's name for people. `actor` alone is the same for all administrators with an API key."""
-        return actor_name(self.actor, self.purpose)
+        return format_actor_name(self.actor, self.purpose)
 
-    def is_marked(self, extension: str) -> bool:
+    def has_scope_extension(self, extension: str) -> bool:
         """Return whether the listener has set this extension in the request's ASGI scope."""
         return extension in self.scope.get("extensions", ())
 
     @property
     def is_proxied(self) -> bool:
         """Whether the headers or the HTTP version show that the request came through a proxy."""
-        return self.http_version == _HTTP_1_0 or any(map(_BY_PROXIES.fullmatch, self.headers.keys()))
+        return self.http_version == _HTTP_1_0 or any(map(_PROXY_HEADER_NAME.fullmatch, self.headers.keys()))
 
-    def may_be_below_path(self, external_url: str) -> bool:
+    def may_have_proxy_path_prefix(self, external_url: str) -> bool:
         """Return whether a proxy may have stripped a prefix from the request's path.
 
         `external_url` is the server's URL for browsers, if configured.
@@ -88,12 +93,12 @@ class ApiRequest(TrioRequest):
         return not external_url or bool(urlsplit(external_url).path)
 
     @property
-    def scheme_outside(self) -> str:
+    def forwarded_scheme(self) -> str:
         """The client's scheme according to `X-Forwarded-Proto`. Each proxy may append a value; anyone can forge it."""
         return self.headers.get("X-Forwarded-Proto", "").partition(",")[0].strip().lower()
 
     @property
-    def versions(self) -> Container[str] | None:
+    def if_match_versions(self) -> Container[str] | None:
         """The versions in `If-Match`, of which the stored version must be one; None if the header is missing.
 
         A compressing proxy adds a suffix to ETags, and clients send the suffix back. It is removed, because this
@@ -102,24 +107,24 @@ class ApiRequest(TrioRequest):
         tags = self.if_match
         if "If-Match" not in self.headers or tags.star_tag:
             return tags if tags.star_tag else None
-        return {_COMPRESSED.sub("", tag) for tag in tags.as_set(include_weak=True)}
+        return {_ETAG_COMPRESSION_SUFFIX.sub("", tag) for tag in tags.as_set(include_weak=True)}
 
-    async def content(self) -> bytes:
+    async def read_body_bytes(self) -> bytes:
         """Return the body. Raises HTTPException if the body is too large or does not arrive in time."""
         return cast("bytes", await self.get_data(as_text=False))
 
-    def note_change(self, words: str) -> None:
+    def set_audit_detail(self, detail: str) -> None:
         """Set the description of the request's changes for the audit log."""
-        self.changed = words
+        self.audit_detail = detail
 
-    def note_pending_approval(self, pending: ApprovalPending, *, always: bool = False) -> None:
+    def audit_pending_approval(self, pending: ApprovalPending, *, always: bool = False) -> None:
         """Make the audit log record an approval request instead of a refusal.
 
         Clients retry until they have the approval, so a retry is only recorded with `always`.
         """
-        self.action = "approval.request" if pending.new_names or always else None
-        self.changed = " ".join(pending.new_names or [pending.name])
-        self.begun = True
+        self.audit_action = "approval.request" if pending.new_names or always else None
+        self.audit_detail = " ".join(pending.new_names or [pending.name])
+        self.continues_after_response = True
         self.failure = ""
 
 
@@ -129,53 +134,60 @@ def current_request() -> ApiRequest:
     return cast("LocalProxy[ApiRequest]", proxy)._get_current_object()  # noqa: SLF001
 
 
-def services() -> Services:
+def current_services() -> Services:
     """Return the services of the application that is serving the request."""
     return cast("Services", current_app.extensions["acme_manager"])
 
 
-def is_browser() -> bool:
+def is_browser_request() -> bool:
     """Return whether `Accept` asks for HTML. Programs ask for JSON or `*/*`, or omit the header."""
     accept = current_request().headers.get("Accept", "")
     return "text/html" in accept and "application/json" not in accept
 
 
-def lead_to(page: str) -> Response:
+def redirect_to_page(page: str) -> Response:
     """Redirect a browser to a page. The URL is relative, so that it works under any path prefix."""
     return Response(b"", 303, headers={"Location": page, "Vary": "Accept"})
 
 
-def without_credentials(text: str, request: ApiRequest, tokens: Tokens) -> str:
+def redact_request_credentials(text: str, request: ApiRequest, tokens: Tokens) -> str:
     """Replace each credential that occurs anywhere in the request with a placeholder in `text`."""
     if request.credentials is None:
-        candidates = {*_in_headers(request), *filter(tokens.is_credential, _among_names(request))}
+        candidates = {
+            *_iter_header_credentials(request),
+            *filter(tokens.is_credential, _iter_url_and_name_values(request)),
+        }
         request.credentials = tuple(
-            sorted((credential for credential in candidates if len(credential) >= _SHORTEST), key=len, reverse=True)
+            sorted(
+                (credential for credential in candidates if len(credential) >= _MIN_CREDENTIAL_LENGTH),
+                key=len,
+                reverse=True,
+            )
         )
     for credential in request.credentials:
-        text = text.replace(credential, _MARK)
+        text = text.replace(credential, _CREDENTIAL_PLACEHOLDER)
     return text
 
 
-def _in_headers(request: ApiRequest) -> Iterator[str]:
+def _iter_header_credentials(request: ApiRequest) -> Iterator[str]:
     yield request.headers.get("X-API-Key", "")
     bearer = request.headers.get("Authorization", "").rpartition(" ")[2]
     yield bearer
     try:
-        yield split_bearer(bearer)[1]
+        yield decode_bearer_token(bearer)[1]
     except NotAuthenticated:
         return
 
 
-def _among_names(request: ApiRequest) -> Iterator[str]:
+def _iter_url_and_name_values(request: ApiRequest) -> Iterator[str]:
     query_values = (value for _, value in request.args.items(multi=True))
-    texts = (*request.path.split("/"), *query_values, request.audited, *request.names.values())
-    return (text for text in texts if len(text) >= _SHORTEST)
+    texts = (*request.path.split("/"), *query_values, request.audit_object, *request.certificate_names.values())
+    return (text for text in texts if len(text) >= _MIN_CREDENTIAL_LENGTH)
 
 
-def sender_of(request: ApiRequest, cluster: Cluster) -> dict[str, Any]:
+def build_audit_sender_fields(request: ApiRequest, cluster: Cluster) -> dict[str, Any]:
     """Return the fields of an audit entry that identify a request's sender."""
-    source, forwarded_for = where_from(request, cluster)
+    source, forwarded_for = get_source_addresses(request, cluster)
     return {
         "actor": request.actor,
         "purpose": request.purpose,
@@ -185,7 +197,7 @@ def sender_of(request: ApiRequest, cluster: Cluster) -> dict[str, Any]:
     }
 
 
-def where_from(request: ApiRequest, cluster: Cluster) -> tuple[str, str]:
+def get_source_addresses(request: ApiRequest, cluster: Cluster) -> tuple[str, str]:
     """Return a request's source address, and the addresses in its forwarding headers, which anyone can forge.
 
     If another cluster node forwarded the request, the source is the address that this node reports.
@@ -194,32 +206,35 @@ def where_from(request: ApiRequest, cluster: Cluster) -> tuple[str, str]:
     peer = str(client[0]) if client else ""
     header_values = request.headers.getlist("X-Forwarded-For") or request.headers.getlist("X-Real-Ip")
     forwarded_for = [address.strip() for line in header_values for address in line.split(",")]
-    if forwarded_for and _is_ours(request.headers.get(HOP, ""), peer, cluster):
+    if forwarded_for and _is_cluster_node(request.headers.get(HOP_HEADER, ""), peer, cluster):
         peer = forwarded_for.pop()
     return peer, ", ".join(forwarded_for)
 
 
-def current_source() -> tuple[str, str]:
+def get_throttling_source() -> tuple[str, str]:
     """Return the request's source address and last forwarded address, by which wrong credentials are counted."""
-    peer, forwarded_for = where_from(current_request(), services().cluster)
-    return peer, str(address_in(forwarded_for.rpartition(",")[2].strip()))[:64]
+    peer, forwarded_for = get_source_addresses(current_request(), current_services().cluster)
+    return peer, str(normalize_client_address(forwarded_for.rpartition(",")[2].strip()))[:64]
 
 
-def current_place() -> str:
+def describe_client_address() -> str:
     """Return the sender's address for people, including the forwarded address that tells proxied hosts apart."""
-    address, forwarded_for = current_source()
+    address, forwarded_for = get_throttling_source()
     return f"{forwarded_for} via {address}" if forwarded_for else address
 
 
-def note_fetch(id: CertificateId, by: str) -> None:
+def record_certificate_fetch(certificate_id: CertificateId, by: str) -> None:
     """Record that the sender of the current request has fetched a certificate."""
     user_agent = current_request().headers.get("User-Agent", "")
-    services().fetches.note(id, by=by, address=current_place(), user_agent=user_agent)
+    current_services().fetches.record_fetch(
+        certificate_id, by=by, address=describe_client_address(), user_agent=user_agent
+    )
 
 
-def _is_ours(name: str, peer: str, cluster: Cluster) -> bool:
-    return bool(name and peer) and any(
-        member["name"] == name and address_in(member["address"]) == address_in(peer)
-        for member in cluster.members()
+def _is_cluster_node(node_name: str, peer_address: str, cluster: Cluster) -> bool:
+    return bool(node_name and peer_address) and any(
+        member["name"] == node_name
+        and normalize_client_address(member["address"]) == normalize_client_address(peer_address)
+        for member in cluster.describe_members()
         if "address" in member
     )

@@ -14,40 +14,40 @@ from msgspec import Meta
 from prometheus_client import exposition
 from quart import Blueprint, Response, abort, current_app
 
-from acme_manager.api.auth import for_administrators, require_caller
-from acme_manager.api.forward import on_leader
-from acme_manager.api.openapi import API_KEY, BEARER, Text, describe, document
-from acme_manager.api.problem_kinds import ALL_KINDS
-from acme_manager.api.request import current_request, services
-from acme_manager.api.responses import answer, filled, in_parts
-from acme_manager.domain.access import EVERYTHING
+from acme_manager.api.auth import describe_admin_route, require_token_or_api_key
+from acme_manager.api.forward import runs_on_leader
+from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, Text, build_openapi_document, describe_route
+from acme_manager.api.problem_kinds import ALL_PROBLEM_KINDS
+from acme_manager.api.request import current_request, current_services
+from acme_manager.api.responses import build_chunked_response, build_struct_from_attributes, json_response
+from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.times import rfc3339
+from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import InvalidRequest
-from acme_manager.services.alerts.system import troubles
-from acme_manager.services.health.checks import PluginFacts
-from acme_manager.services.limits.budgets import report
+from acme_manager.services.alerts.system import compute_system_alerts
+from acme_manager.services.health.checks import PluginStatus
+from acme_manager.services.limits.budgets import report_issuer_budgets
 
 routes = Blueprint("system", __name__)
 
-_READY_WITHIN = 0.7  # by default, Kubernetes waits 1 s and HAProxy 2 s
-_PACKING = trio.CapacityLimiter(1)
-_GZIP = 16 + zlib.MAX_WBITS  # with the header and trailer of gzip
+_READINESS_TIMEOUT_SECONDS = 0.7  # by default, Kubernetes waits 1 s and HAProxy 2 s
+_COMPRESSION_LIMITER = trio.CapacityLimiter(1)
+_GZIP_WBITS = 16 + zlib.MAX_WBITS  # with the header and trailer of gzip
 plugin_routes = Blueprint("plugins", __name__)
 worker_routes = Blueprint("workers", __name__, url_prefix="/api/v1/workers")
 swagger_routes = Blueprint("swagger", __name__, url_prefix="/swagger")
 
-_FILES = trio.Path(flask_swagger_ui.__file__).with_name("dist")
+_SWAGGER_DIRECTORY = trio.Path(flask_swagger_ui.__file__).with_name("dist")
 
 # An allow-list, so that no path from a request reaches the file system.
-_ASSETS = {
+_SWAGGER_ASSET_TYPES = {
     "swagger-ui.css": "text/css; charset=utf-8",
     "swagger-ui-bundle.js": "text/javascript; charset=utf-8",
     "favicon-16x16.png": "image/png",
     "favicon-32x32.png": "image/png",
 }
 
-_PAGE = """<!doctype html>
+_SWAGGER_PAGE = """<!doctype html>
 <html lang=en>
 <meta charset=utf-8>
 <title>ACME Manager: API</title>
@@ -59,10 +59,12 @@ _PAGE = """<!doctype html>
 </html>
 """
 
-_START = 'SwaggerUIBundle({url: "doc.json", dom_id: "#swagger-ui", deepLinking: true, validatorUrl: null});\n'
+_SWAGGER_START_SCRIPT = (
+    'SwaggerUIBundle({url: "doc.json", dom_id: "#swagger-ui", deepLinking: true, validatorUrl: null});\n'
+)
 
 # The UI sets style attributes and has its icons in data URLs; everything else comes from this server.
-_PAGE_POLICY = {
+_SWAGGER_SECURITY_HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; "
     "img-src 'self' data:; connect-src 'self'; frame-ancestors 'none'; base-uri 'none'",
@@ -70,7 +72,7 @@ _PAGE_POLICY = {
 forecast_routes = Blueprint("forecast", __name__, url_prefix="/api/v1/forecast")
 
 
-class WorkerAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class WorkerRunResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The latest run of a background worker on a node. Empty fields are omitted, and times are in RFC 3339.
 
     - `leader_only`: true if the worker runs only on the leader; all nodes then show the same run.
@@ -96,10 +98,10 @@ class WorkerAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     under_way: bool = False
 
 
-WorkersAnswer = list[WorkerAnswer]
+WorkerRunListResponse = list[WorkerRunResponse]
 
 
-class PluginRunAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class PluginRunResponse(msgspec.Struct, frozen=True, kw_only=True):
     """One execution of a plugin.
 
     `action` is `present`, `cleanup`, `describe` or `hook`, and `at` is the start time (RFC 3339). `outcome` is the exit
@@ -112,7 +114,7 @@ class PluginRunAnswer(msgspec.Struct, frozen=True, kw_only=True):
     outcome: str
 
 
-class PluginAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class PluginResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A configured plugin.
 
     `verified` is true if the plugin has a checksum, which is checked before each run. `variables` are the names of the
@@ -127,17 +129,17 @@ class PluginAnswer(msgspec.Struct, frozen=True, kw_only=True):
     user: str
     variables: list[str]
     summary: str
-    last_run: PluginRunAnswer | msgspec.UnsetType = msgspec.UNSET
+    last_run: PluginRunResponse | msgspec.UnsetType = msgspec.UNSET
 
 
-class ReadyAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class ReadinessResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The result of the readiness probe. `parts` maps each component to `ok` or to an error message."""
 
     ready: bool
     parts: dict[str, str]
 
 
-class ForecastAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class OutageForecastResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The first predicted outage: the certificate error that clients will see if nobody intervenes.
 
     - `until`: when the outage begins (RFC 3339).
@@ -171,33 +173,33 @@ class MetricsQuery(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @routes.get("/health")
-@describe({200: Text}, security=())
+@describe_route({200: Text}, security=())
 async def health() -> Response:
     """Check that the server is running (liveness probe).
 
     Does not check storage or other dependencies: use `/ready` for that.
     """
-    return _text("Server is healthy")
+    return _plain_text_response("Server is healthy")
 
 
 @routes.get("/ready")
-@describe({200: ReadyAnswer, 503: ReadyAnswer}, security=())
+@describe_route({200: ReadinessResponse, 503: ReadinessResponse}, security=())
 async def ready() -> Response:
     """Check that the node is ready to serve requests (readiness probe).
 
     Returns the status of each component. The HTTP status is 503 if a component that this node needs has failed.
     """
-    required_checks = await services().health.report()
-    optional_checks = await services().health.others(_READY_WITHIN)
+    required_checks = await current_services().health.check_required_components()
+    optional_checks = await current_services().health.check_optional_components(_READINESS_TIMEOUT_SECONDS)
     is_ready = not any(required_checks.values())
     parts = {part: error or "ok" for part, error in {**required_checks, **optional_checks}.items()}
-    return answer(ReadyAnswer(ready=is_ready, parts=parts), 200 if is_ready else 503)
+    return json_response(ReadinessResponse(ready=is_ready, parts=parts), 200 if is_ready else 503)
 
 
 @routes.get("/.well-known/acme-challenge", defaults={"token": ""})
 @routes.get("/.well-known/acme-challenge/", defaults={"token": ""})
 @routes.get("/.well-known/acme-challenge/<token>")
-@describe({200: Text}, security=(), problems=(400, 404))
+@describe_route({200: Text}, security=(), problems=(400, 404))
 async def challenge(token: str) -> Response:
     """Serve the response to an HTTP-01 challenge.
 
@@ -205,11 +207,11 @@ async def challenge(token: str) -> Response:
     """
     if not token:
         raise InvalidRequest("the URL lacks the challenge token: use /.well-known/acme-challenge/TOKEN", "token")
-    return _text(await services().challenges.answer(token))
+    return _plain_text_response(await current_services().challenges.get_key_authorization(token))
 
 
 @routes.get("/metrics")
-@describe({200: Text}, query=MetricsQuery, security=(), problems=(400,))
+@describe_route({200: Text}, query=MetricsQuery, security=(), problems=(400,))
 async def metrics() -> Response:
     """Return Prometheus metrics.
 
@@ -223,82 +225,90 @@ async def metrics() -> Response:
     encoder, content_type = exposition.choose_encoder(headers.get("Accept", ""))
     openmetrics = content_type.startswith("application/openmetrics-text")
     eof_marker = b"# EOF\n" if openmetrics else b""
-    certificates = await services().certificate_metrics.render(
-        openmetrics=openmetrics, due=selection == "due", forecast=services().forecasts.make
+    certificates = await current_services().certificate_metrics.render_metrics(
+        openmetrics=openmetrics,
+        due_only=selection == "due",
+        forecast=current_services().forecasts.forecast_certificates,
     )
-    parts = (encoder(services().registry).removesuffix(eof_marker), *certificates, eof_marker)
+    parts = (encoder(current_services().registry).removesuffix(eof_marker), *certificates, eof_marker)
     if "gzip" not in headers.get("Accept-Encoding", ""):
-        return in_parts(parts, {}, content_type)
+        return build_chunked_response(parts, {}, content_type)
     # With many certificates, the response has megabytes and compresses to a fiftieth.
-    compressed = await trio.to_thread.run_sync(_pack, parts, limiter=_PACKING)
+    compressed = await trio.to_thread.run_sync(_compress_with_gzip, parts, limiter=_COMPRESSION_LIMITER)
     return Response(compressed, content_type=content_type, headers={"Content-Encoding": "gzip"})
 
 
-def _pack(parts: Iterable[bytes]) -> bytes:
-    compressor = zlib.compressobj(level=1, wbits=_GZIP)
+def _compress_with_gzip(parts: Iterable[bytes]) -> bytes:
+    compressor = zlib.compressobj(level=1, wbits=_GZIP_WBITS)
     return b"".join((*map(compressor.compress, parts), compressor.flush()))
 
 
 @routes.get("/problems")
-@describe({200: Text}, security=())
+@describe_route({200: Text}, security=())
 async def problems() -> Response:
     """List all API error types with their explanations."""
-    return _text(
-        "\n".join(f"{kind.slug} ({kind.status})\n  {kind.title}.\n  {kind.explanation}\n" for kind in ALL_KINDS)
+    return _plain_text_response(
+        "\n".join(f"{kind.slug} ({kind.status})\n  {kind.title}.\n  {kind.explanation}\n" for kind in ALL_PROBLEM_KINDS)
     )
 
 
 @routes.get("/problems/<slug>")
-@describe({200: Text}, security=(), problems=(404,))
+@describe_route({200: Text}, security=(), problems=(404,))
 async def problem(slug: str) -> Response:
     """Explain an API error type.
 
     The `type` field of an error response (RFC 9457) links to this route.
     """
-    kind = next((candidate for candidate in ALL_KINDS if candidate.slug == slug), None)
+    kind = next((candidate for candidate in ALL_PROBLEM_KINDS if candidate.slug == slug), None)
     if kind is None:
         abort(404)
-    return _text(f"{kind.title} ({kind.status})\n\n{kind.explanation}\n")
+    return _plain_text_response(f"{kind.title} ({kind.status})\n\n{kind.explanation}\n")
 
 
-def _text(text: str) -> Response:
+def _plain_text_response(text: str) -> Response:
     return Response(text, content_type="text/plain; charset=utf-8")
 
 
 @plugin_routes.get("/api/v1/plugins")
-@on_leader()
-@for_administrators({200: list[PluginAnswer]}, problems=(401, 503))
+@runs_on_leader()
+@describe_admin_route({200: list[PluginResponse]}, problems=(401, 503))
 async def plugins() -> Response:
     """List plugins.
 
     Returns the plugins in the order of the configuration, each with its latest run. Plugins run only on the leader.
     """
-    return answer(list(map(_answer, services().plugins.all())))
+    return json_response(list(map(_build_plugin_response, current_services().plugins.list_statuses())))
 
 
-def _answer(facts: PluginFacts) -> PluginAnswer:
-    plugin = facts.plugin
-    last_run = facts.last_run
-    return filled(
-        PluginAnswer,
+def _build_plugin_response(status: PluginStatus) -> PluginResponse:
+    plugin = status.plugin
+    last_run = status.last_run
+    return build_struct_from_attributes(
+        PluginResponse,
         plugin,
         path=str(plugin.path),
         verified=bool(plugin.checksum),
         variables=sorted(plugin.env),
-        summary=facts.description.summary if facts.description else "",
-        last_run=last_run and filled(PluginRunAnswer, last_run, seconds=round(last_run.seconds, 3)),
+        summary=status.description.summary if status.description else "",
+        last_run=last_run
+        and build_struct_from_attributes(PluginRunResponse, last_run, seconds=round(last_run.seconds, 3)),
     )
 
 
 @worker_routes.get("")
-@for_administrators({200: WorkersAnswer}, problems=(401, 503))
+@describe_admin_route({200: WorkerRunListResponse}, problems=(401, 503))
 async def list_workers() -> Response:
     """List the background workers and their latest runs.
 
     Returns the workers that run only on the leader, and the workers of the node that answers.
     """
-    now = services().clock.now()
-    return answer([filled(WorkerAnswer, run, late=run.late(now)) for run in services().worker_runs.all()])
+    now = current_services().clock.now()
+    return json_response(
+        [
+            build_struct_from_attributes(WorkerRunResponse, run, late=run.is_overdue(now))
+            for run in current_services().worker_runs.latest_runs()
+        ]
+    )
 
 
 @swagger_routes.get("", defaults={"folder": "swagger/"})
@@ -311,30 +321,32 @@ async def start(folder: str) -> Response:
 @swagger_routes.get("/index.html")
 async def page() -> Response:
     """Return the Swagger UI."""
-    return Response(_PAGE, headers=_PAGE_POLICY, content_type="text/html; charset=utf-8")
+    return Response(_SWAGGER_PAGE, headers=_SWAGGER_SECURITY_HEADERS, content_type="text/html; charset=utf-8")
 
 
 @swagger_routes.get("/doc.json")
 async def openapi() -> Response:
     """Return the OpenAPI document."""
     # Without `servers`, routes are relative to the host. Not all clients resolve a relative URL in `servers`.
-    may_have_prefix = current_request().may_be_below_path(services().settings.config.ui.external_url)
-    return answer(document(current_app) | ({"servers": [{"url": ".."}]} if may_have_prefix else {}))
+    may_have_prefix = current_request().may_have_proxy_path_prefix(current_services().settings.config.ui.external_url)
+    return json_response(
+        build_openapi_document(current_app) | ({"servers": [{"url": ".."}]} if may_have_prefix else {})
+    )
 
 
 @swagger_routes.get("/<file>")
 async def asset(file: str) -> Response:
     """Return a file of the Swagger UI."""
     if file == "start.js":
-        return Response(_START, content_type="text/javascript; charset=utf-8")
-    if file not in _ASSETS:
+        return Response(_SWAGGER_START_SCRIPT, content_type="text/javascript; charset=utf-8")
+    if file not in _SWAGGER_ASSET_TYPES:
         abort(404)
-    content = await (_FILES / file).read_bytes()
-    return Response(content, headers={"Cache-Control": "max-age=86400"}, content_type=_ASSETS[file])
+    content = await (_SWAGGER_DIRECTORY / file).read_bytes()
+    return Response(content, headers={"Cache-Control": "max-age=86400"}, content_type=_SWAGGER_ASSET_TYPES[file])
 
 
 @forecast_routes.get("")
-@describe({200: ForecastAnswer}, security=(API_KEY, BEARER), problems=(401, 503))
+@describe_route({200: OutageForecastResponse}, security=(API_KEY_SCHEME, BEARER_SCHEME), problems=(401, 503))
 async def read_forecast() -> Response:
     """Get the outage forecast.
 
@@ -343,23 +355,30 @@ async def read_forecast() -> Response:
     omitted if no error is expected within 90 days. With a token, the forecast covers the certificates that the token
     can see.
     """
-    node_services = services()
-    caller = require_caller()
+    node_services = current_services()
+    caller = require_token_or_api_key()
     is_admin = caller is None
-    forecast = await node_services.forecasts.of(caller.read_access if caller else EVERYTHING)
-    body = ForecastAnswer(unseen=forecast.unseen)
+    forecast = await node_services.forecasts.forecast_visible_certificates(
+        caller.read_access if caller else ALL_CERTIFICATES
+    )
+    body = OutageForecastResponse(unseen=forecast.unseen)
     outage = forecast.first
     if outage is not None:
-        alerts = troubles(node_services.surroundings, report(node_services.budgets), all=is_admin, admin=is_admin)
-        explanation = await node_services.forecasts.why(outage, alerts)
+        alerts = compute_system_alerts(
+            node_services.surroundings,
+            report_issuer_budgets(node_services.budgets),
+            sees_all=is_admin,
+            is_admin=is_admin,
+        )
+        explanation = await node_services.forecasts.explain_outage(outage, alerts)
         id_fields = msgspec.structs.asdict(CertificateId.from_key(outage.certificate)) if outage.certificate else {}
         body = msgspec.structs.replace(
             body,
-            until=rfc3339(datetime.fromtimestamp(outage.at, UTC)),
+            until=format_rfc3339(datetime.fromtimestamp(outage.at, UTC)),
             certificate={name: text for name, text in id_fields.items() if text},
             crl_issuer=outage.crl_issuer,
             host=outage.host,
             reason=explanation.title,
             advice=explanation.detail,
         )
-    return answer(body)
+    return json_response(body)

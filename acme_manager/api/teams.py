@@ -10,20 +10,20 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.auth import for_administrators
-from acme_manager.api.bodies import read_body, sent_fields
-from acme_manager.api.forward import on_leader
-from acme_manager.api.openapi import WRITE, Nothing
-from acme_manager.api.request import current_request, sender_of, services
-from acme_manager.api.responses import answer
-from acme_manager.domain.audit import difference
+from acme_manager.api.auth import describe_admin_route
+from acme_manager.api.bodies import read_json_body, read_sent_field_names
+from acme_manager.api.forward import runs_on_leader
+from acme_manager.api.openapi import WRITE_PROBLEMS, Nothing
+from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
+from acme_manager.api.responses import json_response
+from acme_manager.domain.audit import describe_field_changes
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import Token
-from acme_manager.errors import Complaint, InvalidRequest, raise_if_any
+from acme_manager.errors import InvalidRequest, ValidationError, raise_validation_errors
 
 routes = Blueprint("teams", __name__, url_prefix="/api/v1/team")
 
-NEW_NAMES: Mapping[str, str] = {
+API_FIELD_NAMES: Mapping[str, str] = {
     "guards": "protected_names",
     "agreed": "approved_names",
     "most_certificates": "max_certificates",
@@ -31,11 +31,11 @@ NEW_NAMES: Mapping[str, str] = {
 }
 """The API's names for fields of `Team`. The old names stay in storage, and keep working in the API."""
 
-LIMITS = frozenset({"names", "issuers", "most_certificates", "orders_a_week", "max_token_days", "guards"})
+RESTRICTING_FIELDS = frozenset({"names", "issuers", "most_certificates", "orders_a_week", "max_token_days", "guards"})
 """The fields that PUT keeps if they are omitted, because emptying them would grant rights."""
 
 
-class TeamAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class TeamResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A team's settings, and how much of its limits it has used."""
 
     owner: str
@@ -80,34 +80,38 @@ class TeamDeletionQuery(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @routes.get("")
-@for_administrators({200: list[TeamAnswer]}, problems=(401, 503))
+@describe_admin_route({200: list[TeamResponse]}, problems=(401, 503))
 async def list_teams() -> Response:
     """List all teams."""
-    return answer([team_answer(owner, team) for owner, team in services().teams.all().items()])
+    return json_response(
+        [build_team_response(owner, team) for owner, team in current_services().teams.list_teams().items()]
+    )
 
 
 @routes.put("/<owner>")
-@on_leader("team.change")
-@for_administrators({204: Nothing}, body=TeamParams, problems=(*WRITE, 409))
+@runs_on_leader("team.change")
+@describe_admin_route({204: Nothing}, body=TeamParams, problems=(*WRITE_PROBLEMS, 409))
 async def change_team(owner: str) -> Response:
     """Create a team, or change its settings.
 
     Omitted limits and an omitted `protected_names` keep their values; send `[]` or `0` to remove them. `groups`,
     `approved_names` and `contact` are cleared if they are omitted.
     """
-    params = await read_body(TeamParams, strict=True)
-    sent_names = await sent_fields()
+    params = await read_json_body(TeamParams, strict=True)
+    sent_names = await read_sent_field_names()
     try:
-        await change(owner, lambda current: _updated(current, params, sent_names))
+        await change_team_with_audit(owner, lambda current: _apply_team_params(current, params, sent_names))
     except InvalidRequest as error:
-        raise_if_any([_with_sent_name(field_error, sent_names) for field_error in error.complaints])
+        raise_validation_errors(
+            [_use_sent_field_name(field_error, sent_names) for field_error in error.validation_errors]
+        )
         raise
     return Response(b"", 204)
 
 
 @routes.delete("/<owner>")
-@on_leader("team.remove")
-@for_administrators({204: Nothing}, query=TeamDeletionQuery, problems=(400, 401, 404, 503))
+@runs_on_leader("team.remove")
+@describe_admin_route({204: Nothing}, query=TeamDeletionQuery, problems=(400, 401, 404, 503))
 async def remove_team(owner: str) -> Response:
     """Delete a team.
 
@@ -119,87 +123,93 @@ async def remove_team(owner: str) -> Response:
         raise InvalidRequest(
             "the only valid query parameter is 'revoke_tokens', which must be true or false", "revoke_tokens"
         )
-    await delete(owner, revoke_tokens=query.get("revoke_tokens") == "true")
+    await delete_team_with_audit(owner, revoke_tokens=query.get("revoke_tokens") == "true")
     return Response(b"", 204)
 
 
-async def change(owner: str, update: Callable[[Team], Team]) -> None:
+async def change_team_with_audit(owner: str, update: Callable[[Team], Team]) -> None:
     """Create or change a team, and describe the change in the audit log. Raises the team service's errors."""
     request = current_request()
-    request.audited = owner
+    request.audit_object = owner
 
     def audited_update(current: Team) -> Team:
-        before = _audit_facts(current) if owner in services().teams.all() else None
+        before = _get_team_audit_fields(current) if owner in current_services().teams.list_teams() else None
         team = update(current)
-        request.note_change(difference(before, _audit_facts(team)) or "nothing")
+        request.set_audit_detail(describe_field_changes(before, _get_team_audit_fields(team)) or "nothing")
         return team
 
-    await services().teams.change(owner, audited_update)
+    await current_services().teams.update_team(owner, audited_update)
 
 
-async def delete(owner: str, *, revoke_tokens: bool) -> None:
+async def delete_team_with_audit(owner: str, *, revoke_tokens: bool) -> None:
     """Delete a team, with an audit entry for each revoked token. Raises the errors of `TeamDeletion`."""
     request = current_request()
-    request.audited = owner
-    request.note_change(difference(None, _audit_facts(services().teams.get(owner))) or "nothing")
+    request.audit_object = owner
+    request.set_audit_detail(
+        describe_field_changes(None, _get_team_audit_fields(current_services().teams.get_team(owner))) or "nothing"
+    )
 
     def record_revocation(token: Token) -> None:
-        services().audit.note(
-            **sender_of(request, services().cluster),
+        current_services().audit.record_action(
+            **build_audit_sender_fields(request, current_services().cluster),
             action="token.revoke",
             owner=owner,
             object=token.id,
             status=HTTPStatus.NO_CONTENT.value,
-            detail=difference(None, {"owner": owner, "purpose": token.purpose, "reason": "its team was deleted"}),
+            detail=describe_field_changes(
+                None, {"owner": owner, "purpose": token.purpose, "reason": "its team was deleted"}
+            ),
         )
 
-    await services().team_deletion.delete(owner, revoke_tokens=revoke_tokens, on_revoked=record_revocation)
+    await current_services().team_deletion.delete_team(owner, revoke_tokens=revoke_tokens, on_revoked=record_revocation)
 
 
-def team_answer(owner: str, team: Team) -> dict[str, Any]:
+def build_team_response(owner: str, team: Team) -> dict[str, Any]:
     """Return a team in the form of `TeamResponse`."""
     settings = msgspec.to_builtins(team)
     return {
         "owner": owner,
         **settings,
-        **{new_name: settings[field] for field, new_name in NEW_NAMES.items()},
-        "certificates": services().certificates.number(owner),
-        "ordered_this_week": services().rate_limits.this_week(owner),
+        **{new_name: settings[field] for field, new_name in API_FIELD_NAMES.items()},
+        "certificates": current_services().certificates.count_for_owner(owner),
+        "ordered_this_week": current_services().rate_limits.count_orders_this_week(owner),
     }
 
 
-def _updated(current: Team, params: TeamParams, sent: Collection[str]) -> Team:
+def _apply_team_params(current: Team, params: TeamParams, sent_names: Collection[str]) -> Team:
     """Return the team that a PUT asks for. Raises InvalidRequest if the two names of a field contradict each other."""
     values = {}
     for field in attrs.fields_dict(Team):
         current_value = getattr(current, field)
-        sent_values = {getattr(params, name) for name in (field, NEW_NAMES.get(field)) if name and name in sent}
+        sent_values = {
+            getattr(params, name) for name in (field, API_FIELD_NAMES.get(field)) if name and name in sent_names
+        }
         if len(sent_values) > 1:
             # A program that edits the response of GET sends both names, but has changed only one of them.
             sent_values.discard(current_value)
         if len(sent_values) > 1:
             raise InvalidRequest(
-                f"'{NEW_NAMES[field]}' and its deprecated alias '{field}' have different values: send only one of the "
-                "two fields",
-                NEW_NAMES[field],
+                f"'{API_FIELD_NAMES[field]}' and its deprecated alias '{field}' have different values: send only one "
+                "of the two fields",
+                API_FIELD_NAMES[field],
             )
         if sent_values:
             values[field] = sent_values.pop()
-        elif field in LIMITS:
+        elif field in RESTRICTING_FIELDS:
             values[field] = current_value
     return Team(**values)
 
 
-def _with_sent_name(complaint: Complaint, sent: Collection[str]) -> Complaint:
+def _use_sent_field_name(error: ValidationError, sent_names: Collection[str]) -> ValidationError:
     """Return a validation error with the name under which the caller sent the field."""
-    new_name = NEW_NAMES.get(complaint.where)
-    if new_name is None or complaint.where in sent:
-        return complaint
-    return Complaint(new_name, complaint.message.replace(f"'{complaint.where}'", f"'{new_name}'"))
+    new_name = API_FIELD_NAMES.get(error.where)
+    if new_name is None or error.where in sent_names:
+        return error
+    return ValidationError(new_name, error.message.replace(f"'{error.where}'", f"'{new_name}'"))
 
 
-def _audit_facts(team: Team) -> Mapping[str, Any]:
+def _get_team_audit_fields(team: Team) -> Mapping[str, Any]:
     fields = {}
     for field, value in attrs.asdict(team).items():
-        fields[NEW_NAMES.get(field, field)] = str(value or "") if isinstance(value, int) else value
+        fields[API_FIELD_NAMES.get(field, field)] = str(value or "") if isinstance(value, int) else value
     return fields

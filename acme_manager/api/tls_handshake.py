@@ -10,16 +10,16 @@ from typing import Any
 import trio
 from typing_extensions import override
 
-from acme_manager.api.acme_tls import Replayed
+from acme_manager.api.acme_tls import PrefixReplayStream
 
-_AT_ONCE = 4  # each handshake step takes a few milliseconds
+_MAX_STEPS_PER_LOOP_ITERATION = 4  # each handshake step takes a few milliseconds
 
 
-class HandshakeFailed(Exception):
+class TlsHandshakeFailed(Exception):
     """The client was too slow, has disconnected, or refuses what the server offers."""
 
 
-class _Turns:
+class _HandshakeRateLimiter:
     """Admits a few waiting handshakes in each iteration of the event loop, the newest first.
 
     A handshake takes milliseconds, and clients give up after a few seconds. If hundreds arrived at once and were served
@@ -28,13 +28,13 @@ class _Turns:
     """
 
     def __init__(self) -> None:
-        self._free = _AT_ONCE
+        self._free_slots = _MAX_STEPS_PER_LOOP_ITERATION
         self._waiting: list[trio.Event] = []
 
-    async def take(self) -> None:
+    async def wait_for_turn(self) -> None:
         """Wait until the caller may perform a handshake step."""
-        if self._free:
-            self._free -= 1
+        if self._free_slots:
+            self._free_slots -= 1
         else:
             turn = trio.Event()
             self._waiting.append(turn)
@@ -42,50 +42,50 @@ class _Turns:
                 await turn.wait()
             except trio.Cancelled:
                 if turn.is_set():
-                    self._pass_on()
+                    self._release_slot()
                 else:
                     self._waiting.remove(turn)
                 raise
         try:
             await trio.lowlevel.checkpoint()
         finally:
-            self._pass_on()
+            self._release_slot()
 
-    def _pass_on(self) -> None:
+    def _release_slot(self) -> None:
         if self._waiting:
             self._waiting.pop().set()
         else:
-            self._free += 1
+            self._free_slots += 1
 
 
-_turns = _Turns()
+_handshake_limiter = _HandshakeRateLimiter()
 
 
-class _Greeting(Replayed):
+class _HandshakeTimeoutStream(PrefixReplayStream):
     """A stream that limits the client's time for each handshake message. Delays caused by the server don't count."""
 
-    def __init__(self, stream: Any, limit: float) -> None:
+    def __init__(self, stream: Any, timeout: float) -> None:
         super().__init__(stream, b"")
-        self._limit = limit
-        self._left = limit
-        self.done = False
-        self._greeted = False
+        self._timeout = timeout
+        self._seconds_left = timeout
+        self.is_handshake_done = False
+        self._has_received_hello = False
 
     @override
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
-        if self.done:
+        if self.is_handshake_done:
             return await super().receive_some(max_bytes)
         started_at = trio.current_time()
-        with trio.fail_after(max(self._left, 0.0)):
+        with trio.fail_after(max(self._seconds_left, 0.0)):
             data = await super().receive_some(max_bytes)  # data that has arrived is received even after the deadline
-        self._left -= trio.current_time() - started_at
-        await _turns.take()
-        if not self._greeted and await self._has_gone():
+        self._seconds_left -= trio.current_time() - started_at
+        await _handshake_limiter.wait_for_turn()
+        if not self._has_received_hello and await self._has_client_disconnected():
             raise trio.BrokenResourceError("the client closed the connection before the server responded")
-        self._greeted = True
+        self._has_received_hello = True
         return data
 
-    async def _has_gone(self) -> bool:
+    async def _has_client_disconnected(self) -> bool:
         try:
             return self.socket.is_readable() and not await self.socket.recv(1, MSG_PEEK)
         except OSError:
@@ -94,10 +94,10 @@ class _Greeting(Replayed):
     @override
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         await super().send_all(data)
-        self._left = self._limit
+        self._seconds_left = self._timeout
 
 
-class _Outspoken:
+class _AlertCapturingSslContext:
     """An SSL context wrapper that keeps OpenSSL's output, because Trio drops the alert that explains a failure."""
 
     def __init__(self, context: ssl.SSLContext) -> None:
@@ -109,10 +109,10 @@ class _Outspoken:
         return self._context.wrap_bio(incoming, outgoing, **options)
 
 
-async def secured(stream: Any, context: ssl.SSLContext, limit: float) -> trio.SSLStream[Any]:
+async def accept_tls_handshake(stream: Any, context: ssl.SSLContext, timeout: float) -> trio.SSLStream[Any]:
     """Return the stream with TLS. The client has `timeout` seconds for each message. Raises TlsHandshakeFailed."""
-    timed_stream = _Greeting(stream, limit)
-    capturing_context = _Outspoken(context)
+    timed_stream = _HandshakeTimeoutStream(stream, timeout)
+    capturing_context = _AlertCapturingSslContext(context)
     tls_stream: trio.SSLStream[Any] = trio.SSLStream(
         timed_stream,
         capturing_context,  # type: ignore[arg-type]
@@ -125,8 +125,8 @@ async def secured(stream: Any, context: ssl.SSLContext, limit: float) -> trio.SS
     except (trio.BrokenResourceError, trio.TooSlowError) as error:
         failure = error
     if failure is not None:
-        with trio.move_on_after(limit), suppress(trio.BrokenResourceError):
+        with trio.move_on_after(timeout), suppress(trio.BrokenResourceError):
             await stream.send_all(capturing_context.unsent.read())
-        raise HandshakeFailed from failure
-    timed_stream.done = True
+        raise TlsHandshakeFailed from failure
+    timed_stream.is_handshake_done = True
     return tls_stream

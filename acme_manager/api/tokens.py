@@ -10,30 +10,30 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.api.auth import (
-    Handler,
-    bearer_of,
-    for_administrators,
+    RouteHandler,
+    describe_admin_route,
+    has_bearer_authorization,
+    parse_bearer_token,
     require_any_token,
     require_api_key,
-    sends_token,
 )
-from acme_manager.api.bodies import read_body, sent_fields
-from acme_manager.api.forward import on_leader
-from acme_manager.api.openapi import API_KEY, BEARER, WRITE, Nothing, describe
-from acme_manager.api.request import current_request, sender_of, services
-from acme_manager.api.responses import answer, filled
+from acme_manager.api.bodies import read_json_body, read_sent_field_names
+from acme_manager.api.forward import runs_on_leader
+from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
+from acme_manager.api.responses import build_struct_from_attributes, json_response
 from acme_manager.domain import formats
-from acme_manager.domain.audit import difference
+from acme_manager.domain.audit import describe_field_changes
 from acme_manager.domain.request import RenewalParams, TokenParams
 from acme_manager.domain.token import Scope, Token, token_to_json
-from acme_manager.errors import Outdated
-from acme_manager.services.access.enrollment import is_from
-from acme_manager.services.access.tokens import facts_of, mark, state
+from acme_manager.errors import EditConflict
+from acme_manager.services.access.enrollment import is_report_from_host_token
+from acme_manager.services.access.tokens import compute_secret_version, compute_token_version, get_token_audit_fields
 
 routes = Blueprint("tokens", __name__, url_prefix="/api/v1/token")
 
 
-class _TokenFacts(msgspec.Struct, frozen=True, kw_only=True):
+class _TokenResponseFields(msgspec.Struct, frozen=True, kw_only=True):
     scope: list[Scope] = []
     expires: str = ""
     duration: str = ""
@@ -50,7 +50,7 @@ class _TokenFacts(msgspec.Struct, frozen=True, kw_only=True):
     lookalikes: list[str] = []
 
 
-class TokenAnswer(_TokenFacts, frozen=True, kw_only=True):
+class TokenResponse(_TokenResponseFields, frozen=True, kw_only=True):
     """An API token, without its secret. Empty fields are omitted.
 
     - `domains`, `issuers`: patterns that limit which certificates the token can change.
@@ -66,17 +66,17 @@ class TokenAnswer(_TokenFacts, frozen=True, kw_only=True):
     username: str = ""
 
 
-OriginalTokensAnswer = dict[str, TokenAnswer]
+LegacyTokenMapResponse = dict[str, TokenResponse]
 
 
-class ListedToken(_TokenFacts, frozen=True, kw_only=True):
+class ListedToken(_TokenResponseFields, frozen=True, kw_only=True):
     """An API token in a list, without its secret and hash."""
 
     id: str
     username: str
 
 
-TokenListAnswer = list[ListedToken]
+TokenListResponse = list[ListedToken]
 
 
 class TokenListQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,7 +85,7 @@ class TokenListQuery(msgspec.Struct, frozen=True, kw_only=True):
     created_by: Annotated[str, msgspec.Meta(description="Only tokens whose creator contains this text")] = ""
 
 
-class NewTokenAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class TokenWithSecretResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An API token with its secret: send the value of `token` in the header `Authorization: Bearer …`."""
 
     duration: str
@@ -105,39 +105,43 @@ class NewTokenAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     renewable_until: str = ""
 
 
-def _nothing_lost(handler: Handler) -> Handler:
+def _require_cluster_support_for_token_fields(handler: RouteHandler) -> RouteHandler:
     """Wrap a handler to check, before forwarding, that the leader won't ignore a token's purpose or renewal."""
 
     @functools.wraps(handler)
     async def handle_if_supported() -> Response:
-        if not services().tokens.keep(formats.RENEWED_TOKENS):
+        if not current_services().tokens.cluster_supports_format(formats.RENEWED_TOKENS):
             require_api_key()
-            params = await read_body(TokenParams)
-            await services().tokens.require_kept(purpose=bool(params.purpose), renewal=bool(params.renewable_for))
+            params = await read_json_body(TokenParams)
+            await current_services().tokens.wait_for_field_support(
+                purpose=bool(params.purpose), renewal=bool(params.renewable_for)
+            )
         return await handler()
 
     return handle_if_supported
 
 
 @routes.post("")
-@_nothing_lost
-@on_leader("token.create")
-@for_administrators({201: NewTokenAnswer}, body=TokenParams, problems=(*WRITE, 409, 500))
+@_require_cluster_support_for_token_fields
+@runs_on_leader("token.create")
+@describe_admin_route({201: TokenWithSecretResponse}, body=TokenParams, problems=(*WRITE_PROBLEMS, 409, 500))
 async def create_token() -> Response:
     """Create an API token.
 
     `token` in the response is the value to send in the header `Authorization: Bearer …`. Save it now: it can't be
     retrieved again.
     """
-    token, bearer = await services().tokens.create(await read_body(TokenParams), by=current_request().who)
-    note_token(token)
-    return _tagged(answer(_with_bearer(token, bearer), 201), token)
+    token, bearer = await current_services().tokens.create_token(
+        await read_json_body(TokenParams), by=current_request().actor_display_name
+    )
+    audit_token_change(token)
+    return _add_token_etag(json_response(_build_token_with_secret_response(token, bearer), 201), token)
 
 
 @routes.put("")
-@_nothing_lost
-@on_leader("token.replace")
-@for_administrators({200: NewTokenAnswer}, body=TokenParams, problems=(*WRITE, 404, 409, 412, 500))
+@_require_cluster_support_for_token_fields
+@runs_on_leader("token.replace")
+@describe_admin_route({200: TokenWithSecretResponse}, body=TokenParams, problems=(*WRITE_PROBLEMS, 404, 409, 412, 500))
 async def replace_token() -> Response:
     """Update an API token and replace its secret.
 
@@ -149,19 +153,22 @@ async def replace_token() -> Response:
     gets 409. If storage does not confirm the new secret, the old secret stays valid. After 503 `outcome-unknown`, it is
     unknown which secret is valid: repeat the request.
     """
-    params = await read_body(TokenParams)
-    current_request().audited = params.id
-    old_token = services().tokens.get(params.id)
-    token, bearer = await services().tokens.replace(
-        params, sent=await sent_fields(), known=_known(params.id), by=current_request().who
+    params = await read_json_body(TokenParams)
+    current_request().audit_object = params.id
+    old_token = current_services().tokens.get_token(params.id)
+    token, bearer = await current_services().tokens.replace_token(
+        params,
+        sent_fields=await read_sent_field_names(),
+        expected_version=_check_if_match_token_version(params.id),
+        by=current_request().actor_display_name,
     )
-    note_token(token, old_token)
-    return _tagged(answer(_with_bearer(token, bearer)), token)
+    audit_token_change(token, old_token)
+    return _add_token_etag(json_response(_build_token_with_secret_response(token, bearer)), token)
 
 
 @routes.post("/<token_id>/rotate")
-@on_leader("token.rotate")
-@for_administrators({200: NewTokenAnswer}, problems=(401, 403, 404, 409, 412, 500, 503, 504))
+@runs_on_leader("token.rotate")
+@describe_admin_route({200: TokenWithSecretResponse}, problems=(401, 403, 404, 409, 412, 500, 503, 504))
 async def rotate_token(token_id: str) -> Response:
     """Rotate the secret of an API token.
 
@@ -170,38 +177,51 @@ async def rotate_token(token_id: str) -> Response:
     request fails with 412 unless the token still has that `ETag`.
     """
     request = current_request()
-    request.audited = token_id
-    token, bearer = await services().tokens.rotate(token_id, known=_known(token_id), by=request.who)
-    return _tagged(answer(_with_bearer(token, bearer)), token)
+    request.audit_object = token_id
+    token, bearer = await current_services().tokens.rotate_secret(
+        token_id, expected_version=_check_if_match_token_version(token_id), by=request.actor_display_name
+    )
+    return _add_token_etag(json_response(_build_token_with_secret_response(token, bearer)), token)
 
 
 @routes.get("")
-@for_administrators({200: TokenListAnswer}, query=TokenListQuery, problems=(401, 503))
+@describe_admin_route({200: TokenListResponse}, query=TokenListQuery, problems=(401, 503))
 async def list_tokens() -> Response:
     """List all API tokens, without their secrets and hashes."""
-    lookalikes = services().owners.lookalikes()
-    tokens = created_by(services().tokens.list(), current_request().args.get("created_by", ""))
-    return answer([{"id": token.id} | without_hash(token) | _alike(token, lookalikes) for token in tokens])
+    lookalikes = current_services().owners.find_confusable_owners()
+    tokens = filter_tokens_by_creator(
+        current_services().tokens.list_tokens(), current_request().args.get("created_by", "")
+    )
+    return json_response(
+        [
+            {"id": token.id} | token_to_json_without_hash(token) | _build_lookalike_owners_field(token, lookalikes)
+            for token in tokens
+        ]
+    )
 
 
-def created_by(tokens: Iterable[Token], name: str) -> list[Token]:
+def filter_tokens_by_creator(tokens: Iterable[Token], name: str) -> list[Token]:
     """Return the tokens whose creator contains `name`, ignoring case; all tokens if `name` is empty."""
     return [token for token in tokens if name.strip().casefold() in token.creator.casefold()]
 
 
 @routes.get("/self")
-@describe({200: TokenAnswer}, security=(BEARER, API_KEY), problems=(401, 404, 503))
+@describe_route({200: TokenResponse}, security=(BEARER_SCHEME, API_KEY_SCHEME), problems=(401, 404, 503))
 async def read_own_token() -> Response:
     """Show the API token that authenticates this request.
 
     No scope is required.
     """
-    return answer(_shown(require_any_token())) if sends_token() else await read_token("self")
+    return (
+        json_response(_token_to_api_json(require_any_token()))
+        if has_bearer_authorization()
+        else await read_token("self")
+    )
 
 
 @routes.post("/self/renew")
-@describe({200: NewTokenAnswer}, problems=(401, 404, 408, 409, 500, 503, 504))
-@on_leader("token.renew")
+@describe_route({200: TokenWithSecretResponse}, problems=(401, 404, 408, 409, 500, 503, 504))
+@runs_on_leader("token.renew")
 async def renew_token() -> Response:
     """Renew the API token that authenticates this request.
 
@@ -215,118 +235,138 @@ async def renew_token() -> Response:
     """
     request = current_request()
     require_any_token()
-    sent_bearer = bearer_of(request.headers["Authorization"])
-    token, bearer = await services().tokens.renew(sent_bearer)
+    sent_bearer = parse_bearer_token(request.headers["Authorization"])
+    token, bearer = await current_services().tokens.renew_token(sent_bearer)
     if bearer == sent_bearer:
-        request.action = None
-    request.audited = token.id
-    request.changed = f"valid until {token.expires}"
-    return answer(_with_bearer(token, bearer))
+        request.audit_action = None
+    request.audit_object = token.id
+    request.audit_detail = f"valid until {token.expires}"
+    return json_response(_build_token_with_secret_response(token, bearer))
 
 
 @routes.put("/<token_id>/renewal")
-@on_leader("token.allow_renewal")
-@for_administrators({200: TokenAnswer}, body=RenewalParams, problems=(*WRITE, 404, 409, 500))
+@runs_on_leader("token.allow_renewal")
+@describe_admin_route({200: TokenResponse}, body=RenewalParams, problems=(*WRITE_PROBLEMS, 404, 409, 500))
 async def allow_renewal(token_id: str) -> Response:
     """Allow an API token to renew itself.
 
     The token can be renewed for the period `renewable_for`, counted from now. Its secret and its current expiry date
     stay the same.
     """
-    current_request().audited = token_id
-    params = await read_body(RenewalParams, strict=True)
-    old_token = services().tokens.get(token_id)
-    token = await services().tokens.allow_renewal(token_id, params.renewable_for)
-    note_token(token, old_token)
-    return answer(_shown(token))
+    current_request().audit_object = token_id
+    params = await read_json_body(RenewalParams, strict=True)
+    old_token = current_services().tokens.get_token(token_id)
+    token = await current_services().tokens.set_renewal_period(token_id, params.renewable_for)
+    audit_token_change(token, old_token)
+    return json_response(_token_to_api_json(token))
 
 
 @routes.get("/<token_id>")
-@describe({200: TokenAnswer}, security=API_KEY, problems=(401, 404, 503))
+@describe_route({200: TokenResponse}, security=API_KEY_SCHEME, problems=(401, 404, 503))
 async def read_token(token_id: str) -> Response:
     """Show an API token, without its secret."""
     key = require_api_key()
-    token = services().tokens.get(token_id)
-    record = without_hash(token) if key.read_only else _shown(token)
-    return _tagged(answer(record | _alike(token, services().owners.lookalikes())), token)
+    token = current_services().tokens.get_token(token_id)
+    record = token_to_json_without_hash(token) if key.read_only else _token_to_api_json(token)
+    return _add_token_etag(
+        json_response(
+            record | _build_lookalike_owners_field(token, current_services().owners.find_confusable_owners())
+        ),
+        token,
+    )
 
 
 @routes.delete("/<token_id>")
-@on_leader("token.revoke")
-@for_administrators({204: Nothing}, problems=(*WRITE, 404, 409, 412, 500))
+@runs_on_leader("token.revoke")
+@describe_admin_route({204: Nothing}, problems=(*WRITE_PROBLEMS, 404, 409, 412, 500))
 async def revoke_token(token_id: str) -> Response:
     """Revoke an API token.
 
     Also destroys all stored versions of the token. With `If-Match`, the request fails with 412 unless the token still
     has that `ETag`.
     """
-    note_revoked(services().tokens.get(token_id))
-    await services().tokens.revoke(token_id, known=_known(token_id))
+    audit_token_revocation(current_services().tokens.get_token(token_id))
+    await current_services().tokens.revoke_token(token_id, expected_version=_check_if_match_token_version(token_id))
     return Response(b"", 204)
 
 
-def note_token(token: Token, old: Token | None = None) -> None:
+def audit_token_change(token: Token, old_token: Token | None = None) -> None:
     """Describe a new token, or its differences from the old token, in the request's audit entry."""
     request = current_request()
-    request.audited = token.id
-    secret_status = "a new secret" if old is None or old.token_hash != token.token_hash else "the same secret"
-    request.changed = difference(facts_of(old) if old else None, facts_of(token)) or secret_status
+    request.audit_object = token.id
+    secret_status = (
+        "a new secret" if old_token is None or old_token.token_hash != token.token_hash else "the same secret"
+    )
+    request.audit_detail = (
+        describe_field_changes(get_token_audit_fields(old_token) if old_token else None, get_token_audit_fields(token))
+        or secret_status
+    )
 
 
-def note_revoked(token: Token) -> None:
+def audit_token_revocation(token: Token) -> None:
     """Add the token's owner to the request's audit entry, because a revoked token can't be looked up."""
     request = current_request()
-    request.audited = token.id
-    request.changed = _whose(token)
+    request.audit_object = token.id
+    request.audit_detail = _describe_token_owner(token)
 
 
-async def revoke_noted(
-    tokens: Iterable[Token], known: Mapping[str, str] | None = None, *, dismiss_hosts: bool = True
+async def revoke_tokens_with_audit(
+    tokens: Iterable[Token], expected_versions: Mapping[str, str] | None = None, *, dismiss_hosts: bool = True
 ) -> None:
     """Revoke tokens, each with an entry in the audit log. With `dismiss_hosts`, also remove the tokens' hosts.
 
     Other machines with the same host name reappear with their next report. `expected_versions` has the version of each
     token that the caller has seen, by ID. Raises the token service's revocation errors.
     """
-    sender = sender_of(current_request(), services().cluster)
+    sender = build_audit_sender_fields(current_request(), current_services().cluster)
     for token in tokens:
-        await services().tokens.revoke(token.id, known=(known or {}).get(token.id, ""))
-        services().audit.note(action="token.revoke", object=token.id, detail=_whose(token), status=200, **sender)
+        await current_services().tokens.revoke_token(
+            token.id, expected_version=(expected_versions or {}).get(token.id, "")
+        )
+        current_services().audit.record_action(
+            action="token.revoke", object=token.id, detail=_describe_token_owner(token), status=200, **sender
+        )
         if dismiss_hosts:
-            reports = services().reports.all().values()
-            await services().host_records.dismiss([report for report in reports if is_from(report, token)])
+            reports = current_services().reports.all_reports().values()
+            await current_services().host_records.remove_hosts(
+                [report for report in reports if is_report_from_host_token(report, token)]
+            )
 
 
-def _whose(token: Token) -> str:
+def _describe_token_owner(token: Token) -> str:
     return f"owner: {token.username}" + (f"; purpose: {token.purpose}" if token.purpose else "")
 
 
-def _known(token_id: str) -> str:
+def _check_if_match_token_version(token_id: str) -> str:
     """Check `If-Match`, and return the token's current version; empty without the header.
 
     Raises on a mismatch (412).
     """
-    versions = current_request().versions
+    versions = current_request().if_match_versions
     if versions is None:
         return ""
-    token = services().tokens.get(token_id)
-    current_version = state(token)
-    if current_version not in versions and mark(token) not in versions:  # the ETag of earlier releases
-        raise Outdated(current_version)
+    token = current_services().tokens.get_token(token_id)
+    current_version = compute_token_version(token)
+    if (
+        current_version not in versions and compute_secret_version(token) not in versions
+    ):  # the ETag of earlier releases
+        raise EditConflict(current_version)
     return current_version
 
 
-def _tagged(response: Response, token: Token) -> Response:
-    response.set_etag(state(token))
+def _add_token_etag(response: Response, token: Token) -> Response:
+    response.set_etag(compute_token_version(token))
     return response
 
 
-def _with_bearer(token: Token, bearer: str) -> NewTokenAnswer:
+def _build_token_with_secret_response(token: Token, bearer: str) -> TokenWithSecretResponse:
     until = token.renewal and token.renewal.until
-    return filled(NewTokenAnswer, token, token=bearer, tokenHash=token.token_hash, renewable_until=until)
+    return build_struct_from_attributes(
+        TokenWithSecretResponse, token, token=bearer, tokenHash=token.token_hash, renewable_until=until
+    )
 
 
-def _shown(token: Token) -> dict[str, Any]:
+def _token_to_api_json(token: Token) -> dict[str, Any]:
     """Return a token's record without the data from which its next secrets are derived."""
     record = token_to_json(token)
     if token.creator:
@@ -335,12 +375,12 @@ def _shown(token: Token) -> dict[str, Any]:
     return record | ({"renewable_until": renewal["until"]} if renewal.get("until") else {})
 
 
-def without_hash(token: Token, *, public: bool = False) -> dict[str, Any]:
+def token_to_json_without_hash(token: Token, *, public: bool = False) -> dict[str, Any]:
     """Return a token's record without its hash. With `public`, also omit the fields that name people."""
     hidden = {"tokenHash", "purpose", "created_by"} if public else {"tokenHash"}
-    return {name: value for name, value in _shown(token).items() if name not in hidden}
+    return {name: value for name, value in _token_to_api_json(token).items() if name not in hidden}
 
 
-def _alike(token: Token, lookalikes: Mapping[str, Sequence[str]]) -> dict[str, Any]:
+def _build_lookalike_owners_field(token: Token, lookalikes: Mapping[str, Sequence[str]]) -> dict[str, Any]:
     similar_owners = lookalikes.get(token.username)
     return {"lookalikes": similar_owners} if similar_owners else {}

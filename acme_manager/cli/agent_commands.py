@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from acme_manager.cli.commands import HELP_COMMAND, VERSION_COMMAND, Command
+from acme_manager.cli.commands import HELP_COMMAND, VERSION_COMMAND, CliCommand
 
 _CONNECTION_FLAGS = (
     "client.config-path",
@@ -13,10 +13,10 @@ _CONNECTION_FLAGS = (
     "client.tls-ca-file",
     "client.tls-pinned-key",
 )
-_NAME = "NAME is a certificate's name, its domain, or ISSUER/DOMAIN."
+_NAME_ARGUMENT_HELP = "NAME is a certificate's name, its domain, or ISSUER/DOMAIN."
 
 
-def _command(
+def _define_agent_command(
     name: str,
     arguments: str,
     summary: str,
@@ -24,11 +24,11 @@ def _command(
     *,
     flags: Sequence[str],
     examples: Sequence[str],
-    page: str = "deployment/agent.md",
+    manual_page: str = "deployment/agent.md",
     aliases: Sequence[str] = (),
-) -> Command:
+) -> CliCommand:
     """Return a command that uses the agent's flags, and checks its arguments itself."""
-    return Command(
+    return CliCommand(
         name=name,
         summary=summary,
         details=details,
@@ -37,68 +37,69 @@ def _command(
         examples=examples,
         shown_flags=(*_CONNECTION_FLAGS, *flags),
         aliases=aliases,
-        manual_page=page,
+        manual_page=manual_page,
     )
 
 
-AGENT = Command(
+AGENT = CliCommand(
     name="acme-manager-client",
     summary="Run the ACME Manager agent, which requests, installs and renews this host's certificates.",
     details="With a command, the program runs that command and exits.",
     arguments="[COMMAND]",
     examples=("status", "-dry-run", "-client.once"),
-    flags_class="acme_manager.agent.flags:ClientFlags",
+    flags_class="acme_manager.agent.flags:AgentFlags",
     manual_page="deployment/agent.md",
     commands=(
-        _command(
+        _define_agent_command(
             "status",
             "[NAME…]",
             "Show this host's certificates: days left, next renewal and pending actions.",
-            _NAME,
+            _NAME_ARGUMENT_HELP,
             flags=("json",),
             examples=("", "-json"),
         ),
-        _command(
+        _define_agent_command(
             "list",
             "[NAME…]",
             "List the certificates on the server that this API token can read.",
-            _NAME,
+            _NAME_ARGUMENT_HELP,
             flags=("json",),
             examples=("", "-json"),
         ),
-        _command(
+        _define_agent_command(
             "get",
             "NAME…",
             "Print a certificate and its chain as PEM.",
-            f"{_NAME} With -json, the output includes the private key if the server generated it.",
+            f"{_NAME_ARGUMENT_HELP} With -json, the output includes the private key if the server generated it.",
             flags=("json",),
             examples=("www.example.com > www.pem",),
         ),
-        _command(
+        _define_agent_command(
             "renew",
             "NAME…",
             "Renew certificates now.",
-            f"{_NAME} The agent service then installs the new certificates.",
+            f"{_NAME_ARGUMENT_HELP} The agent service then installs the new certificates.",
             flags=("json", "yes"),
             examples=("www.example.com",),
         ),
-        _command(
+        _define_agent_command(
             "revoke",
             "NAME…",
             "Revoke certificates and delete them on the server.",
-            f"{_NAME} The command asks for confirmation.",
+            f"{_NAME_ARGUMENT_HELP} The command asks for confirmation.",
             flags=("json", "yes"),
             examples=("letsencrypt/www.example.com",),
         ),
-        _command(
+        _define_agent_command(
             "delete",
             "NAME…",
             "Delete certificates on the server, and their files on this host.",
-            f"{_NAME} The command asks for confirmation. It also revokes them if common.revoke_on_delete is set.",
+            f"{_NAME_ARGUMENT_HELP} The command asks for confirmation. It also revokes them if "
+            "common.revoke_on_delete is set.",
             flags=("json", "yes"),
             examples=("www.example.com",),
         ),
-        _command(
+        _define_agent_command(
             "deliver",
             "DESTINATION…",
             "Deploy certificates to destinations, such as appliances, now.",
@@ -106,18 +107,18 @@ AGENT = Command(
             "only tests the login and shows what would change.",
             flags=("json", "dry-run"),
             examples=("firewall -dry-run", "firewall"),
-            page="deployment/destinations.md",
+            manual_page="deployment/destinations.md",
         ),
-        _command(
+        _define_agent_command(
             "report",
             "PATH…",
             "Send certificates found in files to the server's Discovery page.",
             "PATH is a certificate file, a directory, or the XML output of 'nmap --script ssl-cert -oX'.",
             flags=("password-file",),
             examples=("/etc/ssl/private scan.xml",),
-            page="certificates/discovery.md",
+            manual_page="certificates/discovery.md",
         ),
-        _command(
+        _define_agent_command(
             "eab",
             "[CLIENT…]",
             "Print this API token's External Account Binding (EAB) credentials.",
@@ -125,10 +126,10 @@ AGENT = Command(
             "prints the complete setup for that client.",
             flags=("json",),
             examples=("", "certbot"),
-            page="deployment/acme-server.md",
+            manual_page="deployment/acme-server.md",
             aliases=("acme-key",),
         ),
-        _command(
+        _define_agent_command(
             "upgrade",
             "",
             "Upgrade the agent to the version that the server offers.",
@@ -136,7 +137,7 @@ AGENT = Command(
             flags=("dry-run",),
             examples=("-dry-run", ""),
         ),
-        Command(
+        CliCommand(
             name="setup",
             summary="Enroll this host, install a certificate and configure the web server.",
             details="The install command on a certificate's page in the web UI runs setup for you. setup reads the "

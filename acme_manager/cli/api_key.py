@@ -13,26 +13,26 @@ from shlex import quote
 import attrs
 import trio
 
-from acme_manager.cli.goflags import read_or_exit, split_arguments
-from acme_manager.cli.prompts import NewKeyFlags, handing_out, talk
+from acme_manager.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
+from acme_manager.cli.prompts import NewKeyFlags, reveal_api_key_on_success, run_and_print_errors
 from acme_manager.config import dotenv
 from acme_manager.config.flag_types import flag
-from acme_manager.config.key_rotation import Replaced, ended, with_replacement
-from acme_manager.config.load import load
+from acme_manager.config.key_rotation import ApiKeyReplacements, add_key_replacement, end_grace_periods
+from acme_manager.config.load import load_config
 from acme_manager.config.model import ApiKey, Config
 from acme_manager.domain import formats
 from acme_manager.domain.token import hash_secret
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, Unavailable
-from acme_manager.ring.settings import other_members
-from acme_manager.services.access.api_keys import NAMELESS, ReplacedKeys
-from acme_manager.setup.files import write
-from acme_manager.setup.yaml_text import with_item
+from acme_manager.ring.settings import list_remote_member_hosts
+from acme_manager.services.access.api_keys import DEFAULT_API_KEY_PURPOSE, ApiKeyRotationStore
+from acme_manager.setup.files import write_config_file_atomically
+from acme_manager.setup.yaml_text import append_yaml_list_item
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.files import read_text
+from acme_manager.util.files import read_text_file
 
 _PROGRAM = "acme-manager-server api-key"
-_SOON = "within 30 seconds"  # -check-config-interval
-_OFFLINE = ". To rotate the key only in this node's config.yml, without overlap, add -offline"
+_RELOAD_DELAY_TEXT = "within 30 seconds"  # -check-config-interval
+_OFFLINE_ADVICE = ". To rotate the key only in this node's config.yml, without overlap, add -offline"
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -66,41 +66,53 @@ class ApiKeyFlags(NewKeyFlags):
 
 def main(words: Sequence[str]) -> int:
     """Run the command, and return its exit code."""
-    arguments, flag_words = split_arguments(ApiKeyFlags, words)
-    flags = read_or_exit(ApiKeyFlags, _PROGRAM, flag_words)
+    arguments, flag_words = split_arguments_and_flags(ApiKeyFlags, words)
+    flags = parse_flags_or_exit(ApiKeyFlags, _PROGRAM, flag_words)
     purpose = arguments[0] if arguments else ""
-    return talk(lambda: _run(flags, purpose.strip()))
+    return run_and_print_errors(lambda: _create_or_rotate_api_key(flags, purpose.strip()))
 
 
-def _run(flags: ApiKeyFlags, purpose: str) -> int:
-    places = flags.places
+def _create_or_rotate_api_key(flags: ApiKeyFlags, purpose: str) -> int:
+    places = flags.installation_paths
     places.require_writable()
-    config = load(places.config, dotenv.overlay(os.environ, places.variables()), allow_unverified_plugins=True)
+    config = load_config(
+        places.config, dotenv.merge_environment(os.environ, places.read_env_variables()), allow_unverified_plugins=True
+    )
     if flags.end_old:
-        trio.run(_note, config, ended, "", "api-key -end-old", "api_key.end")
-        print(f"All old API keys from earlier rotations stop working on every node {_SOON}.")
+        trio.run(_store_key_rotation, config, end_grace_periods, "", "api-key -end-old", "api_key.end")
+        print(f"All old API keys from earlier rotations stop working on every node {_RELOAD_DELAY_TEXT}.")
         return 0
     admin_keys = config.common.administrators
-    has_no_key_to_rotate = not admin_keys or (config.locked_out and not purpose)  # read-only keys may still exist
-    old_key = None if has_no_key_to_rotate or flags.new else _meant(admin_keys, purpose)
-    key, new_hash = make_key()
-    text = read_text(places.config)
+    has_no_key_to_rotate = not admin_keys or (
+        config.admin_lockout_error and not purpose
+    )  # read-only keys may still exist
+    old_key = None if has_no_key_to_rotate or flags.new else _find_key_by_purpose(admin_keys, purpose)
+    key, new_hash = generate_api_key()
+    text = read_text_file(places.config)
     if old_key:
-        text = with_new_hash(text, old_key.hash, new_hash)
+        text = replace_key_hash_in_config(text, old_key.hash, new_hash)
         purpose = old_key.purpose
     else:
         purpose = purpose or config.contact or "administrator"
-        _require_new(purpose, admin_keys if flags.new else ())
-        text = with_key(text, new_hash, purpose)
+        _require_unused_purpose(purpose, admin_keys if flags.new else ())
+        text = add_api_key_to_config(text, new_hash, purpose)
     overlap_end = SystemClock().now() + timedelta(seconds=flags.overlap) if flags.overlap else None
     is_cluster_wide = False
     label = f"The new API key of {purpose}" if purpose else "The new API key"
-    with handing_out(key, label, flags.api_key_file):
+    with reveal_api_key_on_success(key, label, flags.api_key_file):
         if old_key and not flags.offline:
-            change = partial(with_replacement, old=old_key.hash, new=new_hash, until=overlap_end)
-            is_cluster_wide = trio.run(_note, config, change, _OFFLINE, "api-key", "api_key.replace", _name(old_key))
+            change = partial(add_key_replacement, old=old_key.hash, new=new_hash, until=overlap_end)
+            is_cluster_wide = trio.run(
+                _store_key_rotation,
+                config,
+                change,
+                _OFFLINE_ADVICE,
+                "api-key",
+                "api_key.replace",
+                _get_key_display_name(old_key),
+            )
         try:
-            write(places.config, text.encode())
+            write_config_file_atomically(places.config, text.encode())
         except OSError as error:
             if not is_cluster_wide:
                 raise
@@ -108,17 +120,18 @@ def _run(flags: ApiKeyFlags, purpose: str) -> int:
                 f"{places.config} could not be updated ({error.strerror}). The rotation takes effect anyway, "
                 "because the nodes read the new key from storage. No action is needed."
             )
-    other_nodes = ", ".join(other_members(config.common.ring_members))
+    other_nodes = ", ".join(list_remote_member_hosts(config.common.ring_members))
     if not is_cluster_wide:
         instead = " instead of the old one" if old_key else ""
-        print(f"\nThe server accepts the new key{instead} once it reloads {places.config}, {_SOON}.")
+        print(f"\nThe server accepts the new key{instead} once it reloads {places.config}, {_RELOAD_DELAY_TEXT}.")
         if other_nodes:
             print(f"Copy {places.config} to the other nodes: {other_nodes}.")
         return 0
-    print(f"\nEvery node accepts the new key {_SOON}.")
+    print(f"\nEvery node accepts the new key {_RELOAD_DELAY_TEXT}.")
     if overlap_end:
         revoke_advice = (
-            f"The Cluster page shows who still uses the old key. To revoke it now: {_PROGRAM} -end-old{places.flags}"
+            f"The Cluster page shows who still uses the old key. To revoke it now: {_PROGRAM} "
+            f"-end-old{places.path_flags_suffix}"
         )
         print(f"The old key stays valid until {overlap_end.astimezone():%-d %b %Y, %H:%M}. {revoke_advice}")
     if other_nodes:
@@ -128,25 +141,25 @@ def _run(flags: ApiKeyFlags, purpose: str) -> int:
     return 0
 
 
-def _name(key: ApiKey) -> str:
-    return key.purpose or NAMELESS
+def _get_key_display_name(key: ApiKey) -> str:
+    return key.purpose or DEFAULT_API_KEY_PURPOSE
 
 
-def _require_new(purpose: str, known: Sequence[ApiKey]) -> None:
-    if purpose.casefold() in {_name(key).casefold() for key in known}:
+def _require_unused_purpose(purpose: str, existing_keys: Sequence[ApiKey]) -> None:
+    if purpose.casefold() in {_get_key_display_name(key).casefold() for key in existing_keys}:
         raise Conflict(
             f"{purpose} already has an API key: omit -new to rotate it, or choose another name for the new key"
         )
 
 
-def _meant(known: Sequence[ApiKey], purpose: str) -> ApiKey:
+def _find_key_by_purpose(keys: Sequence[ApiKey], purpose: str) -> ApiKey:
     """Return the only key whose purpose equals, or else contains, `purpose`. Raises NotFound, Conflict."""
     search_text = purpose.casefold()
-    exact_matches = [key for key in known if _name(key).casefold() == search_text]
-    matches = exact_matches or [key for key in known if search_text in _name(key).casefold()]
+    exact_matches = [key for key in keys if _get_key_display_name(key).casefold() == search_text]
+    matches = exact_matches or [key for key in keys if search_text in _get_key_display_name(key).casefold()]
     if len(matches) == 1:
         return matches[0]
-    names = ", ".join(quote(_name(key)) for key in known)
+    names = ", ".join(quote(_get_key_display_name(key)) for key in keys)
     if len(exact_matches) > 1:
         raise Conflict(
             f"common.api_keys in config.yml has {len(exact_matches)} keys with the same 'purpose' field, '{purpose}': "
@@ -159,7 +172,9 @@ def _meant(known: Sequence[ApiKey], purpose: str) -> ApiKey:
     )
 
 
-async def _note(config: Config, change: Callable[[Replaced], Replaced], remedy: str, *command: str) -> bool:
+async def _store_key_rotation(
+    config: Config, change: Callable[[ApiKeyReplacements], ApiKeyReplacements], remedy: str, *audit_fields: str
+) -> bool:
     """Apply a change to the key rotations in storage, which all nodes read.
 
     Returns False if no server has run yet, so that there is no node to inform. Raises Conflict if storage is
@@ -168,14 +183,14 @@ async def _note(config: Config, change: Callable[[Replaced], Replaced], remedy: 
     from prometheus_client import CollectorRegistry
 
     from acme_manager.ring.storage_guard.identity import identity_from_json
-    from acme_manager.services.audit.outbox import HostCommand, noted
+    from acme_manager.services.audit.outbox import AuditedCommand, audit_command
     from acme_manager.storage.keys import IDENTITY
     from acme_manager.storage.vault import open_vault
 
     prefix = config.vault.certificate_prefix
     try:
         async with open_vault(config.vault, CollectorRegistry()) as storage:
-            identity = (await storage.get(IDENTITY.at(prefix))).value
+            identity = (await storage.get(IDENTITY.build_path(prefix))).value
             if identity is None:
                 return False
             if identity_from_json(identity).format < formats.REPLACED_API_KEYS:
@@ -183,28 +198,28 @@ async def _note(config: Config, change: Callable[[Replaced], Replaced], remedy: 
                     "the API key can't be rotated cluster-wide until every node runs this release of ACME Manager; "
                     f"upgrade all nodes first{remedy}"
                 )
-            async with noted(config.vault, HostCommand(*command)):
-                await ReplacedKeys(storage, prefix).change(change)
+            async with audit_command(config.vault, AuditedCommand(*audit_fields)):
+                await ApiKeyRotationStore(storage, prefix).update_rotations(change)
             return True
     except Unavailable as error:
         raise Conflict(f"{error}{remedy}") from error
 
 
-def make_key() -> tuple[str, str]:
+def generate_api_key() -> tuple[str, str]:
     """Return a new API key and its hash."""
     key = secrets.token_urlsafe(32)
     return key, hash_secret(key)
 
 
-def with_key(text: str, hash: str, purpose: str) -> str:
+def add_api_key_to_config(config_text: str, key_hash: str, purpose: str) -> str:
     """Return the configuration text with an additional API key. Raises InvalidRequest."""
-    return with_item(text, ("common", "api_keys"), {"hash": hash, "purpose": purpose})
+    return append_yaml_list_item(config_text, ("common", "api_keys"), {"hash": key_hash, "purpose": purpose})
 
 
-def with_new_hash(text: str, old: str, new: str) -> str:
+def replace_key_hash_in_config(config_text: str, old_hash: str, new_hash: str) -> str:
     """Return the configuration text with every occurrence of `old_hash` replaced. Raises InvalidRequest."""
-    changed = re.sub(rf"\b{old}\b", new, text, flags=re.IGNORECASE)
-    if changed == text:
+    changed = re.sub(rf"\b{old_hash}\b", new_hash, config_text, flags=re.IGNORECASE)
+    if changed == config_text:
         message = "the key's hash was not found as plain text in config.yml: remove the key, then create one with -new"
         raise InvalidRequest(message, "common")
     return changed

@@ -9,103 +9,114 @@ from pathlib import Path
 
 from prometheus_client import CollectorRegistry
 
-from acme_manager.cli.prompts import beside, checked
-from acme_manager.cli.server_user import as_invoker, in_folder, open_named
+from acme_manager.cli.prompts import choose_message_stream, parse_flag_value
+from acme_manager.cli.server_user import open_seekable_as_invoker, resolve_output_path, use_invoker_privileges
 from acme_manager.config.model import Config, Flags
-from acme_manager.domain.times import rfc3339
-from acme_manager.errors import wrong_flag
-from acme_manager.services.audit.outbox import HostCommand, noted
-from acme_manager.services.backup.backup import BackupReader, BackupStart, Restoring, Saving, noting_backup, prefixes_of
+from acme_manager.domain.times import format_rfc3339
+from acme_manager.errors import make_flag_error
+from acme_manager.services.audit.outbox import AuditedCommand, audit_command
+from acme_manager.services.backup.backup import (
+    BackupCreator,
+    BackupHeader,
+    BackupReader,
+    BackupRestorer,
+    get_backup_prefixes,
+    track_backup_outcome,
+)
 from acme_manager.services.backup.encryption import (
     Identity,
     Recipient,
-    decrypt,
-    encrypt,
-    read_identities,
-    read_recipient,
+    decrypt_to_callback,
+    encrypt_and_verify,
+    parse_private_keys,
+    parse_recipient_key,
 )
 from acme_manager.services.runtime.storage import open_storage
 from acme_manager.storage.packing import PackingStorage
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.files import read_text, replacement
+from acme_manager.util.files import open_for_atomic_replace, read_text_file
 
-_CONNECTIONS = 8
+_STORAGE_CONNECTIONS = 8
 
 
-async def back_up(config: Config, flags: Flags, file: Path) -> None:
+async def write_backup(config: Config, flags: Flags, file: Path) -> None:
     """Write all data in storage to an encrypted file. If `file` is a directory, create a timestamped file in it.
 
     Raises ConfigInvalid, BackupInvalid, OSError and storage errors.
     """
     started_at = SystemClock().now()
-    file = in_folder(file, f"acme-manager-{started_at:%Y%m%dT%H%M%SZ}.age")
-    start = BackupStart(id=secrets.token_hex(8), made=rfc3339(started_at))
-    command = HostCommand("backup", "storage.backup", str(file), f"for {', '.join(flags.backup_recipient)}")
+    file = resolve_output_path(file, f"acme-manager-{started_at:%Y%m%dT%H%M%SZ}.age")
+    start = BackupHeader(id=secrets.token_hex(8), made=format_rfc3339(started_at))
+    command = AuditedCommand("backup", "storage.backup", str(file), f"for {', '.join(flags.backup_recipient)}")
     async with (
-        open_storage(config, flags, CollectorRegistry(), connections=_CONNECTIONS) as storage,
-        noting_backup(storage, config.vault.certificate_prefix, started_at, flags.backup_interval),
+        open_storage(config, flags, CollectorRegistry(), connections=_STORAGE_CONNECTIONS) as storage,
+        track_backup_outcome(storage, config.vault.certificate_prefix, started_at, flags.backup_interval),
     ):
-        recipients = _recipients(flags)
-        writer = Saving(storage=storage, prefixes=prefixes_of(config.vault))
-        async with noted(config.vault, command):
-            with replacement(file, as_invoker) as output:
-                await encrypt(output, recipients, partial(writer.run, start))
+        recipients = _parse_backup_recipients(flags)
+        writer = BackupCreator(storage=storage, prefixes=get_backup_prefixes(config.vault))
+        async with audit_command(config.vault, command):
+            with open_for_atomic_replace(file, use_invoker_privileges) as output:
+                await encrypt_and_verify(output, recipients, partial(writer.stream_backup, start))
     summary = f"certificates: {writer.certificates}, tokens: {writer.tokens}, secrets in total: {writer.secrets}"
-    print(f"{file} written and verified; {summary}", file=beside(file))
+    print(f"{file} written and verified; {summary}", file=choose_message_stream(file))
     print(
         f"The backup does not include {flags.config_path}, {flags.env_config_path} or the files they refer to. Back "
         "those files up separately. Keep the backup's decryption key in a different place from this backup and "
         "from the copies of those files.",
-        file=beside(file),
+        file=choose_message_stream(file),
     )
 
 
-async def restore(config: Config, flags: Flags, file: Path) -> None:
+async def restore_backup(config: Config, flags: Flags, file: Path) -> None:
     """Validate a whole backup file, then restore it into the configured storage.
 
     Raises ConfigInvalid, BackupInvalid, Conflict, OSError and storage errors.
     """
-    with as_invoker():
-        identities = _identities(flags)
+    with use_invoker_privileges():
+        identities = _load_decryption_identities(flags)
 
-    with open_named(file) as backup_file:
+    with open_seekable_as_invoker(file) as backup_file:
         validating_reader = BackupReader()
-        await decrypt(backup_file, identities, validating_reader.take)
-        start, end = validating_reader.close()
+        await decrypt_to_callback(backup_file, identities, validating_reader.feed_chunk)
+        start, end = validating_reader.finish_and_verify()
         async with open_storage(
-            config, flags, CollectorRegistry(), connections=_CONNECTIONS, may_create=True
+            config, flags, CollectorRegistry(), connections=_STORAGE_CONNECTIONS, may_create=True
         ) as storage:
             packing_storage = PackingStorage(storage, lambda: end.format)
-            restorer = Restoring(storage=packing_storage, prefixes=prefixes_of(config.vault))
-            await restorer.begin(start, end, replacing=flags.backup_replace, empty=validating_reader.empty)
+            restorer = BackupRestorer(storage=packing_storage, prefixes=get_backup_prefixes(config.vault))
+            await restorer.prepare_storage(
+                start, end, replace_existing=flags.backup_replace, is_backup_empty=validating_reader.empty
+            )
             backup_file.seek(0)
-            async with noted(config.vault, HostCommand("restore", "storage.restore", str(file), start.made)):
-                await decrypt(backup_file, identities, BackupReader(restorer.write).take)
-                await restorer.end()
+            async with audit_command(config.vault, AuditedCommand("restore", "storage.restore", str(file), start.made)):
+                await decrypt_to_callback(backup_file, identities, BackupReader(restorer.restore_secrets).feed_chunk)
+                await restorer.finish_restore()
     print(
         f"{end.secrets} secrets restored, as of {start.made} (the time of the backup). Start the server on this host "
         "first. Then add other nodes with `acme-manager-server invite`; do not copy this node's data to them."
     )
 
 
-def _recipients(flags: Flags) -> Sequence[Recipient]:
+def _parse_backup_recipients(flags: Flags) -> Sequence[Recipient]:
     if not flags.backup_recipient:
         message = "is missing: set it to the age or SSH public key to encrypt the backup to (age-keygen creates one)"
-        raise wrong_flag("-backup.recipient", message)
-    return [checked("-backup.recipient", read_recipient, recipient) for recipient in flags.backup_recipient]
+        raise make_flag_error("-backup.recipient", message)
+    return [
+        parse_flag_value("-backup.recipient", parse_recipient_key, recipient) for recipient in flags.backup_recipient
+    ]
 
 
-def _identities(flags: Flags) -> Sequence[Identity]:
+def _load_decryption_identities(flags: Flags) -> Sequence[Identity]:
     passphrase_file = flags.backup_passphrase_file
     identity_file = flags.backup_identity_file
     passphrase = ""
     if passphrase_file:
-        passphrase = checked(
-            "-backup.passphrase-file", lambda path: read_text(Path(path)).rstrip("\r\n"), passphrase_file
+        passphrase = parse_flag_value(
+            "-backup.passphrase-file", lambda path: read_text_file(Path(path)).rstrip("\r\n"), passphrase_file
         )
     if not identity_file:
         message = "is missing: set it to the file with the private key that matches the backup's -backup.recipient"
-        raise wrong_flag("-backup.identity-file", message)
-    return checked(
-        "-backup.identity-file", lambda path: read_identities(Path(path).read_bytes(), passphrase), identity_file
+        raise make_flag_error("-backup.identity-file", message)
+    return parse_flag_value(
+        "-backup.identity-file", lambda path: parse_private_keys(Path(path).read_bytes(), passphrase), identity_file
     )

@@ -9,23 +9,23 @@ from pkgutil import resolve_name
 
 import msgspec
 
-from acme_manager.build import manual
+from acme_manager.build import locate_manual_page
 from acme_manager.cli.goflags import (
-    HELP,
-    HELP_ALL,
+    HELP_ALL_FLAGS,
+    HELP_FLAGS,
     UsageError,
-    argument_positions,
-    flag_lines,
-    parse,
-    refuse,
+    exit_with_usage_error,
+    find_argument_positions,
+    format_flags_help,
+    parse_flags,
 )
-from acme_manager.config.flag_types import Flag, flags_of
+from acme_manager.config.flag_types import Flag, list_declared_flags
 
-_WIDTH = 100
-_MIN_SIMILARITY = 0.7
+_HELP_WIDTH_COLUMNS = 100
+_MIN_SUGGESTION_SIMILARITY = 0.7
 
 
-class Command(msgspec.Struct, frozen=True, kw_only=True):
+class CliCommand(msgspec.Struct, frozen=True, kw_only=True):
     """A program, or one of its commands, with everything that its help shows.
 
     `flags_class` is a `module:Class` reference, so that only the command in use is imported. Without it, a command
@@ -42,28 +42,28 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
     flags_class: str = ""
     shown_flags: Sequence[str] = ()
     aliases: Sequence[str] = ()
-    commands: Sequence[Command] = ()
+    commands: Sequence[CliCommand] = ()
     manual_page: str = ""
 
-    def find(self, name: str) -> Command | None:
+    def find_subcommand(self, name: str) -> CliCommand | None:
         """Return the subcommand with this name or alias."""
         return next((command for command in self.commands if name in (command.name, *command.aliases)), None)
 
 
-HELP_COMMAND = Command(
+HELP_COMMAND = CliCommand(
     name="help",
     summary="Show the help of the program, or of one command.",
     arguments="[COMMAND]",
     max_arguments=None,
     examples=("version",),
 )
-VERSION_COMMAND = Command(name="version", summary="Print the version.", examples=("",))
+VERSION_COMMAND = CliCommand(name="version", summary="Print the version.", examples=("",))
 
 
-class Invocation(msgspec.Struct, frozen=True):
+class ParsedCommandLine(msgspec.Struct, frozen=True):
     """A parsed command line. `path` is the program, followed by the command and subcommand, if any."""
 
-    path: tuple[Command, ...]
+    path: tuple[CliCommand, ...]
     words: list[str]  # everything except the names in `path`
 
     @property
@@ -85,61 +85,65 @@ class Invocation(msgspec.Struct, frozen=True):
     def declared_flags(self) -> Sequence[Flag]:
         """All flags that the command accepts."""
         reference = next(command.flags_class for command in reversed(self.path) if command.flags_class)
-        return flags_of(resolve_name(reference))
+        return list_declared_flags(resolve_name(reference))
 
     @property
     def arguments(self) -> list[str]:
         """The words that are neither flags nor their values."""
-        return [self.words[position] for position in argument_positions(self.declared_flags, self.words)]
+        return [self.words[position] for position in find_argument_positions(self.declared_flags, self.words)]
 
 
-def read_command_line(program: Command, words: Sequence[str]) -> Invocation:
+def parse_command_line(program: CliCommand, words: Sequence[str]) -> ParsedCommandLine:
     """Find the command among the words. Raises SystemExit: 0 after printing help, 2 for a usage error."""
-    invocation = _find_command(Invocation((program,), list(words)))
-    wants_help = not HELP.isdisjoint(words)
+    invocation = _resolve_subcommands(ParsedCommandLine((program,), list(words)))
+    wants_help = not HELP_FLAGS.isdisjoint(words)
     if invocation.command == HELP_COMMAND.name and (invocation.arguments or not wants_help):
-        invocation = _find_command(Invocation((program,), invocation.words))
+        invocation = _resolve_subcommands(ParsedCommandLine((program,), invocation.words))
         _reject_unknown_command(invocation)
         wants_help = True
     if wants_help:
-        print(help_text(invocation, all_flags=not HELP_ALL.isdisjoint(words)), end="")
+        print(format_help_text(invocation, all_flags=not HELP_ALL_FLAGS.isdisjoint(words)), end="")
         raise SystemExit(0)
     _reject_unknown_command(invocation)
-    _check_arguments(invocation)
+    _validate_flags_and_argument_count(invocation)
     return invocation
 
 
-def _find_command(invocation: Invocation) -> Invocation:
+def _resolve_subcommands(invocation: ParsedCommandLine) -> ParsedCommandLine:
     """Move the command from the words to the path. A command's name may also be the value of a flag before it."""
     words = invocation.words
     resolved = invocation
     for position, word in enumerate(words):
-        command = invocation.path[-1].find(word)
+        command = invocation.path[-1].find_subcommand(word)
         if command is None:
             continue
-        candidate = Invocation((*invocation.path, command), [*words[:position], *words[position + 1 :]])
+        candidate = ParsedCommandLine((*invocation.path, command), [*words[:position], *words[position + 1 :]])
         flags = [*invocation.declared_flags, *candidate.declared_flags]
-        if argument_positions(flags, words)[:1] == [position]:
+        if find_argument_positions(flags, words)[:1] == [position]:
             resolved = (
                 candidate  # the last one wins: in `-issuer backup init`, only `init` knows that -issuer has a value
             )
-    return resolved if resolved is invocation else _find_command(resolved)
+    return resolved if resolved is invocation else _resolve_subcommands(resolved)
 
 
-def _reject_unknown_command(invocation: Invocation) -> None:
+def _reject_unknown_command(invocation: ParsedCommandLine) -> None:
     parent = invocation.path[-1]
-    positions = argument_positions(invocation.declared_flags, invocation.words)
+    positions = find_argument_positions(invocation.declared_flags, invocation.words)
     if not (parent.commands and positions):
         return
-    _check_flags(invocation, invocation.words[: positions[0]])
+    _reject_invalid_flags(invocation, invocation.words[: positions[0]])
     word = invocation.words[positions[0]]
-    suggestion = _suggest(word, invocation)
+    suggestion = _suggest_similar_command(word, invocation)
     if suggestion:
-        refuse(f"{invocation.title}: unknown command '{word}', did you mean '{invocation.title} {suggestion}'?")
-    refuse(f"{invocation.title}: unknown command '{word}'; '{invocation.title} -help' lists the commands")
+        exit_with_usage_error(
+            f"{invocation.title}: unknown command '{word}', did you mean '{invocation.title} {suggestion}'?"
+        )
+    exit_with_usage_error(
+        f"{invocation.title}: unknown command '{word}'; '{invocation.title} -help' lists the commands"
+    )
 
 
-def _suggest(word: str, invocation: Invocation) -> str:
+def _suggest_similar_command(word: str, invocation: ParsedCommandLine) -> str:
     """Return the command, subcommand or flag that is most similar to a word, or an empty string."""
     commands = invocation.path[-1].commands
     choices = {flag.name: f"-{flag.name}" for flag in invocation.declared_flags}
@@ -147,32 +151,34 @@ def _suggest(word: str, invocation: Invocation) -> str:
         subcommand.name: f"{command.name} {subcommand.name}" for command in commands for subcommand in command.commands
     }
     choices |= {name: command.name for command in commands for name in (command.name, *command.aliases)}
-    matches = difflib.get_close_matches(word, choices, n=1, cutoff=_MIN_SIMILARITY)
+    matches = difflib.get_close_matches(word, choices, n=1, cutoff=_MIN_SUGGESTION_SIMILARITY)
     return choices[matches[0]] if matches else ""
 
 
-def _check_flags(invocation: Invocation, words: Sequence[str]) -> None:
+def _reject_invalid_flags(invocation: ParsedCommandLine, words: Sequence[str]) -> None:
     try:
-        parse(invocation.declared_flags, words)
+        parse_flags(invocation.declared_flags, words)
     except UsageError as error:
-        refuse(f"{invocation.title}: {error}")
+        exit_with_usage_error(f"{invocation.title}: {error}")
 
 
-def _check_arguments(invocation: Invocation) -> None:
+def _validate_flags_and_argument_count(invocation: ParsedCommandLine) -> None:
     command = invocation.path[-1]
-    positions = argument_positions(invocation.declared_flags, invocation.words)
+    positions = find_argument_positions(invocation.declared_flags, invocation.words)
     # The value of a mistyped flag looks like an argument, so report the flag first.
-    _check_flags(invocation, [word for position, word in enumerate(invocation.words) if position not in positions])
+    _reject_invalid_flags(
+        invocation, [word for position, word in enumerate(invocation.words) if position not in positions]
+    )
     if len(positions) < command.min_arguments:
         choices = ", ".join(subcommand.name for subcommand in command.commands)
         advice = f"choose one of: {choices}" if choices else f"usage: {invocation.synopsis}"
-        refuse(f"{invocation.title}: {command.arguments} is missing; {advice}")
+        exit_with_usage_error(f"{invocation.title}: {command.arguments} is missing; {advice}")
     if command.max_arguments is not None and len(positions) > command.max_arguments:
         extra = invocation.words[positions[command.max_arguments]]
-        refuse(f"{invocation.title}: unexpected argument '{extra}'; usage: {invocation.synopsis}")
+        exit_with_usage_error(f"{invocation.title}: unexpected argument '{extra}'; usage: {invocation.synopsis}")
 
 
-def help_text(invocation: Invocation, *, all_flags: bool) -> str:
+def format_help_text(invocation: ParsedCommandLine, *, all_flags: bool) -> str:
     """Return the help of a program or command: purpose, subcommands, flags and examples."""
     command = invocation.path[-1]
     declared = invocation.declared_flags
@@ -183,13 +189,18 @@ def help_text(invocation: Invocation, *, all_flags: bool) -> str:
     else:
         listed_flags = [flag for flag in declared if flag.name in command.shown_flags]
     description = " ".join(filter(None, (command.summary, command.details)))
-    sections = [f"Usage: {invocation.synopsis}", textwrap.fill(description, _WIDTH, break_on_hyphens=False)]
+    sections = [
+        f"Usage: {invocation.synopsis}",
+        textwrap.fill(description, _HELP_WIDTH_COLUMNS, break_on_hyphens=False),
+    ]
     if command.aliases:
         sections.append(f"Also accepted as: {', '.join(command.aliases)}")
     if command.commands:
-        sections.append(_command_list({subcommand.name: subcommand.summary for subcommand in command.commands}))
+        sections.append(_format_command_list({subcommand.name: subcommand.summary for subcommand in command.commands}))
     if listed_flags:
-        sections.append("Flags (-name or --name, before or after the command):\n" + flag_lines(listed_flags).rstrip())
+        sections.append(
+            "Flags (-name or --name, before or after the command):\n" + format_flags_help(listed_flags).rstrip()
+        )
     examples = [f"  {invocation.title} {example}".rstrip() for example in command.examples]
     sections.append("\n".join(("Examples:", *examples)))
     notes = []
@@ -198,12 +209,12 @@ def help_text(invocation: Invocation, *, all_flags: bool) -> str:
     if listed_flags and len(listed_flags) < len(declared):
         notes.append(f"Run '{invocation.title} -help-all' to list all flags.")
     if command.manual_page:
-        notes.append(f"Manual: {manual(command.manual_page)}")
+        notes.append(f"Manual: {locate_manual_page(command.manual_page)}")
     if notes:
         sections.append("\n".join(notes))
     return "\n\n".join(sections) + "\n"
 
 
-def _command_list(summaries: Mapping[str, str]) -> str:
+def _format_command_list(summaries: Mapping[str, str]) -> str:
     width = max(map(len, summaries))
     return "\n".join(("Commands:", *(f"  {name:<{width}}  {summary}" for name, summary in summaries.items())))

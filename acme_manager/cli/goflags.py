@@ -14,11 +14,19 @@ from typing import NoReturn, TypeVar
 
 import attrs
 
-from acme_manager.config.flag_types import GO_BOOLEANS, Flag, FlagType, FlagValue, as_fields, flags_of, go_boolean
+from acme_manager.config.flag_types import (
+    GO_BOOLEANS,
+    Flag,
+    FlagType,
+    FlagValue,
+    flag_values_to_arguments,
+    list_declared_flags,
+    parse_go_boolean,
+)
 from acme_manager.domain.times import format_go_duration, parse_go_duration
 
-HELP_ALL = frozenset({"-help-all", "--help-all"})
-HELP = frozenset({"-h", "--h", "-help", "--help"}) | HELP_ALL
+HELP_ALL_FLAGS = frozenset({"-help-all", "--help-all"})
+HELP_FLAGS = frozenset({"-h", "--h", "-help", "--help"}) | HELP_ALL_FLAGS
 
 T = TypeVar("T", bound=attrs.AttrsInstance)
 _INTEGER = re.compile(r"[+-]?[0-9a-zA-Z_]+", re.ASCII)
@@ -29,22 +37,24 @@ class UsageError(Exception):
     """The command line can't be used; the message says what to write instead."""
 
 
-def read_or_exit(declared_in: type[T], program: str, arguments: Sequence[str]) -> T:
+def parse_flags_or_exit(flags_class: type[T], program: str, arguments: Sequence[str]) -> T:
     """Parse a command line that has only flags. Exits with status 2 if it can't be used."""
     try:
-        return declared_in(**as_fields(declared_in, parse(flags_of(declared_in), arguments)))
+        return flags_class(
+            **flag_values_to_arguments(flags_class, parse_flags(list_declared_flags(flags_class), arguments))
+        )
     except UsageError as error:
-        refuse(f"{program}: {error}")
+        exit_with_usage_error(f"{program}: {error}")
 
 
-def split_arguments(declared_in: type[T], words: Sequence[str]) -> tuple[list[str], list[str]]:
+def split_arguments_and_flags(flags_class: type[T], words: Sequence[str]) -> tuple[list[str], list[str]]:
     """Return the arguments of a command, and its flags with their values. They may come in any order."""
-    positions = argument_positions(flags_of(declared_in), words)
+    positions = find_argument_positions(list_declared_flags(flags_class), words)
     arguments = [words[position] for position in positions]
     return arguments, [word for position, word in enumerate(words) if position not in positions]
 
 
-def argument_positions(flags: Sequence[Flag], words: Sequence[str]) -> list[int]:
+def find_argument_positions(flags: Sequence[Flag], words: Sequence[str]) -> list[int]:
     """Return the positions of the words that are neither flags nor their values. All words after `--` count.
 
     The `true` in `-cleanup true` is left with its flag, so that `parse_flags` rejects it.
@@ -65,13 +75,13 @@ def argument_positions(flags: Sequence[Flag], words: Sequence[str]) -> list[int]
     return positions
 
 
-def refuse(message: str) -> NoReturn:
+def exit_with_usage_error(message: str) -> NoReturn:
     """Print a usage error as one line on stderr, and exit with status 2."""
     print(message, file=sys.stderr)
     raise SystemExit(2)
 
 
-def parse(flags: Sequence[Flag], arguments: Sequence[str]) -> dict[str, FlagValue]:
+def parse_flags(flags: Sequence[Flag], arguments: Sequence[str]) -> dict[str, FlagValue]:
     """Parse flags into values by name. Raises UsageError.
 
     If a flag is repeated, its last value applies; `FlagType.STRINGS` collects them all.
@@ -85,63 +95,63 @@ def parse(flags: Sequence[Flag], arguments: Sequence[str]) -> dict[str, FlagValu
         if word == "--" and not words:
             break
         if word in {"-", "--"} or not word.startswith("-"):
-            raise _left_over(words[0] if word == "--" else word, last_flag)
+            raise _build_unexpected_argument_error(words[0] if word == "--" else word, last_flag)
         name, equals, value = word.removeprefix("-").removeprefix("-").partition("=")
         if not name or name.startswith("-"):
             raise UsageError(f"bad flag syntax: {word}; write -name or -name=value")
-        flag = _known(flags_by_name, name)
+        flag = _look_up_flag(flags_by_name, name)
         last_flag = flag
         if not equals:  # except for booleans, the next word is the value, even if it starts with a dash
             if flag.kind is not FlagType.BOOL and not words:
-                raise UsageError(f"flag needs an argument: -{name}, write -{name}=… ({placeholder(flag)})")
+                raise UsageError(f"flag needs an argument: -{name}, write -{name}=… ({get_value_placeholder(flag)})")
             value = "true" if flag.kind is FlagType.BOOL else words.pop(0)
-        values[name] = _read(flag, value, values.get(name))
+        values[name] = _parse_and_accumulate_value(flag, value, values.get(name))
     return values
 
 
-def _known(known: dict[str, Flag], name: str) -> Flag:
-    if name in known:
-        return known[name]
-    similar_names = difflib.get_close_matches(name, known, n=1)
+def _look_up_flag(flags_by_name: dict[str, Flag], name: str) -> Flag:
+    if name in flags_by_name:
+        return flags_by_name[name]
+    similar_names = difflib.get_close_matches(name, flags_by_name, n=1)
     hint = f", did you mean -{similar_names[0]}?" if similar_names else "; -help-all lists all flags"
     raise UsageError(f"flag provided but not defined: -{name}{hint}")
 
 
-def _read(flag: Flag, text: str, earlier: FlagValue | None) -> FlagValue:
+def _parse_and_accumulate_value(flag: Flag, text: str, previous_value: FlagValue | None) -> FlagValue:
     try:
-        value = parse_value(flag, text)
+        value = parse_typed_value(flag, text)
     except ValueError as error:
         value_kind = "boolean value" if flag.kind is FlagType.BOOL else "value"
         raise UsageError(f'invalid {value_kind} "{text}" for flag -{flag.name}: {error}') from None
-    if isinstance(value, tuple) and isinstance(earlier, tuple):
-        return earlier + value
+    if isinstance(value, tuple) and isinstance(previous_value, tuple):
+        return previous_value + value
     return value
 
 
-def _left_over(word: str, last: Flag | None) -> UsageError:
-    if last is not None and last.kind is FlagType.BOOL and word in GO_BOOLEANS:
-        return UsageError(f"unexpected argument '{word}': write -{last.name}={word}")
+def _build_unexpected_argument_error(word: str, last_flag: Flag | None) -> UsageError:
+    if last_flag is not None and last_flag.kind is FlagType.BOOL and word in GO_BOOLEANS:
+        return UsageError(f"unexpected argument '{word}': write -{last_flag.name}={word}")
     return UsageError(f"unexpected argument '{word}': a flag starts with '-' and takes at most one value")
 
 
-def flag_lines(flags: Sequence[Flag]) -> str:
+def format_flags_help(flags: Sequence[Flag]) -> str:
     """Return the help of these flags, sorted by name."""
-    return "".join(map(_line, sorted(flags, key=lambda flag: flag.name)))
+    return "".join(map(_format_flag_help_entry, sorted(flags, key=lambda flag: flag.name)))
 
 
-def _line(flag: Flag) -> str:
-    default = format_value(flag.kind, flag.default)
+def _format_flag_help_entry(flag: Flag) -> str:
+    default = format_flag_value(flag.kind, flag.default)
     default_text = f' (default "{default}")' if default not in {"", "false"} else ""
-    value_hint = "" if flag.kind is FlagType.BOOL else f" {placeholder(flag)}"
+    value_hint = "" if flag.kind is FlagType.BOOL else f" {get_value_placeholder(flag)}"
     return f"  -{flag.name}{value_hint}\n\t{flag.help}{default_text}\n"
 
 
-def placeholder(flag: Flag) -> str:
+def get_value_placeholder(flag: Flag) -> str:
     """Return the word that stands for the value of a flag."""
     return "string" if flag.kind is FlagType.STRINGS else flag.kind.value
 
 
-def parse_value(flag: Flag, text: str) -> FlagValue:
+def parse_typed_value(flag: Flag, text: str) -> FlagValue:
     """Parse a flag's value. Raises ValueError, which says what is valid."""
     match flag.kind:
         case FlagType.STRING:
@@ -151,23 +161,23 @@ def parse_value(flag: Flag, text: str) -> FlagValue:
         case FlagType.STRINGS:
             return (text,)
         case FlagType.BOOL:
-            return go_boolean(text)
+            return parse_go_boolean(text)
         case FlagType.INT:
-            return _within_limits(flag, _parse_int(text))
+            return _require_within_flag_limits(flag, _parse_go_integer(text))
         case FlagType.DURATION:
-            return _within_limits(flag, parse_go_duration(text))
+            return _require_within_flag_limits(flag, parse_go_duration(text))
 
 
-def _within_limits(flag: Flag, number: float) -> float:
+def _require_within_flag_limits(flag: Flag, number: float) -> float:
     if (flag.low is not None and number < flag.low) or (flag.high is not None and number > flag.high):
-        low = None if flag.low is None else format_value(flag.kind, flag.low)
+        low = None if flag.low is None else format_flag_value(flag.kind, flag.low)
         if flag.high is None:
             raise ValueError(f"must be at least {low}")
-        raise ValueError(f"must be between {low} and {format_value(flag.kind, flag.high)}")
+        raise ValueError(f"must be between {low} and {format_flag_value(flag.kind, flag.high)}")
     return number
 
 
-def _parse_int(text: str) -> int:
+def _parse_go_integer(text: str) -> int:
     """Parse an integer with its base from its prefix (`0x`, `0o`, `0b`, `0`) and underscores between digits."""
     try:
         if not _INTEGER.fullmatch(text):
@@ -180,7 +190,7 @@ def _parse_int(text: str) -> int:
     return number
 
 
-def format_value(kind: FlagType, value: FlagValue) -> str:
+def format_flag_value(kind: FlagType, value: FlagValue) -> str:
     """Format a value as a command line accepts it."""
     if isinstance(value, bool):
         return "true" if value else "false"

@@ -13,50 +13,56 @@ import attrs
 import trio
 from prometheus_client import CollectorRegistry
 
-from acme_manager.build import manual
-from acme_manager.cli.api_key import make_key, with_key
+from acme_manager.build import locate_manual_page
+from acme_manager.cli.api_key import add_api_key_to_config, generate_api_key
 from acme_manager.cli.dns_commands import check_provider
-from acme_manager.cli.goflags import read_or_exit
-from acme_manager.cli.init_questions import EMBEDDED, InitFlags, Questions, Settings
-from acme_manager.cli.prompts import Dialogue, environment, handing_out, talk, yes_or_no
+from acme_manager.cli.goflags import parse_flags_or_exit
+from acme_manager.cli.init_questions import EMBEDDED, InitFlags, InitQuestionnaire, Settings
+from acme_manager.cli.prompts import (
+    SettingPrompter,
+    load_environment_with_file,
+    parse_yes_or_no,
+    reveal_api_key_on_success,
+    run_and_print_errors,
+)
 from acme_manager.config import dotenv
 from acme_manager.config.address import join_host_port
-from acme_manager.config.document import read_document
-from acme_manager.config.load import load
+from acme_manager.config.document import read_yaml_document
+from acme_manager.config.load import load_config
 from acme_manager.config.model import VAULT_PKI, Config, Flags, VaultConfig
-from acme_manager.dns.lookup import Lookup
+from acme_manager.dns.lookup import DnsLookup
 from acme_manager.domain.http_challenge import STORED_BUILTIN
 from acme_manager.domain.names import parse_identifier
 from acme_manager.domain.server_identity import ServerIdentity
-from acme_manager.errors import AcmeManagerError, wrong_flag, wrong_setting
-from acme_manager.http01.reachability import leads_here
+from acme_manager.errors import AcmeManagerError, make_flag_error, make_setting_error
+from acme_manager.http01.reachability import check_http01_reachability
 from acme_manager.http01.store import HTTP01
-from acme_manager.ring.settings import other_members, own_address
-from acme_manager.services.preflight.dns import look_at_addresses
-from acme_manager.setup.files import Places, write
-from acme_manager.setup.host_commands import run
-from acme_manager.setup.other_node import has_tls
-from acme_manager.setup.yaml_text import as_lines, with_value
+from acme_manager.ring.settings import detect_local_address, list_remote_member_hosts
+from acme_manager.services.preflight.dns import check_challenge_addresses
+from acme_manager.setup.files import ServerInstallationPaths, write_config_file_atomically
+from acme_manager.setup.host_commands import run_host_command
+from acme_manager.setup.other_node import is_node_serving_tls
+from acme_manager.setup.yaml_text import format_block_yaml, set_yaml_value
 from acme_manager.storage.keys import FENCE
 from acme_manager.storage.vault import open_vault
-from acme_manager.util.files import read_text
+from acme_manager.util.files import read_text_file
 
-_HEADER = """\
+_CONFIG_HEADER = """\
 # ACME Manager configuration. Keep this file identical on all nodes. Reference: {manual}
 # Validate changes with: acme-manager-server -config-check -config-path={path}
 # The server reloads this file within 30 s.
 """
-_RESTRICTED_CA = """
+_RESTRICTED_CA_NOTICE = """
 The private CA is restricted: add {issuers} to the allowed issuers of each token or team that
 should use it ({manual})."""
-_START = """
+_START_INSTRUCTIONS = """
 Next, start the server on this host:
 
     {start}
 
 Then open"""
-_RUNS = "\nThe server is running. Open"
-_NEXT = """{begin} https://{address} in a browser, and log in with the API key.
+_RUNNING_NOTICE = "\nThe server is running. Open"
+_NEXT_STEPS_TEMPLATE = """{begin} https://{address} in a browser, and log in with the API key.
 {warning}
 
 Request your first certificate there. Its page shows an install command for nginx, Apache, HAProxy or Caddy.
@@ -68,138 +74,150 @@ This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with
 To build a cluster, run this on this host once the server is running, with the addresses of the other nodes:
 
     acme-manager-server invite 10.0.0.2 10.0.0.3{flags}"""
-_KEEP = """
+_BACKUP_REMINDER = """
 Back up the storage secret, for example in a password manager. Without it, the stored data can't be decrypted.
 
     cat {path}
 """
-_SELF_MADE = """\
+_SELF_SIGNED_NOTICE = """\
 The browser will warn about the server's self-signed certificate. Accept the warning, or order a trusted certificate
 for a DNS name of this server: acme-manager-server init -names=acme.example.com{flags}"""
-_OTHER_CA = """\
+_CA_CHANGED_NOTICE = """\
 Existing certificates of the issuer {name} stay with the previous CA until they are renewed. To replace them now, use
 "Renew now" on a certificate's page, or "Bulk operations" in the web UI."""
-_CHALLENGE = ("dns_challenge", "http_challenge", "http_challenge_config")
-_UNTIL_ORDERED = "The browser will show a certificate warning until the CA has issued the server's certificate."
+_CHALLENGE_KEYS = ("dns_challenge", "http_challenge", "http_challenge_config")
+_CERTIFICATE_PENDING_NOTICE = (
+    "The browser will show a certificate warning until the CA has issued the server's certificate."
+)
 
 
 def main(words: Sequence[str]) -> int:
     """Run the command, and return its exit code."""
-    flags = read_or_exit(InitFlags, "acme-manager-server init", words)
-    return talk(lambda: _run(flags))
+    flags = parse_flags_or_exit(InitFlags, "acme-manager-server init", words)
+    return run_and_print_errors(lambda: _create_or_update_installation(flags))
 
 
-def _run(flags: InitFlags) -> int:
-    places = flags.places
+def _create_or_update_installation(flags: InitFlags) -> int:
+    places = flags.installation_paths
     places.require_writable()
-    writer = Files(places, Questions(flags, Dialogue(given=environment(flags.variables))))
+    writer = ServerConfigWriter(
+        places, InitQuestionnaire(flags, SettingPrompter(variables=load_environment_with_file(flags.variables)))
+    )
     if not places.config.exists():
         print(
             f"This command creates {places.config} and the files that hold its secrets. Press Enter to accept "
             "the default answer shown in [brackets]."
         )
-        checks_passed = writer.works(writer.create(), new=True)
+        checks_passed = writer.verify_installation(writer.create_installation(), is_new=True)
         start_answer = "yes" if flags.start else ""
-        is_running = checks_passed and start_service(places, writer.questions.dialogue, start_answer)
-        print(writer.next_steps(runs=is_running))
-    elif flags.tells or flags.storage or load(places.config, places.variables()).locked_out:
-        checks_passed = writer.works(writer.change())
+        is_running = checks_passed and offer_to_start_service(places, writer.questions.dialogue, start_answer)
+        print(writer.format_next_steps(is_running=is_running))
+    elif (
+        flags.requests_changes
+        or flags.storage
+        or load_config(places.config, places.read_env_variables()).admin_lockout_error
+    ):
+        checks_passed = writer.verify_installation(writer.update_installation())
     else:
         print(
             f"{places.config} already exists, and was not changed. To change a setting, pass its flag: see init -help."
         )
-        print(f"To rotate the admin API key: acme-manager-server api-key{places.flags}")
+        print(f"To rotate the admin API key: acme-manager-server api-key{places.path_flags_suffix}")
         return 0
     return 0 if checks_passed else 1
 
 
 @attrs.frozen(eq=False, repr=False)
-class Files:
+class ServerConfigWriter:
     """Creates or updates the server's configuration files on this host, from flags and interactive answers."""
 
-    places: Places
-    questions: Questions
-    written: list[str] = attrs.field(factory=list, init=False)
+    places: ServerInstallationPaths
+    questions: InitQuestionnaire
+    written_paths: list[str] = attrs.field(factory=list, init=False)
 
-    def create(self) -> str:
+    def create_installation(self) -> str:
         """Write the files of a new installation, and return the issuer name."""
         places = self.places
         questions = self.questions
-        questions.issuer()  # rejects invalid -issuer and -ca flags before the first question
-        contact = questions.contact()
-        issuer_name, ca_settings = self._ca({})
-        challenge, variables = questions.challenge(self.places.variables())
-        storage = questions.storage(places)
-        private_issuers = questions.private_ca(storage)
-        names = questions.names()
-        api_key, key_hash = make_key()
+        questions.get_issuer_name_from_flags()  # rejects invalid -issuer and -ca flags before the first question
+        contact = questions.ask_contact_email()
+        issuer_name, ca_settings = self._ask_ca_and_copy_bundle({})
+        challenge, variables = questions.ask_challenge_settings(self.places.read_env_variables())
+        storage = questions.ask_storage_settings(places)
+        private_issuers = questions.ask_private_ca_issuers(storage)
+        names = questions.ask_server_dns_names()
+        api_key, key_hash = generate_api_key()
         common = {
             "api_keys": [{"hash": key_hash, "purpose": contact["contact"]}],
-            "ring_keys": [_new_secret()],
-            "rootpath_certificate": str(places.state / "certificates"),
+            "ring_keys": [_generate_base64_secret()],
+            "rootpath_certificate": str(places.state_dir / "certificates"),
         }
         sections = (
             {"common": common},
             {"issuer": {issuer_name: {**ca_settings, **contact, **challenge}, **private_issuers}},
             {"storage": storage},
-            {"tls": {"secret": _new_secret(), **({"names": list(names)} if names else {})}},
+            {"tls": {"secret": _generate_base64_secret(), **({"names": list(names)} if names else {})}},
         )
-        self._add(variables)
-        if EMBEDDED in storage and not places.secret.exists():
-            self._write(places.secret, f"{_new_secret()}\n".encode())
-        header = _HEADER.format(manual=manual("reference/server-configuration.md"), path=quote(str(places.config)))
-        with self._handing_out(api_key):
-            self._write(places.config, "\n".join((header, *map(as_lines, sections))).encode())
-            print(f"\nWritten: {', '.join(self.written)}")
-        _explain_restriction(private_issuers)
+        self._append_env_variables(variables)
+        if EMBEDDED in storage and not places.storage_secret_file.exists():
+            self._write_and_record_file(places.storage_secret_file, f"{_generate_base64_secret()}\n".encode())
+        header = _CONFIG_HEADER.format(
+            manual=locate_manual_page("reference/server-configuration.md"), path=quote(str(places.config))
+        )
+        with self._reveal_admin_key_on_success(api_key):
+            self._write_and_record_file(places.config, "\n".join((header, *map(format_block_yaml, sections))).encode())
+            print(f"\nWritten: {', '.join(self.written_paths)}")
+        _print_restricted_issuers_notice(private_issuers)
         return issuer_name
 
-    def change(self) -> str:
+    def update_installation(self) -> str:
         """Change the settings that the flags name, and return the name of the affected issuer."""
         flags = self.questions.flags
         path = self.places.config
         if flags.storage:
-            raise wrong_flag(
+            raise make_flag_error(
                 "-storage",
                 "init can't change existing storage. To migrate the data, see "
-                f"{manual('installation/embedded-storage.md')}",
+                f"{locate_manual_page('installation/embedded-storage.md')}",
             )
-        config = load(path, self.places.variables())  # refuses to change a file that the server can't load
+        config = load_config(
+            path, self.places.read_env_variables()
+        )  # refuses to change a file that the server can't load
         issuer_name = next(iter(config.issuers))
-        text = read_text(path)
+        text = read_text_file(path)
         original_text = text
-        names = self.questions.names() if flags.names else ()
+        names = self.questions.ask_server_dns_names() if flags.names else ()
         if names and flags.check and not flags.challenge:
-            require_leading_here(config, names)
-        if flags.about_ca:
-            issuer_name, text, variables = self._with_ca(text)
-            self._add(variables)
-        private_issuers = _missing_private_issuers(flags, config)
+            require_names_reach_this_server(config, names)
+        if flags.has_issuer_flags:
+            issuer_name, text, variables = self._apply_issuer_flags(text)
+            self._append_env_variables(variables)
+        private_issuers = _find_missing_private_issuers(flags, config)
         for issuer, settings in private_issuers.items():
-            text = with_value(text, ("issuer", issuer), settings)
-        if (flags.tls or names) and not config.tls.is_on:
-            text = _with_tls(text, config)
+            text = set_yaml_value(text, ("issuer", issuer), settings)
+        if (flags.tls or names) and not config.tls.is_enabled:
+            text = _add_tls_to_config(text, config)
         if names:
-            text = with_value(text, ("tls", "names"), list(names))
-        api_key, key_hash = make_key()
+            text = set_yaml_value(text, ("tls", "names"), list(names))
+        api_key, key_hash = generate_api_key()
         key_purpose = flags.contact or config.contact or "administrator"
-        text = with_key(text, key_hash, key_purpose) if config.locked_out else text
-        with self._handing_out(api_key) if config.locked_out else nullcontext():
+        text = add_api_key_to_config(text, key_hash, key_purpose) if config.admin_lockout_error else text
+        with self._reveal_admin_key_on_success(api_key) if config.admin_lockout_error else nullcontext():
             if text != original_text:
-                self._write(path, text.encode())
-            print(f"Changed: {', '.join(self.written)}" if self.written else "Nothing had to be changed.")
-        _explain_restriction(private_issuers)
+                self._write_and_record_file(path, text.encode())
+            print(f"Changed: {', '.join(self.written_paths)}" if self.written_paths else "Nothing had to be changed.")
+        _print_restricted_issuers_notice(private_issuers)
         if names and text != original_text:
             print(
                 "\nThe server reloads its configuration within 30 seconds, and orders a certificate for "
                 f"{', '.join(names)}."
             )
             print("If the order fails, the Overview page in the web UI shows why.")
-        if self.written:
+        if self.written_paths:
             changed_by_section = {
-                "common": config.locked_out,
+                "common": config.admin_lockout_error,
                 "tls": flags.tls or names,
-                "issuer": flags.about_ca or private_issuers,
+                "issuer": flags.has_issuer_flags or private_issuers,
             }
             sections = " and ".join(section for section, changed in changed_by_section.items() if changed)
             self._print_copy_instructions(config, sections, config_changed=text != original_text)
@@ -207,52 +225,60 @@ class Files:
 
     def _print_copy_instructions(self, config: Config, sections: str, *, config_changed: bool) -> None:
         """Print which changed files must be copied to the other nodes, if the cluster has any."""
-        other_nodes = other_members(config.common.ring_members)
+        other_nodes = list_remote_member_hosts(config.common.ring_members)
         if not other_nodes:
             return
-        files = ", ".join(self.written)
+        files = ", ".join(self.written_paths)
         if config_changed:
             files += f" ({sections})"  # config.yml is written last, so the sections follow its name
         print(f"Copy the changes in {files} to the other nodes: {', '.join(other_nodes)}.")
 
-    def _handing_out(self, key: str) -> AbstractContextManager[None]:
-        return handing_out(key, "The administrator's API key", self.questions.flags.api_key_file)
+    def _reveal_admin_key_on_success(self, api_key: str) -> AbstractContextManager[None]:
+        return reveal_api_key_on_success(api_key, "The administrator's API key", self.questions.flags.api_key_file)
 
-    def _with_ca(self, text: str) -> tuple[str, str, dict[str, str]]:
+    def _apply_issuer_flags(self, config_text: str) -> tuple[str, str, dict[str, str]]:
         """Apply the issuer flags, and return the issuer name, the new configuration text and the new variables."""
-        issuers = read_document(self.places.config, "config-path").content["issuer"]
+        issuers = read_yaml_document(self.places.config, "config-path").content["issuer"]
         acme_names = [name for name, issuer in issuers.items() if "role" not in (issuer or {})] or list(issuers)
-        name = self.questions.issuer() or (acme_names[0] if len(acme_names) == 1 else "")
+        name = self.questions.get_issuer_name_from_flags() or (acme_names[0] if len(acme_names) == 1 else "")
         if not name:
-            raise wrong_flag("-issuer", f"is missing: name the issuer to change, one of: {', '.join(acme_names)}")
+            raise make_flag_error("-issuer", f"is missing: name the issuer to change, one of: {', '.join(acme_names)}")
         configured_issuers = [issuer for issuer in issuers.values() if issuer]
-        challenges = ({key: issuer[key] for key in _CHALLENGE if issuer.get(key)} for issuer in configured_issuers)
+        challenges = ({key: issuer[key] for key in _CHALLENGE_KEYS if issuer.get(key)} for issuer in configured_issuers)
         inherited = next(filter(None, challenges), {})
         inherited["contact"] = next((issuer["contact"] for issuer in configured_issuers if issuer.get("contact")), "")
-        settings, variables = self._settings(issuers.get(name) or {}, inherited)
+        settings, variables = self._collect_issuer_settings(issuers.get(name) or {}, inherited)
         if name not in issuers:
-            return name, with_value(text, ("issuer", name), settings), variables
+            return name, set_yaml_value(config_text, ("issuer", name), settings), variables
         if settings.get("ca_dir_url", issuers[name]["ca_dir_url"]) != issuers[name]["ca_dir_url"]:
-            print(_OTHER_CA.format(name=name))
+            print(_CA_CHANGED_NOTICE.format(name=name))
         for key, value in settings.items():
             if issuers[name].get(key) != value:
-                text = with_value(text, ("issuer", name, key), value)
-        return name, text, variables
+                config_text = set_yaml_value(config_text, ("issuer", name, key), value)
+        return name, config_text, variables
 
-    def next_steps(self, *, runs: bool) -> str:
+    def format_next_steps(self, *, is_running: bool) -> str:
         """Return the instructions that follow the setup. They depend on whether the server is already running."""
-        config = load(self.places.config, self.places.variables())
+        config = load_config(self.places.config, self.places.read_env_variables())
         tls = config.tls
-        return _NEXT.format(
-            begin=_RUNS if runs else _START.format(start=self.places.start()),
-            secret=_KEEP.format(path=self.places.secret) if config.embedded else "",
-            flags=self.places.flags,
-            address=join_host_port(next((name for name in tls.names if not name.startswith("*")), own_address()), 8989),
-            warning=_UNTIL_ORDERED if tls.names else _SELF_MADE.format(flags=self.places.flags),
+        return _NEXT_STEPS_TEMPLATE.format(
+            begin=_RUNNING_NOTICE
+            if is_running
+            else _START_INSTRUCTIONS.format(start=self.places.format_start_command()),
+            secret=_BACKUP_REMINDER.format(path=self.places.storage_secret_file) if config.embedded else "",
+            flags=self.places.path_flags_suffix,
+            address=join_host_port(
+                next((name for name in tls.names if not name.startswith("*")), detect_local_address()), 8989
+            ),
+            warning=_CERTIFICATE_PENDING_NOTICE
+            if tls.names
+            else _SELF_SIGNED_NOTICE.format(flags=self.places.path_flags_suffix),
             pin=ServerIdentity(tls.secret).pin,
         )
 
-    def _settings(self, old: Mapping[str, object], usual: Mapping[str, object]) -> tuple[Settings, dict[str, str]]:
+    def _collect_issuer_settings(
+        self, current: Mapping[str, object], inherited: Mapping[str, object]
+    ) -> tuple[Settings, dict[str, str]]:
         """Return the changed settings of an existing issuer, or all settings of a new issuer, and the new variables.
 
         `inherited` has the contact and challenge of another issuer, which are the defaults for a new issuer.
@@ -262,105 +288,110 @@ class Files:
         settings = Settings()
         variables = dict[str, str]()
         if flags.ca or flags.ca_bundle or flags.eab_kid:
-            settings |= self._ca(old)[1]
-        if flags.contact or not (old or usual["contact"]):
-            settings |= questions.contact()
-        elif not old:
-            settings["contact"] = usual["contact"]
-        challenge = {key: usual[key] for key in _CHALLENGE if usual.get(key)}
-        if challenge and not (old or flags.challenge):
+            settings |= self._ask_ca_and_copy_bundle(current)[1]
+        if flags.contact or not (current or inherited["contact"]):
+            settings |= questions.ask_contact_email()
+        elif not current:
+            settings["contact"] = inherited["contact"]
+        challenge = {key: inherited[key] for key in _CHALLENGE_KEYS if inherited.get(key)}
+        if challenge and not (current or flags.challenge):
             settings |= challenge
-            change_command = f"acme-manager-server init -issuer={questions.issuer()} -challenge=…{self.places.flags}"
+            change_command = (
+                f"acme-manager-server init -issuer={questions.get_issuer_name_from_flags()} "
+                f"-challenge=…{self.places.path_flags_suffix}"
+            )
             print(
                 "The new issuer uses the same domain validation method as the existing issuer. "
                 f"To use another method, run: {change_command}"
             )
-        elif flags.challenge or not old:
-            challenge, variables = questions.challenge(self.places.variables())
-            settings |= {key: "" for key in ("dns_challenge", "http_challenge") if old.get(key)} | challenge
-        elif flags.variables and old.get("dns_challenge"):
-            variables = questions.more_variables(str(old["dns_challenge"]), self.places.variables())
+        elif flags.challenge or not current:
+            challenge, variables = questions.ask_challenge_settings(self.places.read_env_variables())
+            settings |= {key: "" for key in ("dns_challenge", "http_challenge") if current.get(key)} | challenge
+        elif flags.variables and current.get("dns_challenge"):
+            variables = questions.collect_new_provider_variables(
+                str(current["dns_challenge"]), self.places.read_env_variables()
+            )
         return settings, variables
 
-    def _ca(self, old: Mapping[str, object]) -> tuple[str, Settings]:
+    def _ask_ca_and_copy_bundle(self, current: Mapping[str, object]) -> tuple[str, Settings]:
         """Ask for the CA, and return the issuer name and settings.
 
         The CA bundle is copied to the configuration directory, because the server may be unable to read it elsewhere.
         """
-        name, settings = self.questions.ca(old)
+        name, settings = self.questions.ask_ca_settings(current)
         bundle = settings.get("ca_bundle")
         if bundle:
-            settings["ca_bundle"] = str(self.places.folder / f"{name}.pem")
-            self._write(Path(settings["ca_bundle"]), Path(bundle).read_bytes())
+            settings["ca_bundle"] = str(self.places.config_dir / f"{name}.pem")
+            self._write_and_record_file(Path(settings["ca_bundle"]), Path(bundle).read_bytes())
         return name, settings
 
-    def _write(self, path: Path, content: bytes) -> None:
-        write(path, content)
-        self.written.append(str(path))
+    def _write_and_record_file(self, path: Path, content: bytes) -> None:
+        write_config_file_atomically(path, content)
+        self.written_paths.append(str(path))
 
-    def _add(self, variables: Mapping[str, str]) -> None:
+    def _append_env_variables(self, variables: Mapping[str, str]) -> None:
         """Add variables to `.env`."""
         if not variables:
             return
-        existing_text = read_text(self.places.env) if self.places.env.exists() else ""
-        lines = "".join(dotenv.assignment(name, value) for name, value in variables.items())
+        existing_text = read_text_file(self.places.env) if self.places.env.exists() else ""
+        lines = "".join(dotenv.format_assignment(name, value) for name, value in variables.items())
         separator = "" if existing_text[-1:] in {"", "\n"} else "\n"
-        self._write(self.places.env, f"{existing_text}{separator}{lines}".encode())
+        self._write_and_record_file(self.places.env, f"{existing_text}{separator}{lines}".encode())
 
-    def works(self, name: str, *, new: bool = False) -> bool:
+    def verify_installation(self, issuer_name: str, *, is_new: bool = False) -> bool:
         """Load the files as the server would, then test storage and the DNS provider. Return True if all tests pass."""
-        config = load(self.places.config, self.places.variables())
+        config = load_config(self.places.config, self.places.read_env_variables())
         flags = self.questions.flags
         if not flags.check:
             return True
         try:
             if config.embedded is None:  # embedded storage starts with the server
-                trio.run(_read_storage, config.vault)
+                trio.run(_check_vault_is_readable, config.vault)
         except AcmeManagerError as error:
             print(f"\n{error}\nFix the storage.vault section in {self.places.config}, then run the command again.")
             return False
-        provider = config.issuers[name].dns_challenge
-        domain = self._domain(config, new=new) if provider else ""
+        provider = config.issuers[issuer_name].dns_challenge
+        domain = self._choose_dns_test_domain(config, is_new=is_new) if provider else ""
         try:
             if domain:
                 print()
                 trio.run(check_provider, config, Flags(), f"{provider}:{domain}")
         except AcmeManagerError as error:
-            retry = f"acme-manager-server init -issuer={name} -domain={domain}{self.places.flags}"
+            retry = f"acme-manager-server init -issuer={issuer_name} -domain={domain}{self.places.path_flags_suffix}"
             print(
                 f"\n{error}\nCheck the DNS provider's credentials and settings in {self.places.env}, then run: {retry}"
             )
             return False
         return True
 
-    def _domain(self, config: Config, *, new: bool) -> str:
+    def _choose_dns_test_domain(self, config: Config, *, is_new: bool) -> str:
         """Return the domain for testing the DNS provider, or an empty string to skip the test."""
         flags = self.questions.flags
-        if flags.domain or not (new or flags.challenge):
+        if flags.domain or not (is_new or flags.challenge):
             return flags.domain
-        server_name = next((name for name in config.tls.names if any(map(str.isalpha, name))), "") if new else ""
-        return server_name.removeprefix("*.") or self.questions.domain()
+        server_name = next((name for name in config.tls.names if any(map(str.isalpha, name))), "") if is_new else ""
+        return server_name.removeprefix("*.") or self.questions.ask_dns_test_domain()
 
 
-def start_service(places: Places, ask: Dialogue, answer: str = "") -> bool:
+def offer_to_start_service(places: ServerInstallationPaths, dialogue: SettingPrompter, answer: str = "") -> bool:
     """Start the server's systemd service if it is installed and the user agrees. Return True if it was started."""
-    if not places.has_service:
+    if not places.has_systemd_service:
         return False
-    default = "yes" if ask.at_terminal else "no"
-    if not ask.ask("-start", "Start the server now?", yes_or_no, answer=answer, default=default):
+    default = "yes" if dialogue.is_interactive else "no"
+    if not dialogue.ask_setting("-start", "Start the server now?", parse_yes_or_no, answer=answer, default=default):
         return False
     print("\nStarting the server …", flush=True)
-    run(["systemctl", "enable", "--now", "acme-manager"])
+    run_host_command(["systemctl", "enable", "--now", "acme-manager"])
     return True
 
 
-def _with_tls(text: str, config: Config) -> str:
+def _add_tls_to_config(config_text: str, config: Config) -> str:
     """Return the configuration text with a new TLS secret.
 
     Raises ConfigInvalid if other nodes already use TLS, because all nodes need the same secret.
     """
-    if any(map(has_tls, other_members(config.common.ring_members))):
-        raise wrong_setting(
+    if any(map(is_node_serving_tls, list_remote_member_hosts(config.common.ring_members))):
+        raise make_setting_error(
             "tls",
             "other nodes already use TLS. Instead of running init -tls, copy the 'tls' section of config.yml and "
             "any -server.tls-* flags from one of those nodes to this node",
@@ -369,18 +400,20 @@ def _with_tls(text: str, config: Config) -> str:
         "Plain HTTP keeps working after TLS is enabled. The Overview page in the web UI lists the clients that "
         "used plain HTTP in the last 24 hours."
     )
-    return with_value(with_value(text, ("tls", "secret"), _new_secret()), ("tls", "allow_plain_http"), True)
+    return set_yaml_value(
+        set_yaml_value(config_text, ("tls", "secret"), _generate_base64_secret()), ("tls", "allow_plain_http"), True
+    )
 
 
-def _missing_private_issuers(flags: InitFlags, config: Config) -> Mapping[str, Settings]:
+def _find_missing_private_issuers(flags: InitFlags, config: Config) -> Mapping[str, Settings]:
     """Return the private CA's issuers that the flags ask for and the configuration lacks. Raises ConfigInvalid."""
     if not flags.wants_private_ca:
         return {}
     if config.embedded is None:
-        raise wrong_flag(
+        raise make_flag_error(
             "-house-ca" if flags.house_ca else "-private-ca",
             "requires embedded storage, but this server uses Vault. Omit this flag, and set up a PKI engine in Vault "
-            f"instead: see {manual('certificates/private-ca.md')}",
+            f"instead: see {locate_manual_page('certificates/private-ca.md')}",
         )
     role_names = {issuer.role: name for name, issuer in config.issuers.items() if issuer.type == VAULT_PKI}
     missing = {}
@@ -397,21 +430,25 @@ def _missing_private_issuers(flags: InitFlags, config: Config) -> Mapping[str, S
     return missing
 
 
-def _explain_restriction(issuers: Mapping[str, Settings]) -> None:
+def _print_restricted_issuers_notice(issuers: Mapping[str, Settings]) -> None:
     if issuers:
-        print(_RESTRICTED_CA.format(issuers=" or ".join(issuers), manual=manual("certificates/private-ca.md")))
+        print(
+            _RESTRICTED_CA_NOTICE.format(
+                issuers=" or ".join(issuers), manual=locate_manual_page("certificates/private-ca.md")
+            )
+        )
 
 
-async def _read_storage(vault: VaultConfig) -> None:
+async def _check_vault_is_readable(vault: VaultConfig) -> None:
     async with open_vault(vault, CollectorRegistry()) as storage:
-        await storage.get(FENCE.at(vault.certificate_prefix))
+        await storage.get(FENCE.build_path(vault.certificate_prefix))
 
 
-def _new_secret() -> str:
+def _generate_base64_secret() -> str:
     return b64encode(secrets.token_bytes(32)).decode()
 
 
-def require_leading_here(config: Config, names: Sequence[str]) -> None:
+def require_names_reach_this_server(config: Config, names: Sequence[str]) -> None:
     """Print what the CA will find on port 80 of each name, if the issuer uses the built-in HTTP-01 responder.
 
     Raises ConfigInvalid if a name leads to another server. The server orders a certificate as soon as the names are
@@ -420,11 +457,11 @@ def require_leading_here(config: Config, names: Sequence[str]) -> None:
     issuer = config.issuers[config.tls.issuer or next(iter(config.issuers))]
     if issuer.dns_challenge or issuer.http_challenge != STORED_BUILTIN:
         return
-    lookup = Lookup(config.dns)
+    lookup = DnsLookup(config.dns)
     identifiers = list(map(parse_identifier, names))
-    for result in trio.run(look_at_addresses, lookup, identifiers, HTTP01, None, leads_here):
+    for result in trio.run(check_challenge_addresses, lookup, identifiers, HTTP01, None, check_http01_reachability):
         if result.ok is False:
-            raise wrong_flag(
+            raise make_flag_error(
                 "-names", f"{result.detail}. Nothing was changed: {result.remedy}, or skip this check with -check=false"
             )
         print(": ".join(filter(None, (result.detail, result.remedy))))

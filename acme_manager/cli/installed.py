@@ -12,18 +12,18 @@ from typing import TypeVar
 
 import attrs
 
-from acme_manager.cli.goflags import read_or_exit
+from acme_manager.cli.goflags import parse_flags_or_exit
 from acme_manager.config import dotenv
-from acme_manager.setup.files import FLAGS
+from acme_manager.setup.files import FLAGS_VARIABLE
 
 T = TypeVar("T", bound=attrs.AttrsInstance)
 
-_FOLDER = Path("/etc/acme-manager")
-_ENV = ".env"
+_CONFIG_DIR = Path("/etc/acme-manager")
+_ENV_FILE_NAME = ".env"
 
 
 @attrs.frozen
-class InstalledPackage:
+class InstalledPackageDefaults:
     """The default files and service flags of an installed package.
 
     `files` maps flag names to paths, with the configuration file first. If a flag or variable in `opt_out_settings` is
@@ -31,28 +31,28 @@ class InstalledPackage:
     """
 
     files: Mapping[str, Path]
-    defaults: Path  # the service's environment file, which includes its flags
-    own: Collection[str] = ()
+    defaults_file: Path  # the service's environment file, which includes its flags
+    opt_out_settings: Collection[str] = ()
 
-    def read(self, declared_in: type[T], program: str, given: Sequence[str]) -> T:
+    def parse_flags_with_defaults(self, flags_class: type[T], program: str, arguments: Sequence[str]) -> T:
         """Parse a command line with the package's defaults.
 
         Exit if the flags or the service's variables are invalid.
         """
         try:
-            words = self.words(given, os.environ)
+            words = self.add_default_flags(arguments, os.environ)
         except (OSError, ValueError) as error:
-            print(f"{self.defaults}: {error.strerror if isinstance(error, OSError) else error}", file=sys.stderr)
+            print(f"{self.defaults_file}: {error.strerror if isinstance(error, OSError) else error}", file=sys.stderr)
             raise SystemExit(1) from None
-        return read_or_exit(declared_in, program, words)
+        return parse_flags_or_exit(flags_class, program, words)
 
-    def words(self, given: Sequence[str], environ: MutableMapping[str, str]) -> list[str]:
+    def add_default_flags(self, arguments: Sequence[str], environ: MutableMapping[str, str]) -> list[str]:
         """Return the command line with the package's defaults, if they apply, and add its variables to `environ`.
 
         Raises OSError and ValueError.
         """
         (config_flag, package_config), *_ = self.files.items()
-        flag_values = _values(given)
+        flag_values = _extract_flag_values(arguments)
         if config_flag in flag_values:
             uses_package_config = Path(flag_values[config_flag]) == package_config
         else:
@@ -60,58 +60,59 @@ class InstalledPackage:
             uses_package_config = not Path(package_config.name).exists()
         if (
             not uses_package_config
-            or not _is_there(package_config)
-            or any(setting in flag_values or environ.get(setting) for setting in self.own)
+            or not _exists_or_is_inaccessible(package_config)
+            or any(setting in flag_values or environ.get(setting) for setting in self.opt_out_settings)
         ):
-            return [*_variables(flag_values), *given]
-        variables = self._of_service(environ) if self.defaults.exists() else {}
+            return [*_find_adjacent_env_file_flag(flag_values), *arguments]
+        variables = self._read_service_variables(environ) if self.defaults_file.exists() else {}
         for name, value in variables.items():
             environ.setdefault(name, value)
         file_flags = [f"-{name}={file}" for name, file in self.files.items() if name not in flag_values]
-        return [*split(variables.get(FLAGS, "")), *file_flags, *given]
+        return [*split(variables.get(FLAGS_VARIABLE, "")), *file_flags, *arguments]
 
-    def _of_service(self, environ: Mapping[str, str]) -> Mapping[str, str]:
+    def _read_service_variables(self, environ: Mapping[str, str]) -> Mapping[str, str]:
         """Return the service's variables. A command that systemd started with them may be unable to read their file."""
         try:
-            return dotenv.read(self.defaults, literal=True)
+            return dotenv.read_dotenv(self.defaults_file, literal=True)
         except (OSError, ValueError):
-            if FLAGS not in environ:
+            if FLAGS_VARIABLE not in environ:
                 raise
-            return {FLAGS: environ[FLAGS]}
+            return {FLAGS_VARIABLE: environ[FLAGS_VARIABLE]}
 
 
-INSTALLED_SERVER = InstalledPackage(
-    {"config-path": _FOLDER / "config.yml", "env-config-path": _FOLDER / _ENV}, Path("/etc/default/acme-manager")
+INSTALLED_SERVER = InstalledPackageDefaults(
+    {"config-path": _CONFIG_DIR / "config.yml", "env-config-path": _CONFIG_DIR / _ENV_FILE_NAME},
+    Path("/etc/default/acme-manager"),
 )
-INSTALLED_CLIENT = InstalledPackage(
-    {"client.config-path": _FOLDER / "client-config.yml", "client.token-file": _FOLDER / "token"},
+INSTALLED_CLIENT = InstalledPackageDefaults(
+    {"client.config-path": _CONFIG_DIR / "client-config.yml", "client.token-file": _CONFIG_DIR / "token"},
     Path("/etc/default/acme-manager-client"),
-    own=(
+    opt_out_settings=(
         *("client.manager-url", "client.manager-token", "client.token-file"),
         *("ACME_MANAGER_URL", "ACME_MANAGER_TOKEN", "CREDENTIALS_DIRECTORY"),
     ),
 )
 
 
-def _variables(named: Mapping[str, str]) -> Iterator[str]:
+def _find_adjacent_env_file_flag(flag_values: Mapping[str, str]) -> Iterator[str]:
     """Yield the flag for the `.env` next to the named configuration, unless the working directory has a `.env`."""
-    if "config-path" in named and "env-config-path" not in named and not Path(_ENV).exists():
-        env_file = Path(named["config-path"]).with_name(_ENV)
+    if "config-path" in flag_values and "env-config-path" not in flag_values and not Path(_ENV_FILE_NAME).exists():
+        env_file = Path(flag_values["config-path"]).with_name(_ENV_FILE_NAME)
         if os.access(env_file, os.R_OK):
             yield f"-env-config-path={env_file}"
 
 
-def _values(given: Sequence[str]) -> dict[str, str]:
+def _extract_flag_values(arguments: Sequence[str]) -> dict[str, str]:
     """Return the raw value of each flag by name: the text after `=`, or else the next word."""
     values = {}
-    for word, next_word in zip_longest(given, given[1:], fillvalue=""):
+    for word, next_word in zip_longest(arguments, arguments[1:], fillvalue=""):
         name, equals, value = word.lstrip("-").partition("=")
         if word.startswith("-"):
             values[name] = value if equals else next_word
     return values
 
 
-def _is_there(file: Path) -> bool:
+def _exists_or_is_inaccessible(file: Path) -> bool:
     """Return True if a file exists or access is denied, so that the user sees the permission error later."""
     try:
         file.stat()

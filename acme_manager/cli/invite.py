@@ -13,78 +13,82 @@ import trio
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
-from acme_manager.cli.goflags import read_or_exit, split_arguments
-from acme_manager.cli.prompts import Dialogue, talk
+from acme_manager.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
+from acme_manager.cli.prompts import SettingPrompter, run_and_print_errors
 from acme_manager.config import dotenv
 from acme_manager.config.flag_types import flag
-from acme_manager.config.load import load
+from acme_manager.config.load import load_config
 from acme_manager.config.model import Config
 from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.ring.seeds import Seed, SeedLookup, parse_seed
-from acme_manager.ring.settings import other_members
-from acme_manager.services.access.invitations import Invitations
-from acme_manager.services.audit.outbox import HostCommand, noted
-from acme_manager.setup.files import InstallationFlags, write
-from acme_manager.setup.other_node import PORT, Bundle, OtherNode
-from acme_manager.setup.yaml_text import with_item
+from acme_manager.ring.settings import list_remote_member_hosts
+from acme_manager.services.access.invitations import InvitationStore
+from acme_manager.services.audit.outbox import AuditedCommand, audit_command
+from acme_manager.setup.files import InstallationFlags, write_config_file_atomically
+from acme_manager.setup.other_node import DEFAULT_SERVER_PORT, NodeConfigBundle, UnauthenticatedNodeClient
+from acme_manager.setup.yaml_text import append_yaml_list_item
 from acme_manager.storage.vault import open_vault
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.files import read_text
+from acme_manager.util.files import read_text_file
 
-_MEMBERS = "ring_members"
+_RING_MEMBERS_KEY = "ring_members"
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class InviteFlags(InstallationFlags):
     """The flags of `invite`. The values of the server's own flags are read from the running server."""
 
-    server: str = flag("server", f"127.0.0.1:{PORT}", "Address of the server running on this node: host:port or URL.")
+    server: str = flag(
+        "server", f"127.0.0.1:{DEFAULT_SERVER_PORT}", "Address of the server running on this node: host:port or URL."
+    )
 
 
 def main(words: Sequence[str]) -> int:
     """Run the command, and return its exit code."""
-    addresses, flag_words = split_arguments(InviteFlags, words)
-    flags = read_or_exit(InviteFlags, "acme-manager-server invite", flag_words)
-    return talk(lambda: _run(flags, addresses))
+    addresses, flag_words = split_arguments_and_flags(InviteFlags, words)
+    flags = parse_flags_or_exit(InviteFlags, "acme-manager-server invite", flag_words)
+    return run_and_print_errors(lambda: _invite_nodes(flags, addresses))
 
 
-def _run(flags: InviteFlags, addresses: list[str]) -> int:
-    places = flags.places
+def _invite_nodes(flags: InviteFlags, addresses: list[str]) -> int:
+    places = flags.installation_paths
     places.require_writable()
-    config = load(places.config, dotenv.overlay(os.environ, places.variables()), allow_unverified_plugins=True)
-    members = OtherNode(flags.server).members()
+    config = load_config(
+        places.config, dotenv.merge_environment(os.environ, places.read_env_variables()), allow_unverified_plugins=True
+    )
+    members = UnauthenticatedNodeClient(flags.server).fetch_live_members()
     question = "Addresses at which the cluster can reach the new nodes, separated by spaces"
     member_addresses = [member.address for member in members]
 
     def parse_new_addresses(text: str) -> list[str]:
-        parsed_addresses = _addresses(text)
+        parsed_addresses = _resolve_node_addresses(text)
         duplicates = [address for address in parsed_addresses if address in member_addresses]
         if duplicates:
             raise ValueError(f"{', '.join(duplicates)} is already in the cluster")
         return parsed_addresses
 
-    new_addresses = Dialogue().ask("ADDRESS", question, parse_new_addresses, answer=" ".join(addresses))
-    config_text = original_text = read_text(places.config)
+    new_addresses = SettingPrompter().ask_setting("ADDRESS", question, parse_new_addresses, answer=" ".join(addresses))
+    config_text = original_text = read_text_file(places.config)
     for address in dict.fromkeys([*member_addresses, *new_addresses]):
         if address not in config.common.ring_members:
-            config_text = with_item(config_text, ("common", _MEMBERS), address)
-    bundle = msgspec.json.encode(replace(Bundle.pack(places), config=config_text.encode()))
-    codes = {address: InvitationCode.new() for address in new_addresses}
-    expires_at = trio.run(_leave, config, codes, bundle)
+            config_text = append_yaml_list_item(config_text, ("common", _RING_MEMBERS_KEY), address)
+    bundle = msgspec.json.encode(replace(NodeConfigBundle.from_installation(places), config=config_text.encode()))
+    codes = {address: InvitationCode.generate() for address in new_addresses}
+    expires_at = trio.run(_store_invitations, config, codes, bundle)
     if config_text != original_text:
-        write(places.config, config_text.encode())
+        write_config_file_atomically(places.config, config_text.encode())
     url = next((member.url for member in members if member.leader), members[0].url)
     for address, code in codes.items():
         host = parse_seed(address).host
         print(f"\nRun this on {host} before {expires_at.astimezone():%H:%M}:\n\n    acme-manager-server join {url}\n")
         print(f"The command asks for this one-time code:\n\n    {code.text}")
-    other_nodes = other_members(member_addresses)
+    other_nodes = list_remote_member_hosts(member_addresses)
     if config_text != original_text and other_nodes:
         print(f"\nCopy common.ring_members from {places.config} to the other nodes: {', '.join(other_nodes)}.")
     return 0
 
 
-def _addresses(text: str) -> list[str]:
+def _resolve_node_addresses(text: str) -> list[str]:
     """Parse node addresses and resolve host names, so that each node finds its own IP address in the list."""
     addresses = []
     for seed in map(parse_seed, text.replace(",", " ").split()):
@@ -96,10 +100,13 @@ def _addresses(text: str) -> list[str]:
     return addresses
 
 
-async def _leave(config: Config, codes: dict[str, InvitationCode], bundle: bytes) -> datetime:
+async def _store_invitations(config: Config, codes: dict[str, InvitationCode], bundle: bytes) -> datetime:
     """Store the bundle, encrypted once for each code, and return the expiry time of the last invitation."""
     prefix = config.vault.certificate_prefix
-    command = HostCommand("invite", "ring.invite", " ".join(codes))
-    async with open_vault(config.vault, CollectorRegistry()) as storage, noted(config.vault, command):
-        invitations = Invitations(storage=storage, clock=SystemClock(), prefix=prefix)
-        return [await invitations.leave(code.id, code.seal(bundle), node=node) for node, code in codes.items()][-1]
+    command = AuditedCommand("invite", "ring.invite", " ".join(codes))
+    async with open_vault(config.vault, CollectorRegistry()) as storage, audit_command(config.vault, command):
+        invitations = InvitationStore(storage=storage, clock=SystemClock(), prefix=prefix)
+        return [
+            await invitations.create_invitation(code.id, code.encrypt(bundle), node=node)
+            for node, code in codes.items()
+        ][-1]

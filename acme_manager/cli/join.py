@@ -12,20 +12,20 @@ import attrs
 import msgspec
 
 from acme_manager.cli import storage
-from acme_manager.cli.goflags import read_or_exit, split_arguments
-from acme_manager.cli.init import start_service
-from acme_manager.cli.prompts import Dialogue, prompt, talk
+from acme_manager.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
+from acme_manager.cli.init import offer_to_start_service
+from acme_manager.cli.prompts import SettingPrompter, prompt_until_valid, run_and_print_errors
 from acme_manager.config.flag_types import flag
-from acme_manager.config.load import load
+from acme_manager.config.load import load_config
 from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.errors import Conflict
-from acme_manager.ring.settings import own_members
-from acme_manager.setup.files import InstallationFlags, Places
-from acme_manager.setup.host_commands import run
-from acme_manager.setup.other_node import Bundle, OtherNode
-from acme_manager.storage.embedded.folder import StorageFolder, in_use
+from acme_manager.ring.settings import list_local_member_addresses
+from acme_manager.setup.files import InstallationFlags, ServerInstallationPaths
+from acme_manager.setup.host_commands import run_host_command
+from acme_manager.setup.other_node import NodeConfigBundle, UnauthenticatedNodeClient
+from acme_manager.storage.embedded.folder import StorageFolder, is_storage_folder_locked
 
-_HAS_TLS = "-server.tls-"
+_TLS_FLAG_PREFIX = "-server.tls-"
 _PROGRAM = "acme-manager-server join"
 
 
@@ -38,20 +38,23 @@ class JoinFlags(InstallationFlags):
 
 def main(words: Sequence[str]) -> int:
     """Run the command, and return its exit code."""
-    (host,), flag_words = split_arguments(JoinFlags, words)
-    flags = read_or_exit(JoinFlags, _PROGRAM, flag_words)
-    return talk(lambda: _run(flags, host))
+    (host,), flag_words = split_arguments_and_flags(JoinFlags, words)
+    flags = parse_flags_or_exit(JoinFlags, _PROGRAM, flag_words)
+    return run_and_print_errors(lambda: _join_cluster(flags, host))
 
 
-def _require_nothing(places: Places) -> None:
+def _require_no_existing_server(places: ServerInstallationPaths) -> None:
     """Raise Conflict if this host already has a server, with the commands that retire it. Its storage is kept."""
-    existing_files = [str(path) for path in (places.config, places.env, places.secret) if path.exists()]
+    existing_files = [str(path) for path in (places.config, places.env, places.storage_secret_file) if path.exists()]
     steps = []
     if existing_files:
-        steps.append(f'mv {shlex.join(existing_files)} "$(mktemp -d {shlex.quote(str(places.folder))}/old-XXX)"')
-    if places.has_service and run(["systemctl", "show", "-p", "MainPID", "--value", "acme-manager"]).strip() != "0":
+        steps.append(f'mv {shlex.join(existing_files)} "$(mktemp -d {shlex.quote(str(places.config_dir))}/old-XXX)"')
+    if (
+        places.has_systemd_service
+        and run_host_command(["systemctl", "show", "-p", "MainPID", "--value", "acme-manager"]).strip() != "0"
+    ):
         steps.insert(0, "systemctl stop acme-manager")
-    runs_without_service = not places.has_service and in_use(places.storage)
+    runs_without_service = not places.has_systemd_service and is_storage_folder_locked(places.storage_dir)
     if steps or runs_without_service:
         message = "this host already has a server. Before it can join a cluster, "
         if runs_without_service:
@@ -61,26 +64,26 @@ def _require_nothing(places: Places) -> None:
         raise Conflict(f"{message}:\n\n    {' && '.join(steps)}\n" if steps else message)
 
 
-def _run(flags: JoinFlags, host: str) -> int:
-    places = flags.places
+def _join_cluster(flags: JoinFlags, host: str) -> int:
+    places = flags.installation_paths
     places.require_writable()
-    _require_nothing(places)
-    cluster_node = OtherNode(host)
+    _require_no_existing_server(places)
+    cluster_node = UnauthenticatedNodeClient(host)
     node_name = flags.instance_id or socket.gethostname()
-    if any(member.id == node_name for member in cluster_node.members()):
+    if any(member.id == node_name for member in cluster_node.fetch_live_members()):
         raise Conflict(f"the cluster already has a node '{node_name}': rename this host or pass -ring.instance-id=NAME")
     question = "One-time code printed by `acme-manager-server invite`"
-    parse_code = InvitationCode.read
-    code = prompt("code", question, parse_code) if sys.stdin.isatty() else parse_code(sys.stdin.readline())
-    bundle = msgspec.json.decode(code.open(cluster_node.take(code.id)), type=Bundle)
-    written_paths = bundle.unpack(places)
-    config = load(places.config, places.variables())
-    current_flags = places.service_flags()
+    parse_code = InvitationCode.parse
+    code = prompt_until_valid("code", question, parse_code) if sys.stdin.isatty() else parse_code(sys.stdin.readline())
+    bundle = msgspec.json.decode(code.decrypt(cluster_node.redeem_invitation(code.id)), type=NodeConfigBundle)
+    written_paths = bundle.write_files(places)
+    config = load_config(places.config, places.read_env_variables())
+    current_flags = places.read_service_flags()
     instance_flags = [f"-ring.instance-id={node_name}"] if flags.instance_id else []
-    required_flags = [*bundle.flags_in(places), *instance_flags]
+    required_flags = [*bundle.relocate_flags(places), *instance_flags]
     flags_to_add = [] if set(required_flags) <= set(current_flags) else required_flags
-    flags_saved = bool(flags_to_add) and places.set_service_flags(flags_to_add)
-    changed_paths = [*written_paths, places.defaults] if flags_saved else written_paths
+    flags_saved = bool(flags_to_add) and places.write_service_flags_if_unset(flags_to_add)
+    changed_paths = [*written_paths, places.defaults_file] if flags_saved else written_paths
     print(f"\nWritten: {', '.join(map(str, changed_paths))}")
     if config.embedded and not StorageFolder(config.embedded.path).is_new:
         print(
@@ -88,20 +91,22 @@ def _run(flags: JoinFlags, host: str) -> int:
             "the old data is moved to the directory shown below. Nothing is deleted."
         )
         storage.main(["reset", f"-config-path={places.config}", f"-env-config-path={places.env}"])
-    if flags_to_add and places.defaults and not flags_saved:
-        print(f"{places.defaults} was not changed. Add these flags to FLAGS in that file: {shlex.join(flags_to_add)}")
+    if flags_to_add and places.defaults_file and not flags_saved:
+        print(
+            f"{places.defaults_file} was not changed. Add these flags to FLAGS in that file: {shlex.join(flags_to_add)}"
+        )
     missing_files = [path for path in bundle.elsewhere if not Path(path).exists()]
     if missing_files:
         print(f"Copy these files from another node to the same paths on this host: {', '.join(missing_files)}")
-    location_hint = f" in FLAGS of {places.defaults}" if places.has_service else ""
+    location_hint = f" in FLAGS of {places.defaults_file}" if places.has_systemd_service else ""
     if cluster_node.url.startswith("https:") and not (
-        config.tls.is_on or any(_HAS_TLS in word for word in (*current_flags, *flags_to_add))
+        config.tls.is_enabled or any(_TLS_FLAG_PREFIX in word for word in (*current_flags, *flags_to_add))
     ):
         print(
-            f"If the other nodes set flags that start with {_HAS_TLS}, set the same flags{location_hint}, and "
+            f"If the other nodes set flags that start with {_TLS_FLAG_PREFIX}, set the same flags{location_hint}, and "
             "copy the files that those flags name to this host."
         )
-    own_addresses = own_members(config.common.ring_members)
+    own_addresses = list_local_member_addresses(config.common.ring_members)
     if not own_addresses:
         print(
             f"None of the addresses in common.ring_members belongs to this host: "
@@ -110,8 +115,8 @@ def _run(flags: JoinFlags, host: str) -> int:
             f"-ring.instance-addr=PUBLIC_ADDRESS{location_hint}."
         )
     is_ready = own_addresses and not missing_files and (flags_saved or not flags_to_add)
-    if is_ready and start_service(places, Dialogue()):
+    if is_ready and offer_to_start_service(places, SettingPrompter()):
         print("The server is running and joining the cluster.")
     else:
-        print(f"\nStart the server:\n\n    {places.start(flags_to_add)}")
+        print(f"\nStart the server:\n\n    {places.format_start_command(flags_to_add)}")
     return 0

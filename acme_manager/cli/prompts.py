@@ -13,112 +13,112 @@ from typing import TextIO, TypeVar
 
 import attrs
 
-from acme_manager.cli.start import INTERRUPTED
+from acme_manager.cli.start import EXIT_INTERRUPTED
 from acme_manager.config import dotenv
 from acme_manager.config.flag_types import flag
-from acme_manager.errors import AcmeManagerError, ConfigInvalid, InvalidRequest, Rejected, wrong_flag
+from acme_manager.errors import AcmeManagerError, ConfigInvalid, InputRejected, InvalidRequest, make_flag_error
 from acme_manager.observability import logs
 from acme_manager.setup.files import InstallationFlags
-from acme_manager.util.concurrency import leaves
-from acme_manager.util.files import replacement
+from acme_manager.util.concurrency import flatten_exception_group
+from acme_manager.util.files import open_for_atomic_replace
 
 T = TypeVar("T")
-_SECRET = re.compile(r"TOKEN|SECRET|PASS|KEY|HMAC|CREDENTIAL|OTP")
-_HARMLESS = re.compile(r"TSIG_KEY$|(?<!SECRET)_(ID|URL|ENDPOINT|FILE|PATH|ALGORITHM)$")
+_SECRET_NAME_PATTERN = re.compile(r"TOKEN|SECRET|PASS|KEY|HMAC|CREDENTIAL|OTP")
+_NON_SECRET_NAME_PATTERN = re.compile(r"TSIG_KEY$|(?<!SECRET)_(ID|URL|ENDPOINT|FILE|PATH|ALGORITHM)$")
 
 
-def is_secret(variable: str) -> bool:
+def is_secret_variable(variable: str) -> bool:
     """Return True if a variable's name suggests a secret, whose value must not be echoed while it is typed."""
-    return bool(_SECRET.search(variable)) and not _HARMLESS.search(variable)
+    return bool(_SECRET_NAME_PATTERN.search(variable)) and not _NON_SECRET_NAME_PATTERN.search(variable)
 
 
 @attrs.frozen(kw_only=True)
-class Dialogue:
+class SettingPrompter:
     """Prompts for the settings that the command line lacks.
 
     `variables` provides answers in advance, mostly secrets. Without a terminal, a missing answer is an error that names
     the flag or the variable.
     """
 
-    given: Mapping[str, str] = attrs.field(factory=dict, repr=False)
-    at_terminal: bool = attrs.field(factory=lambda: sys.stdin.isatty())  # noqa: PLW0108 sys.stdin may be replaced
+    variables: Mapping[str, str] = attrs.field(factory=dict, repr=False)
+    is_interactive: bool = attrs.field(factory=lambda: sys.stdin.isatty())  # noqa: PLW0108 sys.stdin may be replaced
 
-    def ask(
-        self, name: str, question: str, read: Callable[[str], T], *, answer: str = "", default: str | None = None
+    def ask_setting(
+        self, name: str, question: str, parse: Callable[[str], T], *, answer: str = "", default: str | None = None
     ) -> T:
         """Return a setting from its flag, a variable, a prompt or the default, converted by `parse`.
 
         `name` is the flag, or the variable of a secret. `answer` is the flag's value. Without a `default`, an answer is
         required.
         """
-        answer = answer or self.given.get(name, "")
+        answer = answer or self.variables.get(name, "")
         if answer:
-            return checked(name, read, answer)
-        if self.at_terminal:
-            return prompt(name, question, read, default)
+            return parse_flag_value(name, parse, answer)
+        if self.is_interactive:
+            return prompt_until_valid(name, question, parse, default)
         if default is None:
-            raise wrong_flag(name, f"is missing: set {name}=VALUE to answer this question: {question}")
-        return checked(name, read, default)
+            raise make_flag_error(name, f"is missing: set {name}=VALUE to answer this question: {question}")
+        return parse_flag_value(name, parse, default)
 
 
-def prompt(name: str, question: str, read: Callable[[str], T], default: str | None = None) -> T:
+def prompt_until_valid(name: str, question: str, parse: Callable[[str], T], default: str | None = None) -> T:
     """Prompt on the terminal until `parse` accepts the answer. Secrets are not echoed."""
-    if is_secret(name):
+    if is_secret_variable(name):
         hint = "(not shown) "
     elif default:
         hint = f"[{default}] "
     else:
         hint = ""
-    read_line = getpass if is_secret(name) else input
+    read_line = getpass if is_secret_variable(name) else input
     print(f"\n{question}")
     while True:
         text = read_line(f"{hint}> ").strip()
         try:
             if not text and default is None:
                 raise ValueError("an answer is required")
-            return read(text or default or "")
+            return parse(text or default or "")
         except (AcmeManagerError, ValueError) as error:
             print(error)
 
 
-def yes_or_no(text: str) -> bool:
+def parse_yes_or_no(text: str) -> bool:
     """Return True for yes and False for no. Raises ValueError for any other answer."""
     if text.lower() not in {"y", "yes", "n", "no"}:
         raise ValueError("must be yes or no")
     return text.lower()[0] == "y"
 
 
-def checked(name: str, read: Callable[[str], T], answer: str) -> T:
+def parse_flag_value(name: str, parse: Callable[[str], T], value: str) -> T:
     """Return `parse(value)`. If that fails, raise ConfigInvalid with the name of the flag or variable."""
     try:
-        return read(answer)
-    except (ValueError, OSError, Rejected) as error:
-        raise wrong_flag(name, str(error)) from None
+        return parse(value)
+    except (ValueError, OSError, InputRejected) as error:
+        raise make_flag_error(name, str(error)) from None
 
 
-def talk(work: Callable[[], int]) -> int:
+def run_and_print_errors(command: Callable[[], int]) -> int:
     """Run a command and return its exit code. Print expected errors as plain text on stderr."""
-    logs.configure("error", "logfmt", sys.stderr.buffer)
+    logs.configure_logging("error", "logfmt", sys.stderr.buffer)
     try:
-        return work()
+        return command()
     except (KeyboardInterrupt, EOFError):
         print("\nStopped.", file=sys.stderr)
-        return INTERRUPTED
+        return EXIT_INTERRUPTED
     except (AcmeManagerError, OSError, BaseExceptionGroup) as error:
-        errors = leaves(error)
+        errors = flatten_exception_group(error)
         if not all(isinstance(leaf, AcmeManagerError | OSError) for leaf in errors):
             raise
         for leaf in errors:
-            messages: Sequence[object] = leaf.complaints if isinstance(leaf, InvalidRequest) else [leaf]
+            messages: Sequence[object] = leaf.validation_errors if isinstance(leaf, InvalidRequest) else [leaf]
             if isinstance(leaf, ConfigInvalid):
-                messages = [leaf.lines]
+                messages = [leaf.error_lines]
             if isinstance(leaf, OSError) and leaf.filename:
                 messages = [f"{leaf.filename}: {leaf.strerror}"]
             print(*map(str, messages), sep="\n", file=sys.stderr)
         return 1
 
 
-def environment(file: str) -> dict[str, str]:
+def load_environment_with_file(file: str) -> dict[str, str]:
     """Return the process environment, overridden by the variables in `file`.
 
     The file `-` is standard input. Raises ConfigInvalid.
@@ -126,15 +126,15 @@ def environment(file: str) -> dict[str, str]:
     if not file:
         return dict(os.environ)
     try:
-        file_variables = dotenv.parse(sys.stdin.read()) if file == "-" else dotenv.read(Path(file))
+        file_variables = dotenv.parse_dotenv(sys.stdin.read()) if file == "-" else dotenv.read_dotenv(Path(file))
         return {**os.environ, **file_variables}
     except (OSError, ValueError) as error:
-        raise wrong_flag("-variables", f"{file}: {error}") from None
+        raise make_flag_error("-variables", f"{file}: {error}") from None
 
 
-def beside(file: Path) -> TextIO:
+def choose_message_stream(output_file: Path) -> TextIO:
     """Return the stream for messages about an output file: stderr if the file is stdout, otherwise stdout."""
-    return sys.stderr if str(file) in {"/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"} else sys.stdout
+    return sys.stderr if str(output_file) in {"/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"} else sys.stdout
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -149,24 +149,26 @@ class NewKeyFlags(InstallationFlags):
 
 
 @contextmanager
-def handing_out(key: str, whose: str, file: str) -> Iterator[None]:
+def reveal_api_key_on_success(key: str, label: str, key_file: str) -> Iterator[None]:
     """Print an API key, or write it to `key_file`, after the block has made the key valid.
 
     The file is opened before the block runs, so that an unwritable file can't lose the key. A file keeps the key out of
     logs that capture a command's output, such as the log of cloud-init.
     """
-    path = Path(file)
-    if not file:
+    path = Path(key_file)
+    if not key_file:
         yield
-        print(f"\n{whose} follows. Save it, because it is shown only now:\n\n    {key}")
-    elif file.startswith("/dev/") or (path.exists() and not path.is_file()):  # device or pipe: the key stays off disk
+        print(f"\n{label} follows. Save it, because it is shown only now:\n\n    {key}")
+    elif key_file.startswith("/dev/") or (
+        path.exists() and not path.is_file()
+    ):  # device or pipe: the key stays off disk
         with path.open("a") as stream:
             yield
             stream.write(f"{key}\n")
     else:
-        with replacement(path) as output:
+        with open_for_atomic_replace(path) as output:
             output.write(f"{key}\n".encode())
             output.flush()
             os.fsync(output.fileno())
             yield
-        print(f"\n{whose} is in {file}.")
+        print(f"\n{label} is in {key_file}.")

@@ -19,26 +19,26 @@ import structlog
 import trio
 
 from acme_manager.build import version_block
-from acme_manager.cli.commands import read_command_line
-from acme_manager.cli.failure import may_be_hidden, report, wants_sentences
-from acme_manager.cli.goflags import read_or_exit, split_arguments
-from acme_manager.cli.health import check_health
+from acme_manager.cli.commands import parse_command_line
+from acme_manager.cli.failure import is_caused_by_hidden_credentials, report_fatal_error, should_log_plain_text
+from acme_manager.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
+from acme_manager.cli.health import check_server_health
 from acme_manager.cli.installed import INSTALLED_SERVER
 from acme_manager.cli.server_commands import SERVER
-from acme_manager.cli.server_user import act_as_server
+from acme_manager.cli.server_user import switch_to_server_user
 from acme_manager.config import dotenv
-from acme_manager.config.document import read_document
-from acme_manager.config.load import Sources, load
+from acme_manager.config.document import read_yaml_document
+from acme_manager.config.load import ConfigSources, load_config
 from acme_manager.config.model import Flags
-from acme_manager.errors import Complaint, ConfigInvalid, EmbeddedStorageUnusable
+from acme_manager.errors import ConfigInvalid, EmbeddedStorageUnusable, ValidationError
 from acme_manager.observability import logs
-from acme_manager.util.files import unreadable
-from acme_manager.util.systemd import Systemd
+from acme_manager.util.files import describe_read_error
+from acme_manager.util.systemd import SystemdNotifier
 
 PROGRAM = SERVER.name
-_FILES = 65_536  # as in the systemd unit: each agent has a connection, and shells allow 1,024
-_LONGEST_BOOT = 120
-_THRESHOLDS = 10_000, 3
+_MAX_OPEN_FILES = 65_536  # as in the systemd unit: each agent has a connection, and shells allow 1,024
+_NETWORK_WAIT_TIMEOUT_SECONDS = 120
+_GC_THRESHOLDS = 10_000, 3
 """Garbage collector thresholds: allocations per generation 0 collection, and those per generation 1 collection.
 
 Python's default of 700 is too low for a busy server. With the default of 10, one pass could scan 100,000 objects while
@@ -46,9 +46,9 @@ everything else waits.
 """
 _MODULE_COMMANDS = frozenset({"init", "invite", "join", "api-key", "storage"})
 """Commands that parse their flags themselves, each in a module of that name, with `_` for `-`."""
-_ROLL_OVER = "account_rollover"
-_ASKED = {
-    _ROLL_OVER: ("offline", "roll_over"),
+_ROLLOVER_FLAG = "account_rollover"
+_ONE_SHOT_HANDLERS = {
+    _ROLLOVER_FLAG: ("offline", "roll_over"),
     "dns_check": ("dns_commands", "check_provider"),
     "notifications_test": ("offline", "send_test"),
     "cleanup_dry_run": ("offline", "show_cleanup"),
@@ -58,180 +58,188 @@ _ASKED = {
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the server and return its exit code. Raises SystemExit if the command line is invalid or asks for help."""
-    invocation = read_command_line(SERVER, sys.argv[1:] if arguments is None else arguments)
+    invocation = parse_command_line(SERVER, sys.argv[1:] if arguments is None else arguments)
     command = invocation.command
     if command in _MODULE_COMMANDS:
         subcommands = [subcommand.name for subcommand in invocation.path[2:]]
         module = import_module(f"acme_manager.cli.{command.replace('-', '_')}")
         return int(module.main([*subcommands, *invocation.words]))
-    files, words = split_arguments(Flags, invocation.words)
-    flags = read_or_exit(Flags, PROGRAM, words)
+    files, words = split_arguments_and_flags(Flags, invocation.words)
+    flags = parse_flags_or_exit(Flags, PROGRAM, words)
     if flags.version or command == "version":
         print(version_block(PROGRAM), end="")
         return 0
-    prints_result = bool(command) or flags.config_check or _prints(flags)
+    prints_result = bool(command) or flags.config_check or _prints_result_to_stdout(flags)
     is_service = not (prints_result or flags.health or flags.account_rollover)
     if not is_service:
-        flags = INSTALLED_SERVER.read(Flags, PROGRAM, words)
+        flags = INSTALLED_SERVER.parse_flags_with_defaults(Flags, PROGRAM, words)
     if flags.health:
-        return check_health(flags)
+        return check_server_health(flags)
     stream = sys.stderr.buffer if prints_result else sys.stdout.buffer
-    plain_text = wants_sentences(flags.log_format, stream)
-    logs.configure(flags.log_level, flags.log_format, stream, sentences=plain_text and not is_service)
+    plain_text = should_log_plain_text(flags.log_format, stream)
+    logs.configure_logging(flags.log_level, flags.log_format, stream, sentences=plain_text and not is_service)
     try:
-        return _run(flags, command, *files)
+        return _run_server_or_command(flags, command, *files)
     except (Exception, BaseExceptionGroup, KeyboardInterrupt) as error:  # noqa: BLE001 log the error and exit
-        return report(structlog.get_logger(__name__), error, sentences=plain_text)
+        return report_fatal_error(structlog.get_logger(__name__), error, plain_text=plain_text)
 
 
-def _allow_files() -> None:
+def _raise_open_file_limit() -> None:
     """Raise the soft limit of open files to `_MAX_OPEN_FILES`, or to the hard limit if that is lower."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    new_limit = _FILES if hard == resource.RLIM_INFINITY else min(hard, _FILES)
+    new_limit = _MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _MAX_OPEN_FILES)
     if soft != resource.RLIM_INFINITY and soft < new_limit:
         resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
 
 
-def _run(flags: Flags, command: str, file: str = "") -> int:
+def _run_server_or_command(flags: Flags, command: str, backup_file: str = "") -> int:
     # Each branch imports what it needs: checking a file should not have to load the whole server.
     if command:
         from acme_manager.cli import backup
 
-        config = load(flags.config_path, _environ(flags, os.environ), allow_unverified_plugins=True)
-        act_as_server(config)
-        trio.run(backup.back_up if command == "backup" else backup.restore, config, flags, Path(file))
+        config = load_config(flags.config_path, _load_environment(flags, os.environ), allow_unverified_plugins=True)
+        switch_to_server_user(config)
+        trio.run(
+            backup.write_backup if command == "backup" else backup.restore_backup, config, flags, Path(backup_file)
+        )
         return 0
     if flags.dev and not flags.config_check:
-        from acme_manager.dev.run import serve_dev
+        from acme_manager.dev.run import run_dev_server
 
-        _allow_files()
-        trio.run(serve_dev, flags)
+        _raise_open_file_limit()
+        trio.run(run_dev_server, flags)
         return 0
     if flags.dns_list or flags.dns_show:
         from acme_manager.cli import dns_commands
 
-        dns_commands.show(flags.dns_show)
+        dns_commands.print_dns_providers(flags.dns_show)
         return 0
     if flags.config_check:
-        return _check(flags, os.environ)
-    environ = _environ(flags, os.environ)
-    config = load(flags.config_path, environ, allow_unverified_plugins=flags.allow_unverified_plugins)
+        return _check_server_config(flags, os.environ)
+    environ = _load_environment(flags, os.environ)
+    config = load_config(flags.config_path, environ, allow_unverified_plugins=flags.allow_unverified_plugins)
     for plugin in config.common.plugins:
         if not plugin.checksum:
             structlog.get_logger(__name__).warning(
                 "plugin has no checksum and runs unverified; add its checksum to common.plugins", plugin=plugin.name
             )
-    act_as_server(config, for_good=not (flags.account_rollover or _prints(flags)))
-    one_shot_flag = next((name for name in _ASKED if getattr(flags, name)), "")
+    switch_to_server_user(config, permanently=not (flags.account_rollover or _prints_result_to_stdout(flags)))
+    one_shot_flag = next((name for name in _ONE_SHOT_HANDLERS if getattr(flags, name)), "")
     if one_shot_flag:
-        module, function = _ASKED[one_shot_flag]
+        module, function = _ONE_SHOT_HANDLERS[one_shot_flag]
         handler = getattr(import_module(f"acme_manager.cli.{module}"), function)
         trio.run(handler, config, flags, getattr(flags, one_shot_flag))
         return 0
-    _allow_files()
+    _raise_open_file_limit()
     gc.disable()  # garbage collection during imports would take a tenth of the startup time
-    from acme_manager.app import serve
+    from acme_manager.app import run_server_until_signal
 
-    flags = _with_network(flags, config.common.ring_members)
+    flags = _wait_for_network_addresses(flags, config.common.ring_members)
     gc.freeze()  # exclude the imported modules from all later collections
-    gc.set_threshold(*_THRESHOLDS)
+    gc.set_threshold(*_GC_THRESHOLDS)
     gc.enable()
-    trio.run(serve, config, flags)
+    trio.run(run_server_until_signal, config, flags)
     return 0
 
 
-def _with_network(flags: Flags, members: Sequence[str]) -> Flags:
+def _wait_for_network_addresses(flags: Flags, members: Sequence[str]) -> Flags:
     """Wait until this host has an IP address, and return the flags with its address and the other nodes' addresses.
 
     A node keeps the address that it starts with, and systemd may start the server before the network is up.
     """
-    from acme_manager.ring.settings import lacks_network, with_members
+    from acme_manager.ring.settings import apply_ring_members_to_flags, lacks_routable_address
 
-    resolved_flags = with_members(flags, members)
-    for second in range(_LONGEST_BOOT):
-        if not lacks_network(resolved_flags):
+    resolved_flags = apply_ring_members_to_flags(flags, members)
+    for second in range(_NETWORK_WAIT_TIMEOUT_SECONDS):
+        if not lacks_routable_address(resolved_flags):
             break
         if not second:
             structlog.get_logger(__name__).warning(
                 "waiting for the network: this host has no IP address yet; startup continues automatically",
-                most=f"{_LONGEST_BOOT} s",
+                most=f"{_NETWORK_WAIT_TIMEOUT_SECONDS} s",
             )
-        Systemd().starting("waiting for the network: this host has no address yet")
+        SystemdNotifier().notify_starting("waiting for the network: this host has no address yet")
         time.sleep(1)
-        resolved_flags = with_members(flags, members)
+        resolved_flags = apply_ring_members_to_flags(flags, members)
     return resolved_flags
 
 
-def _prints(flags: Flags) -> bool:
+def _prints_result_to_stdout(flags: Flags) -> bool:
     """Return whether standard output is for a command's result, so that the log must go elsewhere."""
-    return bool(flags.dns_list or flags.dns_show or any(getattr(flags, name) for name in _ASKED if name != _ROLL_OVER))
+    return bool(
+        flags.dns_list
+        or flags.dns_show
+        or any(getattr(flags, name) for name in _ONE_SHOT_HANDLERS if name != _ROLLOVER_FLAG)
+    )
 
 
-def _environ(flags: Flags, process: Mapping[str, str]) -> dict[str, str]:
+def _load_environment(flags: Flags, process_environ: Mapping[str, str]) -> dict[str, str]:
     """Return the variables of `.env`, overridden by the process environment. An unreadable file is ignored."""
     log = structlog.get_logger(__name__)
     path = flags.env_config_path
     try:
-        return dotenv.overlay(process, dotenv.read(Path(path)))
+        return dotenv.merge_environment(process_environ, dotenv.read_dotenv(Path(path)))
     except FileNotFoundError:
         log.debug("environment file not found", path=path)
     except (OSError, dotenv.DotenvInvalid) as error:
-        reason = unreadable(error) if isinstance(error, OSError) else str(error)
+        reason = describe_read_error(error) if isinstance(error, OSError) else str(error)
         log.error(
             "environment file ignored, none of its variables are set; fix the file and restart the server",
             path=path,
             err=reason,
         )
-    return dotenv.overlay(process, None)
+    return dotenv.merge_environment(process_environ, None)
 
 
-def _say_warning(complaint: Complaint) -> None:
-    print(f"warning: {complaint}", file=sys.stderr)
+def _print_config_warning(warning: ValidationError) -> None:
+    print(f"warning: {warning}", file=sys.stderr)
 
 
-def _check(flags: Flags, process: Mapping[str, str]) -> int:
+def _check_server_config(flags: Flags, process_environ: Mapping[str, str]) -> int:
     """Run `-config-check`: print all errors and configuration warnings, one per line, and return the exit code.
 
     An unknown DNS provider is only a configuration warning, because other issuers may work without it.
     """
     try:
-        config = Sources.of(flags, process).read()
-        from acme_manager.api.server import ring_settings
-        from acme_manager.api.tls import Tls
-        from acme_manager.api.tls_order import EXPOSED, REMEDY, is_exposed
-        from acme_manager.cli.dns_commands import broken, unavailable
-        from acme_manager.ring.settings import with_members
-        from acme_manager.services.runtime.storage_node import place_of
-        from acme_manager.storage.embedded.program import find_binary
+        config = ConfigSources.from_flags(flags, process_environ).load_config()
+        from acme_manager.api.server import build_ring_settings
+        from acme_manager.api.tls import ServerTlsManager
+        from acme_manager.api.tls_order import UNENCRYPTED_API_REMEDY, UNENCRYPTED_API_RISK, is_api_exposed_without_tls
+        from acme_manager.cli.dns_commands import find_broken_plugins, find_unavailable_dns_providers
+        from acme_manager.ring.settings import apply_ring_members_to_flags
+        from acme_manager.services.runtime.storage_node import resolve_storage_node_address
+        from acme_manager.storage.embedded.program import find_openbao_binary
 
-        resolved_flags = with_members(flags, config.common.ring_members)
-        ring_settings(config, resolved_flags)
+        resolved_flags = apply_ring_members_to_flags(flags, config.common.ring_members)
+        build_ring_settings(config, resolved_flags)
         if config.embedded and not flags.config_check_lenient:  # a reload changes neither address nor binary
-            trio.run(place_of, config.embedded, resolved_flags)
+            trio.run(resolve_storage_node_address, config.embedded, resolved_flags)
             try:
-                find_binary()
+                find_openbao_binary()
             except EmbeddedStorageUnusable as error:  # the file may be for another host
-                _say_warning(Complaint("storage.embedded", str(error)))
-        Tls(flags, config.tls)
-        document = read_document(Path(flags.config_path), "config-path")
-        missing_providers = [*unavailable(config, _say_warning)]
-        act_as_server(config)  # plugins must not run as root
-        plugin_problems = (*missing_providers, *trio.run(broken, config))
-        problems = (*config.objections, *(document.complaint(*problem) for problem in plugin_problems))
+                _print_config_warning(ValidationError("storage.embedded", str(error)))
+        ServerTlsManager(flags, config.tls)
+        document = read_yaml_document(Path(flags.config_path), "config-path")
+        missing_providers = [*find_unavailable_dns_providers(config, _print_config_warning)]
+        switch_to_server_user(config)  # plugins must not run as root
+        plugin_problems = (*missing_providers, *trio.run(find_broken_plugins, config))
+        problems = (*config.warnings, *(document.make_validation_error(*problem) for problem in plugin_problems))
     except ConfigInvalid as error:
-        if flags.config_check_lenient and may_be_hidden(error, process):
+        if flags.config_check_lenient and is_caused_by_hidden_credentials(error, process_environ):
             return 0
-        print(error.lines)
+        print(error.error_lines)
         return 1
-    for warning in filter(None, (*config.exposed, config.locked_out)):
-        _say_warning(warning)
+    for warning in filter(None, (*config.exposed_files, config.admin_lockout_error)):
+        _print_config_warning(warning)
     if flags.config_check_lenient:
         for problem in problems:
-            _say_warning(problem)
+            _print_config_warning(problem)
     elif problems:
         print("\n".join(map(str, problems)))
         return 1
-    if is_exposed(config.tls, flags):
-        _say_warning(Complaint("tls", f"is missing: {EXPOSED}. To enable TLS: {REMEDY}"))
+    if is_api_exposed_without_tls(config.tls, flags):
+        _print_config_warning(
+            ValidationError("tls", f"is missing: {UNENCRYPTED_API_RISK}. To enable TLS: {UNENCRYPTED_API_REMEDY}")
+        )
     print("config file is valid")
     return 0

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from acme_manager.cli.commands import HELP_COMMAND, VERSION_COMMAND, Command
+from acme_manager.cli.commands import HELP_COMMAND, VERSION_COMMAND, CliCommand
 
 _FILE_FLAGS = ("config-path", "env-config-path")
 _NODE_FLAGS = (*_FILE_FLAGS, "ring.instance-addr", "ring.instance-port", "ring.join-members")
 
 
-def _storage_command(name: str, summary: str, details: str, argument: str = "", example: str = "") -> Command:
+def _define_storage_command(name: str, summary: str, details: str, argument: str = "", example: str = "") -> CliCommand:
     argument_count = 1 if argument else 0
-    return Command(
+    return CliCommand(
         name=name,
         summary=summary,
         details=details,
@@ -23,7 +23,7 @@ def _storage_command(name: str, summary: str, details: str, argument: str = "", 
     )
 
 
-_STORAGE = Command(
+_STORAGE_COMMAND = CliCommand(
     name="storage",
     summary="Inspect, snapshot or repair embedded storage.",
     details="Run these commands on a node, with the same flags as its server.",
@@ -33,7 +33,7 @@ _STORAGE = Command(
     shown_flags=_NODE_FLAGS,
     manual_page="installation/embedded-storage.md",
     commands=(
-        Command(
+        CliCommand(
             name="status",
             summary="Show the storage nodes and their problems.",
             details="The exit code is 1 if there is a problem.",
@@ -42,47 +42,47 @@ _STORAGE = Command(
             shown_flags=(*_NODE_FLAGS, "json"),
             manual_page="installation/embedded-storage.md",
         ),
-        _storage_command(
+        _define_storage_command(
             "create",
             "Initialize the storage of a new cluster without waiting for all nodes.",
             "Nodes that are unreachable now can join later.",
         ),
-        _storage_command(
+        _define_storage_command(
             "forget",
             "Remove a permanently lost node from the storage cluster.",
             "'storage status' shows the addresses of the nodes.",
             "ADDRESS",
             "10.0.0.3",
         ),
-        _storage_command(
+        _define_storage_command(
             "snapshot",
             "Save a snapshot of the whole storage.",
             "If FILE is a directory, a new file is created in it. Restoring the snapshot requires the storage secret.",
             "FILE",
             "/var/backups",
         ),
-        _storage_command(
+        _define_storage_command(
             "restore",
             "Replace the whole storage with a snapshot.",
             "The current data is saved to a new snapshot first.",
             "FILE",
             "storage.snap",
         ),
-        _storage_command(
+        _define_storage_command(
             "ca-request",
             "Write a CSR for the private CA's intermediate, to be signed by your own root CA.",
             "Import the signed certificate with 'storage ca-signed'.",
             "FILE",
             "intermediate.csr",
         ),
-        _storage_command(
+        _define_storage_command(
             "ca-signed",
             "Import an intermediate certificate or a CRL signed by your own root CA.",
             "FILE contains the intermediate, the root certificate and the root's CRL, or only a new CRL.",
             "FILE",
             "signed.pem",
         ),
-        _storage_command(
+        _define_storage_command(
             "reset",
             "Move this node's data aside, so that the node rejoins the cluster empty.",
             "Stop the server on this node first. The other nodes must be running.",
@@ -90,7 +90,7 @@ _STORAGE = Command(
     ),
 )
 
-SERVER = Command(
+SERVER = CliCommand(
     name="acme-manager-server",
     summary="Run an ACME Manager server, which issues, stores and renews certificates.",
     details="With a command, the program runs that command and exits.",
@@ -99,7 +99,7 @@ SERVER = Command(
     flags_class="acme_manager.config.flags:Flags",
     manual_page="index.md",
     commands=(
-        Command(
+        CliCommand(
             name="init",
             summary="Create this node's configuration, or change an existing one.",
             details="On a terminal, init asks for every setting that no flag provides. If a configuration exists, "
@@ -108,7 +108,7 @@ SERVER = Command(
             flags_class="acme_manager.cli.init_questions:InitFlags",
             manual_page="installation/install.md",
         ),
-        Command(
+        CliCommand(
             name="invite",
             summary="Invite other hosts to join the cluster as nodes.",
             details="Run it on a running node. For each address, it prints a join command and a one-time code.",
@@ -118,7 +118,7 @@ SERVER = Command(
             flags_class="acme_manager.cli.invite:InviteFlags",
             manual_page="installation/install.md",
         ),
-        Command(
+        CliCommand(
             name="join",
             summary="Add this host to a cluster as a new node.",
             details="Run 'acme-manager-server invite' on a running node first. HOST is that node's address or URL. "
@@ -130,7 +130,7 @@ SERVER = Command(
             flags_class="acme_manager.cli.join:JoinFlags",
             manual_page="installation/install.md",
         ),
-        Command(
+        CliCommand(
             name="api-key",
             summary="Rotate an admin API key on all nodes, or create one.",
             details="PURPOSE selects the key by its 'purpose' in common.api_keys, and is optional if there is only "
@@ -141,7 +141,7 @@ SERVER = Command(
             flags_class="acme_manager.cli.api_key:ApiKeyFlags",
             manual_page="access/tokens.md",
         ),
-        Command(
+        CliCommand(
             name="backup",
             summary="Write an encrypted backup of all data in storage.",
             details="If FILE is a directory, a new file is created in it. -backup.recipient is required. The backup "
@@ -153,7 +153,7 @@ SERVER = Command(
             shown_flags=(*_FILE_FLAGS, "backup.recipient", "backup.interval", "ring.force-new-cluster"),
             manual_page="operations/backup.md",
         ),
-        Command(
+        CliCommand(
             name="restore",
             summary="Restore a backup into storage.",
             details="Run it on one host, before you start the server there. -backup.identity-file is required. If "
@@ -171,7 +171,7 @@ SERVER = Command(
             ),
             manual_page="operations/backup.md",
         ),
-        _STORAGE,
+        _STORAGE_COMMAND,
         HELP_COMMAND,
         VERSION_COMMAND,
     ),

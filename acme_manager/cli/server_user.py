@@ -18,37 +18,37 @@ from typing import BinaryIO, cast
 import structlog
 
 from acme_manager.config.model import Config
-from acme_manager.util.files import user_name
+from acme_manager.util.files import get_user_name
 
 _log = structlog.get_logger(__name__)
-_ROOT = 0
+_ROOT_ID = 0
 
 
-def act_as_server(config: Config, *, for_good: bool = False) -> None:
+def switch_to_server_user(config: Config, *, permanently: bool = False) -> None:
     """Switch to the user who owns the server's files, if this process runs as root.
 
     Child processes can never regain root privileges. This process can, unless `permanently` is set.
     """
-    if os.geteuid() != _ROOT:
+    if os.geteuid() != _ROOT_ID:
         return
-    owner = _owner(config, certain=for_good)
+    owner = _stat_server_data(config, existing_only=permanently)
     uid = owner.st_uid
     gid = owner.st_gid
-    if uid == _ROOT:
+    if uid == _ROOT_ID:
         return
     try:
         with suppress(KeyError):  # in a container, the UID may have no passwd entry
             gid = pwd.getpwuid(uid).pw_gid
-        os.initgroups(user_name(uid), gid)
-        os.setresgid(gid, gid, gid if for_good else _ROOT)
-        os.setresuid(uid, uid, uid if for_good else _ROOT)
+        os.initgroups(get_user_name(uid), gid)
+        os.setresgid(gid, gid, gid if permanently else _ROOT_ID)
+        os.setresuid(uid, uid, uid if permanently else _ROOT_ID)
     except PermissionError:  # root without its usual capabilities, as in some containers
         return
-    log = _log.info if for_good else _log.debug  # the output of a command should not begin with this line
-    log("started as root; switched to the server's user", user=user_name(uid))
+    log = _log.info if permanently else _log.debug  # the output of a command should not begin with this line
+    log("started as root; switched to the server's user", user=get_user_name(uid))
 
 
-def _owner(config: Config, *, certain: bool) -> os.stat_result:
+def _stat_server_data(config: Config, *, existing_only: bool) -> os.stat_result:
     """Return the file status of the server's data, or else of the directory in which the data will be created.
 
     With `existing_only`, only existing data counts, because it proves that the server can run as its owner.
@@ -58,21 +58,21 @@ def _owner(config: Config, *, certain: bool) -> os.stat_result:
         existing_path = next((path for path in (folder / "data" / "complete", folder) if path.exists()), None)
         if existing_path is not None:
             return existing_path.stat()
-        if not certain:
+        if not existing_only:
             return next(parent for parent in folder.parents if parent.exists()).stat()
     return Path("/").stat()
 
 
 @contextmanager
-def as_invoker() -> Iterator[None]:
+def use_invoker_privileges() -> Iterator[None]:
     """Run the block with the privileges of the user who started the command. The block must not await anything."""
     uid = os.geteuid()
     gid = os.getegid()
-    if _ROOT not in os.getresuid() or uid == _ROOT:
+    if _ROOT_ID not in os.getresuid() or uid == _ROOT_ID:
         yield
         return
-    os.seteuid(_ROOT)
-    os.setegid(_ROOT)
+    os.seteuid(_ROOT_ID)
+    os.setegid(_ROOT_ID)
     try:
         yield
     finally:
@@ -80,9 +80,9 @@ def as_invoker() -> Iterator[None]:
         os.seteuid(uid)
 
 
-def open_named(file: Path) -> BinaryIO:
+def open_seekable_as_invoker(file: Path) -> BinaryIO:
     """Open a file that the user named, for repeated reading. Data from a pipe is copied to a temporary file."""
-    with as_invoker():
+    with use_invoker_privileges():
         source = file.open("rb")
     if source.seekable():
         return source
@@ -93,7 +93,7 @@ def open_named(file: Path) -> BinaryIO:
         return cast("BinaryIO", seekable_copy)
 
 
-def in_folder(file: Path, name: str) -> Path:
+def resolve_output_path(path: Path, default_name: str) -> Path:
     """Return the output path that the user named, with `default_name` appended if the path is a directory."""
-    with as_invoker():
-        return file / name if file.is_dir() else file
+    with use_invoker_privileges():
+        return path / default_name if path.is_dir() else path

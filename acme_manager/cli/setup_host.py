@@ -17,42 +17,61 @@ import attrs
 import msgspec
 import trio
 
-from acme_manager.agent.flags import ClientFlags
-from acme_manager.agent.new_host import HostCode, is_served, use_code
-from acme_manager.agent.run import Runner, RunResult
-from acme_manager.cli.goflags import read_or_exit
-from acme_manager.cli.installed import InstalledPackage
-from acme_manager.cli.prompts import Dialogue, talk, yes_or_no
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.new_host import HostEnrollment, is_certificate_served, submit_enrollment_token
+from acme_manager.agent.run import AgentRunner, AgentRunResult
+from acme_manager.cli.goflags import parse_flags_or_exit
+from acme_manager.cli.installed import InstalledPackageDefaults
+from acme_manager.cli.prompts import SettingPrompter, parse_yes_or_no, run_and_print_errors
 from acme_manager.config.flag_types import flag
 from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.domain.service_snippets import NGINX
 from acme_manager.errors import AcmeManagerError, Conflict, NotAuthenticated
-from acme_manager.observability.metrics import new_registry
+from acme_manager.observability.metrics import create_metrics_registry
 from acme_manager.setup import certbot
-from acme_manager.setup.agent import CERT_FLAG, KEY_FLAG, AgentPlaces, KeptSetUp, SetUpFacts, kept, latest
-from acme_manager.setup.files import write
-from acme_manager.setup.host_commands import SYSTEMD, CommandFailed, found, run
+from acme_manager.setup.agent import (
+    CERT_FLAG,
+    KEY_FLAG,
+    AgentInstallation,
+    HostSetupMetadata,
+    UndoableHostSetup,
+    list_undoable_setups,
+    record_changes_for_undo,
+)
+from acme_manager.setup.files import write_config_file_atomically
+from acme_manager.setup.host_commands import SYSTEMD_RUNTIME_DIR, HostCommandFailed, find_executable, run_host_command
 from acme_manager.setup.web_servers import apache, caddy, haproxy, nginx
-from acme_manager.setup.web_servers.apache import without_modules
-from acme_manager.setup.web_servers.change import UNLESS_STOPPED, Change, Edit, WebServer
-from acme_manager.setup.web_servers.key_types import KeyPolicy, algorithm_of, key_type_notes
+from acme_manager.setup.web_servers.apache import disable_unused_apache_modules
+from acme_manager.setup.web_servers.change import (
+    RELOAD_IF_RUNNING,
+    ConfigFileEdit,
+    WebServerConfigChange,
+    WebServerDriver,
+)
+from acme_manager.setup.web_servers.key_types import (
+    CertificateRetentionPolicy,
+    format_key_algorithm_notes,
+    get_key_algorithm,
+)
 from acme_manager.util.clock import SystemClock
 
-_CODE = "ACME_MANAGER_CODE"
-_NONE = "none"
-_EVERYWHERE = {"127.0.0.1", "[::1]"}  # used to probe a web server that listens on all addresses
-_WITHOUT_SERVICE = "The agent has no service here. For renewals, run `acme-manager-client -client.once` hourly as root."
-_DISPLACED = (
+_ENROLLMENT_TOKEN_VARIABLE = "ACME_MANAGER_CODE"  # noqa: S105 not a secret
+_NO_WEB_SERVER = "none"
+_LOOPBACK_HOSTS = {"127.0.0.1", "[::1]"}  # used to probe a web server that listens on all addresses
+_NO_SERVICE_NOTICE = (
+    "The agent has no service here. For renewals, run `acme-manager-client -client.once` hourly as root."
+)
+_DISPLACED_NOTICE = (
     "{file} is no longer served for {name}. The agent keeps that file up to date for other services: if nothing "
     "needs it, delete that certificate on the server, and then remove its entry from the agent's configuration."
 )
-AGENT = "acme-manager-client"
+AGENT_SERVICE = "acme-manager-client"
 """The name of the agent's systemd service, and of its package."""
-_INSTALLED = "installed"  # created if web/install.sh installed the package
-_REMOVE = {"apt-get": "-qy", "dnf": "-qy", "zypper": "-nq", "yum": "-qy"}
+_INSTALLED_MARKER_FILE = "installed"  # created if web/install.sh installed the package
+_PACKAGE_MANAGER_FLAGS = {"apt-get": "-qy", "dnf": "-qy", "zypper": "-nq", "yum": "-qy"}
 
 
-WEB_SERVERS: Mapping[str, WebServer] = {
+WEB_SERVERS: Mapping[str, WebServerDriver] = {
     "nginx": nginx.WEB_SERVER,
     "apache": apache.WEB_SERVER,
     "haproxy": haproxy.WEB_SERVER,
@@ -60,9 +79,9 @@ WEB_SERVERS: Mapping[str, WebServer] = {
 }
 
 
-def those_here() -> Mapping[str, WebServer]:
+def detect_web_servers() -> Mapping[str, WebServerDriver]:
     """Return the web servers that run on this host or, if none is running, the installed web servers."""
-    installed = {name: server for name, server in WEB_SERVERS.items() if server.is_here}
+    installed = {name: server for name, server in WEB_SERVERS.items() if server.is_installed}
     return {name: server for name, server in installed.items() if server.is_running} or installed
 
 
@@ -84,7 +103,7 @@ class SetupFlags:
     web_server: str = flag(
         "web-server",
         "",
-        f"Web server to configure: {', '.join(WEB_SERVERS)}, or {_NONE}. Empty: detected automatically.",
+        f"Web server to configure: {', '.join(WEB_SERVERS)}, or {_NO_WEB_SERVER}. Empty: detected automatically.",
     )
     yes: bool = flag("yes", False, "Change the web server's configuration and reload it without asking.")
     undo: bool = flag("undo", False, "Undo the changes of the most recent setup on this host.")
@@ -95,69 +114,71 @@ class SetupFlags:
 
 def main(words: Sequence[str]) -> int:
     """Run the command, and return its exit code."""
-    flags = read_or_exit(SetupFlags, "acme-manager-client setup", words)
-    return talk(lambda: _run(flags))
+    flags = parse_flags_or_exit(SetupFlags, "acme-manager-client setup", words)
+    return run_and_print_errors(lambda: _set_up_host(flags))
 
 
-def _run(flags: SetupFlags) -> int:
-    dialogue = Dialogue(given=os.environ, at_terminal=_find_terminal())
-    places = AgentPlaces(Path(flags.root))
+def _set_up_host(flags: SetupFlags) -> int:
+    dialogue = SettingPrompter(variables=os.environ, is_interactive=_attach_stdin_to_terminal())
+    places = AgentInstallation(Path(flags.root))
     places.require_writable()
     if flags.undo:
-        return undo(places, dialogue, yes=flags.yes)
-    url = dialogue.ask("-server", "URL of the ACME Manager server", str, answer=flags.server).rstrip("/")
-    enrollment_token = dialogue.ask(
-        _CODE, "Enrollment token from the install command in the web UI", InvitationCode.read
+        return undo_latest_setup(places, dialogue, assume_yes=flags.yes)
+    url = dialogue.ask_setting("-server", "URL of the ACME Manager server", str, answer=flags.server).rstrip("/")
+    enrollment_token = dialogue.ask_setting(
+        _ENROLLMENT_TOKEN_VARIABLE, "Enrollment token from the install command in the web UI", InvitationCode.parse
     ).text
-    host = ThisHost(places=places, url=url, tls=_tls_settings(flags, places))
-    enrollment = host.use(enrollment_token)
+    host = HostEnroller(places=places, url=url, tls=_build_agent_tls_flags(flags, places))
+    enrollment = host.submit_enrollment_token(enrollment_token)
     try:
-        plan = _plan(_web_server(flags.web_server, dialogue), enrollment, places)
-        if plan.change and not _is_agreed(plan, enrollment.names[0], dialogue, yes=flags.yes):
+        plan = _plan_host_setup(_choose_web_server(flags.web_server, dialogue), enrollment, places)
+        if plan.change and not _confirm_setup_plan(plan, enrollment.names[0], dialogue, assume_yes=flags.yes):
             print("Nothing was changed. The enrollment token is unused, so you can run the install command again.")
             return 1
     except AcmeManagerError as error:
         with suppress(AcmeManagerError):  # report the error for the web UI; the token stays valid
-            host.use(enrollment_token, True, str(error))
+            host.submit_enrollment_token(enrollment_token, True, str(error))
         raise
-    with kept(places.kept, _facts(plan, enrollment.names[0], places)):
-        token = host.use(enrollment_token, True).token
+    with record_changes_for_undo(places.kept, _build_setup_record(plan, enrollment.names[0], places)):
+        token = host.submit_enrollment_token(enrollment_token, True).token
         if token:
-            places.write_access(url, flags.pinned_key, token, os.environ)
+            places.write_server_connection_settings(url, flags.pinned_key, token, os.environ)
         if flags.client_cert_file:
-            places.write_client_certificate(host.tls.client_cert_file, host.tls.client_key_file)
-        other_problems = _carry_out(plan, enrollment.names[0], host)
+            places.write_client_certificate_flags(host.tls.client_cert_file, host.tls.client_key_file)
+        other_problems = _execute_setup_plan(plan, enrollment.names[0], host)
     outcome_text = (
-        f"{plan.server.facts.name} now serves it" if plan.server else f"these are its files: {' '.join(plan.paths)}"
+        f"{plan.server.kind.name} now serves it" if plan.server else f"these are its files: {' '.join(plan.paths)}"
     )
     print(
         f"\nThe certificate for {enrollment.names[0]} is installed"
-        f"{' and renews automatically' if places.has_service else ''}; {outcome_text}."
+        f"{' and renews automatically' if places.has_systemd_service else ''}; {outcome_text}."
     )
-    if not places.has_service:
-        print(_WITHOUT_SERVICE)
-    lineages = certbot.superseded_lineages(places.path, enrollment.names, plan.change.previous if plan.change else ())
+    if not places.has_systemd_service:
+        print(_NO_SERVICE_NOTICE)
+    lineages = certbot.find_superseded_certbot_lineages(
+        places.path, enrollment.names, plan.change.previous if plan.change else ()
+    )
     if lineages:
-        print("", *certbot.how_to_stop(places.path, lineages), sep="\n")
+        print("", *certbot.format_stop_renewal_instructions(places.path, lineages), sep="\n")
     if other_problems:
         print("\nThe agent also reported these problems on this host:", *other_problems, sep="\n")
     return 0
 
 
-def _tls_settings(flags: SetupFlags, places: AgentPlaces) -> ClientFlags:
+def _build_agent_tls_flags(flags: SetupFlags, places: AgentInstallation) -> AgentFlags:
     """Return the agent's TLS flags. Without a client certificate in `flags`, use the service's client certificate."""
     certificate = flags.client_cert_file
     key = flags.client_key_file
     if not (certificate or key):
-        certificate, key = places.client_certificate()
+        certificate, key = places.read_client_certificate_paths()
     if certificate:
         certificate = str(Path(certificate).absolute())
     if key:
         key = str(Path(key).absolute())
-    return ClientFlags(tls_pinned_key=flags.pinned_key, client_cert_file=certificate, client_key_file=key)
+    return AgentFlags(tls_pinned_key=flags.pinned_key, client_cert_file=certificate, client_key_file=key)
 
 
-class Plan(msgspec.Struct, frozen=True, kw_only=True):
+class HostSetupPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The changes that `setup` will make on this host.
 
     `initial_config` is the agent's configuration until the web server is reconfigured, and `final_config` afterwards.
@@ -165,145 +186,167 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     are shown with the change.
     """
 
-    server: WebServer | None
-    change: Change | None
+    server: WebServerDriver | None
+    change: WebServerConfigChange | None
     paths: Sequence[str]
-    first: str
-    final: str
+    initial_config: str
+    final_config: str
     notes: Sequence[str] = ()
 
 
-def _plan(server: WebServer | None, offer: HostCode, places: AgentPlaces) -> Plan:
+def _plan_host_setup(
+    server: WebServerDriver | None, enrollment: HostEnrollment, places: AgentInstallation
+) -> HostSetupPlan:
     """Inspect this host's files and plan the changes. Raises AcmeManagerError if a file can't be changed."""
-    facts = server.facts if server else NGINX
-    paths = places.paths_for(facts, offer.entry)
-    entry = {**offer.entry, **facts.more}
-    initial_config = places.with_entry(entry, facts.common)
+    facts = server.kind if server else NGINX
+    paths = places.get_web_server_certificate_paths(facts, enrollment.entry)
+    entry = {**enrollment.entry, **facts.more}
+    initial_config = places.render_config_with_certificate(entry, facts.common)
     if server is None:
-        return Plan(server=None, change=None, paths=paths, first=initial_config, final=initial_config)
-    policy = KeyPolicy(
-        algorithm=algorithm_of(offer.key_type), managed_folder=places.certificates(), now=SystemClock().now()
+        return HostSetupPlan(
+            server=None, change=None, paths=paths, initial_config=initial_config, final_config=initial_config
+        )
+    policy = CertificateRetentionPolicy(
+        algorithm=get_key_algorithm(enrollment.key_type),
+        managed_folder=places.get_certificate_dir(),
+        now=SystemClock().now(),
     )
-    change = server.find(offer.names, paths, policy)
-    _require_able(server, change.check)
+    change = server.plan_change(enrollment.names, paths, policy)
+    _require_server_can_serve_tls(server, change.check)
     check = {"check": change.check} if change.check else {}
-    final_config = places.with_entry({**entry, **check, "post_cmd_run": " ".join(server.reloading())}, facts.common)
-    displaced = [certificate.path for certificate in change.previous if certificate.managed and not certificate.stays]
-    notes = [
-        *key_type_notes(change.previous, policy.algorithm),
-        *(_DISPLACED.format(file=file, name=offer.names[0]) for file in displaced),
+    final_config = places.render_config_with_certificate(
+        {**entry, **check, "post_cmd_run": " ".join(server.build_reload_command())}, facts.common
+    )
+    displaced = [
+        certificate.path for certificate in change.previous if certificate.managed and not certificate.is_retained
     ]
-    final_config = places.without_check(final_config, change.check, displaced)
-    return Plan(server=server, change=change, paths=paths, first=initial_config, final=final_config, notes=notes)
+    notes = [
+        *format_key_algorithm_notes(change.previous, policy.algorithm),
+        *(_DISPLACED_NOTICE.format(file=file, name=enrollment.names[0]) for file in displaced),
+    ]
+    final_config = places.remove_deployment_check(final_config, change.check, displaced)
+    return HostSetupPlan(
+        server=server, change=change, paths=paths, initial_config=initial_config, final_config=final_config, notes=notes
+    )
 
 
-def _require_able(server: WebServer, check: str) -> None:
+def _require_server_can_serve_tls(server: WebServerDriver, check_address: str) -> None:
     """Raise Conflict if the web server is stopped, or another process uses its TLS port.
 
     With the port in use, the web server would accept its configuration and then fail: Apache at the reload, nginx
     later.
     """
-    name = server.facts.name
-    (host, _, port) = check.rpartition(":")
-    if SYSTEMD.is_dir() and not server.is_running:
+    name = server.kind.name
+    (host, _, port) = check_address.rpartition(":")
+    if SYSTEMD_RUNTIME_DIR.is_dir() and not server.is_running:
         raise Conflict(f"{name} is not running: start it, and run the install command again")
-    with suppress(CommandFailed):  # skip the check if ss is unavailable
-        listeners = run(["ss", "-ltnp", f"sport = :{port}"]) if host in _EVERYWHERE else ""
-        if "LISTEN" in listeners and not any(f'"{process_name}"' in listeners for process_name in server.names):
+    with suppress(HostCommandFailed):  # skip the check if ss is unavailable
+        listeners = run_host_command(["ss", "-ltnp", f"sport = :{port}"]) if host in _LOOPBACK_HOSTS else ""
+        if "LISTEN" in listeners and not any(f'"{process_name}"' in listeners for process_name in server.process_names):
             raise Conflict(
                 f"{name} can't serve TLS: another process uses port {port}. Find it with `ss -ltnp`, stop it, and "
                 "run the install command again"
             )
 
 
-def _facts(plan: Plan, name: str, places: AgentPlaces) -> SetUpFacts:
-    return SetUpFacts(
-        name=name,
+def _build_setup_record(plan: HostSetupPlan, certificate_name: str, places: AgentInstallation) -> HostSetupMetadata:
+    return HostSetupMetadata(
+        name=certificate_name,
         web_server=next((server_name for server_name, server in WEB_SERVERS.items() if server is plan.server), ""),
         own=[str(path.absolute()) for path in (places.config, places.token, places.defaults)],
         edited=[str(edit.path) for edit in plan.change.edits] if plan.change else [],
         uses=plan.paths,
-        was_enabled=places.has_service and is_enabled(),
+        was_enabled=places.has_systemd_service and is_agent_service_enabled(),
     )
 
 
-def _is_agreed(plan: Plan, name: str, ask: Dialogue, *, yes: bool) -> bool:
+def _confirm_setup_plan(
+    plan: HostSetupPlan, certificate_name: str, dialogue: SettingPrompter, *, assume_yes: bool
+) -> bool:
     """Print the planned changes, and return True if the user confirms them."""
     assert plan.server is not None
     assert plan.change is not None
-    print(f"\n{plan.server.facts.name} needs these changes to serve {name}:")
-    show(plan.change.edits)
+    print(f"\n{plan.server.kind.name} needs these changes to serve {certificate_name}:")
+    print_edit_diffs(plan.change.edits)
     for note in plan.notes:
         print(f"\n{note}")
-    question = f"Install the certificate for {name}, apply these changes and reload {plan.server.facts.name}?"
-    default = "yes" if ask.at_terminal else None
-    return ask.ask("-yes", question, yes_or_no, answer="yes" if yes else "", default=default)
+    question = (
+        f"Install the certificate for {certificate_name}, apply these changes and reload {plan.server.kind.name}?"
+    )
+    default = "yes" if dialogue.is_interactive else None
+    return dialogue.ask_setting("-yes", question, parse_yes_or_no, answer="yes" if assume_yes else "", default=default)
 
 
-def _carry_out(plan: Plan, name: str, host: ThisHost) -> Sequence[str]:
+def _execute_setup_plan(plan: HostSetupPlan, certificate_name: str, host: HostEnroller) -> Sequence[str]:
     """Install the certificate and configure the web server to use it. Return the agent's other problems.
 
     Raises AcmeManagerError if either step fails.
     """
     places = host.places
     served = True
-    write(places.config, plan.first.encode())
-    outcome = host.install()
+    write_config_file_atomically(places.config, plan.initial_config.encode())
+    outcome = host.run_agent_once()
     if not all(Path(path).exists() for path in plan.paths):
         message = "the certificate could not be installed, so nothing else was changed:"
         raise Conflict("\n".join((message, *outcome.problems)))
     try:
         if plan.server and plan.change:
-            plan.server.apply(plan.change)
+            plan.server.apply_config_change(plan.change)
             if plan.change.check:  # the web server needs a moment to switch certificates
                 certificate = Path(plan.paths[0]).read_text(encoding="utf-8")
-                served = trio.run(is_served, plan.change.check, certificate, name)
+                served = trio.run(is_certificate_served, plan.change.check, certificate, certificate_name)
     finally:  # even after a failure the agent must run, so that the web UI shows the cause
-        write(places.config, plan.final.encode())
-        outcome = host.install()
-        if places.has_service:
-            run(["systemctl", "enable", AGENT])
-            run(["systemctl", "restart", AGENT])
+        write_config_file_atomically(places.config, plan.final_config.encode())
+        outcome = host.run_agent_once()
+        if places.has_systemd_service:
+            run_host_command(["systemctl", "enable", AGENT_SERVICE])
+            run_host_command(["systemctl", "restart", AGENT_SERVICE])
     if outcome.problems and not served:
         raise Conflict("\n".join(outcome.problems))
     return outcome.problems
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class ThisHost:
+class HostEnroller:
     """Enrolls this host at the server, and runs the agent to install its certificates."""
 
-    places: AgentPlaces
+    places: AgentInstallation
     url: str
-    tls: ClientFlags
+    tls: AgentFlags
 
-    def use(self, code: str, for_good: bool = False, trouble: str = "") -> HostCode:
+    def submit_enrollment_token(
+        self, enrollment_token: str, consume: bool = False, error_message: str = ""
+    ) -> HostEnrollment:
         """Send the enrollment token to the server, which uses it up only if `consume` is set.
 
         Raises Conflict if this host is enrolled at another server.
         """
-        submit = partial(use_code, self.url, self.tls, code, for_good=for_good, trouble=trouble)
+        submit = partial(
+            submit_enrollment_token, self.url, self.tls, enrollment_token, redeem=consume, setup_error=error_message
+        )
         try:
-            return trio.run(submit, self.places.given_token(), self.places.certificates())
+            return trio.run(submit, self.places.read_existing_api_token(), self.places.get_certificate_dir())
         except NotAuthenticated as error:
-            if not self.places.is_of(self.url):
+            if not self.places.is_configured_for_server(self.url):
                 raise Conflict(
                     f"this host already has an agent, and {self.url} rejects its token ({error}). If that agent is no "
                     f"longer needed, run `rm {self.places.config} {self.places.token}`, then the install command again"
                 ) from None
         return trio.run(submit)  # the host was removed on the server, and enrolls again
 
-    def install(self) -> RunResult:
+    def run_agent_once(self) -> AgentRunResult:
         """Run the agent once with this host's configuration, and return the result."""
         environ = dict(os.environ)
         places = self.places
         files = {"client.config-path": places.config, "client.token-file": places.token}
-        words = InstalledPackage(files, places.defaults).words([f"-client.config-path={places.config}"], environ)
-        flags = read_or_exit(ClientFlags, "acme-manager-client", words)
-        return trio.run(Runner.of(flags, environ, new_registry("client")).run)
+        words = InstalledPackageDefaults(files, places.defaults).add_default_flags(
+            [f"-client.config-path={places.config}"], environ
+        )
+        flags = parse_flags_or_exit(AgentFlags, "acme-manager-client", words)
+        return trio.run(AgentRunner.from_flags(flags, environ, create_metrics_registry("client")).plan_and_apply)
 
 
-def _find_terminal() -> bool:
+def _attach_stdin_to_terminal() -> bool:
     """Connect stdin to the terminal, and return False if there is none. In `curl … | sh`, stdin is the script."""
     if not sys.stdin.isatty():
         try:
@@ -313,17 +356,21 @@ def _find_terminal() -> bool:
     return True
 
 
-def _web_server(wanted: str, ask: Dialogue) -> WebServer | None:
+def _choose_web_server(requested_name: str, dialogue: SettingPrompter) -> WebServerDriver | None:
     """Return the web server that will use the certificate, or None for `-web-server=none`. Raises Conflict."""
-    if wanted == _NONE:
+    if requested_name == _NO_WEB_SERVER:
         return None
-    candidates = [wanted] if wanted in WEB_SERVERS and WEB_SERVERS[wanted].is_here else list(those_here())
+    candidates = (
+        [requested_name]
+        if requested_name in WEB_SERVERS and WEB_SERVERS[requested_name].is_installed
+        else list(detect_web_servers())
+    )
     if not candidates:
-        supported = ", ".join(server.facts.name for server in WEB_SERVERS.values())
+        supported = ", ".join(server.kind.name for server in WEB_SERVERS.values())
         raise Conflict(
             f"this host has none of {supported}. Install one and run "
             "the install command again. To get only the certificate files, end the install command with "
-            f"`sudo sh -s -- -web-server={_NONE}`"
+            f"`sudo sh -s -- -web-server={_NO_WEB_SERVER}`"
         )
 
     def validate_web_server_name(text: str) -> str:
@@ -333,86 +380,92 @@ def _web_server(wanted: str, ask: Dialogue) -> WebServer | None:
 
     question = f"Which web server should use the certificate: {', '.join(candidates)}?"
     only_candidate = candidates[0] if len(candidates) == 1 else ""
-    return WEB_SERVERS[ask.ask("-web-server", question, validate_web_server_name, answer=wanted or only_candidate)]
+    return WEB_SERVERS[
+        dialogue.ask_setting("-web-server", question, validate_web_server_name, answer=requested_name or only_candidate)
+    ]
 
 
-def undo(places: AgentPlaces, ask: Dialogue, *, yes: bool) -> int:
+def undo_latest_setup(places: AgentInstallation, dialogue: SettingPrompter, *, assume_yes: bool) -> int:
     """Revert the changes of the most recent setup after the user confirms, and return the exit code.
 
     Raises AcmeManagerError if nothing could be changed.
     """
-    setups = latest(places.kept)
+    setups = list_undoable_setups(places.kept)
     if not setups:
         raise Conflict(f"there is nothing to undo: no setup is recorded in {places.kept}")
     latest_setup = setups[0]
-    facts = setups[0].facts
+    facts = setups[0].metadata
     server = WEB_SERVERS.get(facts.web_server)
-    agent_files = latest_setup.own()
-    edits = latest_setup.edits() if server and server.is_here else ()
+    agent_files = latest_setup.compute_reverted_agent_files()
+    edits = latest_setup.compute_web_server_undo_edits() if server and server.is_installed else ()
     print(f"\nThis undoes what the setup changed for {facts.name}. Your own later edits to the files are kept.")
-    show(edits)
-    default = "yes" if ask.at_terminal else None
-    if not ask.ask("-yes", "Undo the setup?", yes_or_no, answer="yes" if yes else "", default=default):
+    print_edit_diffs(edits)
+    default = "yes" if dialogue.is_interactive else None
+    if not dialogue.ask_setting(
+        "-yes", "Undo the setup?", parse_yes_or_no, answer="yes" if assume_yes else "", default=default
+    ):
         print("Nothing was changed.")
         return 1
-    if server and (edits or (server.is_here and server.is_running)):  # the edits may already be undone manually
-        server.apply(Change(edits=edits, check=""))
-        without_modules(facts.modules, server.reloading(UNLESS_STOPPED))
+    if server and (edits or (server.is_installed and server.is_running)):  # the edits may already be undone manually
+        server.apply_config_change(WebServerConfigChange(edits=edits, check=""))
+        disable_unused_apache_modules(facts.modules, server.build_reload_command(RELOAD_IF_RUNNING))
     for path, text in (agent_files or {}).items():
         if text is None:
             path.unlink()
         else:
-            write(path, text.encode("utf-8", "surrogateescape"))
-    if places.has_service:  # restart with the restored files, or stop if there are none
+            write_config_file_atomically(path, text.encode("utf-8", "surrogateescape"))
+    if places.has_systemd_service:  # restart with the restored files, or stop if there are none
         if not places.config.exists() and not facts.was_enabled:
-            run(["systemctl", "disable", "--quiet", AGENT])
-        run(["systemctl", "restart" if places.config.exists() else "stop", AGENT])
-    latest_setup.forget()
-    _say(places, setups[1:], is_free=agent_files is not None)
-    if len(setups) == 1 and not places.config.exists() and (places.kept / _INSTALLED).exists():
-        _remove_package(places)
+            run_host_command(["systemctl", "disable", "--quiet", AGENT_SERVICE])
+        run_host_command(["systemctl", "restart" if places.config.exists() else "stop", AGENT_SERVICE])
+    latest_setup.delete_undo_record()
+    _print_undo_summary(places, setups[1:], agent_files_restored=agent_files is not None)
+    if len(setups) == 1 and not places.config.exists() and (places.kept / _INSTALLED_MARKER_FILE).exists():
+        _uninstall_agent_package(places)
     return 0
 
 
-def show(edits: Sequence[Edit]) -> None:
+def print_edit_diffs(edits: Sequence[ConfigFileEdit]) -> None:
     """Print the diff of each planned file edit."""
     for edit in edits:
-        print(f"\n{edit.path}\n{edit.difference}", flush=True)  # flush before any output on stderr
+        print(f"\n{edit.path}\n{edit.diff}", flush=True)  # flush before any output on stderr
 
 
-def is_enabled() -> bool:
+def is_agent_service_enabled() -> bool:
     """Return True if the agent's service starts at boot."""
-    with suppress(CommandFailed):
-        run(["systemctl", "is-enabled", "--quiet", AGENT])
+    with suppress(HostCommandFailed):
+        run_host_command(["systemctl", "is-enabled", "--quiet", AGENT_SERVICE])
         return True
     return False
 
 
-def _say(places: AgentPlaces, earlier: Sequence[KeptSetUp], *, is_free: bool) -> None:
-    if not is_free:
+def _print_undo_summary(
+    places: AgentInstallation, earlier_setups: Sequence[UndoableHostSetup], *, agent_files_restored: bool
+) -> None:
+    if not agent_files_restored:
         print(f"\nThe agent's files in {places.config.parent} were kept, because they changed after the setup.")
     elif places.config.exists():
         print("\nThe agent continues with its previous configuration.")
     else:
         print(
             "\nThe agent is stopped. Its certificates and keys remain, but are no longer renewed: remove "
-            f"{places.certificates()} if nothing uses them.\nRevoke its token on the Hosts page of the web UI."
+            f"{places.get_certificate_dir()} if nothing uses them.\nRevoke its token on the Hosts page of the web UI."
         )
-    if earlier:
+    if earlier_setups:
         print(
             "Only the most recent setup was undone. This host is still set up for the certificate "
-            f"{earlier[0].facts.name}. To undo that setup too, run this command again."
+            f"{earlier_setups[0].metadata.name}. To undo that setup too, run this command again."
         )
 
 
-def _remove_package(places: AgentPlaces) -> None:
+def _uninstall_agent_package(places: AgentInstallation) -> None:
     """Uninstall the agent with the system's package manager.
 
     The package manager replaces this process, because it deletes the files that this program runs from.
     """
     shutil.rmtree(places.kept)
-    package_manager = next((name for name in _REMOVE if found(name)), None)
+    package_manager = next((name for name in _PACKAGE_MANAGER_FLAGS if find_executable(name)), None)
     if package_manager:
         sys.stdout.flush()
-        arguments = [package_manager, _REMOVE[package_manager], "remove", AGENT]
-        os.execv(str(found(package_manager)), arguments)  # noqa: S606
+        arguments = [package_manager, _PACKAGE_MANAGER_FLAGS[package_manager], "remove", AGENT_SERVICE]
+        os.execv(str(find_executable(package_manager)), arguments)  # noqa: S606

@@ -8,58 +8,58 @@ import select
 import sys
 from importlib import import_module
 
-_STDOUT = 1
-_HEALTH = frozenset({"-health", "--health"})
-_HELP = frozenset({"help", "h", "help-all"})
-INTERRUPTED = 130  # the exit code that a shell reports after SIGINT
+_STDOUT_FD = 1
+_HEALTH_FLAGS = frozenset({"-health", "--health"})
+_HELP_WORDS = frozenset({"help", "h", "help-all"})
+EXIT_INTERRUPTED = 130  # the exit code that a shell reports after SIGINT
 
 
 def server() -> int:
     """Run `acme-manager-server`."""
-    return _start("server", "acme_manager.cli.server")
+    return _import_and_run_program("server", "acme_manager.cli.server")
 
 
 def client() -> int:
     """Run `acme-manager-client`."""
-    return _start("client", "acme_manager.cli.agent")
+    return _import_and_run_program("client", "acme_manager.cli.agent")
 
 
-def _start(name: str, module: str) -> int:
+def _import_and_run_program(program_name: str, module_name: str) -> int:
     if sys.getfilesystemencoding() != "utf-8":
         # Certificate names in output and file names need UTF-8. Python selects the encoding only at startup.
         os.execv(sys.executable, [sys.executable, "-X", "utf8", *sys.orig_argv[1:]])  # noqa: S606 restarts this program
     exit_code = 0
     try:
         if sys.argv[1:] in (["version"], ["-version"], ["--version"]):
-            print(import_module("acme_manager.build").version_block(f"acme-manager-{name}"), end="")
-        elif name == "server" and _is_health_check(sys.argv[1:]):
+            print(import_module("acme_manager.build").version_block(f"acme-manager-{program_name}"), end="")
+        elif program_name == "server" and _is_health_check(sys.argv[1:]):
             exit_code = int(import_module("acme_manager.cli.health").main())
         else:
             gc.disable()  # garbage collection during imports would take a sixth of the agent's startup time
             import_plainly()
-            program = import_module(module)
+            program = import_module(module_name)
             gc.freeze()
             gc.enable()
             exit_code = int(program.main())
     except KeyboardInterrupt:  # during the imports
-        return INTERRUPTED
+        return EXIT_INTERRUPTED
     except BrokenPipeError:  # the reader of the version or help text closed the pipe
         pass
-    reader_is_gone()  # otherwise Python reports an error when it flushes stdout at exit
+    discard_stdout_if_closed()  # otherwise Python reports an error when it flushes stdout at exit
     return exit_code
 
 
 def _is_health_check(words: list[str]) -> bool:
-    return not _HEALTH.isdisjoint(words) and _HELP.isdisjoint(word.lstrip("-") for word in words)
+    return not _HEALTH_FLAGS.isdisjoint(words) and _HELP_WORDS.isdisjoint(word.lstrip("-") for word in words)
 
 
-def reader_is_gone() -> bool:
+def discard_stdout_if_closed() -> bool:
     """Redirect stdout to /dev/null and return True if its reader has closed the pipe, as after `| head`."""
     poller = select.poll()
-    poller.register(_STDOUT, 0)
+    poller.register(_STDOUT_FD, 0)
     if not poller.poll(0):
         return False
-    os.dup2(os.open(os.devnull, os.O_WRONLY), _STDOUT)
+    os.dup2(os.open(os.devnull, os.O_WRONLY), _STDOUT_FD)
     return True
 
 

@@ -11,9 +11,9 @@ from acme_manager.config.flag_types import flag
 from acme_manager.config.flags import Flags
 
 if TYPE_CHECKING:
-    from acme_manager.storage.embedded.administration import StorageStatus
+    from acme_manager.storage.embedded.administration import StorageClusterStatus
 
-_HEADING = ("NODE", "ROLE", "VERSION", "HEALTH")
+_TABLE_HEADING = ("NODE", "ROLE", "VERSION", "HEALTH")
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -23,7 +23,7 @@ class StatusFlags(Flags):
     json: bool = flag("json", False, "Print the result as JSON.")
 
 
-def as_json(status: StorageStatus) -> str:
+def format_status_as_json(status: StorageClusterStatus) -> str:
     """Return the status in the documented JSON format."""
     nodes = [
         {"address": server.host, "role": server.status, "version": server.version, "healthy": server.healthy}
@@ -38,14 +38,14 @@ def as_json(status: StorageStatus) -> str:
     return json.dumps(document, indent=2)
 
 
-def as_text(status: StorageStatus, *, on_terminal: bool) -> str:
+def format_status_as_text(status: StorageClusterStatus, *, on_terminal: bool) -> str:
     """Return one line per node, then the summary: a table on a terminal, and tab-separated fields for scripts."""
     rows = []
     for server in status.servers:
         health = "healthy" if server.healthy else f"down or lagging, last contact {server.last_contact} ago"
         rows.append((server.host, server.status, f"OpenBao {server.version}", health))
     if on_terminal and rows:
-        rows.insert(0, _HEADING)
+        rows.insert(0, _TABLE_HEADING)
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
     else:

@@ -15,37 +15,37 @@ from urllib.parse import urlsplit
 import trio
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.flags import ClientFlags
-from acme_manager.agent.run import Runner
-from acme_manager.errors import Rejected
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.run import AgentRunner
+from acme_manager.errors import InputRejected
 from acme_manager.net.proxy_config import is_loopback
 
 _SHELL = "/bin/sh"
 _PIN_DIGEST = re.compile(r"[A-Za-z0-9+/]{43}(?==)")
 
 
-class UpgradeRefused(Rejected):
+class UpgradeRefused(InputRejected):
     """The upgrade can't be run safely; the message says what to change."""
 
 
-def upgrade(runner: Runner) -> NoReturn:
+def exec_upgrade_script(runner: AgentRunner) -> NoReturn:
     """Replace this process by the upgrade script, which replaces this program's files. Raises AcmeManagerError."""
     if os.geteuid() != 0:
         raise UpgradeRefused("only root can upgrade the agent: run `sudo acme-manager-client upgrade`")
-    script = trio.run(fetch_script, runner)
+    script = trio.run(fetch_upgrade_script, runner)
     environ = dict(runner.environ)
     environ.pop("SUDO_USER", None)  # the agent's proxy settings apply, not those of the user's shell
     if runner.flags.tls_ca_file:
         environ["CURL_CA_BUNDLE"] = runner.flags.tls_ca_file
     sys.stdout.flush()
-    os.execve(_SHELL, [_SHELL, "-c", script, "upgrade", *_script_flags(runner.flags)], environ)  # noqa: S606
+    os.execve(_SHELL, [_SHELL, "-c", script, "upgrade", *_build_upgrade_script_flags(runner.flags)], environ)  # noqa: S606
 
 
-async def fetch_script(runner: Runner) -> str:
+async def fetch_upgrade_script(runner: AgentRunner) -> str:
     """Return the upgrade script from a verified server. Raises UpgradeRefused, and the errors of the API client."""
     common = CommonSection()
-    access = await trio.to_thread.run_sync(runner.access, common)
-    if not access.verified:
+    access = await trio.to_thread.run_sync(runner.load_server_credentials, common)
+    if not access.verifies_tls:
         raise UpgradeRefused(
             "upgrade refused because the server is unverified (its TLS certificate is not checked): replace "
             "-client.tls-skip-verify with -client.tls-pinned-key or -client.tls-ca-file"
@@ -53,11 +53,11 @@ async def fetch_script(runner: Runner) -> str:
     for url in map(urlsplit, access.urls):
         if url.scheme != "https" and not is_loopback(url.hostname or ""):
             raise UpgradeRefused(f"upgrade refused without TLS: use https:// for {url.hostname} in the server URL")
-    async with runner.manager(common) as server_client:
-        return await server_client.upgrade_script()
+    async with runner.open_server_client(common) as server_client:
+        return await server_client.fetch_upgrade_script()
 
 
-def _script_flags(flags: ClientFlags) -> list[str]:
+def _build_upgrade_script_flags(flags: AgentFlags) -> list[str]:
     """Return the flags with which the script's download uses the agent's TLS settings."""
     pins = ";".join(f"sha256//{digest}=" for digest in _PIN_DIGEST.findall(flags.tls_pinned_key))  # in curl's syntax
     values = {"tls-pinned-key": pins, "tls-cert-file": flags.client_cert_file, "tls-key-file": flags.client_key_file}

@@ -9,21 +9,23 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from acme_manager.util.files import read_text
+from acme_manager.util.files import read_text_file
 
-_BLANK = " \t\v\f\r\x85\xa0"
-_SKIPPED = re.compile(rf"(?:[{_BLANK}\n]|#[^\n]*)*")
-_KEY = re.compile(rf"(?:export[{_BLANK}]+)?([A-Za-z0-9_.-]+)[{_BLANK}]*[=:]([{_BLANK}]*)")
+_BLANK_CHARACTERS = " \t\v\f\r\x85\xa0"
+_WHITESPACE_AND_COMMENTS = re.compile(rf"(?:[{_BLANK_CHARACTERS}\n]|#[^\n]*)*")
+_KEY = re.compile(
+    rf"(?:export[{_BLANK_CHARACTERS}]+)?([A-Za-z0-9_.-]+)[{_BLANK_CHARACTERS}]*[=:]([{_BLANK_CHARACTERS}]*)"
+)
 _QUOTED = {
     "'": re.compile(r"'((?:[^'\\]|\\.)*)'", re.DOTALL),
     '"': re.compile(r'"((?:[^"\\]|\\.)*)"', re.DOTALL),
 }
 _UNQUOTED = re.compile(r"[^\r\n]*")
-_COMMENT = re.compile(rf"[{_BLANK}]#.*")
+_COMMENT = re.compile(rf"[{_BLANK_CHARACTERS}]#.*")
 _ESCAPE = re.compile(r"\\([^$])", re.DOTALL)
 _ESCAPED = {"n": "\n", "r": "\r"}
-_SERVICE_NAME = re.compile(r".+_(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_\d+_(TCP|UDP|SCTP)(_.+)?)")
-_SERVICE_URL = re.compile(r"(tcp|udp|sctp)://")
+_KUBERNETES_SERVICE_VARIABLE = re.compile(r".+_(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_\d+_(TCP|UDP|SCTP)(_.+)?)")
+_KUBERNETES_SERVICE_URL = re.compile(r"(tcp|udp|sctp)://")
 _DOLLAR = re.compile(r"(?<!\\)\$(?=[^'\n]*$)", re.MULTILINE)  # outside of single quotes
 _VARIABLE = re.compile(r"\\\$|\$(?:\{([A-Z0-9_]+)\}|([A-Z0-9_]+))")
 
@@ -36,56 +38,66 @@ class DotenvInvalid(ValueError):
         self.line = line
 
 
-class Variables(dict[str, str]):
+class DotenvVariables(dict[str, str]):
     """The variables of a `.env` file, and the references in their values to variables that were not set before."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.unset: list[tuple[str, str]] = []  # (referring variable, undefined variable)
+        self.undefined_references: list[tuple[str, str]] = []  # (referring variable, undefined variable)
 
 
-def read(path: Path, *, literal: bool = False) -> Variables:
+def read_dotenv(path: Path, *, literal: bool = False) -> DotenvVariables:
     """Read a `.env` file, completely or not at all. Raises DotenvInvalid.
 
     With `literal`, variables in values are not expanded, as in systemd.
     """
     try:
-        text = read_text(path)
-        return parse(_DOLLAR.sub(r"\\$", text) if literal else text)
+        text = read_text_file(path)
+        return parse_dotenv(_DOLLAR.sub(r"\\$", text) if literal else text)
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
         raise DotenvInvalid("not valid UTF-8: save the file as UTF-8", line) from None
 
 
-def overlay(process: Mapping[str, str], file: Mapping[str, str] | None) -> dict[str, str]:
+def merge_environment(process_variables: Mapping[str, str], file_variables: Mapping[str, str] | None) -> dict[str, str]:
     """Merge the variables of the process and of the file. The variables of the process take precedence."""
-    return {**(file or {}), **{name: value for name, value in process.items() if not _is_of_a_service(name, value)}}
+    return {
+        **(file_variables or {}),
+        **{
+            name: value for name, value in process_variables.items() if not _is_kubernetes_service_variable(name, value)
+        },
+    }
 
 
-def _is_of_a_service(name: str, value: str) -> bool:
+def _is_kubernetes_service_variable(name: str, value: str) -> bool:
     """Return whether Kubernetes has set a variable: for a service `pdns`, PDNS_PORT, which looks like a setting."""
-    return bool(_SERVICE_NAME.fullmatch(name) or (name.endswith("_PORT") and _SERVICE_URL.match(value)))
+    return bool(
+        _KUBERNETES_SERVICE_VARIABLE.fullmatch(name)
+        or (name.endswith("_PORT") and _KUBERNETES_SERVICE_URL.match(value))
+    )
 
 
-def parse(text: str) -> Variables:
+def parse_dotenv(text: str) -> DotenvVariables:
     """Parse assignments `KEY=VALUE` or `KEY: VALUE`, each with an optional `export`. Raises DotenvInvalid.
 
     Single quotes are literal; double quotes support `\\n` and `\\r`; both can span lines. Outside single quotes,
     `$NAME` and `${NAME}` are replaced by the value set earlier in this file, or by nothing if there is none.
     """
     text = text.replace("\r\n", "\n") if "\n" in text else text.replace("\r", "\n")
-    values = Variables()
-    position = _skip(text, 0)
+    values = DotenvVariables()
+    position = _skip_to_next_assignment(text, 0)
     while position < len(text):
         key = _KEY.match(text, position)
         if key is None:
-            raise DotenvInvalid("expected KEY=VALUE, with a key of letters, digits and _ . -", _line(text, position))
-        values[key[1]], position = _value(text, key, values)
-        position = _skip(text, position)
+            raise DotenvInvalid(
+                "expected KEY=VALUE, with a key of letters, digits and _ . -", _line_number_at(text, position)
+            )
+        values[key[1]], position = _parse_value(text, key, values)
+        position = _skip_to_next_assignment(text, position)
     return values
 
 
-def assignment(name: str, value: str) -> str:
+def format_assignment(name: str, value: str) -> str:
     """Return the line that sets a variable to exactly this value."""
     if "'" in value or "\\" in value:
         escaped = re.sub(r'([\\"$])', r"\\\1", value)
@@ -93,40 +105,44 @@ def assignment(name: str, value: str) -> str:
     return f"{name}='{value}'\n"
 
 
-def _skip(text: str, at: int) -> int:
+def _skip_to_next_assignment(text: str, position: int) -> int:
     """Return where the next assignment starts, after whitespace, empty lines and comments."""
-    match = _SKIPPED.match(text, at)
-    return match.end() if match else at
+    match = _WHITESPACE_AND_COMMENTS.match(text, position)
+    return match.end() if match else position
 
 
-def _line(text: str, at: int) -> int:
-    return text.count("\n", 0, at) + 1
+def _line_number_at(text: str, position: int) -> int:
+    return text.count("\n", 0, position) + 1
 
 
-def _value(text: str, key: re.Match[str], earlier: Variables) -> tuple[str, int]:
+def _parse_value(text: str, key: re.Match[str], earlier_variables: DotenvVariables) -> tuple[str, int]:
     """Return the value after a key, and where it ends."""
     position = key.end()
     quote = text[position : position + 1]
     if quote in _QUOTED:
         match = _QUOTED[quote].match(text, position)
         if match is None:
-            raise DotenvInvalid(f"the value of {key[1]} is missing its closing {quote}", _line(text, position))
+            raise DotenvInvalid(
+                f"the value of {key[1]} is missing its closing {quote}", _line_number_at(text, position)
+            )
         plain = match[1] if quote == "'" else _ESCAPE.sub(lambda escape: _ESCAPED.get(escape[1], escape[1]), match[1])
-        value = plain if quote == "'" else _expand(plain, key[1], earlier)
+        value = plain if quote == "'" else _expand_variables(plain, key[1], earlier_variables)
         return value, match.end()
     # A '#' directly after '=' is part of the value; after whitespace, it starts a comment.
     line = _UNQUOTED.match(text, position)
     end = line.end() if line else position
-    return _expand(_COMMENT.sub("", key[2] + text[position:end]).strip(_BLANK), key[1], earlier), end
+    return _expand_variables(
+        _COMMENT.sub("", key[2] + text[position:end]).strip(_BLANK_CHARACTERS), key[1], earlier_variables
+    ), end
 
 
-def _expand(value: str, key: str, earlier: Variables) -> str:
+def _expand_variables(value: str, key: str, earlier_variables: DotenvVariables) -> str:
     """Replace variables by their values; `\\$` is a literal dollar sign."""
 
     def substitute_variable(match: re.Match[str]) -> str:
         name = match[1] or match[2]
-        if name and name not in earlier:
-            earlier.unset.append((key, name))
-        return earlier.get(name, "") if name else "$"
+        if name and name not in earlier_variables:
+            earlier_variables.undefined_references.append((key, name))
+        return earlier_variables.get(name, "") if name else "$"
 
     return _VARIABLE.sub(substitute_variable, value)

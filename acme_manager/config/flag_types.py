@@ -30,7 +30,7 @@ class FlagType(enum.StrEnum):
     DURATION = "duration"
 
 
-_KINDS: Mapping[type, FlagType] = {
+_FLAG_TYPE_BY_PYTHON_TYPE: Mapping[type, FlagType] = {
     str: FlagType.STRING,
     tuple: FlagType.STRINGS,
     int: FlagType.INT,
@@ -57,19 +57,19 @@ class Flag(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def kind(self) -> FlagType:
         """The type of the flag, which follows from the type of its default."""
-        return _KINDS[type(self.default)]
+        return _FLAG_TYPE_BY_PYTHON_TYPE[type(self.default)]
 
 
-def go_boolean(value: str) -> bool:
+def parse_go_boolean(value: str) -> bool:
     """Read a boolean from a flag or variable, like Go's `strconv.ParseBool`."""
     if value not in GO_BOOLEANS:
         raise ValueError("must be true or false")
     return GO_BOOLEANS[value]
 
 
-def flag(name: str, default: FlagValue, help: str, *, common: bool = True, **more: Any) -> Any:
+def flag(name: str, default: FlagValue, help: str, *, common: bool = True, **options: Any) -> Any:
     """Return a field for a class of flags, with the flag's default. `options` are further fields of Flag."""
-    declared = Flag(name=name, default=default, help=help, common=common, **more)
+    declared = Flag(name=name, default=default, help=help, common=common, **options)
     return attrs.field(default=default, metadata={"flags": (declared,)})
 
 
@@ -79,16 +79,20 @@ def flag_group(prefix: str, flags: Sequence[Flag]) -> Any:
     return attrs.field(factory=lambda: dict(defaults), metadata={"flags": tuple(flags), "prefix": prefix})
 
 
-def flags_of(declared_in: type[attrs.AttrsInstance]) -> tuple[Flag, ...]:
+def list_declared_flags(flags_class: type[attrs.AttrsInstance]) -> tuple[Flag, ...]:
     """Return all flags that a class declares, in order."""
-    return tuple(declared for field in attrs.fields(declared_in) for declared in field.metadata["flags"])
+    return tuple(declared for field in attrs.fields(flags_class) for declared in field.metadata["flags"])
 
 
-def as_fields(declared_in: type[attrs.AttrsInstance], given: Mapping[str, FlagValue]) -> dict[str, Any]:
+def flag_values_to_arguments(
+    flags_class: type[attrs.AttrsInstance], given_values: Mapping[str, FlagValue]
+) -> dict[str, Any]:
     """Convert values by flag name to arguments for the class that declares the flags."""
     arguments: dict[str, Any] = {}
-    for field in attrs.fields(declared_in):
-        values = {declared.name: given.get(declared.name, declared.default) for declared in field.metadata["flags"]}
+    for field in attrs.fields(flags_class):
+        values = {
+            declared.name: given_values.get(declared.name, declared.default) for declared in field.metadata["flags"]
+        }
         prefix = field.metadata.get("prefix")
         if prefix is None:
             arguments[field.name] = next(iter(values.values()))

@@ -8,85 +8,99 @@ from typing import Any
 import attrs
 
 from acme_manager.config.flag_types import Flag, FlagValue, flag, flag_group
-from acme_manager.errors import wrong_flag
+from acme_manager.errors import make_flag_error
 
-PREFIX = "ring.memberlist."
+MEMBERLIST_FLAG_PREFIX = "ring.memberlist."
 _NO_EFFECT = "has no effect; accepted so that existing unit files keep working."
-_SOON = 0.001  # the shortest interval, to prevent accidental busy loops
+_MIN_INTERVAL_SECONDS = 0.001  # the shortest interval, to prevent accidental busy loops
 
 
-def _flag(name: str, default: FlagValue, help: str, **limits: Any) -> Flag:
+def _declare_memberlist_flag(name: str, default: FlagValue, help: str, **limits: Any) -> Flag:
     own = name in {"advertise-addr", "bind-addr", "nodename"}
-    return Flag(name=PREFIX + name, default=default, help=f"Gossip: {help}", own=own, **limits)
+    return Flag(name=MEMBERLIST_FLAG_PREFIX + name, default=default, help=f"Gossip: {help}", own=own, **limits)
 
 
-def _ignored(name: str, default: FlagValue) -> Flag:
-    return _flag(name, default, _NO_EFFECT)
+def _declare_ignored_flag(name: str, default: FlagValue) -> Flag:
+    return _declare_memberlist_flag(name, default, _NO_EFFECT)
 
 
 MEMBERLIST_FLAGS = (
-    _flag("nodename", "", "name of this node. Empty: the value of -ring.instance-id."),
-    _flag("randomize-node-name", True, "has no effect; a node always keeps its name."),
-    _flag("stream-timeout", 2.0, "timeout for a TCP exchange with another node.", low=_SOON),
-    _flag(
+    _declare_memberlist_flag("nodename", "", "name of this node. Empty: the value of -ring.instance-id."),
+    _declare_memberlist_flag("randomize-node-name", True, "has no effect; a node always keeps its name."),
+    _declare_memberlist_flag(
+        "stream-timeout", 2.0, "timeout for a TCP exchange with another node.", low=_MIN_INTERVAL_SECONDS
+    ),
+    _declare_memberlist_flag(
         "retransmit-factor",
         4,
         "how often a message is resent. The count is this factor times the logarithm of the number of nodes.",
         low=1,
     ),
-    _flag("join", (), "a node to join, as host:port; may be given several times."),
-    _flag("min-join-backoff", 1.0, "initial delay between attempts to join the cluster.", low=_SOON),
-    _flag("max-join-backoff", 60.0, "maximum delay between attempts to join the cluster.", low=_SOON),
-    _ignored("max-join-retries", 10),
-    _ignored("abort-if-fast-join-fails", False),
-    _ignored("abort-if-join-fails", False),
-    _flag("rejoin-interval", 60.0, "how often to rejoin, to heal a split cluster. 0: never.", low=0),
-    _flag("left-ingesters-timeout", 300.0, "how long to remember nodes that have left.", low=0),
-    _ignored("obsolete-entries-timeout", 30.0),
-    _flag("leave-timeout", 20.0, "timeout for announcing a shutdown to other nodes, capped at 2s.", low=0),
-    _flag("gossip-interval", 0.2, "how often to send pending updates to other nodes.", low=_SOON),
-    _flag("gossip-nodes", 3, "number of nodes that each round of messages is sent to.", low=1),
-    _flag("pullpush-interval", 30.0, "how often to exchange the full state with another node.", low=0),
-    _flag(
+    _declare_memberlist_flag("join", (), "a node to join, as host:port; may be given several times."),
+    _declare_memberlist_flag(
+        "min-join-backoff", 1.0, "initial delay between attempts to join the cluster.", low=_MIN_INTERVAL_SECONDS
+    ),
+    _declare_memberlist_flag(
+        "max-join-backoff", 60.0, "maximum delay between attempts to join the cluster.", low=_MIN_INTERVAL_SECONDS
+    ),
+    _declare_ignored_flag("max-join-retries", 10),
+    _declare_ignored_flag("abort-if-fast-join-fails", False),
+    _declare_ignored_flag("abort-if-join-fails", False),
+    _declare_memberlist_flag("rejoin-interval", 60.0, "how often to rejoin, to heal a split cluster. 0: never.", low=0),
+    _declare_memberlist_flag("left-ingesters-timeout", 300.0, "how long to remember nodes that have left.", low=0),
+    _declare_ignored_flag("obsolete-entries-timeout", 30.0),
+    _declare_memberlist_flag(
+        "leave-timeout", 20.0, "timeout for announcing a shutdown to other nodes, capped at 2s.", low=0
+    ),
+    _declare_memberlist_flag(
+        "gossip-interval", 0.2, "how often to send pending updates to other nodes.", low=_MIN_INTERVAL_SECONDS
+    ),
+    _declare_memberlist_flag("gossip-nodes", 3, "number of nodes that each round of messages is sent to.", low=1),
+    _declare_memberlist_flag(
+        "pullpush-interval", 30.0, "how often to exchange the full state with another node.", low=0
+    ),
+    _declare_memberlist_flag(
         "gossip-to-dead-nodes-time", 30.0, "how long to keep sending updates to a node that appears to be down.", low=0
     ),
-    _flag(
+    _declare_memberlist_flag(
         "dead-node-reclaim-time",
         0.0,
         "how long after a node fails a node at another address may take its name. 0: immediately.",
         low=0,
     ),
-    _ignored("message-history-buffer-bytes", 0),
-    _ignored("compression-enabled", True),
-    _ignored("notify-interval", 0.0),
-    _flag("advertise-addr", "", "address to advertise to other nodes. Empty: the listen address."),
-    _flag("advertise-port", 7946, "port to advertise to other nodes."),
-    _flag(
+    _declare_ignored_flag("message-history-buffer-bytes", 0),
+    _declare_ignored_flag("compression-enabled", True),
+    _declare_ignored_flag("notify-interval", 0.0),
+    _declare_memberlist_flag("advertise-addr", "", "address to advertise to other nodes. Empty: the listen address."),
+    _declare_memberlist_flag("advertise-port", 7946, "port to advertise to other nodes."),
+    _declare_memberlist_flag(
         "cluster-label", "", "name that must match on all nodes of a cluster; messages with another label are ignored."
     ),
-    _flag(
+    _declare_memberlist_flag(
         "cluster-label-verification-disabled",
         False,
         "accept messages with a different cluster label, or without a label.",
     ),
-    _ignored("broadcast-timeout-for-local-updates-on-shutdown", 10.0),
-    _ignored("watch-prefix-buffer-size", 128),
-    _flag("bind-addr", (), "address to listen on. 0.0.0.0: all IPv4 addresses."),
-    _flag("bind-port", 7946, "port to listen on."),
-    _ignored("packet-dial-timeout", 0.5),
-    _ignored("packet-write-timeout", 0.5),
-    _ignored("max-concurrent-writes", 5),
-    _ignored("acquire-writer-timeout", 1.0),
-    _ignored("transport-debug", False),
-    _flag("delegate-version", 0, "memberlist delegate protocol version to announce. Serf requires 5.", low=0, high=5),
-    _ignored("tls-enabled", False),
-    _ignored("tls-cert-path", ""),
-    _ignored("tls-key-path", ""),
-    _ignored("tls-ca-path", ""),
-    _ignored("tls-server-name", ""),
-    _ignored("tls-cipher-suites", ""),
-    _ignored("tls-min-version", ""),
-    _ignored("tls-insecure-skip-verify", False),
+    _declare_ignored_flag("broadcast-timeout-for-local-updates-on-shutdown", 10.0),
+    _declare_ignored_flag("watch-prefix-buffer-size", 128),
+    _declare_memberlist_flag("bind-addr", (), "address to listen on. 0.0.0.0: all IPv4 addresses."),
+    _declare_memberlist_flag("bind-port", 7946, "port to listen on."),
+    _declare_ignored_flag("packet-dial-timeout", 0.5),
+    _declare_ignored_flag("packet-write-timeout", 0.5),
+    _declare_ignored_flag("max-concurrent-writes", 5),
+    _declare_ignored_flag("acquire-writer-timeout", 1.0),
+    _declare_ignored_flag("transport-debug", False),
+    _declare_memberlist_flag(
+        "delegate-version", 0, "memberlist delegate protocol version to announce. Serf requires 5.", low=0, high=5
+    ),
+    _declare_ignored_flag("tls-enabled", False),
+    _declare_ignored_flag("tls-cert-path", ""),
+    _declare_ignored_flag("tls-key-path", ""),
+    _declare_ignored_flag("tls-ca-path", ""),
+    _declare_ignored_flag("tls-server-name", ""),
+    _declare_ignored_flag("tls-cipher-suites", ""),
+    _declare_ignored_flag("tls-min-version", ""),
+    _declare_ignored_flag("tls-insecure-skip-verify", False),
 )
 """Gossip settings that unit files of existing clusters may have. Names and types are the Go original's.
 
@@ -94,18 +108,19 @@ The defaults are those it actually uses, even if its help says otherwise.
 """
 
 
-def without_effect(given: Mapping[str, FlagValue]) -> list[str]:
+def list_ineffective_flags(given: Mapping[str, FlagValue]) -> list[str]:
     """Return the flags that are set, but have no effect. Raises ConfigInvalid if one would promise what isn't done.
 
     `given` is `Flags.ring_memberlist`.
     """
     if given["tls-enabled"]:
         message = "isn't supported: remove this flag, and set common.ring_keys to encrypt gossip between nodes"
-        raise wrong_flag(f"-{PREFIX}tls-enabled", message)
+        raise make_flag_error(f"-{MEMBERLIST_FLAG_PREFIX}tls-enabled", message)
     return [
         f"-{declared.name}"
         for declared in MEMBERLIST_FLAGS
-        if declared.help.endswith(_NO_EFFECT) and given[declared.name.removeprefix(PREFIX)] != declared.default
+        if declared.help.endswith(_NO_EFFECT)
+        and given[declared.name.removeprefix(MEMBERLIST_FLAG_PREFIX)] != declared.default
     ]
 
 
@@ -185,16 +200,25 @@ class Flags:
     version: bool = flag("version", False, "Print the version, then exit.")
 
     check_renewal_interval: float = flag(
-        "check-renewal-interval", 1800.0, "How often to check for certificates that are due for renewal.", low=_SOON
+        "check-renewal-interval",
+        1800.0,
+        "How often to check for certificates that are due for renewal.",
+        low=_MIN_INTERVAL_SECONDS,
     )
     check_config_interval: float = flag(
-        "check-config-interval", 30.0, "How often to check the configuration file for changes.", low=_SOON
+        "check-config-interval",
+        30.0,
+        "How often to check the configuration file for changes.",
+        low=_MIN_INTERVAL_SECONDS,
     )
     check_token_interval: float = flag(
-        "check-token-interval", 60.0, "How often to check for expired API tokens.", low=_SOON
+        "check-token-interval", 60.0, "How often to check for expired API tokens.", low=_MIN_INTERVAL_SECONDS
     )
     check_issuer_interval: float = flag(
-        "check-issuer-interval", 600.0, "How often to check that each configured CA (issuer) is reachable.", low=_SOON
+        "check-issuer-interval",
+        600.0,
+        "How often to check that each configured CA (issuer) is reachable.",
+        low=_MIN_INTERVAL_SECONDS,
     )
 
     ring_instance_id: str = flag(
@@ -220,14 +244,14 @@ class Flags:
         "ring.heartbeat-period",
         5.0,
         "How often this node updates its heartbeat, which the /ring status page shows.",
-        low=_SOON,
+        low=_MIN_INTERVAL_SECONDS,
     )
     ring_heartbeat_timeout: float = flag(
         "ring.heartbeat-timeout",
         60.0,
         "One third of the time that a node may be down before it is excluded from the quorum for leader election. "
         "With 1m, a node is excluded after 3 minutes.",
-        low=_SOON,
+        low=_MIN_INTERVAL_SECONDS,
     )
     ring_instance_interface_names: str = flag(
         "ring.instance-interface-names",
@@ -250,7 +274,7 @@ class Flags:
         "After a shutdown, keep this node in the list of cluster members, marked LEAVING, instead of removing it.",
         common=False,
     )
-    ring_memberlist: Mapping[str, FlagValue] = flag_group(PREFIX, MEMBERLIST_FLAGS)
+    ring_memberlist: Mapping[str, FlagValue] = flag_group(MEMBERLIST_FLAG_PREFIX, MEMBERLIST_FLAGS)
 
     cleanup: bool = flag(
         "cleanup",
@@ -261,7 +285,7 @@ class Flags:
         "cleanup.interval",
         3600.0,
         "With -cleanup: how often to check storage for certificates that a renewal has replaced.",
-        low=_SOON,
+        low=_MIN_INTERVAL_SECONDS,
     )
     cleanup_cert_expire_days: int = flag(
         "cleanup.cert-expire-days",

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import attrs
 
 from acme_manager.config import readers
-from acme_manager.config.address import split_server
+from acme_manager.config.address import parse_server_address
 from acme_manager.config.readers import CertificateFile, Reader
 from acme_manager.domain.http_challenge import STORED_BUILTIN
 
@@ -28,14 +28,16 @@ Server = tuple[str, int]
 class WebrootConfig:
     """`http_challenge: webroot`."""
 
-    roots: Annotated[tuple[Path, ...], _roots]  # document roots; responses go to .well-known/acme-challenge below each
+    roots: Annotated[
+        tuple[Path, ...], _read_document_roots
+    ]  # document roots; responses go to .well-known/acme-challenge below each
 
 
 @attrs.frozen(kw_only=True)
 class MemcachedConfig:
     """`http_challenge: memcached`."""
 
-    servers: Annotated[tuple[Server, ...], _servers]  # each gets every response
+    servers: Annotated[tuple[Server, ...], _read_memcached_servers]  # each gets every response
 
 
 @attrs.frozen(kw_only=True)
@@ -43,70 +45,73 @@ class S3Config:
     """`http_challenge: s3`. The credentials are in AWS's variables."""
 
     bucket: Annotated[
-        str, _matching(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]", "a bucket name: 3 to 63 of a-z, 0-9, '-' and '.'")
+        str,
+        _make_pattern_reader(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]", "a bucket name: 3 to 63 of a-z, 0-9, '-' and '.'"),
     ]
-    endpoint: Annotated[str, _endpoint] = ""  # URL without a path; empty: AWS's for the region
+    endpoint: Annotated[str, _read_s3_endpoint] = ""  # URL without a path; empty: AWS's for the region
     # Empty: AWS_REGION or AWS_DEFAULT_REGION, else us-east-1.
-    region: Annotated[str, _matching(r"[a-z0-9-]{1,64}", "a region, like eu-central-1")] = ""
-    prefix: Annotated[str, _prefix] = ""  # prefix of all keys: the path that the web server uses as its document root
+    region: Annotated[str, _make_pattern_reader(r"[a-z0-9-]{1,64}", "a region, like eu-central-1")] = ""
+    prefix: Annotated[str, _read_s3_prefix] = (
+        ""  # prefix of all keys: the path that the web server uses as its document root
+    )
     # The bucket is in the path, not in the host name; None: only with an endpoint.
-    path_style: Annotated[bool | None, readers.truth] = None
+    path_style: Annotated[bool | None, readers.read_boolean] = None
     # A canned ACL, like public-read; empty: none, since most buckets no longer accept one.
-    acl: Annotated[str, _matching(r"[a-z-]{1,64}", "a canned ACL, like public-read")] = ""
+    acl: Annotated[str, _make_pattern_reader(r"[a-z-]{1,64}", "a canned ACL, like public-read")] = ""
     ca_bundle: CertificateFile = None  # PEM; trusted instead of the system's roots
 
 
 HttpStoreConfig = WebrootConfig | MemcachedConfig | S3Config
 
-OWN = (STORED_BUILTIN, "tls-alpn-01")
+BUILTIN_RESPONDERS = (STORED_BUILTIN, "tls-alpn-01")
 """The values of `http_challenge` for which the nodes answer challenges themselves."""
 
 STORES: Mapping[str, type[HttpStoreConfig]] = {"webroot": WebrootConfig, "memcached": MemcachedConfig, "s3": S3Config}
-NEEDED = {"webroot": "roots", "memcached": "servers", "s3": "bucket"}
+REQUIRED_KEY_BY_STORE = {"webroot": "roots", "memcached": "servers", "s3": "bucket"}
 """The key that each store requires."""
 
 
-def store_for(http_challenge: object, raw: Any) -> tuple[str, Any] | None:
+def select_http_store(http_challenge: object, raw: Any) -> tuple[str, Any] | None:
     """Return the selected store and its keys; None for a text without a store, which the Go original ignored.
 
     With a store, a text is the value of its required key. Raises ValueError.
     """
     name = str(http_challenge)
     if isinstance(raw, str):
-        return (name, {NEEDED[name]: raw}) if name in STORES else None
+        return (name, {REQUIRED_KEY_BY_STORE[name]: raw}) if name in STORES else None
     if name not in STORES and isinstance(raw, dict):
-        name = next((store for store, key in NEEDED.items() if key in raw), "")
+        name = next((store for store, key in REQUIRED_KEY_BY_STORE.items() if key in raw), "")
     if name not in STORES:
-        keys = ", ".join(f"'{key}' ({store})" for store, key in NEEDED.items())
+        keys = ", ".join(f"'{key}' ({store})" for store, key in REQUIRED_KEY_BY_STORE.items())
         raise ValueError(f"must be a mapping with one of {keys}")
     return name, raw
 
 
-def parse_server(text: str) -> Server:
+def parse_memcached_server(text: str) -> Server:
     """Parse `host`, `host:port` or `[v6]:port`. Raises ValueError."""
-    return split_server("" if text.count(":") > 1 and "[" not in text else text, MEMCACHED_PORT)
+    return parse_server_address("" if text.count(":") > 1 and "[" not in text else text, MEMCACHED_PORT)
 
 
-def _several(value: Any, what: str) -> list[str]:
-    entries = value if isinstance(value, list) else str(readers.text(value)).split(",")
+def _read_one_or_many(value: Any, description: str) -> list[str]:
+    entries = value if isinstance(value, list) else str(readers.read_string(value)).split(",")
     if not entries:
-        raise ValueError(f"must be {what}, or a list of them")
-    return [readers.filled(entry) for entry in entries]
+        raise ValueError(f"must be {description}, or a list of them")
+    return [readers.read_nonempty_string(entry) for entry in entries]
 
 
-def _roots(value: Any) -> tuple[Path, ...]:
-    roots = _several(value, "the document root of a web server")
+def _read_document_roots(value: Any) -> tuple[Path, ...]:
+    roots = _read_one_or_many(value, "the document root of a web server")
     if any("\n" in root for root in roots):
         raise ValueError("must be paths without line breaks")
-    return tuple(map(readers.absolute, roots))
+    return tuple(map(readers.read_absolute_path, roots))
 
 
-def _servers(value: Any) -> tuple[Server, ...]:
-    return tuple(map(parse_server, _several(value, "a memcached server")))
+def _read_memcached_servers(value: Any) -> tuple[Server, ...]:
+    return tuple(map(parse_memcached_server, _read_one_or_many(value, "a memcached server")))
 
 
-def _endpoint(value: Any) -> str:
-    url = str(readers.http_url(value))
+def _read_s3_endpoint(value: Any) -> str:
+    url = str(readers.read_http_url(value))
     parts = urlsplit(url)
     if parts.path or parts.query or parts.fragment:
         raise ValueError(
@@ -115,23 +120,23 @@ def _endpoint(value: Any) -> str:
     return url
 
 
-def _matching(pattern: str, what: str) -> Reader:
+def _make_pattern_reader(pattern: str, description: str) -> Reader:
     def read_matching_string(value: Any) -> str:
-        if not re.fullmatch(pattern, readers.text(value)):
-            raise ValueError(f"must be {what}")
+        if not re.fullmatch(pattern, readers.read_string(value)):
+            raise ValueError(f"must be {description}")
         return str(value)
 
     return read_matching_string
 
 
-def _prefix(value: Any) -> str:
-    prefix = readers.text(value).strip("/")
+def _read_s3_prefix(value: Any) -> str:
+    prefix = readers.read_string(value).strip("/")
     if any(part in {"", ".", ".."} for part in prefix.split("/")) or not prefix.isprintable():
         raise ValueError("must be a path in the bucket, like www or sites/www")
     return prefix
 
 
-REMEDIES = {
+REQUIRED_KEY_HINTS = {
     "roots": "the document roots to write challenge responses to, like [/var/www/html]",
     "servers": f"the memcached servers, like [127.0.0.1:{MEMCACHED_PORT}]",
     "bucket": "the bucket's name",

@@ -20,29 +20,29 @@ from acme_manager.config.flags import Flags
 from acme_manager.config.http_stores import HttpStoreConfig
 from acme_manager.config.plugins import Plugin
 from acme_manager.config.readers import (
-    Bare,
     CertificateFile,
     Count,
     Duration,
-    Filled,
     Folder,
     KeyHash,
+    NonEmptyString,
     Reader,
+    RetryDelay,
     Spans,
-    StorePath,
-    Texts,
+    StringList,
+    StrippedString,
     Timeout,
     TimeZone,
-    Wait,
-    read_server,
+    VaultPath,
+    parse_dns_server_address,
 )
 from acme_manager.config.ui import UiConfig
-from acme_manager.domain.encoding import from_base64
-from acme_manager.domain.http_challenge import stored_name
-from acme_manager.domain.names import bare_name, parse_identifier
-from acme_manager.domain.rate_limits import Limits, preset_for
-from acme_manager.errors import Complaint, InvalidRequest
-from acme_manager.util.backoff import Pauses
+from acme_manager.domain.encoding import decode_base64_or_empty
+from acme_manager.domain.http_challenge import to_stored_challenge_name
+from acme_manager.domain.names import clean_pasted_name, parse_identifier
+from acme_manager.domain.rate_limits import CaRateLimits, get_rate_limit_preset
+from acme_manager.errors import InvalidRequest, ValidationError
+from acme_manager.util.backoff import Backoff
 
 # DNS-01: the credentials for writing records, and the name servers to query.
 AUTO = "auto"
@@ -51,8 +51,10 @@ PLAINTEXT = "plaintext"  # a value in `ring_keys` that accepts unencrypted gossi
 
 AUTHORITATIVE, RESOLVERS, NONE = CHECKS = ("authoritative", "resolvers", "none")
 
-_VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-_SOURCE = "must be file:/PATH or vault:PATH#FIELD, where the Vault path is relative to the secret engine"
+_VARIABLE_NAME_PATTERN = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_INVALID_SOURCE_MESSAGE = (
+    "must be file:/PATH or vault:PATH#FIELD, where the Vault path is relative to the secret engine"
+)
 
 
 @attrs.frozen
@@ -71,14 +73,18 @@ class DnsCredentials:
     """`dns_credentials.<name>`: the variables of a DNS provider, and the owners and zones that may use them."""
 
     name: str
-    provider: Filled  # as in dns_challenge
-    env: Annotated[Mapping[str, str], _by_variable(readers.text)] = attrs.field(factory=dict, repr=False)
+    provider: NonEmptyString  # as in dns_challenge
+    env: Annotated[Mapping[str, str], _make_variable_mapping_reader(readers.read_string)] = attrs.field(
+        factory=dict, repr=False
+    )
     # Values that are stored elsewhere.
-    env_from: Annotated[Mapping[str, SecretSource], _by_variable(read_source)] = attrs.field(factory=dict)
-    vault: StorePath = ""  # path of a secret whose fields are variables; those above take precedence
+    env_from: Annotated[Mapping[str, SecretSource], _make_variable_mapping_reader(read_secret_source)] = attrs.field(
+        factory=dict
+    )
+    vault: VaultPath = ""  # path of a secret whose fields are variables; those above take precedence
     # The zones in which the credentials may be used. Empty: all zones, but only if selected by name.
-    zones: Annotated[tuple[str, ...], _zones] = ()
-    owners: Texts = ()  # globs of owners who may use them; empty: all
+    zones: Annotated[tuple[str, ...], _read_zone_names] = ()
+    owners: StringList = ()  # globs of owners who may use them; empty: all
 
 
 @attrs.frozen(kw_only=True)
@@ -87,19 +93,23 @@ class DnsZone:
 
     name: str
     # The servers that must return a record before the CA validates it: authoritative, resolvers or none.
-    check: Annotated[str, readers.one_of(CHECKS)] = ""
-    resolvers: Annotated[tuple[tuple[str, int], ...], _servers] = ()  # addresses and ports
-    servers: Annotated[tuple[tuple[str, int], ...], _servers] = ()  # used instead of those in the zone's NS records
-    wait: Annotated[float, readers.seconds(1, 3600)] = 0.0  # seconds; above 0: wait that long instead of checking
+    check: Annotated[str, readers.make_choice_reader(CHECKS)] = ""
+    resolvers: Annotated[tuple[tuple[str, int], ...], _read_dns_servers] = ()  # addresses and ports
+    servers: Annotated[
+        tuple[tuple[str, int], ...], _read_dns_servers
+    ] = ()  # used instead of those in the zone's NS records
+    wait: Annotated[float, readers.make_seconds_reader(1, 3600)] = (
+        0.0  # seconds; above 0: wait that long instead of checking
+    )
     timeout: Timeout = 0.0  # seconds until all must show a record; 0: the provider's default
     # The maximum delay between propagation checks, in seconds. 0: the provider's default.
-    interval: Annotated[float, readers.seconds(0.1, 3600)] = 0.0
+    interval: Annotated[float, readers.make_seconds_reader(0.1, 3600)] = 0.0
 
 
-def zone_name(text: str) -> str:
+def normalize_zone_name(text: str) -> str:
     """Return the name of a zone in our spelling: lower case, no trailing dot, Unicode as IDNA. Raises ValueError."""
     try:
-        identifier = parse_identifier(bare_name(text))
+        identifier = parse_identifier(clean_pasted_name(text))
     except InvalidRequest:
         identifier = None
     if identifier is None or identifier.wildcard or identifier.type.value != "dns":
@@ -107,41 +117,41 @@ def zone_name(text: str) -> str:
     return identifier.value
 
 
-def _zones(value: Any) -> tuple[str, ...]:
-    return tuple(zone_name(readers.text(entry)) for entry in readers.entries(value))
+def _read_zone_names(value: Any) -> tuple[str, ...]:
+    return tuple(normalize_zone_name(readers.read_string(entry)) for entry in readers.read_list(value))
 
 
-def _servers(value: Any) -> tuple[tuple[str, int], ...]:
-    return tuple(read_server(readers.text(entry)) for entry in readers.entries(value))
+def _read_dns_servers(value: Any) -> tuple[tuple[str, int], ...]:
+    return tuple(parse_dns_server_address(readers.read_string(entry)) for entry in readers.read_list(value))
 
 
-def _by_variable(read: Reader) -> Reader:
+def _make_variable_mapping_reader(value_reader: Reader) -> Reader:
     """Return a reader for a mapping from variable names to values that `value_reader` parses."""
 
     def read_variable_mapping(value: Any) -> Mapping[str, Any]:
         if not isinstance(value, dict):
-            raise ValueError(f"must be a mapping (lines of 'NAME: value'), not {readers.kind_of(value)}")
+            raise ValueError(f"must be a mapping (lines of 'NAME: value'), not {readers.describe_value_type(value)}")
         for name in value:
-            if not _VARIABLE.fullmatch(str(name)):
+            if not _VARIABLE_NAME_PATTERN.fullmatch(str(name)):
                 raise ValueError("must have variable names as keys: letters, digits and _")
-        return {name: read(raw_value) for name, raw_value in value.items()}
+        return {name: value_reader(raw_value) for name, raw_value in value.items()}
 
     return read_variable_mapping
 
 
-def read_source(value: Any) -> SecretSource:
+def read_secret_source(value: Any) -> SecretSource:
     """Read where a value is stored. Raises ValueError, which says what is valid."""
-    kind, _, location = readers.text(value).partition(":")
+    kind, _, location = readers.read_string(value).partition(":")
     path, _, field = location.rpartition("#")
     if kind == "file" and Path(location).is_absolute() and "\0" not in location:
         return SecretSource(location)
     if kind == "vault" and field and path:
-        return SecretSource(readers.store_path(path), field)
-    raise ValueError(_SOURCE)
+        return SecretSource(readers.read_vault_path(path), field)
+    raise ValueError(_INVALID_SOURCE_MESSAGE)
 
 
-DNS_REMEDIES = {"provider": "the name of the DNS provider that these credentials are for, like cloudflare"}
-NOT_IN_FILE = {DnsCredentials: {"name"}, DnsZone: {"name"}}
+DNS_REQUIRED_KEY_HINTS = {"provider": "the name of the DNS provider that these credentials are for, like cloudflare"}
+FIELDS_NOT_IN_FILE = {DnsCredentials: {"name"}, DnsZone: {"name"}}
 
 
 __all__ = ["EmbeddedConfig", "Flags", "Plugin", "UiConfig"]  # re-exported
@@ -155,17 +165,17 @@ class ApiKey:
     """
 
     hash: KeyHash = attrs.field(repr=False)  # as `api_key_hash`
-    purpose: Filled  # the holder or use of the key, shown with every action that it performs
+    purpose: NonEmptyString  # the holder or use of the key, shown with every action that it performs
     read_only: bool = False  # the key can read everything that administrators see, and change nothing
 
 
 @attrs.frozen(kw_only=True)
-class Common:
+class CommonConfig:
     """`common`."""
 
     api_key_hash: KeyHash = attrs.field(default="", repr=False)  # hex SHA-256 (or a legacy SHA-1) of the admin API key
     api_keys: tuple[ApiKey, ...] = attrs.field(default=(), repr=False)  # for several administrators
-    cert_days_renewal: Annotated[str, readers.renewal_window] = "20-30"
+    cert_days_renewal: Annotated[str, readers.read_renewal_window] = "20-30"
     cert_timeout: Timeout = 240.0  # limit for a whole issuance, in seconds
     renewal_windows: Spans = ()  # when renewals are allowed (domain/calendar.py); empty: always
     renewal_freezes: Spans = ()  # when renewals are not allowed
@@ -173,22 +183,24 @@ class Common:
     rootpath_account: Folder = None
     rootpath_certificate: Folder = None
     plugins: tuple[Plugin, ...] = ()
-    notifications: tuple[Receiver, ...] = ()  # the receivers of notifications (docs/operations/notifications.md)
+    notifications: tuple[
+        NotificationReceiver, ...
+    ] = ()  # the receivers of notifications (docs/operations/notifications.md)
     http_client_retry_max: Count = 5
-    http_client_retry_wait_min: Wait = 1.0
-    http_client_retry_wait_max: Wait = 10.0
+    http_client_retry_wait_min: RetryDelay = 1.0
+    http_client_retry_wait_max: RetryDelay = 10.0
     http_client_retry_status_code: tuple[int, ...] = ()
     http_client_debug: bool = False
     rate_limit_enabled: bool = False
     rate_limit_window: Duration = 3600.0
-    rate_limit_max_requests: Annotated[int, readers.whole(1, 10**9)] = 1
+    rate_limit_max_requests: Annotated[int, readers.make_integer_reader(1, 10**9)] = 1
     ring_keys: tuple[str, ...] = attrs.field(default=(), repr=False)  # base64, or PLAINTEXT
     ring_members: tuple[str, ...] = ()  # all nodes, as in -ring.join-members, which takes precedence
     experimental: bool = False  # draft challenges: dns-account-01, dns-persist-01
     server_managed_keys: bool = True  # false: requests without a CSR are rejected
     tlsa_check: bool = True  # compare TLSA records in DNS with certificates
     audit_key_reads: bool = False  # note in the audit log who fetches private keys
-    crl_base_url: Annotated[str, readers.crl_base_url] = ""  # of the private CA's CRLs; empty: ui.external_url
+    crl_base_url: Annotated[str, readers.read_crl_base_url] = ""  # of the private CA's CRLs; empty: ui.external_url
 
     @property
     def administrators(self) -> tuple[ApiKey, ...]:
@@ -206,21 +218,21 @@ class IssuerConfig:
 
     name: str
     # acme, or vault-pki: a role of the PKI engine in the storage itself (docs/certificates/private-ca.md).
-    type: Annotated[str, readers.one_of(ISSUER_TYPES)] = ACME
-    engine: StorePath = "pki"  # vault-pki: where that engine is mounted
-    role: Bare = ""  # vault-pki: the role that signs
+    type: Annotated[str, readers.make_choice_reader(ISSUER_TYPES)] = ACME
+    engine: VaultPath = "pki"  # vault-pki: where that engine is mounted
+    role: StrippedString = ""  # vault-pki: the role that signs
     # With vault-pki, a name for the role.
-    ca_dir_url: Annotated[str, readers.https_url] = attrs.field(
+    ca_dir_url: Annotated[str, readers.read_https_url] = attrs.field(
         default=attrs.Factory(lambda self: f"vault:{self.engine}/{self.role}", takes_self=True)
     )
     description: str = ""  # shown where users choose an issuer
     restricted: bool = False  # only for administrators, and for tokens and teams that name it in their `issuers`
     contact: str = ""  # an e-mail address, or several separated by commas
     eab: bool = False
-    kid: Bare = ""
-    hmac: Annotated[str, readers.base64url] = attrs.field(default="", repr=False)
+    kid: StrippedString = ""
+    hmac: Annotated[str, readers.read_base64url] = attrs.field(default="", repr=False)
     dns_challenge: str = ""
-    http_challenge: str = attrs.field(default="", converter=stored_name)
+    http_challenge: str = attrs.field(default="", converter=to_stored_challenge_name)
     # See docs/certificates/http-01.md. None if nothing needs to be configured.
     http_challenge_config: HttpStoreConfig | None = None
     overall_request_limit: Count = 0  # maximum requests per second to this CA; 0: as many as the CA accepts
@@ -232,8 +244,10 @@ class IssuerConfig:
     default_days: Count = 0  # lifetime if a request sets none; 0: `max_days`, or else the CA's own default
     max_days: Count = 0  # longer requests are shortened to this lifetime; 0: only the CA's own limit applies
     fallback: tuple[str, ...] = ()  # issuers that take over while this one can't issue, in order of preference
-    limits: Limits = attrs.field(  # the CA's rate limits, which we don't exceed
-        default=attrs.Factory(lambda self: preset_for(urlsplit(self.ca_dir_url).hostname or ""), takes_self=True)
+    limits: CaRateLimits = attrs.field(  # the CA's rate limits, which we don't exceed
+        default=attrs.Factory(
+            lambda self: get_rate_limit_preset(urlsplit(self.ca_dir_url).hostname or ""), takes_self=True
+        )
     )
 
     @property
@@ -243,7 +257,7 @@ class IssuerConfig:
         return tuple(part for part in parts if part)
 
 
-EMBEDDED = "embedded-storage"
+EMBEDDED_STORAGE_HOST = "embedded-storage"
 """The host name under which embedded storage appears in the log."""
 
 
@@ -251,30 +265,30 @@ EMBEDDED = "embedded-storage"
 class VaultConfig:
     """`storage.vault`."""
 
-    url: Annotated[str, readers.vault_url]
-    role_id: Filled = attrs.field(repr=False)
-    secret_id: Filled = attrs.field(repr=False)
-    secret_id_response_wrapping_path: StorePath = ""  # if set, `secret_id` is a wrapping token, created at this path
-    secret_engine: StorePath
-    certificate_prefix: StorePath
-    token_prefix: StorePath = "token"  # noqa: S105 a path, not a secret
-    mount_path: StorePath = "approle"
+    url: Annotated[str, readers.read_vault_url]
+    role_id: NonEmptyString = attrs.field(repr=False)
+    secret_id: NonEmptyString = attrs.field(repr=False)
+    secret_id_response_wrapping_path: VaultPath = ""  # if set, `secret_id` is a wrapping token, created at this path
+    secret_engine: VaultPath
+    certificate_prefix: VaultPath
+    token_prefix: VaultPath = "token"  # noqa: S105 a path, not a secret
+    mount_path: VaultPath = "approle"
     retry_max: Count = 3
-    retry_wait_min: Wait = 1.0
-    retry_wait_max: Wait = 10.0
+    retry_wait_min: RetryDelay = 1.0
+    retry_wait_max: RetryDelay = 10.0
     ca_file: CertificateFile = None
     allow_plain_http: bool = False  # accept an http URL of another host
     namespace: str = ""  # from BAO_NAMESPACE or VAULT_NAMESPACE
     socket: Path | None = None  # the Unix socket of embedded storage, used instead of `url`
 
     @classmethod
-    def embedded(cls, socket: Path | None, role_id: str, secret_id: str) -> VaultConfig:
+    def for_embedded_storage(cls, socket: Path | None, role_id: str, secret_id: str) -> VaultConfig:
         """Return the settings with which an AppRole reaches this node's embedded storage.
 
         The retries span a failover.
         """
         return cls(
-            url=f"http://{EMBEDDED}",
+            url=f"http://{EMBEDDED_STORAGE_HOST}",
             allow_plain_http=True,  # nothing leaves this host
             socket=socket,
             role_id=role_id,
@@ -288,9 +302,9 @@ class VaultConfig:
         )
 
     @property
-    def pauses(self) -> Pauses:
+    def pauses(self) -> Backoff:
         """The backoff between attempts."""
-        return Pauses(self.retry_wait_min, self.retry_wait_max)
+        return Backoff(self.retry_wait_min, self.retry_wait_max)
 
 
 @attrs.frozen(kw_only=True)
@@ -312,16 +326,16 @@ class AcmeServerConfig:
     """`acme_server`: where ACME clients reach this server, and the CA that their orders go to."""
 
     # https://HOST[:PORT], as clients reach it; all of its addresses begin with it. Empty: off.
-    url: Annotated[str, _acme_url] = ""
+    url: Annotated[str, _read_acme_server_url] = ""
     # The same on every node; by default all interfaces, with the port of `url`.
-    listen_address: Annotated[str, _acme_address] = attrs.field(
+    listen_address: Annotated[str, _read_acme_listen_address] = attrs.field(
         default=attrs.Factory(lambda self: f":{urlsplit(self.url).port or 443}", takes_self=True)
     )
     issuer: str = ""  # for clients that use /acme/directory; empty: the first one in the file
     certificate_issuer: str = ""  # for the server's own certificate; empty: the same
     approval: bool = False  # clients without an ACME key can register, and wait for an administrator's approval
     # Seconds that a client's request waits for its certificate.
-    longest_wait: Annotated[float, readers.seconds(0, 60)] = 20.0
+    longest_wait: Annotated[float, readers.make_seconds_reader(0, 60)] = 20.0
 
     @property
     def host(self) -> str:
@@ -329,38 +343,38 @@ class AcmeServerConfig:
         return urlsplit(self.url).hostname or ""
 
 
-def _acme_url(value: Any) -> str:
-    url = str(readers.https_url(value)).rstrip("/")
+def _read_acme_server_url(value: Any) -> str:
+    url = str(readers.read_https_url(value)).rstrip("/")
     parts = urlsplit(url)
     if parts.scheme != "https" or parts.path or parts.query or parts.fragment:
         raise ValueError("must be an https URL without a path, like https://acme.example.com:8443")
     return url
 
 
-def _acme_address(value: Any) -> str:
-    text = readers.filled(value)
+def _read_acme_listen_address(value: Any) -> str:
+    text = readers.read_nonempty_string(value)
     host, colon, port = text.rpartition(":")
     if not colon or (":" in host and not host.endswith("]")):
         raise ValueError("must be an address with a port, like :8443 or 192.0.2.1:8443")
-    readers.read_port(port)
+    readers.parse_port(port)
     return text
 
 
-ENVIRONMENT = "env:"
-CONTACT = "{contact}"
-_ELSEWHERE = ("file:", "vault:")
+ENV_REFERENCE_PREFIX = "env:"
+CONTACT_PLACEHOLDER = "{contact}"
+_SOURCE_PREFIXES = ("file:", "vault:")
 
 
 @attrs.frozen(kw_only=True)
-class Receiver:
+class NotificationReceiver:
     """`common.notifications[]`. `to` and `signing_secret` are values, or say where these are stored."""
 
-    name: Filled
+    name: NonEmptyString
     # An Apprise URL; with a signing secret, that of a webhook.
-    to: Annotated[str | SecretSource, _to] = attrs.field(repr=False)
+    to: Annotated[str | SecretSource, _read_receiver_address] = attrs.field(repr=False)
     # As in Standard Webhooks: whsec_….
-    signing_secret: Annotated[str | SecretSource, _receiver_value] = attrs.field(default="", repr=False)
-    owners: Texts = ()  # globs of the owners whose alerts it receives; empty: the alerts for administrators
+    signing_secret: Annotated[str | SecretSource, _read_value_or_secret_source] = attrs.field(default="", repr=False)
+    owners: StringList = ()  # globs of the owners whose alerts it receives; empty: the alerts for administrators
     quiet_hours: Spans = ()  # when it receives nothing (domain/calendar.py)
     timezone: TimeZone = "UTC"  # of its quiet hours and of its digest
     after: Duration = 900.0  # seconds that an alert must stay active before it is sent
@@ -369,30 +383,34 @@ class Receiver:
     contact: str = ""  # the contact address of the team, in the copy of the receiver that is made for that team
 
 
-def _receiver_value(value: Any) -> str | SecretSource:
-    text = readers.filled(value)
-    if text.startswith(_ELSEWHERE):
-        return read_source(text)
-    if text.startswith(ENVIRONMENT) and not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", text.removeprefix(ENVIRONMENT)):
+def _read_value_or_secret_source(value: Any) -> str | SecretSource:
+    text = readers.read_nonempty_string(value)
+    if text.startswith(_SOURCE_PREFIXES):
+        return read_secret_source(text)
+    if text.startswith(ENV_REFERENCE_PREFIX) and not re.fullmatch(
+        r"[A-Za-z_][A-Za-z0-9_]*", text.removeprefix(ENV_REFERENCE_PREFIX)
+    ):
         raise ValueError("must have the name of a variable after env:, like env:OPERATIONS_URL")
     return text
 
 
-def _to(value: Any) -> str | SecretSource:
-    address = _receiver_value(value)
-    if isinstance(address, str) and "://" not in address and not address.startswith(ENVIRONMENT):
-        raise ValueError(f"must be {RECEIVER_REMEDIES['to']}")
+def _read_receiver_address(value: Any) -> str | SecretSource:
+    address = _read_value_or_secret_source(value)
+    if isinstance(address, str) and "://" not in address and not address.startswith(ENV_REFERENCE_PREFIX):
+        raise ValueError(f"must be {RECEIVER_REQUIRED_KEY_HINTS['to']}")
     return address
 
 
-RECEIVER_REMEDIES = {
+RECEIVER_REQUIRED_KEY_HINTS = {
     "to": "an Apprise URL like mailtos://…, or a reference to the URL: env:NAME, file:/PATH or vault:PATH#FIELD"
 }
 
 
-_A_SECRET = "32 random bytes in base64, the same on every node (generate them with `openssl rand -base64 32`)"  # noqa: S105 words
-NO_SECRET = f"is missing: {_A_SECRET}"
-_SECRET_LENGTH = 32
+_TLS_SECRET_DESCRIPTION = (
+    "32 random bytes in base64, the same on every node (generate them with `openssl rand -base64 32`)"  # noqa: S105 words
+)
+MISSING_TLS_SECRET_MESSAGE = f"is missing: {_TLS_SECRET_DESCRIPTION}"
+_TLS_SECRET_BYTES = 32
 
 
 @attrs.frozen(kw_only=True)
@@ -400,9 +418,9 @@ class TlsConfig:
     """`tls`: the TLS settings of the API, the same on every node. Without a secret and without files, TLS is off."""
 
     # The server's own key and CA are derived from this secret.
-    secret: Annotated[bytes, _secret] = attrs.field(default=b"", repr=False)
+    secret: Annotated[bytes, _read_tls_secret] = attrs.field(default=b"", repr=False)
     # The names at which the API is reached. The server orders a certificate for them.
-    names: Annotated[tuple[str, ...], read_names] = ()
+    names: Annotated[tuple[str, ...], read_server_names] = ()
     issuer: str = ""  # the issuer of that certificate; empty: the first issuer in the file
     cert_file: Path | None = None  # an existing certificate, used instead of an ordered certificate
     key_file: Path | None = None
@@ -410,7 +428,7 @@ class TlsConfig:
     allow_plain_http: bool = False  # serve requests without TLS, too
 
     @property
-    def is_on(self) -> bool:
+    def is_enabled(self) -> bool:
         """Whether the API speaks TLS."""
         return bool(self.secret or self.cert_file)
 
@@ -423,26 +441,33 @@ class TlsConfig:
         """Return these settings with the overrides from the command line."""
         settings = self
         if flags.tls_cert_file or flags.tls_key_file:
-            settings = attrs.evolve(settings, cert_file=_path(flags.tls_cert_file), key_file=_path(flags.tls_key_file))
-        return attrs.evolve(settings, client_ca_file=_path(flags.tls_client_ca_file) or settings.client_ca_file)
+            settings = attrs.evolve(
+                settings, cert_file=_optional_path(flags.tls_cert_file), key_file=_optional_path(flags.tls_key_file)
+            )
+        return attrs.evolve(
+            settings, client_ca_file=_optional_path(flags.tls_client_ca_file) or settings.client_ca_file
+        )
 
 
-def _path(text: str) -> Path | None:
+def _optional_path(text: str) -> Path | None:
     return Path(text) if text else None
 
 
-def _secret(value: Any) -> bytes:
-    secret = from_base64(readers.bare(value))
-    if len(secret) != _SECRET_LENGTH:
-        raise ValueError(f"must be {_A_SECRET}")
+def _read_tls_secret(value: Any) -> bytes:
+    secret = decode_base64_or_empty(readers.read_stripped_string(value))
+    if len(secret) != _TLS_SECRET_BYTES:
+        raise ValueError(f"must be {_TLS_SECRET_DESCRIPTION}")
     return secret
 
 
-def read_names(value: Any) -> tuple[str, ...]:
+def read_server_names(value: Any) -> tuple[str, ...]:
     """Read domains and addresses, also as parts of URLs."""
     try:
         return tuple(
-            dict.fromkeys(parse_identifier(bare_name(readers.filled(entry))).value for entry in readers.entries(value))
+            dict.fromkeys(
+                parse_identifier(clean_pasted_name(readers.read_nonempty_string(entry))).value
+                for entry in readers.read_list(value)
+            )
         )
     except InvalidRequest as error:
         raise ValueError(f"must be domains and IP addresses: {error.__cause__}") from None
@@ -452,7 +477,7 @@ def read_names(value: Any) -> tuple[str, ...]:
 class Config:
     """A complete configuration: `config.yml` and the environment it was read with."""
 
-    common: Common
+    common: CommonConfig
     issuers: Mapping[str, IssuerConfig]
     vault: VaultConfig  # where storage is, also if it is embedded
     embedded: EmbeddedConfig | None = None
@@ -463,8 +488,8 @@ class Config:
     tls: TlsConfig = attrs.field(factory=TlsConfig)
     environ: Mapping[str, str] = attrs.field(factory=dict, repr=False)  # process environment, then `.env`
     digest: str = attrs.field(default="", eq=False)  # SHA-256 of the file in hex, without the secret ID and API keys
-    objections: tuple[Complaint, ...] = attrs.field(default=(), eq=False)  # config/warnings.py
-    exposed: tuple[Complaint, ...] = attrs.field(default=(), eq=False)  # config/warnings.py
+    warnings: tuple[ValidationError, ...] = attrs.field(default=(), eq=False)  # config/warnings.py
+    exposed_files: tuple[ValidationError, ...] = attrs.field(default=(), eq=False)  # config/warnings.py
 
     @property
     def contact(self) -> str:
@@ -478,13 +503,13 @@ class Config:
         return url if url.isascii() else ""  # a certificate can't contain other characters in a URL
 
     @property
-    def locked_out(self) -> Complaint | None:
+    def admin_lockout_error(self) -> ValidationError | None:
         """An error if nobody can log in as an administrator, otherwise None."""
         if not all(api_key.read_only for api_key in self.common.administrators) or (
             self.ui.oidc and self.ui.oidc.admin_groups
         ):
             return None
-        return Complaint(
+        return ValidationError(
             "common.api_keys",
             "is missing: nobody can log in as an administrator. Create an API key with `acme-manager-server api-key`",
         )

@@ -24,157 +24,168 @@ from cattrs import (
 from cattrs.gen import make_dict_structure_fn, override
 
 from acme_manager.config import embedded, http_stores, readers, ui
-from acme_manager.config.document import Steps
-from acme_manager.config.model import DNS_REMEDIES, NOT_IN_FILE, RECEIVER_REMEDIES, IssuerConfig, Receiver, VaultConfig
+from acme_manager.config.document import KeyPath
+from acme_manager.config.model import (
+    DNS_REQUIRED_KEY_HINTS,
+    FIELDS_NOT_IN_FILE,
+    RECEIVER_REQUIRED_KEY_HINTS,
+    IssuerConfig,
+    NotificationReceiver,
+    VaultConfig,
+)
 from acme_manager.config.readers import Reader
-from acme_manager.domain.rate_limits import PRESETS, Exempt, LimitKind, Limits
+from acme_manager.domain.rate_limits import RATE_LIMIT_PRESETS, CaRateLimits, RateLimitKind, RenewalExemption
 from acme_manager.domain.session import OidcOwner
 
 T = TypeVar("T", bound=attrs.AttrsInstance)
-Problem = tuple[Steps, str]
+SettingError = tuple[KeyPath, str]
 """A validation error: the path of the key, and a message that says what would be valid."""
 
 
-def _store(given: tuple[object, Any]) -> http_stores.HttpStoreConfig | None:
-    selected = http_stores.store_for(*given)
+def _read_http_store_config(challenge_and_config: tuple[object, Any]) -> http_stores.HttpStoreConfig | None:
+    selected = http_stores.select_http_store(*challenge_and_config)
     return None if selected is None else _CONVERTER.structure(selected[1], http_stores.STORES[selected[0]])
 
 
-_MISSPELT = 0.85  # a name that is more similar than this to a valid name counts as misspelled
+_MISSPELLING_SIMILARITY = 0.85  # a name that is more similar than this to a valid name counts as misspelled
 _READERS: dict[type, Mapping[str, Reader]] = {
-    IssuerConfig: {"http_challenge_config": _store},
-    Limits: {
-        "preset": readers.one_of(PRESETS),
-        **dict.fromkeys(LimitKind, readers.rate_limit),
-        "renewals_exempt": readers.one_of(Exempt),
+    IssuerConfig: {"http_challenge_config": _read_http_store_config},
+    CaRateLimits: {
+        "preset": readers.make_choice_reader(RATE_LIMIT_PRESETS),
+        **dict.fromkeys(RateLimitKind, readers.read_rate_limit),
+        "renewals_exempt": readers.make_choice_reader(RenewalExemption),
     },
     OidcOwner: ui.OWNER_READERS,
 }
 """Readers of fields whose annotation can't name a reader: the reader needs this module, or the class is in a lower
 layer.
 """
-_NOT_IN_FILE: dict[type, set[str]] = {
+_HIDDEN_FIELDS: dict[type, set[str]] = {
     IssuerConfig: {"name"},
     VaultConfig: {"namespace", "socket"},
-    Receiver: {"contact"},
-    **embedded.NOT_IN_FILE,
-    **NOT_IN_FILE,
+    NotificationReceiver: {"contact"},
+    **embedded.FIELDS_NOT_IN_FILE,
+    **FIELDS_NOT_IN_FILE,
 }
-_NEEDED = {
+_REQUIRED_KEY_HINTS = {
     "hash": "the SHA-256 of the API key as 64 hex digits: printf %s KEY | sha256sum",
     "purpose": "the holder or purpose of the API key, like 'Anna, laptop'",
     "name": "a unique name",
     "path": "the absolute path of the program",
-    **http_stores.REMEDIES,
-    **RECEIVER_REMEDIES,
-    "preset": f"the preset whose rate limits you want to adjust, one of {', '.join(PRESETS)}",
-    **DNS_REMEDIES,
+    **http_stores.REQUIRED_KEY_HINTS,
+    **RECEIVER_REQUIRED_KEY_HINTS,
+    "preset": f"the preset whose rate limits you want to adjust, one of {', '.join(RATE_LIMIT_PRESETS)}",
+    **DNS_REQUIRED_KEY_HINTS,
     "url": "the URL of Vault or OpenBao",
     "role_id": "the role ID of the AppRole",
     "secret_id": "a secret ID of the AppRole",
     "secret_engine": "the mount path of a KV version 2 engine, like secret",
     "certificate_prefix": "the path in the KV engine under which certificates are stored, like certificates",
-    **ui.REMEDIES,
+    **ui.REQUIRED_KEY_HINTS,
 }
 
 
-def register(
+def register_section(
     section: type[attrs.AttrsInstance],
     readers: Mapping[str, Reader],
-    needed: Mapping[str, str],
-    hidden: Iterable[str],
+    required_key_hints: Mapping[str, str],
+    hidden_fields: Iterable[str],
 ) -> None:
     """Add a section of another program's file, whose class inherits fields from a lower layer.
 
     `required_key_hints` describes the keys without a default. `hidden_fields` are fields that are not keys of the file.
     """
     _READERS[section] = readers
-    _NEEDED.update(needed)
-    _NOT_IN_FILE[section] = set(hidden)
+    _REQUIRED_KEY_HINTS.update(required_key_hints)
+    _HIDDEN_FIELDS[section] = set(hidden_fields)
 
 
-def keys_of(section: type[attrs.AttrsInstance]) -> list[str]:
+def list_section_keys(section: type[attrs.AttrsInstance]) -> list[str]:
     """Return the keys that a section of the file may have, the required keys first."""
-    hidden = _NOT_IN_FILE.get(section, set())
+    hidden = _HIDDEN_FIELDS.get(section, set())
     fields = sorted(attrs.fields(section), key=lambda field: field.default is not attrs.NOTHING)
     return [field.name for field in fields if field.name not in hidden]
 
 
-def structure(raw: Any, section: type[T], **known: str) -> tuple[T | None, list[Problem]]:
+def parse_section(raw: Any, section: type[T], **context_fields: str) -> tuple[T | None, list[SettingError]]:
     """Parse a section, and return it with its errors. The section is None if there are errors.
 
     `context_fields` are set by the caller, and are not valid keys in the file.
     """
-    problems: list[Problem] = []
+    problems: list[SettingError] = []
     if isinstance(raw, dict):
-        problems = [((name,), unknown_key(name, keys_of(section))) for name in known if name in raw]
-        raw = {**raw, **known}
+        problems = [
+            ((name,), format_unknown_key_error(name, list_section_keys(section)))
+            for name in context_fields
+            if name in raw
+        ]
+        raw = {**raw, **context_fields}
     try:
         value = _CONVERTER.structure(raw, section)
     except (ClassValidationError, ValueError) as error:
-        return None, [*problems, *_problems(error, ())]
+        return None, [*problems, *_flatten_cattrs_errors(error, ())]
     return (None if problems else value), problems
 
 
-def unknown_key(key: object, known: Iterable[str]) -> str:
+def format_unknown_key_error(key: object, valid_keys: Iterable[str]) -> str:
     """Return the error message for an unknown key."""
     if not str(key).isprintable():
         return "unknown key; it has an invisible character, such as a no-break space: type it again"
-    near = difflib.get_close_matches(str(key), known, n=1)
-    return f"unknown key; did you mean '{near[0]}'?" if near else f"unknown key; valid keys: {', '.join(known)}"
+    near = difflib.get_close_matches(str(key), valid_keys, n=1)
+    return f"unknown key; did you mean '{near[0]}'?" if near else f"unknown key; valid keys: {', '.join(valid_keys)}"
 
 
-def misspelt(env: Iterable[str], known: Iterable[str]) -> str:
+def describe_misspelled_variable(env: Iterable[str], valid_names: Iterable[str]) -> str:
     """Return an error message if a variable in `env` looks like a misspelled valid name, otherwise an empty string."""
     given = set(env)
-    possible = set(known)
+    possible = set(valid_names)
     for name, intended in product(sorted(given - possible), sorted(possible - given)):
-        if _are_alike(name.split("_"), intended.split("_")):
+        if _are_names_similar(name.split("_"), intended.split("_")):
             return f"has the unknown variable {name} in 'env'; did you mean {intended}?"
     return ""
 
 
-def _are_alike(one: Sequence[str], other: Sequence[str]) -> bool:
+def _are_names_similar(parts: Sequence[str], other_parts: Sequence[str]) -> bool:
     """Compare two names by their parts. A common prefix, such as the name of a product, does not count."""
-    while one[1:] and other[1:] and one[0] == other[0]:
-        one = one[1:]
-        other = other[1:]
-    return difflib.SequenceMatcher(None, "_".join(one), "_".join(other)).ratio() > _MISSPELT
+    while parts[1:] and other_parts[1:] and parts[0] == other_parts[0]:
+        parts = parts[1:]
+        other_parts = other_parts[1:]
+    return difflib.SequenceMatcher(None, "_".join(parts), "_".join(other_parts)).ratio() > _MISSPELLING_SIMILARITY
 
 
-def _problems(error: BaseException, steps: Steps) -> Iterator[Problem]:
+def _flatten_cattrs_errors(error: BaseException, key_path: KeyPath) -> Iterator[SettingError]:
     for note in getattr(error, "__notes__", ()):
         if isinstance(note, AttributeValidationNote):
-            steps = (*steps, note.name)
+            key_path = (*key_path, note.name)
         elif isinstance(note, IterableValidationNote):
-            steps = (*steps, note.index)
+            key_path = (*key_path, note.index)
     if isinstance(error, ClassValidationError | IterableValidationError):
         for inner in error.exceptions:
-            yield from _problems(inner, steps)
+            yield from _flatten_cattrs_errors(inner, key_path)
     elif isinstance(error, ForbiddenExtraKeysError):
         for key in sorted(error.extra_fields, key=str):
-            yield (*steps, str(key)), unknown_key(key, keys_of(error.cl))
+            yield (*key_path, str(key)), format_unknown_key_error(key, list_section_keys(error.cl))
     elif isinstance(error, KeyError):
-        yield steps, f"is missing: {_NEEDED[str(steps[-1])]}"
+        yield key_path, f"is missing: {_REQUIRED_KEY_HINTS[str(key_path[-1])]}"
     else:
-        yield steps, str(error)
+        yield key_path, str(error)
 
 
-def _converter() -> Converter:
+def _make_converter() -> Converter:
     converter = Converter(forbid_extra_keys=True, detailed_validation=True)
-    converter.register_structure_hook(str, lambda value, _: readers.text(value))
-    converter.register_structure_hook(bool, lambda value, _: readers.truth(value))
-    converter.register_structure_hook(int, lambda value, _: readers.whole(-(2**63), 2**63)(value))
-    converter.register_structure_hook(Path, lambda value, _: readers.path(value))
-    converter.register_structure_hook_factory(attrs.has, partial(_section_hook, converter))
-    converter.register_structure_hook(Limits, _limits_hook(converter))
-    converter.register_structure_hook(IssuerConfig, _issuer_hook(converter))
+    converter.register_structure_hook(str, lambda value, _: readers.read_string(value))
+    converter.register_structure_hook(bool, lambda value, _: readers.read_boolean(value))
+    converter.register_structure_hook(int, lambda value, _: readers.make_integer_reader(-(2**63), 2**63)(value))
+    converter.register_structure_hook(Path, lambda value, _: readers.read_path(value))
+    converter.register_structure_hook_factory(attrs.has, partial(_make_section_hook, converter))
+    converter.register_structure_hook(CaRateLimits, _make_limits_hook(converter))
+    converter.register_structure_hook(IssuerConfig, _make_issuer_hook(converter))
     return converter
 
 
-def _section_hook(converter: Converter, section: type[attrs.AttrsInstance]) -> Any:
+def _make_section_hook(converter: Converter, section: type[attrs.AttrsInstance]) -> Any:
     """Return a cattrs hook for a section: a mapping with only valid keys, in which zero values count as absent."""
-    valid_keys = frozenset(keys_of(section))
+    valid_keys = frozenset(list_section_keys(section))
 
     @cache
     def build_structure_function() -> tuple[Any, Mapping[str, str]]:  # on first use: few files have every section
@@ -188,14 +199,14 @@ def _section_hook(converter: Converter, section: type[attrs.AttrsInstance]) -> A
             if field.name not in valid_keys and field.default is not attrs.NOTHING:
                 overrides[field.name] = override(omit=True)
             elif reader := _READERS.get(section, {}).get(field.name, annotated_reader):
-                overrides[field.name] = override(struct_hook=partial(_call, reader))
+                overrides[field.name] = override(struct_hook=partial(_call_reader, reader))
             elif type_names[field.name].startswith(("tuple", "Mapping")):
-                overrides[field.name] = override(struct_hook=_container_hook(converter))
+                overrides[field.name] = override(struct_hook=_make_container_hook(converter))
         return make_dict_structure_fn(section, converter, _cattrs_forbid_extra_keys=True, **overrides), type_names
 
     def structure_section(raw: Any, _: Any) -> Any:
         if not isinstance(raw, dict):
-            raise ValueError(f"must be a mapping (lines of 'key: value'), not {readers.kind_of(raw)}")
+            raise ValueError(f"must be a mapping (lines of 'key: value'), not {readers.describe_value_type(raw)}")
         read, type_names = build_structure_function()
 
         def counts_as_absent(key: str, value: Any) -> bool:
@@ -210,9 +221,9 @@ def _section_hook(converter: Converter, section: type[attrs.AttrsInstance]) -> A
     return structure_section
 
 
-def _issuer_hook(converter: Converter) -> Any:
+def _make_issuer_hook(converter: Converter) -> Any:
     """Return a hook that reads an issuer. `http_challenge_config` depends on `http_challenge`: its reader gets both."""
-    section = _section_hook(converter, IssuerConfig)
+    section = _make_section_hook(converter, IssuerConfig)
 
     def structure_issuer(raw: Any, target_type: Any) -> Any:
         key = "http_challenge_config"
@@ -223,36 +234,41 @@ def _issuer_hook(converter: Converter) -> Any:
     return structure_issuer
 
 
-def _limits_hook(converter: Converter) -> Any:
+def _make_limits_hook(converter: Converter) -> Any:
     """Return a hook that reads the name of a preset, or a mapping with a preset and figures that override it."""
-    section = _section_hook(converter, Limits)
+    section = _make_section_hook(converter, CaRateLimits)
 
-    def structure_limits(raw: Any, target_type: Any) -> Limits:
+    def structure_limits(raw: Any, target_type: Any) -> CaRateLimits:
         if isinstance(raw, str):
-            return PRESETS[readers.one_of(PRESETS)(raw)]
+            return RATE_LIMIT_PRESETS[readers.make_choice_reader(RATE_LIMIT_PRESETS)(raw)]
         if not isinstance(raw, dict):
-            raise ValueError(f"must be a preset ({', '.join(PRESETS)}) or a mapping, not {readers.kind_of(raw)}")
+            raise ValueError(
+                f"must be a preset ({', '.join(RATE_LIMIT_PRESETS)}) or a mapping, not "
+                f"{readers.describe_value_type(raw)}"
+            )
         limits = section(raw, target_type)
         overrides = {name: getattr(limits, name) for name, value in raw.items() if not _is_zero(value)}
-        return attrs.evolve(PRESETS[limits.preset], **overrides)
+        return attrs.evolve(RATE_LIMIT_PRESETS[limits.preset], **overrides)
 
     return structure_limits
 
 
-def _call(reader: Reader, value: Any, _: Any) -> Any:
+def _call_reader(reader: Reader, value: Any, _: Any) -> Any:
     try:
         return reader(value)
-    except readers.Unquoted:
+    except readers.UnquotedTextError:
         if not isinstance(value, dict):  # if quotes alone would not fix the value, this call raises the better error
             reader(list(map(str, value)) if isinstance(value, list) else str(value))
         raise
 
 
-def _container_hook(converter: Converter) -> Any:
+def _make_container_hook(converter: Converter) -> Any:
     def structure_container(value: Any, target_type: Any) -> Any:
         expected = list if target_type.__origin__ is tuple else dict
         if not isinstance(value, expected):
-            raise ValueError(f"must be {readers.kind_of(expected())}, not {readers.kind_of(value)}")
+            raise ValueError(
+                f"must be {readers.describe_value_type(expected())}, not {readers.describe_value_type(value)}"
+            )
         return converter.structure(value, target_type)
 
     return structure_container
@@ -263,4 +279,4 @@ def _is_zero(value: Any) -> bool:
     return value is None or (value in ("", 0) and not isinstance(value, bool))
 
 
-_CONVERTER = _converter()
+_CONVERTER = _make_converter()

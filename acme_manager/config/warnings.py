@@ -21,43 +21,50 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from acme_manager.config.document import Document, Steps
-from acme_manager.config.embedded import NO_SECRET
-from acme_manager.config.http_stores import OWN, STORES
-from acme_manager.config.model import CONTACT, Common, Config, IssuerConfig, Receiver, VaultConfig
-from acme_manager.config.schema import Problem
+from acme_manager.config.document import KeyPath, YamlDocument
+from acme_manager.config.embedded import MISSING_SECRET_MESSAGE
+from acme_manager.config.http_stores import BUILTIN_RESPONDERS, STORES
+from acme_manager.config.model import (
+    CONTACT_PLACEHOLDER,
+    CommonConfig,
+    Config,
+    IssuerConfig,
+    NotificationReceiver,
+    VaultConfig,
+)
+from acme_manager.config.schema import SettingError
 from acme_manager.config.ui import UiConfig
-from acme_manager.domain.certificate import OWNER, RESERVED
-from acme_manager.domain.confusables import did_you_mean
-from acme_manager.domain.http_challenge import display_name
-from acme_manager.errors import Complaint
+from acme_manager.domain.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER
+from acme_manager.domain.confusables import format_did_you_mean
+from acme_manager.domain.http_challenge import to_display_challenge_name
+from acme_manager.errors import ValidationError
 from acme_manager.net.proxy_config import is_loopback
-from acme_manager.net.tls_files import ca_file_problem
+from acme_manager.net.tls_files import check_ca_file
 
-_QUOTES = "\u201c\u201d\u201e\u00ab\u00bb\u2018\u2019\u201a"  # double, angle and single ones
+_TYPOGRAPHIC_QUOTES = "\u201c\u201d\u201e\u00ab\u00bb\u2018\u2019\u201a"  # double, angle and single ones
 _PLACEHOLDER = re.compile(r"\S*\$\{\w[^}\s]*\}\S*|\{\{.+\}\}")
 """Matches a placeholder that Compose, Terraform or Ansible would replace."""
-_MAIL_IN_CLEAR = re.compile(r"mailto://[^:/?]*:[^/?]*@([^@:/?]+)(?!.*[?&]mode=)")
+_UNENCRYPTED_MAIL_URL = re.compile(r"mailto://[^:/?]*:[^/?]*@([^@:/?]+)(?!.*[?&]mode=)")
 
 
-def objections(document: Document, config: Config) -> Iterator[Problem]:
+def find_config_warnings(document: YamlDocument, config: Config) -> Iterator[SettingError]:
     """Yield all warnings about a server's configuration."""
-    yield from typed(document)
+    yield from find_syntax_warnings(document)
     for name, issuer in config.issuers.items():
         if not all(all(address.partition("@")[::2]) for address in issuer.contacts):
             yield (
                 ("issuer", name, "contact"),
                 "must be an e-mail address, like admin@example.com: CAs reject other contacts",
             )
-        if issuer.http_challenge and issuer.http_challenge not in (*OWN, *STORES):
-            valid_names = [*map(display_name, OWN), *STORES]
-            near = did_you_mean(issuer.http_challenge, valid_names)
+        if issuer.http_challenge and issuer.http_challenge not in (*BUILTIN_RESPONDERS, *STORES):
+            valid_names = [*map(to_display_challenge_name, BUILTIN_RESPONDERS), *STORES]
+            near = format_did_you_mean(issuer.http_challenge, valid_names)
             yield ("issuer", name, "http_challenge"), f"must be one of {', '.join(valid_names)}{near}"
     groups = config.ui.oidc.owners if config.ui.oidc else ()
     for number, mapping in enumerate(groups):
-        if mapping.owner == OWNER:
-            yield ("ui", "oidc", "owners", number, "owner"), RESERVED
-    restriction_paths: list[Steps] = [("ui", "oidc", "owners", number, "names") for number in range(len(groups))]
+        if mapping.owner == SERVER_OWNER:
+            yield ("ui", "oidc", "owners", number, "owner"), RESERVED_OWNER_MESSAGE
+    restriction_paths: list[KeyPath] = [("ui", "oidc", "owners", number, "names") for number in range(len(groups))]
     restriction_paths += [
         ("common", "notifications", number, "owners") for number in range(len(config.common.notifications))
     ]
@@ -65,12 +72,12 @@ def objections(document: Document, config: Config) -> Iterator[Problem]:
     for *key_path, key in restriction_paths:
         if not reduce(getitem, key_path, document.content).get(key, True):
             yield (*key_path, key), "is empty, which means no restriction: add at least one entry, or remove this line"
-    yield from _unreadable(trusted_files(config.issuers, config.ui))
-    yield from _of_files(document, config.common)
-    yield from _of_receivers(config.common.notifications)
-    yield from of_vault(config.vault)
+    yield from _find_ca_file_warnings(list_optional_ca_files(config.issuers, config.ui))
+    yield from _find_folder_and_plugin_warnings(document, config.common)
+    yield from _find_receiver_warnings(config.common.notifications)
+    yield from find_vault_warnings(config.vault)
     if config.embedded and config.embedded.secret is None:
-        yield ("storage", "embedded", "secret_file"), NO_SECRET
+        yield ("storage", "embedded", "secret_file"), MISSING_SECRET_MESSAGE
     if config.embedded and config.embedded.previous_secret_file and not config.embedded.previous_secret:
         message = (
             "names a file that does not exist: remove this line, or restore the file if you are still rotating the "
@@ -79,11 +86,11 @@ def objections(document: Document, config: Config) -> Iterator[Problem]:
         yield ("storage", "embedded", "previous_secret_file"), message
 
 
-def _of_files(document: Document, common: Common) -> Iterator[Problem]:
+def _find_folder_and_plugin_warnings(document: YamlDocument, common: CommonConfig) -> Iterator[SettingError]:
     """Yield warnings about folders and plugins, including a checksum of zero, which like any zero means the default."""
     for key in ("rootpath_account", "rootpath_certificate"):
         folder: Path | None = getattr(common, key)
-        if folder is not None and (path_warning := unexpanded(folder)):
+        if folder is not None and (path_warning := describe_unexpanded_path(folder)):
             yield ("common", key), path_warning
     for number, plugin in enumerate(common.plugins):
         if not plugin.checksum and document.content["common"]["plugins"][number].get("checksum") == 0:
@@ -91,15 +98,21 @@ def _of_files(document: Document, common: Common) -> Iterator[Problem]:
             yield ("common", "plugins", number, "checksum"), message
 
 
-def _of_receivers(receivers: Iterable[Receiver]) -> Iterator[Problem]:
+def _find_receiver_warnings(receivers: Iterable[NotificationReceiver]) -> Iterator[SettingError]:
     """Yield warnings about team receivers without a placeholder, and about mail passwords that are sent without TLS."""
     for number, receiver in enumerate(receivers):
-        if receiver.teams and isinstance(receiver.to, str) and "://" in receiver.to and CONTACT not in receiver.to:
+        if (
+            receiver.teams
+            and isinstance(receiver.to, str)
+            and "://" in receiver.to
+            and CONTACT_PLACEHOLDER not in receiver.to
+        ):
             yield (
                 ("common", "notifications", number, "to"),
-                f"must contain the placeholder {CONTACT}, which is replaced with each team's contact address",
+                f"must contain the placeholder {CONTACT_PLACEHOLDER}, which is replaced with each team's contact "
+                "address",
             )
-        match = _MAIL_IN_CLEAR.match(receiver.to) if isinstance(receiver.to, str) else None
+        match = _UNENCRYPTED_MAIL_URL.match(receiver.to) if isinstance(receiver.to, str) else None
         if match and not is_loopback(match[1]):
             risk = "must begin with mailtos://, because the mail password can be intercepted without TLS"
             yield (
@@ -108,10 +121,10 @@ def _of_receivers(receivers: Iterable[Receiver]) -> Iterator[Problem]:
             )
 
 
-def of_vault(vault: VaultConfig) -> Iterator[Problem]:
+def find_vault_warnings(vault: VaultConfig) -> Iterator[SettingError]:
     """Yield warnings about `storage.vault`: an unusable CA file, or plain HTTP that was not explicitly allowed."""
     if vault.ca_file:
-        yield from _unreadable([(("storage", "vault", "ca_file"), vault.ca_file)])
+        yield from _find_ca_file_warnings([(("storage", "vault", "ca_file"), vault.ca_file)])
     url = urlsplit(vault.url)
     if url.scheme == "http" and not is_loopback(url.hostname or "") and not vault.allow_plain_http:
         risk = "must be an https URL: without TLS, tokens and private keys can be intercepted"
@@ -121,9 +134,9 @@ def of_vault(vault: VaultConfig) -> Iterator[Problem]:
         )
 
 
-def trusted_files(issuers: Mapping[str, IssuerConfig], ui: UiConfig | None) -> Iterator[tuple[Steps, Path]]:
+def list_optional_ca_files(issuers: Mapping[str, IssuerConfig], ui: UiConfig | None) -> Iterator[tuple[KeyPath, Path]]:
     """Yield the key path and path of each CA file without which a server can still do part of its work."""
-    ca_files: list[tuple[Steps, Path | None]] = [
+    ca_files: list[tuple[KeyPath, Path | None]] = [
         (("ui", "oidc", "ca_file"), ui.oidc.ca_file if ui and ui.oidc else None)
     ]
     for name, issuer in issuers.items():
@@ -133,17 +146,17 @@ def trusted_files(issuers: Mapping[str, IssuerConfig], ui: UiConfig | None) -> I
     yield from ((key_path, file) for key_path, file in ca_files if file is not None)
 
 
-def _unreadable(files: Iterable[tuple[Steps, Path]]) -> Iterator[Problem]:
+def _find_ca_file_warnings(files: Iterable[tuple[KeyPath, Path]]) -> Iterator[SettingError]:
     """Yield a configuration warning for each file with CA certificates that can't be used."""
     for key_path, file in files:
-        if problem := ca_file_problem(file):
+        if problem := check_ca_file(file):
             yield key_path, f"{file} {problem}"
 
 
-def typed(document: Document) -> Iterator[Problem]:
+def find_syntax_warnings(document: YamlDocument) -> Iterator[SettingError]:
     """Yield warnings about typographic quotes, unexpanded placeholders and octal numbers in any configuration file."""
-    for key_path, value in texts_in(document.content):
-        if in_curly_quotes(value):
+    for key_path, value in walk_strings(document.content):
+        if is_in_typographic_quotes(value):
             yield key_path, "is in typographic quotes, which become part of the value: use ' or \""
         for_shell = (
             str(key_path[-1]).endswith("_cmd_run") and "${" in value
@@ -156,17 +169,17 @@ def typed(document: Document) -> Iterator[Problem]:
                     "value"
                 ),
             )
-    for key_path, literal in document.numbers.items():
+    for key_path, literal in document.number_literals.items():
         if re.fullmatch("[-+]?0[0-7_]*[1-7][0-7_]*", literal) and not str(key_path[-1]).endswith("_perm"):
             yield key_path, "begins with 0, so YAML reads it as an octal number: remove the leading 0"
 
 
-def in_curly_quotes(value: str) -> bool:
+def is_in_typographic_quotes(value: str) -> bool:
     """Return whether a word processor or a chat has replaced the quotes around a value."""
-    return len(value) > 1 and value[0] in _QUOTES and value[-1] in _QUOTES
+    return len(value) > 1 and value[0] in _TYPOGRAPHIC_QUOTES and value[-1] in _TYPOGRAPHIC_QUOTES
 
 
-def unexpanded(folder: Path) -> str:
+def describe_unexpanded_path(folder: Path) -> str:
     """Return a warning for a path with `~` or `$`, which only a shell would expand; otherwise an empty string."""
     if str(folder).startswith("~"):
         problem = "refers to a directory literally named '~', which an earlier version created"
@@ -176,31 +189,36 @@ def unexpanded(folder: Path) -> str:
     return ""
 
 
-def texts_in(value: Any, steps: Steps = ()) -> Iterator[tuple[Steps, str]]:
+def walk_strings(value: Any, key_path: KeyPath = ()) -> Iterator[tuple[KeyPath, str]]:
     """Yield the key path and value of every string in a YAML document."""
     if isinstance(value, str):
-        yield steps, value
+        yield key_path, value
     elif isinstance(value, dict | list):
         for step, inner in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from texts_in(inner, (*steps, step if isinstance(step, int) else str(step)))
+            yield from walk_strings(inner, (*key_path, step if isinstance(step, int) else str(step)))
 
 
-_SECRET = re.compile("secret|password|hmac|token|_keys?$|^to$", re.IGNORECASE)
-_ELSEWHERE = re.compile("_(file|path|engine|prefix|hash|type|ext|perm)$", re.IGNORECASE)
-_REFERENCE = re.compile("(env|file|vault):")  # says where a value is
-SERVICE = "acme-manager"  # the group of the server, where it is installed from a package
-_MOUNTED = ("/run/secrets/",)  # a container has no other users
+_SECRET_KEY_PATTERN = re.compile("secret|password|hmac|token|_keys?$|^to$", re.IGNORECASE)
+_NON_SECRET_SUFFIX_PATTERN = re.compile("_(file|path|engine|prefix|hash|type|ext|perm)$", re.IGNORECASE)
+_SECRET_REFERENCE_PATTERN = re.compile("(env|file|vault):")  # says where a value is
+SERVICE_GROUP = "acme-manager"  # the group of the server, where it is installed from a package
+_CONTAINER_SECRET_PREFIXES = ("/run/secrets/",)  # a container has no other users
 
 
-def exposed(files: Iterable[Path | None], service: str = "") -> Iterator[Complaint]:
+def find_world_readable_secret_files(
+    files: Iterable[Path | None], service_group: str = ""
+) -> Iterator[ValidationError]:
     """Yield a warning for each of these files that every user of this host can read. This function blocks.
 
     `service_group` is the group of the service that needs the files, in case the caller runs as another user.
     """
     for file in dict.fromkeys(candidate for candidate in files if candidate is not None):
-        if is_open(file):
-            message = f"contains secrets, but every user of this host can read it. Run: {_remedy(file, service)}"
-            yield Complaint(str(file), message)
+        if is_world_accessible(file):
+            message = (
+                "contains secrets, but every user of this host can read it. Run: "
+                f"{_format_permission_fix(file, service_group)}"
+            )
+            yield ValidationError(str(file), message)
 
 
 def has_secrets(value: Any, name: str = "") -> bool:
@@ -208,27 +226,28 @@ def has_secrets(value: Any, name: str = "") -> bool:
     if isinstance(value, dict):
         if name == "env":  # whatever their names are
             return any(
-                variable_value and not _REFERENCE.match(str(variable_value)) for variable_value in value.values()
+                variable_value and not _SECRET_REFERENCE_PATTERN.match(str(variable_value))
+                for variable_value in value.values()
             )
         return any(has_secrets(item, str(key)) for key, item in value.items())
     if isinstance(value, list):
         return any(has_secrets(item, name) for item in value)
-    is_secret_key = _SECRET.search(name) and not _ELSEWHERE.search(name)
-    return bool(is_secret_key and value and isinstance(value, str) and not _REFERENCE.match(value))
+    is_secret_key = _SECRET_KEY_PATTERN.search(name) and not _NON_SECRET_SUFFIX_PATTERN.search(name)
+    return bool(is_secret_key and value and isinstance(value, str) and not _SECRET_REFERENCE_PATTERN.match(value))
 
 
-def _remedy(file: Path, service: str) -> str:
+def _format_permission_fix(file: Path, service_group: str) -> str:
     """Return a command that restricts a file, and keeps it readable for the service, which may have relied on `o+r`."""
     name = shlex.quote(str(file))
     info = file.stat()
     with suppress(KeyError):  # there is no such group
-        group = grp.getgrgid(os.getegid()) if os.geteuid() else grp.getgrnam(service)
+        group = grp.getgrgid(os.getegid()) if os.geteuid() else grp.getgrnam(service_group)
         if info.st_gid != group.gr_gid and (info.st_uid != os.geteuid() or not os.geteuid()):
             return f"chgrp {group.gr_name} {name} && chmod 640 {name}"
     return f"chmod o= {name}"
 
 
-def is_open(file: Path, right: int = stat.S_IROTH) -> bool:
+def is_world_accessible(file: Path, permission_bit: int = stat.S_IROTH) -> bool:
     """Return True if every user of this host can read a file, or has another permission on it. This function blocks."""
     try:
         real = file.resolve(strict=True)
@@ -236,5 +255,7 @@ def is_open(file: Path, right: int = stat.S_IROTH) -> bool:
         passable = all(folder.stat().st_mode & stat.S_IXOTH for folder in real.parents)
     except OSError:  # the file is missing, or not accessible to this process
         return False
-    mounted = str(real).startswith(_MOUNTED) or any(part.startswith("..") for part in real.parts)  # Kubernetes' links
-    return stat.S_ISREG(mode) and bool(mode & right) and passable and not mounted
+    mounted = str(real).startswith(_CONTAINER_SECRET_PREFIXES) or any(
+        part.startswith("..") for part in real.parts
+    )  # Kubernetes' links
+    return stat.S_ISREG(mode) and bool(mode & permission_bit) and passable and not mounted

@@ -27,68 +27,86 @@ import yaml
 from cryptography.hazmat.primitives.serialization import Encoding
 from prometheus_client import CollectorRegistry
 
-from acme_manager.api.tls import of_files, peer_context
-from acme_manager.app import Running, serve
-from acme_manager.config.load import Sources, load
+from acme_manager.api.tls import build_tls_credentials, create_peer_ssl_context
+from acme_manager.app import RunningServer, run_server_until_signal
+from acme_manager.config.load import ConfigSources, load_config
 from acme_manager.config.model import Config, Flags, TlsConfig, VaultConfig
-from acme_manager.dev.folder import HOST, DevFailed, DevState, Folder, free_port, kept_port, open_folder
-from acme_manager.dev.zone import open_nameserver
+from acme_manager.dev.folder import (
+    LOOPBACK_HOST,
+    DevDataFolder,
+    DevModeFailed,
+    PersistedDevState,
+    find_free_tcp_port,
+    open_dev_data_folder,
+    reserve_tcp_port,
+)
+from acme_manager.dev.zone import run_dev_nameserver
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.chain import describe_chain
 from acme_manager.domain.token import hash_secret
 from acme_manager.errors import EmbeddedStorageFailed
 from acme_manager.observability import logs
-from acme_manager.ports.issuance import Step
-from acme_manager.storage.embedded.admin_client import Keeper
+from acme_manager.ports.issuance import IssuanceStep
+from acme_manager.storage.embedded.admin_client import BaoAdminClient
 from acme_manager.storage.embedded.folder import DataMarker, StorageFolder, open_storage_folder
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
-from acme_manager.storage.embedded.node import APPROLE, ENGINE, Additions, AppRole, StorageKeys, StorageNode, update
-from acme_manager.storage.embedded.supervisor import open_embedded
-from acme_manager.storage.errors import ErrorResponse, NoResponse
-from acme_manager.util.concurrency import background
-from acme_manager.util.files import replace_text, replacement
-from acme_manager.util.pki_files import PkiFile, leaf_first
+from acme_manager.storage.embedded.node import (
+    APPROLE,
+    ENGINE,
+    AppRole,
+    DevModeOptions,
+    StorageKeys,
+    StorageNode,
+    make_initialize_request,
+)
+from acme_manager.storage.embedded.supervisor import open_embedded_storage
+from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
+from acme_manager.util.concurrency import run_in_background
+from acme_manager.util.files import open_for_atomic_replace, write_text_atomically
+from acme_manager.util.pki_files import PkiFile, sort_chain_leaf_first
 
 _log = structlog.get_logger(__name__)
 
 TSIG_KEY = "acme-manager-dev"
 TSIG_ALGORITHM = "hmac-sha256"
 # Variables with these prefixes were set for other servers, and must not affect the development server.
-_FOREIGN = ("RFC2136_", "DNSUPDATE_", "ACME_MANAGER_", "VAULT_", "BAO_", "LEGO_")
+_IGNORED_VARIABLE_PREFIXES = ("RFC2136_", "DNSUPDATE_", "ACME_MANAGER_", "VAULT_", "BAO_", "LEGO_")
 
 
-async def serve_dev(flags: Flags) -> None:
+async def run_dev_server(flags: Flags) -> None:
     """Run a development server until a signal stops it.
 
     Raises DevModeFailed and EmbeddedStorageFailed if a part does not start, and the errors of the server itself.
     """
     if flags.log_level == Flags().log_level:  # a line for every request would bury the important output
-        logs.configure("warn", flags.log_format)
-    async with _ended_by_signals(), open_folder(flags.dev_data) as folder:
-        state = folder.load()
-        folder.save(state)  # before anything uses these secrets
+        logs.configure_logging("warn", flags.log_format)
+    async with _cancel_on_termination_signal(), open_dev_data_folder(flags.dev_data) as folder:
+        state = folder.load_state()
+        folder.save_state(state)  # before anything uses these secrets
         key = dns.tsig.Key(TSIG_KEY, state.tsig_secret, TSIG_ALGORITHM)
         async with (
-            open_nameserver(key, state.dns_port) as nameserver,
-            open_openbao(folder, state, nameserver) as openbao,
+            run_dev_nameserver(key, state.dns_port) as nameserver,
+            run_dev_openbao(folder, state, nameserver) as openbao,
         ):
             if openbao.port != state.openbao_port:
                 # The account's URL has changed with the port; without this file, the account is looked up by its key.
-                (folder.accounts / ISSUER / "account.json").unlink(missing_ok=True)
+                (folder.accounts / DEV_ISSUER / "account.json").unlink(missing_ok=True)
             state = attrs.evolve(state, openbao_port=openbao.port, dns_port=nameserver[1])
-            with kept_port(state.acme_port) as acme_port, kept_port(state.api_port) as api_port:
+            with reserve_tcp_port(state.acme_port) as acme_port, reserve_tcp_port(state.api_port) as api_port:
                 state = attrs.evolve(state, acme_port=acme_port, api_port=api_port)
-                folder.save(state)
-                replace_text(folder.server_config, yaml.safe_dump(config_of(folder, state, openbao), sort_keys=False))
-                config = load(folder.server_config, environ_of(os.environ, state, nameserver))
-                await _serve(config, flags, folder, state, openbao)
+                folder.save_state(state)
+                write_text_atomically(
+                    folder.server_config, yaml.safe_dump(build_dev_config(folder, state, openbao), sort_keys=False)
+                )
+                config = load_config(folder.server_config, build_dev_environment(os.environ, state, nameserver))
+                await _run_single_node_server(config, flags, folder, state, openbao)
 
 
 @asynccontextmanager
-async def _ended_by_signals() -> AsyncIterator[None]:
+async def _cancel_on_termination_signal() -> AsyncIterator[None]:
     """Cancel the block on SIGTERM or SIGINT, so that cleanup runs even before the server handles signals."""
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-        async with background() as nursery:
+        async with run_in_background() as nursery:
 
             async def cancel_on_signal() -> None:
                 async for signal_number in signals:
@@ -98,63 +116,75 @@ async def _ended_by_signals() -> AsyncIterator[None]:
             yield
 
 
-async def _serve(config: Config, flags: Flags, folder: Folder, state: DevState, openbao: OpenBao) -> None:
+async def _run_single_node_server(
+    config: Config, flags: Flags, folder: DevDataFolder, state: PersistedDevState, openbao: RunningOpenBao
+) -> None:
     if flags.listen_address == Flags().listen_address:
-        flags = attrs.evolve(flags, listen_address=f"{HOST}:{state.api_port}")
+        flags = attrs.evolve(flags, listen_address=f"{LOOPBACK_HOST}:{state.api_port}")
     # A single-node cluster that no other node should join: on loopback, on any port, with the ID stored in its data.
-    flags = attrs.evolve(flags, ring_instance_id="dev", ring_instance_addr=HOST, ring_instance_port=0)
+    flags = attrs.evolve(flags, ring_instance_id="dev", ring_instance_addr=LOOPBACK_HOST, ring_instance_port=0)
     flags = attrs.evolve(flags, config_path=str(folder.server_config))
-    send, receive = trio.open_memory_channel[Running](1)
+    send, receive = trio.open_memory_channel[RunningServer](1)
 
     async def print_welcome_when_started() -> None:
         running = await receive.receive()
-        async with background(partial(_welcome, running, flags, folder, state, openbao)):
+        async with run_in_background(partial(_create_tokens_and_print_welcome, running, flags, folder, state, openbao)):
             await running.stopping.wait()  # requests fail once the server is stopping
 
-    async with background(print_welcome_when_started):
+    async with run_in_background(print_welcome_when_started):
         # The environment was generated above, so there is no file with variables to look for.
-        sources = Sources(config_path=folder.server_config, env_path=None, process=config.environ)
-        await serve(config, flags, sources=sources, started=send.send_nowait)
+        sources = ConfigSources(config_path=folder.server_config, env_path=None, process=config.environ)
+        await run_server_until_signal(config, flags, sources=sources, on_started=send.send_nowait)
 
 
-def _own_tls(flags: Flags) -> ssl.SSLContext:
+def _build_self_trusting_tls_context(flags: Flags) -> ssl.SSLContext:
     """Return the TLS context for requests to this server, whose certificate may be self-signed."""
     server_certificate_der = b""
     if flags.tls_cert_file:
-        server_certificate_der = leaf_first(PkiFile.read(flags.tls_cert_file).certificates)[0].public_bytes(
+        server_certificate_der = sort_chain_leaf_first(PkiFile.read(flags.tls_cert_file).certificates)[0].public_bytes(
             Encoding.DER
         )
-    return peer_context(of_files(flags, TlsConfig()), server_certificate_der)
+    return create_peer_ssl_context(build_tls_credentials(flags, TlsConfig()), server_certificate_der)
 
 
-async def _welcome(running: Running, flags: Flags, folder: Folder, state: DevState, openbao: OpenBao) -> None:
+async def _create_tokens_and_print_welcome(
+    running: RunningServer, flags: Flags, folder: DevDataFolder, state: PersistedDevState, openbao: RunningOpenBao
+) -> None:
     """Create the API tokens, print the banner, and issue the first certificate if the flags ask for it."""
     url = running.urls[0].rstrip("/")
     # Everything is on the loopback address, which a proxy from the environment can't reach.
-    async with ApiClient(base_url=url, verify=_own_tls(flags), timeout=_TIMEOUT, trust_env=False) as api:
-        await api.call("GET", "/ready", {}, {200})  # the server accepts requests before it has loaded its storage
-        bearer = await api.token(state.api_key, state.bearer)
-        acme_bearer = await api.token(state.api_key, state.acme_bearer, domains=["example.test", "*.example.test"])
+    async with DevApiClient(
+        base_url=url, verify=_build_self_trusting_tls_context(flags), timeout=_REQUEST_TIMEOUT_SECONDS, trust_env=False
+    ) as api:
+        await api.request_when_ready(
+            "GET", "/ready", {}, {200}
+        )  # the server accepts requests before it has loaded its storage
+        bearer = await api.reuse_or_create_token(state.api_key, state.bearer)
+        acme_bearer = await api.reuse_or_create_token(
+            state.api_key, state.acme_bearer, domains=["example.test", "*.example.test"]
+        )
         state = attrs.evolve(state, bearer=bearer, acme_bearer=acme_bearer, api_port=urlsplit(url).port or 0)
-        folder.save(state)
-        say(banner(url, state, openbao, await api.acme_key(acme_bearer), folder))
+        folder.save_state(state)
+        print_and_flush(
+            format_welcome_banner(url, state, openbao, await api.fetch_eab_credentials(acme_bearer), folder)
+        )
         domain = flags.dev_first_certificate
         if domain:
-            say(f"First certificate (-dev.first-certificate={domain}):")
+            print_and_flush(f"First certificate (-dev.first-certificate={domain}):")
             try:
                 with (
-                    Trail(domain, sys.stdout) as progress_printer,
-                    running.services.progress.watched_by(progress_printer.see),
+                    IssuanceProgressPrinter(domain, sys.stdout) as progress_printer,
+                    running.services.progress.watch_steps(progress_printer.report_step),
                 ):
-                    response = await api.certificate(domain, bearer)
-            except DevFailed as error:
-                say(f"The first certificate was not issued: {error}")
+                    response = await api.request_or_get_certificate(domain, bearer)
+            except DevModeFailed as error:
+                print_and_flush(f"The first certificate was not issued: {error}")
             else:
-                say(describe(response["cert"]))
-        say("Press Ctrl-C to stop the server.")
+                print_and_flush(format_certificate_summary(response["cert"]))
+        print_and_flush("Press Ctrl-C to stop the server.")
 
 
-def config_of(folder: Folder, state: DevState, openbao: OpenBao) -> dict[str, Any]:
+def build_dev_config(folder: DevDataFolder, state: PersistedDevState, openbao: RunningOpenBao) -> dict[str, Any]:
     """Return the content of `config.yml`."""
     return {
         "common": {
@@ -164,11 +194,11 @@ def config_of(folder: Folder, state: DevState, openbao: OpenBao) -> dict[str, An
         },
         "acme_server": {
             "url": f"https://localhost:{state.acme_port}",  # some clients want a name, not an address
-            "listen_address": f"{HOST}:{state.acme_port}",
+            "listen_address": f"{LOOPBACK_HOST}:{state.acme_port}",
         },
         "issuer": {
-            ISSUER: {"ca_dir_url": openbao.ca_directory, "dns_challenge": "rfc2136"},
-            **_added_issuers(folder),
+            DEV_ISSUER: {"ca_dir_url": openbao.acme_directory_url, "dns_challenge": "rfc2136"},
+            **_read_user_added_issuers(folder),
         },
         "storage": {
             "vault": {
@@ -184,11 +214,11 @@ def config_of(folder: Folder, state: DevState, openbao: OpenBao) -> dict[str, An
     }
 
 
-def _added_issuers(folder: Folder) -> dict[str, Any]:
+def _read_user_added_issuers(folder: DevDataFolder) -> dict[str, Any]:
     """Return the issuers that the user added to config.yml to try other CAs. An invalid file is moved aside."""
     try:
         issuers = dict(yaml.safe_load(folder.server_config.read_text())["issuer"])
-        return {name: settings for name, settings in issuers.items() if name != ISSUER}
+        return {name: settings for name, settings in issuers.items() if name != DEV_ISSUER}
     except FileNotFoundError:
         return {}
     except (yaml.YAMLError, TypeError, KeyError, ValueError):
@@ -202,7 +232,9 @@ def _added_issuers(folder: Folder) -> dict[str, Any]:
         return {}
 
 
-def environ_of(process: Mapping[str, str], state: DevState, nameserver: tuple[str, int]) -> dict[str, str]:
+def build_dev_environment(
+    process_environ: Mapping[str, str], state: PersistedDevState, nameserver: tuple[str, int]
+) -> dict[str, str]:
     """Return the process environment, changed so that the development DNS server is the only name server."""
     address = f"{nameserver[0]}:{nameserver[1]}"
     dns_variables = {
@@ -213,29 +245,37 @@ def environ_of(process: Mapping[str, str], state: DevState, nameserver: tuple[st
         "ACME_MANAGER_DNS_RESOLVERS": address,
         "ACME_MANAGER_DNS_AUTHORITATIVE_PORT": str(nameserver[1]),
     }
-    return {name: value for name, value in process.items() if not name.startswith(_FOREIGN)} | dns_variables
+    return {
+        name: value for name, value in process_environ.items() if not name.startswith(_IGNORED_VARIABLE_PREFIXES)
+    } | dns_variables
 
 
-_SAMPLE = "www.example.test"
-_OWNER = "dev"
-_TIMEOUT = 60.0  # includes issuance
-_READY = 60.0  # for the server to become ready, and then the leader
-_AGAIN = 0.05
+_SAMPLE_DOMAIN = "www.example.test"
+_TOKEN_USERNAME = "dev"  # noqa: S105 not a secret
+_REQUEST_TIMEOUT_SECONDS = 60.0  # includes issuance
+_READY_TIMEOUT_SECONDS = 60.0  # for the server to become ready, and then the leader
+_RETRY_DELAY_SECONDS = 0.05
 
 
-def say(text: str) -> None:
+def print_and_flush(text: str) -> None:
     """Print a text immediately, even if standard output is a pipe."""
     print(text, flush=True)
 
 
-def banner(url: str, state: DevState, openbao: OpenBao, acme: Mapping[str, str], folder: Folder) -> str:
+def format_welcome_banner(
+    url: str,
+    state: PersistedDevState,
+    openbao: RunningOpenBao,
+    eab_credentials: Mapping[str, str],
+    folder: DevDataFolder,
+) -> str:
     """Return the text to print once the server is ready; its curl commands work as printed.
 
     `eab_credentials` belong to a token for example.test, and include the URL of the ACME directory.
     """
     retention_note = "kept for the next run" if folder.kept else "deleted at the end; use -dev.data=DIR to keep it"
     auth_option = f"-H 'Authorization: Bearer {state.bearer}'"
-    body = json.dumps({"domain": _SAMPLE, "issuer": ISSUER})
+    body = json.dumps({"domain": _SAMPLE_DOMAIN, "issuer": DEV_ISSUER})
     certbot_dir = folder.path / "certbot"
     curl = "curl -sSk" if url.startswith("https:") else "curl -sS"  # the certificate may be self-signed
     certbot_dir_options = " ".join(
@@ -250,50 +290,50 @@ ACME Manager is running in development mode, with OpenBao as storage and CA. For
   Metrics        {url}/metrics
   API token      {state.bearer}
   Admin API key  {state.api_key}
-  CA directory   {openbao.ca_directory}
-  ACME server    {acme["directory"]}
+  CA directory   {openbao.acme_directory_url}
+  ACME server    {eab_credentials["directory"]}
   CA root        {folder.root_certificate}
   Data           {folder.path} ({retention_note})
 
 Issue a certificate, then read it (any name works; the private key is in the response):
 
   {curl} {url}/api/v1/certificate {auth_option} -H 'Content-Type: application/json' -d '{body}'
-  {curl} {url}/api/v1/certificate/{ISSUER}/{_SAMPLE} {auth_option}
+  {curl} {url}/api/v1/certificate/{DEV_ISSUER}/{_SAMPLE_DOMAIN} {auth_option}
 
 Or use any ACME client, such as certbot (for names under example.test; no challenge is required):
 
   REQUESTS_CA_BUNDLE={shlex.quote(str(folder.root_certificate))} certbot certonly -n --agree-tos -m a@example.test \\
-    --standalone --server {acme["directory"]} --eab-kid {acme["kid"]} \\
-    --eab-hmac-key {acme["hmac_key"]} {certbot_dir_options} -d {_SAMPLE}
+    --standalone --server {eab_credentials["directory"]} --eab-kid {eab_credentials["kid"]} \\
+    --eab-hmac-key {eab_credentials["hmac_key"]} {certbot_dir_options} -d {_SAMPLE_DOMAIN}
 """
 
 
-def describe(chain: str) -> str:
+def format_certificate_summary(chain_pem: str) -> str:
     """Return names, issuer and expiry of the first certificate in a PEM text."""
-    leaf = describe_chain(chain)[0]
+    leaf = describe_chain(chain_pem)[0]
     issuer = leaf.issuer.removeprefix("CN=")
     expiry = f"{leaf.not_after:%Y-%m-%d %H:%M} UTC"
     return f"  names    {', '.join(leaf.names)}\n  issuer   {issuer}\n  expires  {expiry}\n"
 
 
-class Trail:
+class IssuanceProgressPrinter:
     """Prints the steps of an issuance: as one growing line on a terminal, otherwise as one line per step."""
 
     def __init__(self, domain: str, out: TextIO) -> None:
         self._domain = domain
         self._out = out
-        self._grows = out.isatty()
-        self._began = time.monotonic()
-        self._steps: list[Step] = []
+        self._is_terminal = out.isatty()
+        self._started_at = time.monotonic()
+        self._steps: list[IssuanceStep] = []
 
-    def see(self, id: CertificateId, step: Step) -> None:
+    def report_step(self, certificate_id: CertificateId, step: IssuanceStep) -> None:
         """Show a step, unless it belongs to another certificate."""
-        if id.domain == self._domain:
+        if certificate_id.domain == self._domain:
             self._steps.append(step)
-            self._show(f"{time.monotonic() - self._began:.2f} s")
+            self._print_progress(f"{time.monotonic() - self._started_at:.2f} s")
 
-    def _show(self, elapsed: str) -> None:
-        if self._grows:
+    def _print_progress(self, elapsed: str) -> None:
+        if self._is_terminal:
             line = f"{self._domain}: {' > '.join(self._steps)}, {elapsed}"
             max_width = shutil.get_terminal_size().columns - 1  # a line that wraps can't be rewritten
             self._out.write("\r\x1b[K" + (line if len(line) <= max_width else "…" + line[1 - max_width :]))
@@ -306,140 +346,158 @@ class Trail:
 
     def __exit__(self, *_: object) -> None:
         """End the growing line."""
-        if self._grows and self._steps:
+        if self._is_terminal and self._steps:
             self._out.write("\n")
 
 
-class ApiClient(httpx.AsyncClient):
+class DevApiClient(httpx.AsyncClient):
     """API client for the development server. Each call raises DevModeFailed for an unexpected response."""
 
-    async def token(self, api_key: str, bearer: str, **limits: list[str]) -> str:
+    async def reuse_or_create_token(self, api_key: str, bearer: str, **limits: list[str]) -> str:
         """Return the last run's bearer value if it is still valid, otherwise that of a new token."""
-        if bearer and (await self.call("GET", "/api/v1/token/self", _bearer(bearer), {200, 401})).status_code == 200:
+        if (
+            bearer
+            and (
+                await self.request_when_ready(
+                    "GET", "/api/v1/token/self", _build_bearer_auth_header(bearer), {200, 401}
+                )
+            ).status_code
+            == 200
+        ):
             return bearer
-        body = {"username": _OWNER, "scope": ["create", "read", "update", "delete"], **limits}
-        response = await self.call("POST", "/api/v1/token", {"X-API-Key": api_key}, {200, 201}, body)
+        body = {"username": _TOKEN_USERNAME, "scope": ["create", "read", "update", "delete"], **limits}
+        response = await self.request_when_ready("POST", "/api/v1/token", {"X-API-Key": api_key}, {200, 201}, body)
         return str(response.json()["token"])
 
-    async def acme_key(self, bearer: str) -> dict[str, str]:
+    async def fetch_eab_credentials(self, bearer: str) -> dict[str, str]:
         """Return a token's EAB credentials."""
-        response = await self.call("POST", "/api/v1/token/self/acme-key", _bearer(bearer), {200})
+        response = await self.request_when_ready(
+            "POST", "/api/v1/token/self/acme-key", _build_bearer_auth_header(bearer), {200}
+        )
         credentials: dict[str, str] = response.json()
         return credentials
 
-    async def certificate(self, domain: str, bearer: str) -> dict[str, Any]:
+    async def request_or_get_certificate(self, domain: str, bearer: str) -> dict[str, Any]:
         """Request a certificate, or return the existing one."""
-        body = {"domain": domain, "issuer": ISSUER}
-        response = await self.call("POST", "/api/v1/certificate", _bearer(bearer), {200, 201, 409}, body)
+        body = {"domain": domain, "issuer": DEV_ISSUER}
+        response = await self.request_when_ready(
+            "POST", "/api/v1/certificate", _build_bearer_auth_header(bearer), {200, 201, 409}, body
+        )
         if response.status_code == 409:
-            response = await self.call("GET", f"/api/v1/certificate/{ISSUER}/{domain}", _bearer(bearer), {200})
+            response = await self.request_when_ready(
+                "GET", f"/api/v1/certificate/{DEV_ISSUER}/{domain}", _build_bearer_auth_header(bearer), {200}
+            )
         certificate: dict[str, Any] = response.json()
         return certificate
 
-    async def call(
-        self, method: str, path: str, headers: Mapping[str, str], expected: set[int], body: Any = None
+    async def request_when_ready(
+        self, method: str, path: str, headers: Mapping[str, str], expected_statuses: set[int], body: Any = None
     ) -> httpx.Response:
         """Send a request and return the response, retrying while the server is not ready (HTTP 503)."""
-        deadline = trio.current_time() + _READY
+        deadline = trio.current_time() + _READY_TIMEOUT_SECONDS
         try:
             while True:
                 response = await self.request(method, path, headers=headers, json=body)
                 if response.status_code != 503 or trio.current_time() >= deadline:
                     break
-                await trio.sleep(_AGAIN)
+                await trio.sleep(_RETRY_DELAY_SECONDS)
         except httpx.HTTPError as error:
-            raise DevFailed(f"{method} {path}: {type(error).__name__} {error}".rstrip()) from error
-        if response.status_code not in expected:
-            raise DevFailed(f"{method} {path} returned {response.status_code}: {response.text[:500].strip()}")
+            raise DevModeFailed(f"{method} {path}: {type(error).__name__} {error}".rstrip()) from error
+        if response.status_code not in expected_statuses:
+            raise DevModeFailed(f"{method} {path} returned {response.status_code}: {response.text[:500].strip()}")
         return response
 
 
-def _bearer(bearer: str) -> dict[str, str]:
+def _build_bearer_auth_header(bearer: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {bearer}"}
 
 
-_ATTEMPTS = 3
-_STORAGE_PATIENCE = 30.0  # 0.7 s is normal on an idle machine
-_PORT_TAKEN = "address already in use"
-CA = "pki"
-ISSUER = "dev"  # the development CA's name in the configuration
+_MAX_START_ATTEMPTS = 3
+_STORAGE_START_TIMEOUT_SECONDS = 30.0  # 0.7 s is normal on an idle machine
+_PORT_IN_USE_ERROR = "address already in use"
+PKI_MOUNT = "pki"
+DEV_ISSUER = "dev"  # the development CA's name in the configuration
 
 _CA_POLICY = f"""
-path "{CA}/config/cluster" {{ capabilities = ["update"] }}
-path "{CA}/config/acme" {{ capabilities = ["update"] }}
+path "{PKI_MOUNT}/config/cluster" {{ capabilities = ["update"] }}
+path "{PKI_MOUNT}/config/acme" {{ capabilities = ["update"] }}
 """
 
 
-class OpenBao(msgspec.Struct, frozen=True):
+class RunningOpenBao(msgspec.Struct, frozen=True):
     """The address of the running OpenBao, which is both storage and CA."""
 
     url: str
     port: int
 
     @property
-    def ca_directory(self) -> str:
+    def acme_directory_url(self) -> str:
         """The URL of the ACME directory (RFC 8555 section 7.1.1)."""
-        return f"{self.url}/v1/{CA}/acme/directory"
+        return f"{self.url}/v1/{PKI_MOUNT}/acme/directory"
 
 
 @asynccontextmanager
-async def open_openbao(folder: Folder, state: DevState, resolver: tuple[str, int]) -> AsyncIterator[OpenBao]:
+async def run_dev_openbao(
+    folder: DevDataFolder, state: PersistedDevState, resolver: tuple[str, int]
+) -> AsyncIterator[RunningOpenBao]:
     """Run a ready OpenBao for the duration of the block. Its CA queries `resolver` for TXT records.
 
     Raises EmbeddedStorageFailed and DevModeFailed if OpenBao does not start.
     """
     async with open_storage_folder(folder.storage) as storage, AsyncExitStack() as stack:
-        _take_over(folder, storage)
-        port = await _start(stack, storage, folder, state)
-        operator = VaultConfig.embedded(storage.socket, state.operator_role_id, state.operator_secret_id)
+        _migrate_legacy_openbao_data(folder, storage)
+        port = await _start_openbao_on_free_port(stack, storage, folder, state)
+        operator = VaultConfig.for_embedded_storage(storage.socket, state.operator_role_id, state.operator_secret_id)
         try:
-            async with Keeper(operator) as admin_client:
-                for path, value in ca_settings(port, resolver):
-                    await admin_client.call("POST", path, value)
-                root = (await admin_client.call("GET", f"{CA}/cert/ca"))["data"]["certificate"]
-        except (NoResponse, ErrorResponse) as error:
-            raise DevFailed(f"the development CA could not be set up: {error}") from error
-        replace_text(folder.root_certificate, f"{root}\n")  # the newline lets users append other certificates
-        yield OpenBao(f"http://{HOST}:{port}", port)
+            async with BaoAdminClient(operator) as admin_client:
+                for path, value in build_ca_config_requests(port, resolver):
+                    await admin_client.send_request("POST", path, value)
+                root = (await admin_client.send_request("GET", f"{PKI_MOUNT}/cert/ca"))["data"]["certificate"]
+        except (VaultNoResponseError, VaultResponseError) as error:
+            raise DevModeFailed(f"the development CA could not be set up: {error}") from error
+        write_text_atomically(folder.root_certificate, f"{root}\n")  # the newline lets users append other certificates
+        yield RunningOpenBao(f"http://{LOOPBACK_HOST}:{port}", port)
 
 
-async def _start(stack: AsyncExitStack, storage: StorageFolder, folder: Folder, state: DevState) -> int:
+async def _start_openbao_on_free_port(
+    stack: AsyncExitStack, storage: StorageFolder, folder: DevDataFolder, state: PersistedDevState
+) -> int:
     """Start OpenBao and return its port. Try the last run's port first, then others, as a free port may get taken."""
     if not folder.unseal_key.exists():
-        with replacement(folder.unseal_key) as file:
+        with open_for_atomic_replace(folder.unseal_key) as file:
             file.write(secrets.token_bytes(32))
     keys = StorageKeys(
         seal=folder.unseal_key.read_bytes(),
         seal_id="dev",
-        manager=AppRole(state.role_id, state.secret_id),
-        keeper=AppRole(state.operator_role_id, state.operator_secret_id),
+        server_role=AppRole(state.role_id, state.secret_id),
+        admin_role=AppRole(state.operator_role_id, state.operator_secret_id),
     )
     metrics = EmbeddedMetrics(CollectorRegistry())
-    for attempt in range(_ATTEMPTS):
-        port = free_port(state.openbao_port if attempt == 0 else 0)
-        node = StorageNode(folder=storage, keys=keys, place=None, additions=_additions(port))
+    for attempt in range(_MAX_START_ATTEMPTS):
+        port = find_free_tcp_port(state.openbao_port if attempt == 0 else 0)
+        node = StorageNode(folder=storage, keys=keys, address=None, dev_options=_build_dev_ca_additions(port))
         try:
-            supervisor = await stack.enter_async_context(open_embedded(node, metrics))
+            supervisor = await stack.enter_async_context(open_embedded_storage(node, metrics))
         except EmbeddedStorageFailed as error:
-            if _PORT_TAKEN not in str(error) or attempt == _ATTEMPTS - 1:
+            if _PORT_IN_USE_ERROR not in str(error) or attempt == _MAX_START_ATTEMPTS - 1:
                 raise
         else:
-            with trio.move_on_after(_STORAGE_PATIENCE):
+            with trio.move_on_after(_STORAGE_START_TIMEOUT_SECONDS):
                 await supervisor.usable.wait()
                 return port
             break
-    raise DevFailed(f"OpenBao is not ready after {_STORAGE_PATIENCE:g} s; its log is {storage.log}")
+    raise DevModeFailed(f"OpenBao is not ready after {_STORAGE_START_TIMEOUT_SECONDS:g} s; its log is {storage.log}")
 
 
-def _take_over(folder: Folder, storage: StorageFolder) -> None:
+def _migrate_legacy_openbao_data(folder: DevDataFolder, storage: StorageFolder) -> None:
     """Copy OpenBao's database from the location that earlier releases used. The original is not changed."""
-    if folder.former_data.exists() and storage.completed is None:
-        storage.start_anew()
-        shutil.copytree(folder.former_data, storage.data, dirs_exist_ok=True)
-        storage.complete(DataMarker(node_id="dev"))
+    if folder.legacy_data.exists() and storage.data_marker is None:
+        storage.reset_data()
+        shutil.copytree(folder.legacy_data, storage.data, dirs_exist_ok=True)
+        storage.write_data_marker(DataMarker(node_id="dev"))
 
 
-def _additions(port: int) -> Additions:
+def _build_dev_ca_additions(port: int) -> DevModeOptions:
     """Return the OpenBao settings that create the development CA and its listener."""
     mount = {
         "max_lease_ttl": "87600h",
@@ -448,20 +506,20 @@ def _additions(port: int) -> Additions:
     }
     root = {"common_name": "ACME Manager development root", "key_type": "ec", "key_bits": 256, "ttl": "87600h"}
     role = {"allow_any_name": True, "key_type": "any", "max_ttl": "720h", "no_store": False}
-    return Additions(
-        listeners=[{"tcp": {"address": f"{HOST}:{port}", "tls_disable": True}}],
+    return DevModeOptions(
+        listeners=[{"tcp": {"address": f"{LOOPBACK_HOST}:{port}", "tls_disable": True}}],
         requests=[
-            update(f"sys/mounts/{CA}", {"type": "pki", "config": mount}),
-            update(f"{CA}/root/generate/internal", root),
-            update(f"{CA}/roles/acme", role),
+            make_initialize_request(f"sys/mounts/{PKI_MOUNT}", {"type": "pki", "config": mount}),
+            make_initialize_request(f"{PKI_MOUNT}/root/generate/internal", root),
+            make_initialize_request(f"{PKI_MOUNT}/roles/acme", role),
         ],
-        keeper_policy=_CA_POLICY,
+        admin_policy=_CA_POLICY,
     )
 
 
-def ca_settings(port: int, resolver: tuple[str, int]) -> list[tuple[str, Mapping[str, Any]]]:
+def build_ca_config_requests(port: int, resolver: tuple[str, int]) -> list[tuple[str, Mapping[str, Any]]]:
     """Return the ordered API paths and values that set the CA's current URL and its DNS resolver."""
-    pki_url = f"http://{HOST}:{port}/v1/{CA}"
+    pki_url = f"http://{LOOPBACK_HOST}:{port}/v1/{PKI_MOUNT}"
     host, dns_port = resolver
     acme = {
         "enabled": True,
@@ -469,4 +527,4 @@ def ca_settings(port: int, resolver: tuple[str, int]) -> list[tuple[str, Mapping
         "default_directory_policy": "role:acme",
         "allowed_roles": ["acme"],
     }
-    return [(f"{CA}/config/cluster", {"path": pki_url, "aia_path": pki_url}), (f"{CA}/config/acme", acme)]
+    return [(f"{PKI_MOUNT}/config/cluster", {"path": pki_url, "aia_path": pki_url}), (f"{PKI_MOUNT}/config/acme", acme)]

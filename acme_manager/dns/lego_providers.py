@@ -14,29 +14,29 @@ from pathlib import Path
 
 import msgspec
 
-from acme_manager.dns.propagation import Timing
-from acme_manager.dns.providers import COMMON, ProviderVariables, which_instead
-from acme_manager.errors import Complaint
+from acme_manager.dns.propagation import PropagationTiming
+from acme_manager.dns.providers import TIMING_VARIABLE_SUFFIXES, ProviderVariableReader, suggest_variable_name
+from acme_manager.errors import ValidationError
 
-_ALIKE = 0.9  # the minimum for a variable name to count as a misspelling
-_NOT_OURS = ("DO_NOT_TRACK",)  # variables of other programs that look like a provider's
+_MISSPELLING_SIMILARITY = 0.9  # the minimum for a variable name to count as a misspelling
+_UNRELATED_VARIABLES = ("DO_NOT_TRACK",)  # variables of other programs that look like a provider's
 
 
-class LegoProvider(msgspec.Struct, frozen=True, kw_only=True):
+class LegoProviderSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The table entry of one lego provider. Each of the `variables` starts with the first prefix, or has no prefix."""
 
     name: str
     title: str  # for display
-    also: tuple[str, ...]
+    aliases: tuple[str, ...]
     prefixes: tuple[str, ...]  # without the final `_`; a variable may have any of them
     variables: tuple[str, ...]
-    timing: Timing  # lego's own defaults
-    in_memory: bool  # only the process that wrote a record can remove it
-    sweeps: bool  # a removal deletes all TXT records of the name
-    keeps: int  # 0: unlimited or unknown
-    clouds: tuple[str, ...] = ()  # of variables that other programs for the same cloud also read
+    timing: PropagationTiming  # lego's own defaults
+    needs_session: bool  # only the process that wrote a record can remove it
+    removes_all_values: bool  # a removal deletes all TXT records of the name
+    max_values_per_name: int  # 0: unlimited or unknown
+    cloud_prefixes: tuple[str, ...] = ()  # of variables that other programs for the same cloud also read
 
-    def spellings(self, variable: str) -> tuple[str, ...]:
+    def get_variable_spellings(self, variable: str) -> tuple[str, ...]:
         """Return a variable with each of the prefixes, in their order."""
         main_prefix = f"{self.prefixes[0]}_"
         if not variable.startswith(main_prefix):
@@ -44,51 +44,55 @@ class LegoProvider(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(f"{prefix}_{variable.removeprefix(main_prefix)}" for prefix in self.prefixes)
 
     @property
-    def known(self) -> frozenset[str]:
+    def all_variable_names(self) -> frozenset[str]:
         """Every spelling of every variable, including the common ones, without the `_FILE` forms."""
-        common = (f"{self.prefixes[0]}{suffix}" for suffix in COMMON)
-        return frozenset(name for variable in (*self.variables, *common) for name in self.spellings(variable))
+        common = (f"{self.prefixes[0]}{suffix}" for suffix in TIMING_VARIABLE_SUFFIXES)
+        return frozenset(
+            name for variable in (*self.variables, *common) for name in self.get_variable_spellings(variable)
+        )
 
     @property
-    def accepted(self) -> tuple[str, ...]:
+    def accepted_variables(self) -> tuple[str, ...]:
         """All variable names, sorted."""
-        return tuple(sorted(self.known))
+        return tuple(sorted(self.all_variable_names))
 
-    def owns(self, variable: str) -> bool:
+    def is_variable_meant_for_provider(self, variable: str) -> bool:
         """Return whether a variable is meant for this provider.
 
         The longest prefix decides: `YANDEX_CLOUD_X` is not for `yandex`.
         """
         longest_prefix = max(
-            (prefix for prefix in _prefixes() if variable.startswith(f"{prefix}_")), key=len, default=""
+            (prefix for prefix in _get_all_variable_prefixes() if variable.startswith(f"{prefix}_")),
+            key=len,
+            default="",
         )
-        return longest_prefix in self.prefixes and variable not in _NOT_OURS
+        return longest_prefix in self.prefixes and variable not in _UNRELATED_VARIABLES
 
-    def reads(self, variable: str) -> bool:
+    def reads_variable(self, variable: str) -> bool:
         """Return whether the provider reads a variable, or the file that it specifies."""
-        return self.knows(variable) or variable.startswith(self.clouds)
+        return self.is_listed_variable(variable) or variable.startswith(self.cloud_prefixes)
 
-    def knows(self, variable: str) -> bool:
+    def is_listed_variable(self, variable: str) -> bool:
         """Return whether a variable, with or without the suffix `_FILE`, is in the provider's table entry."""
-        return not {variable, variable.removesuffix("_FILE")}.isdisjoint(self.known)
+        return not {variable, variable.removesuffix("_FILE")}.isdisjoint(self.all_variable_names)
 
 
 @cache
-def lego_providers() -> Mapping[str, LegoProvider]:
+def load_lego_providers() -> Mapping[str, LegoProviderSpec]:
     """Return all providers, by each of their names."""
     text = (files("acme_manager.dns") / "data" / "lego_providers.txt").read_text(encoding="utf-8")
-    entries = list(_entries(text.splitlines()))
+    entries = list(_iter_table_entries(text.splitlines()))
     clouds = {head: variables for head, variables in entries if " " not in head}
-    providers = (_provider(head, variables, clouds) for head, variables in entries if head not in clouds)
-    return {name: provider for provider in providers for name in (provider.name, *provider.also)}
+    providers = (_parse_provider_entry(head, variables, clouds) for head, variables in entries if head not in clouds)
+    return {name: provider for provider in providers for name in (provider.name, *provider.aliases)}
 
 
 @cache
-def _prefixes() -> frozenset[str]:
-    return frozenset(prefix for provider in lego_providers().values() for prefix in provider.prefixes)
+def _get_all_variable_prefixes() -> frozenset[str]:
+    return frozenset(prefix for provider in load_lego_providers().values() for prefix in provider.prefixes)
 
 
-def _entries(lines: Iterable[str]) -> Iterator[tuple[str, list[str]]]:
+def _iter_table_entries(lines: Iterable[str]) -> Iterator[tuple[str, list[str]]]:
     """Yield the first line of each entry, and the words of its continuation lines."""
     entry: list[str] = []
     for line in (*lines, "end"):
@@ -101,81 +105,85 @@ def _entries(lines: Iterable[str]) -> Iterator[tuple[str, list[str]]]:
         entry.append(line)
 
 
-def _provider(head: str, variables: list[str], clouds: Mapping[str, list[str]]) -> LegoProvider:
-    fields, _, title = head.partition(" = ")
+def _parse_provider_entry(
+    header_line: str, variables: list[str], cloud_variables: Mapping[str, list[str]]
+) -> LegoProviderSpec:
+    fields, _, title = header_line.partition(" = ")
     names, prefixes, timing, *flags = fields.split()
     timeout, interval = timing.split("/")
     name, *aliases = names.split(",")
-    return LegoProvider(
+    return LegoProviderSpec(
         name=name,
         title=title,
-        also=tuple(aliases),
+        aliases=tuple(aliases),
         prefixes=tuple(prefixes.split(",")),
-        variables=tuple(name for variable in variables for name in clouds.get(variable, [variable])),
-        timing=Timing(timeout=float(timeout), interval=float(interval)),
-        in_memory="in-memory" in flags,
-        sweeps=not {"sweeps", "one"}.isdisjoint(flags),
-        keeps=1 if "one" in flags else 0,
-        clouds=tuple(variable.removesuffix("*") for variable in variables if variable in clouds),
+        variables=tuple(name for variable in variables for name in cloud_variables.get(variable, [variable])),
+        timing=PropagationTiming(timeout=float(timeout), interval=float(interval)),
+        needs_session="in-memory" in flags,
+        removes_all_values=not {"sweeps", "one"}.isdisjoint(flags),
+        max_values_per_name=1 if "one" in flags else 0,
+        cloud_prefixes=tuple(variable.removesuffix("*") for variable in variables if variable in cloud_variables),
     )
 
 
-def own_variables(provider: LegoProvider, environ: Mapping[str, str]) -> dict[str, str]:
+def collect_provider_variables(provider: LegoProviderSpec, environ: Mapping[str, str]) -> dict[str, str]:
     """Return the variables for a provider's process. Paths become absolute, because it runs in its own folder.
 
     `_FILE` variables are read here, because cloud libraries don't support them. Raises ConfigInvalid for each unknown
     variable that is meant for the provider, and for each file that can't be read.
     """
-    settings = ProviderVariables(environ, "")
+    settings = ProviderVariableReader(environ, "")
     variables: dict[str, str] = {}
     for name, value in sorted(environ.items()):
         base_name = name.removesuffix("_FILE")
         if not value:
             continue
-        if not provider.reads(name):
-            if provider.owns(name):
-                suggestion = which_instead(name, provider.known, provider.name)
+        if not provider.reads_variable(name):
+            if provider.is_variable_meant_for_provider(name):
+                suggestion = suggest_variable_name(name, provider.all_variable_names, provider.name)
                 message = f"is not a variable of DNS provider '{provider.name}'{suggestion}"
-                settings.complaints.append(Complaint(name, message))
-        elif name in provider.known or base_name not in provider.known:
-            variables[name] = _absolute(name, value)
+                settings.errors.append(ValidationError(name, message))
+        elif name in provider.all_variable_names or base_name not in provider.all_variable_names:
+            variables[name] = _make_path_variable_absolute(name, value)
         elif not environ.get(base_name):
-            variables[base_name] = settings.file(name, value)
-    settings.check(f"DNS provider {provider.name}")
+            variables[base_name] = settings.read_file_variable(name, value)
+    settings.raise_if_invalid(f"DNS provider {provider.name}")
     return variables
 
 
-def misspelt(name: str, environ: Mapping[str, str]) -> list[Complaint]:
+def find_misspelled_cloud_variables(provider_name: str, environ: Mapping[str, str]) -> list[ValidationError]:
     """Return warnings about variables that resemble those of a provider's cloud.
 
     These are not errors, because other programs may read the variables.
     """
-    provider = lego_providers().get(name)
-    if provider is None or not provider.clouds:
+    provider = load_lego_providers().get(provider_name)
+    if provider is None or not provider.cloud_prefixes:
         return []
     unknown = [
         variable
         for variable, value in sorted(environ.items())
-        if value and variable.startswith(provider.clouds) and not provider.knows(variable)
-        if variable.rpartition("_")[0] not in provider.known  # `AWS_ENDPOINT_URL_SQS` is for another service
+        if value and variable.startswith(provider.cloud_prefixes) and not provider.is_listed_variable(variable)
+        if variable.rpartition("_")[0]
+        not in provider.all_variable_names  # `AWS_ENDPOINT_URL_SQS` is for another service
     ]
     close_matches = {
-        variable: difflib.get_close_matches(variable, provider.known, n=1, cutoff=_ALIKE) for variable in unknown
+        variable: difflib.get_close_matches(variable, provider.all_variable_names, n=1, cutoff=_MISSPELLING_SIMILARITY)
+        for variable in unknown
     }
     return [
-        Complaint(variable, f"is not a variable of DNS provider '{name}'; did you mean {matches[0]}?")
+        ValidationError(variable, f"is not a variable of DNS provider '{provider_name}'; did you mean {matches[0]}?")
         for variable, matches in close_matches.items()
         if matches
     ]
 
 
-def own_timing(provider: LegoProvider, environ: Mapping[str, str]) -> Timing:
+def read_propagation_timing(provider: LegoProviderSpec, environ: Mapping[str, str]) -> PropagationTiming:
     """Return how long to wait for the provider's servers. Raises ConfigInvalid for an invalid number of seconds."""
-    settings = ProviderVariables(environ, *(f"{prefix}_" for prefix in provider.prefixes))
-    timing = settings.timing(provider.timing)
-    settings.check(f"DNS provider {provider.name}")
+    settings = ProviderVariableReader(environ, *(f"{prefix}_" for prefix in provider.prefixes))
+    timing = settings.read_propagation_timing(provider.timing)
+    settings.raise_if_invalid(f"DNS provider {provider.name}")
     return timing
 
 
-def _absolute(name: str, value: str) -> str:
+def _make_path_variable_absolute(name: str, value: str) -> str:
     return str(Path(value).absolute()) if name.endswith(("_FILE", "_PATH")) and not value.startswith("~") else value

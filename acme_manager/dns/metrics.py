@@ -9,9 +9,9 @@ from functools import partial
 import trio
 from prometheus_client import CollectorRegistry, Counter, Histogram
 
-from acme_manager.observability.metrics import from_zero
+from acme_manager.observability.metrics import initialize_counter_labels
 
-_SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300)
+_DURATION_BUCKETS_SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300)
 
 
 class DnsMetrics:
@@ -22,7 +22,7 @@ class DnsMetrics:
 
     def __init__(self, registry: CollectorRegistry) -> None:
         counter = partial(Counter, registry=registry)
-        histogram = partial(Histogram, registry=registry, buckets=_SECONDS)
+        histogram = partial(Histogram, registry=registry, buckets=_DURATION_BUCKETS_SECONDS)
         help_text = "TXT records written and removed for dns-01 challenges."
         self.changes = counter("acme_manager_dns_record_changes_total", help_text, ["provider", "action", "outcome"])
         help_text = "Time a DNS provider took to write or remove one record."
@@ -37,14 +37,14 @@ class DnsMetrics:
         help_text = "Leftover TXT records that were removed by a later cleanup."
         self.removed_later = counter("acme_manager_dns_records_removed_later_total", help_text, ["provider"])
 
-    def begin(self, provider: str) -> None:
+    def initialize_provider_counters(self, provider: str) -> None:
         """Start the counters of a provider at 0."""
-        from_zero(self.changes, [provider], ("put", "remove"), ("ok", "failed"))
+        initialize_counter_labels(self.changes, [provider], ("put", "remove"), ("ok", "failed"))
         for counter in (self.left_behind, self.removed_later):
-            from_zero(counter, [provider])
+            initialize_counter_labels(counter, [provider])
 
     @contextmanager
-    def change(self, provider: str, action: str) -> Iterator[None]:
+    def measure_record_change(self, provider: str, action: str) -> Iterator[None]:
         """Count and time a change to one record."""
         start_time = trio.current_time()
         outcome = "failed"

@@ -13,92 +13,94 @@ from datetime import datetime
 import msgspec
 from dns.rdatatype import TXT
 
-from acme_manager.dns.challenge import PERSIST_TYPE
-from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.responses import txt_values
+from acme_manager.dns.challenge import DNS_PERSIST_01_TYPE
+from acme_manager.dns.lookup import DnsLookup
+from acme_manager.dns.responses import decode_txt_values
 from acme_manager.domain.names import Identifier, IdentifierType
-from acme_manager.domain.request import listed
+from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.errors import DnsFailed
-from acme_manager.ports.challenges import Challenge, Trace
+from acme_manager.ports.challenges import Challenge, ChallengeRecord
 from acme_manager.ports.clock import Clock
-from acme_manager.util.concurrency import together
+from acme_manager.util.concurrency import map_concurrently
 
-_LABEL = "_validation-persist"
-_AT_ONCE = 16
-_TAGS = ("accounturi", "policy", "persistuntil")  # other tags are ignored, even if repeated
-_SPACE = " \t"
-_VALUE = re.compile("[!-:<-~]*")
-_SECONDS = re.compile("[+-]?0*[0-9]{1,18}")
+_RECORD_LABEL = "_validation-persist"
+_MAX_CONCURRENT_LOOKUPS = 16
+_KNOWN_TAGS = ("accounturi", "policy", "persistuntil")  # other tags are ignored, even if repeated
+_WHITESPACE = " \t"
+_TAG_VALUE_PATTERN = re.compile("[!-:<-~]*")
+_TIMESTAMP_PATTERN = re.compile("[+-]?0*[0-9]{1,18}")
 
 
-class PersistRecord(msgspec.Struct, frozen=True, kw_only=True):
+class DnsPersistGrant(msgspec.Struct, frozen=True, kw_only=True):
     """The required content of a dns-persist-01 record: a name of the CA, our account, and the wildcard policy."""
 
     issuers: tuple[str, ...]
     account: str
     wildcard: bool = False
 
-    def value(self) -> str:
+    def format_txt_value(self) -> str:
         """Return the text of the record."""
         policy = "; policy=wildcard" if self.wildcard else ""
         return f"{self.issuers[0]}; accounturi={self.account}{policy}"
 
-    def given(self, value: str, at: datetime) -> bool:
+    def is_granted_by(self, txt_value: str, now: datetime) -> bool:
         """Return whether a TXT value gives this grant at a given time, by the rules of Let's Encrypt's Boulder.
 
         The value is an issue-value (RFC 8659 section 4.2). Any malformed part makes the whole value invalid.
         """
-        issuer, *parts = value.split(";")
+        issuer, *parts = txt_value.split(";")
         parameters: dict[str, str] = {}
         for part in parts:
-            tag, equals, text = (piece.strip(_SPACE) for piece in part.partition("="))
+            tag, equals, text = (piece.strip(_WHITESPACE) for piece in part.partition("="))
             tag = tag.lower()
-            if not (tag and equals and _VALUE.fullmatch(text)) or tag in parameters:
+            if not (tag and equals and _TAG_VALUE_PATTERN.fullmatch(text)) or tag in parameters:
                 return False
-            if tag in _TAGS:
+            if tag in _KNOWN_TAGS:
                 parameters[tag] = text
         persist_until = parameters.get("persistuntil")
         if persist_until is not None and not (
-            _SECONDS.fullmatch(persist_until) and int(persist_until) >= at.timestamp()
+            _TIMESTAMP_PATTERN.fullmatch(persist_until) and int(persist_until) >= now.timestamp()
         ):
             return False
-        names_issuer = _normalized(issuer.strip(_SPACE)) in set(map(_normalized, self.issuers))
+        names_issuer = _normalize_issuer_name(issuer.strip(_WHITESPACE)) in set(
+            map(_normalize_issuer_name, self.issuers)
+        )
         covers_wildcard = not self.wildcard or parameters.get("policy", "").lower() == "wildcard"
         return names_issuer and covers_wildcard and parameters.get("accounturi") == self.account
 
 
-def _normalized(issuer: str) -> str:
+def _normalize_issuer_name(issuer: str) -> str:
     return issuer.lower().removesuffix(".")
 
 
-def persist_name(identifier: Identifier) -> str:
+def get_persist_record_name(identifier: Identifier) -> str:
     """Return the name of an identifier's dns-persist-01 record."""
-    return f"{_LABEL}.{identifier.base}"
+    return f"{_RECORD_LABEL}.{identifier.base}"
 
 
-def record_line(identifier: Identifier, grant: PersistRecord) -> str:
+def format_persist_zone_file_line(identifier: Identifier, grant: DnsPersistGrant) -> str:
     """Return the record to create, as a line of a zone file."""
-    return f'{persist_name(identifier)}. IN TXT "{grant.value()}"'
+    return f'{get_persist_record_name(identifier)}. IN TXT "{grant.format_txt_value()}"'
 
 
-async def is_granted(lookup: Lookup, identifier: Identifier, grant: PersistRecord, at: datetime) -> bool:
+async def has_persist_record(lookup: DnsLookup, identifier: Identifier, grant: DnsPersistGrant, now: datetime) -> bool:
     """Return whether DNS has a record that gives the grant. Raises DnsFailed if the lookup fails."""
-    records = await lookup.records(persist_name(identifier), TXT)
-    return any(grant.given(value, at) for value in txt_values(records.data))
+    records = await lookup.fetch_records(get_persist_record_name(identifier), TXT)
+    return any(grant.is_granted_by(value, now) for value in decode_txt_values(records.data))
 
 
-class PersistSolver(msgspec.Struct, frozen=True):
+class DnsPersistSolver(msgspec.Struct, frozen=True):
     """The ChallengeSolver for dns-persist-01. It writes no records, so it needs no cleanup."""
 
-    lookup: Callable[[], Lookup]
+    get_lookup: Callable[[], DnsLookup]
     clock: Clock
 
     @property
     def type(self) -> str:
         """Always `dns-persist-01`."""
-        return PERSIST_TYPE
+        return DNS_PERSIST_01_TYPE
 
-    async def plan(self, challenges: Sequence[Challenge]) -> Sequence[Trace]:
+    async def plan_records(self, challenges: Sequence[Challenge]) -> Sequence[ChallengeRecord]:
         """Check that the records exist. Raises DnsFailed, which lists all records that must be created."""
         usable = [
             challenge
@@ -108,33 +110,35 @@ class PersistSolver(msgspec.Struct, frozen=True):
         unsupported = [challenge.identifier for challenge in challenges if challenge not in usable]
         if unsupported:
             raise DnsFailed(
-                f"{PERSIST_TYPE}: the CA did not provide the details needed to create a TXT record for "
-                f"{listed(unsupported)}; choose another challenge type",
+                f"{DNS_PERSIST_01_TYPE}: the CA did not provide the details needed to create a TXT record for "
+                f"{format_truncated_name_list(unsupported)}; choose another challenge type",
                 cause="input",
             )
 
         async def format_record_if_missing(challenge: Challenge) -> str:
-            grant = PersistRecord(issuers=challenge.issuers, account=challenge.account, wildcard=challenge.wildcard)
-            exists = await is_granted(self.lookup(), challenge.identifier, grant, self.clock.now())
-            return "" if exists else record_line(challenge.identifier, grant)
+            grant = DnsPersistGrant(issuers=challenge.issuers, account=challenge.account, wildcard=challenge.wildcard)
+            exists = await has_persist_record(self.get_lookup(), challenge.identifier, grant, self.clock.now())
+            return "" if exists else format_persist_zone_file_line(challenge.identifier, grant)
 
-        results = await together(format_record_if_missing, challenges, at_once=_AT_ONCE)
+        results = await map_concurrently(format_record_if_missing, challenges, max_concurrency=_MAX_CONCURRENT_LOOKUPS)
         lines = [line for line in dict.fromkeys(results) if line]
         if lines:
             raise DnsFailed(
-                f"{PERSIST_TYPE} requires DNS records that do not exist; create: {', '.join(lines)}", cause="input"
+                f"{DNS_PERSIST_01_TYPE} requires DNS records that do not exist; create: {', '.join(lines)}",
+                cause="input",
             )
         return ()
 
     @asynccontextmanager
-    async def presented(self, traces: Sequence[Trace]) -> AsyncIterator[Sequence[Trace]]:  # noqa: ARG002 required by the port
+    async def present(self, records: Sequence[ChallengeRecord]) -> AsyncIterator[Sequence[ChallengeRecord]]:  # noqa: ARG002 required by the port
         """Do nothing, because the records are permanent."""
         yield ()
 
-    async def remove(self, traces: Sequence[Trace]) -> None:
+    async def remove_records(self, records: Sequence[ChallengeRecord]) -> None:
         """Raise DnsFailed if another kind of solver left something behind."""
-        if traces:
+        if records:
             raise DnsFailed(
                 "an old _acme-challenge TXT record of an earlier order was not removed, because the certificate's "
-                f"challenge type has since changed to {PERSIST_TYPE}. If the record still exists, delete it manually"
+                f"challenge type has since changed to {DNS_PERSIST_01_TYPE}. If the record still exists, delete it "
+                "manually"
             )

@@ -13,55 +13,66 @@ from dns.rdatatype import AAAA, A
 from msgspec.structs import replace
 from typing_extensions import override
 
-from acme_manager.dns.challenge import CHALLENGE_TYPE, PERSIST_TYPE, ServerAnswer, TxtRecord, record_name
-from acme_manager.dns.credentials import Choice
-from acme_manager.dns.lookup import Lookup, remedy_for_unhosted_zone, remedy_for_views
-from acme_manager.dns.persist import PersistRecord, is_granted, record_line
-from acme_manager.dns.providers import KnowsItsZones
-from acme_manager.dns.query import Server
-from acme_manager.dns.responses import UNSEEN
-from acme_manager.dns.solver import DnsObserver, DnsSolver, DnsSolvers
-from acme_manager.domain.names import Identifier, missing_domain, parse_identifier
-from acme_manager.domain.request import Finding, merged
+from acme_manager.dns.challenge import (
+    DNS_01_TYPE,
+    DNS_PERSIST_01_TYPE,
+    TxtQueryResult,
+    TxtRecord,
+    build_txt_record_name,
+)
+from acme_manager.dns.credentials import DnsProviderBinding
+from acme_manager.dns.lookup import DnsLookup, format_unhosted_zone_advice, format_zone_mismatch_advice
+from acme_manager.dns.persist import DnsPersistGrant, format_persist_zone_file_line, has_persist_record
+from acme_manager.dns.providers import ZoneAwareDnsProvider
+from acme_manager.dns.query import DnsServer
+from acme_manager.dns.responses import NO_RESPONSE_YET
+from acme_manager.dns.solver import Dns01Solver, DnsProgressObserver, DnsSolverFactory
+from acme_manager.domain.names import Identifier, find_unregistered_domain, parse_identifier
+from acme_manager.domain.request import PreflightResult, merge_results_by_name
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge
-from acme_manager.ports.issuance import IssuerFacts
-from acme_manager.util.concurrency import together
+from acme_manager.ports.issuance import IssuerMetadata
+from acme_manager.util.concurrency import map_concurrently
 
-_AT_ONCE = 16
+_MAX_CONCURRENT_CHECKS = 16
 
 
-async def look_at_records(
-    dns: DnsSolvers, solver: DnsSolver, identifiers: Collection[Identifier], account: str
-) -> list[Finding]:
+async def check_dns01_prerequisites(
+    factory: DnsSolverFactory, solver: Dns01Solver, identifiers: Collection[Identifier], account: str
+) -> list[PreflightResult]:
     """Find out where each name's record belongs, and whether the provider manages that zone."""
 
-    async def check_identifier(identifier: Identifier) -> list[tuple[str, Finding]]:
+    async def check_identifier(identifier: Identifier) -> list[tuple[str, PreflightResult]]:
         try:
-            return [(identifier.base, finding) for finding in await _place(dns, solver, identifier, account)]
+            return [
+                (identifier.base, finding)
+                for finding in await _check_identifier_record_targets(factory, solver, identifier, account)
+            ]
         except DnsFailed as error:
-            return [(identifier.base, Finding(check=CHALLENGE_TYPE, ok=None, detail=str(error)))]
+            return [(identifier.base, PreflightResult(check=DNS_01_TYPE, ok=None, detail=str(error)))]
 
     bases = {identifier.base: identifier for identifier in identifiers}  # a wildcard uses the same record as its base
-    results = await together(check_identifier, list(bases.values()), at_once=_AT_ONCE)
-    return merged(finding for findings in results for finding in findings)
+    results = await map_concurrently(check_identifier, list(bases.values()), max_concurrency=_MAX_CONCURRENT_CHECKS)
+    return merge_results_by_name(finding for findings in results for finding in findings)
 
 
-async def _place(dns: DnsSolvers, solver: DnsSolver, identifier: Identifier, account: str) -> list[Finding]:
+async def _check_identifier_record_targets(
+    factory: DnsSolverFactory, solver: Dns01Solver, identifier: Identifier, account: str
+) -> list[PreflightResult]:
     """Return the findings for the first target at which the record can be written, or else for the first target.
 
     Several providers may serve the target's zone, and each gets its own finding.
     """
-    name = record_name(identifier, account)
-    targets = await solver.places(name)
-    results = [await _look_at_place(dns, solver, name, target) for target in targets]
+    name = build_txt_record_name(identifier, account)
+    targets = await solver.find_txt_record_targets(name)
+    results = [await _check_providers_for_target(factory, solver, name, target) for target in targets]
     chosen = next((findings for findings in results if findings[0].ok is not False), results[0])
     if targets[0] == name:
-        return [*chosen, *await _hidden_address(dns, identifier.base)]
+        return [*chosen, *await _check_wildcard_address_shadowing(factory, identifier.base)]
     return chosen
 
 
-async def _hidden_address(dns: DnsSolvers, name: str) -> list[Finding]:
+async def _check_wildcard_address_shadowing(factory: DnsSolverFactory, name: str) -> list[PreflightResult]:
     """Warn if a name gets its addresses from a wildcard, which the challenge record would disable.
 
     With a record below it, the name exists, and no wildcard applies to it any more (RFC 4592 section 2.2.2).
@@ -70,7 +81,7 @@ async def _hidden_address(dns: DnsSolvers, name: str) -> list[Finding]:
     for record_type in (A, AAAA):
         with suppress(DnsFailed):
             addresses, child_addresses, sibling_addresses = [
-                set((await dns.lookup.records(probe_name, record_type)).data) for probe_name in probe_names
+                set((await factory.lookup.fetch_records(probe_name, record_type)).data) for probe_name in probe_names
             ]
             if addresses and addresses == child_addresses == sibling_addresses:
                 detail = (
@@ -81,16 +92,18 @@ async def _hidden_address(dns: DnsSolvers, name: str) -> list[Finding]:
                     f"copy the wildcard's DNS records to {name}; otherwise the name does not resolve during "
                     "validation (about a minute)"
                 )
-                return [Finding(check=CHALLENGE_TYPE, ok=None, detail=detail, remedy=remedy)]
+                return [PreflightResult(check=DNS_01_TYPE, ok=None, detail=detail, remedy=remedy)]
     return []
 
 
-async def _look_at_place(dns: DnsSolvers, solver: DnsSolver, name: str, target: str) -> list[Finding]:
+async def _check_providers_for_target(
+    factory: DnsSolverFactory, solver: Dns01Solver, name: str, target: str
+) -> list[PreflightResult]:
     try:
-        bindings = solver.choices(target)
+        bindings = solver.select_provider_bindings(target)
     except DnsFailed as error:
-        return [_unusable(error)]
-    findings = [await _look_at_provider(dns, solver, binding, name, target) for binding in bindings]
+        return [_make_unusable_provider_finding(error)]
+    findings = [await _check_provider_hosts_zone(factory, solver, binding, name, target) for binding in bindings]
     if len(bindings) == 1:
         return findings
     return [
@@ -99,148 +112,158 @@ async def _look_at_place(dns: DnsSolvers, solver: DnsSolver, name: str, target: 
     ]
 
 
-def _unusable(error: DnsFailed) -> Finding:
+def _make_unusable_provider_finding(error: DnsFailed) -> PreflightResult:
     ok = None if error.cause == "unavailable" else False
     remedy = "ask an administrator to fix the DNS provider's settings, or choose another dns_challenge"
-    return Finding(check=CHALLENGE_TYPE, ok=ok, detail=str(error), remedy=remedy)
+    return PreflightResult(check=DNS_01_TYPE, ok=ok, detail=str(error), remedy=remedy)
 
 
-async def _look_at_provider(dns: DnsSolvers, solver: DnsSolver, choice: Choice, name: str, target: str) -> Finding:
+async def _check_provider_hosts_zone(
+    factory: DnsSolverFactory, solver: Dns01Solver, binding: DnsProviderBinding, name: str, target: str
+) -> PreflightResult:
     try:
-        provider = await solver.provider_of(choice, target)
+        provider = await solver.get_provider_for_binding(binding, target)
     except DnsFailed as error:
-        return _unusable(error)
-    zone = await dns.lookup.zone_of(target)
-    missing = missing_domain(target, zone)
+        return _make_unusable_provider_finding(error)
+    zone = await factory.lookup.find_zone(target)
+    missing = find_unregistered_domain(target, zone)
     if missing:
         remedy = "check the spelling, and whether the domain has expired; a new domain may not have been published yet"
-        return Finding(
-            check=CHALLENGE_TYPE, ok=False, detail=f"the domain {missing} does not exist in DNS", remedy=remedy
+        return PreflightResult(
+            check=DNS_01_TYPE, ok=False, detail=f"the domain {missing} does not exist in DNS", remedy=remedy
         )
     cname_note = f"at {target} (CNAME), " if target != name else ""
     location = f"the _acme-challenge record belongs {cname_note}in zone {zone}"
-    if not isinstance(provider, KnowsItsZones):
+    if not isinstance(provider, ZoneAwareDnsProvider):
         detail = f"{location}; the DNS provider's write access is not tested until the order is placed"
-        return Finding(check=CHALLENGE_TYPE, ok=None, detail=detail)
+        return PreflightResult(check=DNS_01_TYPE, ok=None, detail=detail)
     try:
-        hosted_zone = await provider.own_zone(target)
+        hosted_zone = await provider.find_hosted_zone(target)
     except DnsFailed as error:
         if error.cause != "zone":
-            return _unusable(error)
-        remedy = remedy_for_unhosted_zone(name, zone)
-        return Finding(check=CHALLENGE_TYPE, ok=False, detail=f"{location}, but {error}", remedy=remedy)
+            return _make_unusable_provider_finding(error)
+        remedy = format_unhosted_zone_advice(name, zone)
+        return PreflightResult(check=DNS_01_TYPE, ok=False, detail=f"{location}, but {error}", remedy=remedy)
     if hosted_zone != zone:
         detail = f"{location}, but the DNS provider would write to its zone {hosted_zone}, which the CA may not see"
-        return Finding(check=CHALLENGE_TYPE, ok=None, detail=detail, remedy=remedy_for_views(hosted_zone, zone))
-    return Finding(
-        check=CHALLENGE_TYPE, ok=True, detail=f"{location}, which the DNS provider hosts (write access was not tested)"
+        return PreflightResult(
+            check=DNS_01_TYPE, ok=None, detail=detail, remedy=format_zone_mismatch_advice(hosted_zone, zone)
+        )
+    return PreflightResult(
+        check=DNS_01_TYPE, ok=True, detail=f"{location}, which the DNS provider hosts (write access was not tested)"
     )
 
 
-async def look_at_grants(
-    lookup: Lookup, identifiers: Collection[Identifier], issuer: IssuerFacts, at: datetime
-) -> list[Finding]:
+async def check_dns_persist_records(
+    lookup: DnsLookup, identifiers: Collection[Identifier], issuer: IssuerMetadata, now: datetime
+) -> list[PreflightResult]:
     """Check that each name has the dns-persist-01 record for our account. A finding shows the record to create."""
 
-    async def check_identifier(identifier: Identifier) -> tuple[str, Finding]:
-        grant = PersistRecord(issuers=issuer.caa_identities, account=issuer.account, wildcard=identifier.wildcard)
+    async def check_identifier(identifier: Identifier) -> tuple[str, PreflightResult]:
+        grant = DnsPersistGrant(issuers=issuer.caa_identities, account=issuer.account, wildcard=identifier.wildcard)
         try:
-            exists = await is_granted(lookup, identifier, grant, at)
+            exists = await has_persist_record(lookup, identifier, grant, now)
         except DnsFailed as error:
-            return str(identifier), Finding(check=PERSIST_TYPE, ok=None, detail=str(error))
+            return str(identifier), PreflightResult(check=DNS_PERSIST_01_TYPE, ok=None, detail=str(error))
         if exists:
-            return str(identifier), Finding(
-                check=PERSIST_TYPE, ok=True, detail="a TXT record authorizes the issuer's ACME account"
+            return str(identifier), PreflightResult(
+                check=DNS_PERSIST_01_TYPE, ok=True, detail="a TXT record authorizes the issuer's ACME account"
             )
-        record = record_line(identifier, grant)
-        return str(identifier), Finding(
-            check=PERSIST_TYPE,
+        record = format_persist_zone_file_line(identifier, grant)
+        return str(identifier), PreflightResult(
+            check=DNS_PERSIST_01_TYPE,
             ok=False,
             detail="no TXT record authorizes the issuer's ACME account",
             remedy=f"create this DNS record: {record}",
             record=record,
         )
 
-    return merged(await together(check_identifier, identifiers, at_once=_AT_ONCE))
+    return merge_results_by_name(
+        await map_concurrently(check_identifier, identifiers, max_concurrency=_MAX_CONCURRENT_CHECKS)
+    )
 
 
-Say = Callable[[str], None]
-_PATIENCE = 10.0  # for a removed record to disappear
-_PAUSE = 0.5
-_SHOWS = "shows the record"
+ProgressPrinter = Callable[[str], None]
+_REMOVAL_CHECK_TIMEOUT_SECONDS = 10.0  # for a removed record to disappear
+_POLL_INTERVAL_SECONDS = 0.5
+_RECORD_VISIBLE_TEXT = "shows the record"
 
 
 @attrs.define(eq=False)
-class _Steps(DnsObserver):
+class _DnsTestProgressReporter(DnsProgressObserver):
     """Prints each step of a DNS test with the elapsed time, and each server's result whenever the result changes."""
 
-    say: Say
-    began: float = attrs.field(factory=trio.current_time)
-    shown: dict[Server, str] = attrs.field(factory=dict)
+    print_line: ProgressPrinter
+    started_at: float = attrs.field(factory=trio.current_time)
+    status_by_server: dict[DnsServer, str] = attrs.field(factory=dict)
 
-    def tell(self, step: str) -> None:
-        self.say(f"{trio.current_time() - self.began:7.2f} s  {step}")
+    def print_step(self, step: str) -> None:
+        self.print_line(f"{trio.current_time() - self.started_at:7.2f} s  {step}")
 
-    def outcome(self) -> str:
+    def summarize_propagation(self) -> str:
         """Return the reason why an order would now ask the CA to validate."""
-        if not self.shown:
+        if not self.status_by_server:
             return "propagation is not checked, as configured"
-        if set(self.shown.values()) == {_SHOWS}:
+        if set(self.status_by_server.values()) == {_RECORD_VISIBLE_TEXT}:
             return "all queried servers show the record"
         return "an order would continue: some name servers gave no clear answer, but none reports the record as missing"
 
     @override
-    def written(self, record: TxtRecord) -> None:
+    def on_record_written(self, record: TxtRecord) -> None:
         credentials_note = f", using the credentials '{record.credentials}'" if record.credentials else ""
-        self.tell(f"written by {record.provider}{credentials_note}: {record.name} TXT {record.value}")
+        self.print_step(f"written by {record.provider}{credentials_note}: {record.name} TXT {record.value}")
 
     @override
-    def seen(self, _name: str, server: Server, answer: ServerAnswer) -> None:
-        status = _SHOWS if answer.complete else answer.words
-        if answer is not UNSEEN and self.shown.get(server) != status:
-            self.shown[server] = status
-            self.tell(f"{server} {status}")
+    def on_server_queried(self, _name: str, server: DnsServer, result: TxtQueryResult) -> None:
+        status = _RECORD_VISIBLE_TEXT if result.has_all_values else result.description
+        if result is not NO_RESPONSE_YET and self.status_by_server.get(server) != status:
+            self.status_by_server[server] = status
+            self.print_step(f"{server} {status}")
 
 
-async def try_record(solvers: DnsSolvers, provider: str, domain: str, say: Say, owner: str = "") -> None:
+async def run_txt_record_write_test(
+    solvers: DnsSolverFactory, provider: str, domain: str, print_line: ProgressPrinter, owner: str = ""
+) -> None:
     """Write a record for a domain like an order would, wait for it, and remove it, whatever happens.
 
     `provider` is as in `dns_challenge`. Raises InvalidRequest, ConfigInvalid, DnsFailed.
     """
-    progress = _Steps(say)
+    progress = _DnsTestProgressReporter(print_line)
     token = secrets.token_urlsafe(16)
     challenge = Challenge(parse_identifier(domain), "dns-01", token, f"{token}.{secrets.token_urlsafe(32)}")
-    solver = solvers.solver(provider, owner)
+    solver = solvers.create_solver(provider, owner)
     solver.observer = progress
-    records = await solver.plan([challenge])
+    records = await solver.plan_records([challenge])
     name = records[0]["name"]
     value = records[0]["value"]
-    zone = await solvers.lookup.zone_of(name)
+    zone = await solvers.lookup.find_zone(name)
     location = f" in the zone {zone}" if zone else ", but the domain does not exist in DNS"
-    progress.tell(f"the record for {domain} belongs at {name}{location}")
-    async with solver.presented(records):
-        progress.tell(progress.outcome())
-    progress.tell("removed")
-    settings = solvers.lookup.rules(name)
+    progress.print_step(f"the record for {domain} belongs at {name}{location}")
+    async with solver.present(records):
+        progress.print_step(progress.summarize_propagation())
+    progress.print_step("removed")
+    settings = solvers.lookup.get_query_settings(name)
     if settings.wait or not (settings.ask_authoritative or settings.ask_resolvers):
         return  # no server is queried, as configured
-    deadline = trio.current_time() + _PATIENCE
-    results = await _look(solvers, name, value)
-    while any(result.complete for _, result in results) and trio.current_time() < deadline:
-        await trio.sleep(_PAUSE)
-        results = await _look(solvers, name, value)
+    deadline = trio.current_time() + _REMOVAL_CHECK_TIMEOUT_SECONDS
+    results = await _query_servers_for_txt_value(solvers, name, value)
+    while any(result.has_all_values for _, result in results) and trio.current_time() < deadline:
+        await trio.sleep(_POLL_INTERVAL_SECONDS)
+        results = await _query_servers_for_txt_value(solvers, name, value)
     for server, result in results:
-        status = "still shows the record: it may be slow to update" if result.complete else result.words
-        progress.tell(f"{server} {status}")
+        status = "still shows the record: it may be slow to update" if result.has_all_values else result.description
+        progress.print_step(f"{server} {status}")
 
 
-async def _look(solvers: DnsSolvers, name: str, value: str) -> list[tuple[Server, ServerAnswer]]:
+async def _query_servers_for_txt_value(
+    solvers: DnsSolverFactory, name: str, value: str
+) -> list[tuple[DnsServer, TxtQueryResult]]:
     """Query the servers that are checked for a name, and return each server with its result."""
     lookup = solvers.lookup
-    recurse = not lookup.rules(name).ask_authoritative
-    servers = lookup.resolvers(name) if recurse else await lookup.authoritative(name)
+    recurse = not lookup.get_query_settings(name).ask_authoritative
+    servers = lookup.get_resolvers(name) if recurse else await lookup.find_authoritative_servers(name)
 
-    async def query_server(server: Server) -> tuple[Server, ServerAnswer]:
-        return server, await solvers.propagation.look(name, server, [value], recurse=recurse)
+    async def query_server(server: DnsServer) -> tuple[DnsServer, TxtQueryResult]:
+        return server, await solvers.propagation.query_txt_values(name, server, [value], recurse=recurse)
 
-    return await together(query_server, servers)
+    return await map_concurrently(query_server, servers)

@@ -11,20 +11,20 @@ import structlog
 import trio
 from dns.rdatatype import SOA, TXT
 
-from acme_manager.dns.challenge import ServerAnswer, TxtRecord
-from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.query import NoReply, Server
-from acme_manager.dns.responses import UNSEEN, see, serials
+from acme_manager.dns.challenge import TxtQueryResult, TxtRecord
+from acme_manager.dns.lookup import DnsLookup
+from acme_manager.dns.query import DnsServer, NoDnsResponse
+from acme_manager.dns.responses import NO_RESPONSE_YET, evaluate_txt_response, get_soa_serials
 from acme_manager.errors import DnsFailed
-from acme_manager.util.backoff import Pauses
-from acme_manager.util.concurrency import together
+from acme_manager.util.backoff import Backoff
+from acme_manager.util.concurrency import map_concurrently
 
 # Polling starts fast, because most servers return a new record immediately.
-_FIRST_PAUSE = 0.05
-_GROWTH = 1.6
-_COMPLAINTS = 5
-_SILENCE = 5.0  # once all other servers return the record
-_STUCK = (
+_INITIAL_POLL_DELAY_SECONDS = 0.05
+_POLL_DELAY_GROWTH = 1.6
+_MAX_LISTED_FAILURES = 5
+_SILENT_SERVER_GRACE_SECONDS = 5.0  # once all other servers return the record
+_STALE_SERIAL_ADVICE = (
     "Name servers with and without the record have the same SOA serial, so secondaries do not transfer the zone: "
     "make the primary increase the serial. "
 )
@@ -32,16 +32,20 @@ _STUCK = (
 _log = structlog.get_logger(__name__)
 
 
-class Timing(msgspec.Struct, frozen=True, kw_only=True):
+class PropagationTiming(msgspec.Struct, frozen=True, kw_only=True):
     """A provider's propagation timeout, and the maximum interval between checks, in seconds."""
 
     timeout: float = 60.0
     interval: float = 2.0
 
 
-def explain(answers: Mapping[tuple[str, Server], ServerAnswer], timeout: float, why: str = "") -> DnsFailed:
+def make_propagation_timeout_error(
+    results: Mapping[tuple[str, DnsServer], TxtQueryResult], timeout: float, advice: str = ""
+) -> DnsFailed:
     """Return the error for records that did not propagate in time, with each failing server and its response."""
-    missing = sorted((server, name, result.words) for (name, server), result in answers.items() if not result.complete)
+    missing = sorted(
+        (server, name, result.description) for (name, server), result in results.items() if not result.has_all_values
+    )
     if not missing:
         return DnsFailed(
             f"the zone's name servers could not be found within {timeout:g} s; check the zone's NS records and this "
@@ -50,24 +54,28 @@ def explain(answers: Mapping[tuple[str, Server], ServerAnswer], timeout: float, 
     parts = [
         f"{server} does not return the TXT record of {name}: it {description}" for server, name, description in missing
     ]
-    if len(parts) > _COMPLAINTS:
-        parts[_COMPLAINTS:] = [f"and {len(parts) - _COMPLAINTS} more"]
-    remedy = f"{why}If propagation is just slow, increase dns_zones.ZONE.timeout (seconds) in the server's config.yml"
+    if len(parts) > _MAX_LISTED_FAILURES:
+        parts[_MAX_LISTED_FAILURES:] = [f"and {len(parts) - _MAX_LISTED_FAILURES} more"]
+    remedy = (
+        f"{advice}If propagation is just slow, increase dns_zones.ZONE.timeout (seconds) in the server's config.yml"
+    )
     return DnsFailed(
         f"TXT record not visible in DNS after {timeout:g} s: {'; '.join(parts)}. {remedy}",
         server=str(missing[0][0]),
     )
 
 
-class Visibility(msgspec.Struct, frozen=True, kw_only=True):
+class PropagationResult(msgspec.Struct, frozen=True, kw_only=True):
     """The final state of an order's records on the name servers."""
 
     replaced: frozenset[tuple[str, str]] = frozenset()  # names and values that other values have displaced
     ttls: Mapping[str, int] = {}  # by name: seconds for which resolvers cache its values; unknown if missing
 
 
-def replaced(
-    late: Collection[str], answers: Mapping[tuple[str, Server], ServerAnswer], records: Mapping[str, Awaited]
+def find_displaced_values(
+    timed_out_names: Collection[str],
+    results: Mapping[tuple[str, DnsServer], TxtQueryResult],
+    records: Mapping[str, ExpectedTxtRecord],
 ) -> frozenset[tuple[str, str]]:
     """Return the names and values that other values of the same order have displaced.
 
@@ -76,13 +84,15 @@ def replaced(
     """
     own_values = {value for record in records.values() for value in record.values}
     displaced = set[tuple[str, str]]()
-    for name in late:
+    for name in timed_out_names:
         conclusive = [
             result
-            for (queried_name, _), result in answers.items()
-            if queried_name == name and not (result.silent or result.cached)
+            for (queried_name, _), result in results.items()
+            if queried_name == name and not (result.is_inconclusive or result.is_cached)
         ]
-        if not conclusive or any(result.complete or own_values.isdisjoint(result.values) for result in conclusive):
+        if not conclusive or any(
+            result.has_all_values or own_values.isdisjoint(result.values) for result in conclusive
+        ):
             return frozenset()
         for value in records[name].values:
             if any(value not in result.values for result in conclusive):
@@ -91,24 +101,26 @@ def replaced(
     return frozenset(displaced) if len(displaced) < value_count else frozenset()
 
 
-OnAnswer = Callable[[str, Server, ServerAnswer], None]
+TxtResultCallback = Callable[[str, DnsServer, TxtQueryResult], None]
 """Called with a server's result for a name, at every check. Must neither block nor raise."""
 
 
-class Awaited(msgspec.Struct, frozen=True):
+class ExpectedTxtRecord(msgspec.Struct, frozen=True):
     """The values that a name must have, and the timing of its provider."""
 
     values: Collection[str]
-    timing: Timing
+    timing: PropagationTiming
 
 
-class Propagation:
+class DnsPropagationChecker:
     """Queries TXT records until all required servers return them. `dns_zones` selects the servers for a zone."""
 
-    def __init__(self, lookup: Lookup) -> None:
+    def __init__(self, lookup: DnsLookup) -> None:
         self._lookup = lookup
 
-    async def wait(self, records: Mapping[str, Awaited], on_answer: OnAnswer) -> Visibility:
+    async def wait_for_propagation(
+        self, records: Mapping[str, ExpectedTxtRecord], on_result: TxtResultCallback
+    ) -> PropagationResult:
         """Return once every server returns all values of all names. Raises DnsFailed after the longest timeout.
 
         If some of the values have displaced others by then, the result lists the displaced values.
@@ -117,33 +129,35 @@ class Propagation:
         because only the CA can tell whether it matters. A configured wait replaces the checks. Resolvers are checked
         last, so that they do not cache the absence of a record.
         """
-        results: dict[tuple[str, Server], ServerAnswer] = {}
+        results: dict[tuple[str, DnsServer], TxtQueryResult] = {}
         timed_out: dict[str, float] = {}
 
-        def record_result(name: str, server: Server, result: ServerAnswer) -> None:
+        def record_result(name: str, server: DnsServer, result: TxtQueryResult) -> None:
             results[name, server] = result
-            on_answer(name, server, result)
+            on_result(name, server, result)
 
         async def wait_for_name(name: str) -> None:
-            timing = self._timing(name, records[name].timing)
+            timing = self._get_effective_timing(name, records[name].timing)
             with trio.move_on_after(timing.timeout) as scope:
-                await self._watch(name, records[name].values, timing.interval, record_result)
+                await self._wait_for_txt_values(name, records[name].values, timing.interval, record_result)
             if scope.cancelled_caught:
-                self._lookup.forget(name)
+                self._lookup.invalidate_cached_zone(name)
                 name_results = [result for (queried_name, _), result in results.items() if queried_name == name]
-                if any(result.denies for result in name_results) or all(result.silent for result in name_results):
+                if any(result.is_record_missing for result in name_results) or all(
+                    result.is_inconclusive for result in name_results
+                ):
                     timed_out[name] = timing.timeout
 
-        await together(wait_for_name, list(records), at_once=max(1, len(records)))
-        displaced = replaced(timed_out, results, records)
+        await map_concurrently(wait_for_name, list(records), max_concurrency=max(1, len(records)))
+        displaced = find_displaced_values(timed_out, results, records)
         if timed_out and not displaced:
             timeout = max(timed_out.values())
-            advice = await self._why(next(iter(timed_out)), results)
-            raise explain(results, timeout, advice)
+            advice = await self._diagnose_stale_zone_serial(next(iter(timed_out)), results)
+            raise make_propagation_timeout_error(results, timeout, advice)
         unconfirmed = {
-            f"{server} {result.words}": None
+            f"{server} {result.description}": None
             for (_, server), result in results.items()
-            if not (result.complete or result.denies)
+            if not (result.has_all_values or result.is_record_missing)
         }
         if unconfirmed:
             _log.warning(
@@ -155,83 +169,93 @@ class Propagation:
         for (name, _), result in results.items():
             if result.values:
                 ttls[name] = max(result.ttl, ttls.get(name, 0))
-        return Visibility(replaced=displaced, ttls=ttls)
+        return PropagationResult(replaced=displaced, ttls=ttls)
 
-    async def _why(self, name: str, answers: Mapping[tuple[str, Server], ServerAnswer]) -> str:
+    async def _diagnose_stale_zone_serial(
+        self, name: str, results: Mapping[tuple[str, DnsServer], TxtQueryResult]
+    ) -> str:
         """Return advice if servers with and without the record have the same SOA serial. Empty otherwise."""
         serials_by_has_record: dict[bool, set[str]] = {True: set(), False: set()}
-        for (queried_name, server), result in answers.items():
-            if queried_name == name and (result.complete or result.denies):
-                with suppress(NoReply):
-                    serials_by_has_record[result.complete] |= serials(
-                        await self._lookup.queries.ask(server, name, SOA, recurse=False)
+        for (queried_name, server), result in results.items():
+            if queried_name == name and (result.has_all_values or result.is_record_missing):
+                with suppress(NoDnsResponse):
+                    serials_by_has_record[result.has_all_values] |= get_soa_serials(
+                        await self._lookup.client.query_server(server, name, SOA, recurse=False)
                     )
-        return _STUCK if serials_by_has_record[True] & serials_by_has_record[False] else ""
+        return _STALE_SERIAL_ADVICE if serials_by_has_record[True] & serials_by_has_record[False] else ""
 
-    async def denied(self, record: TxtRecord) -> bool:
+    async def is_record_absent_everywhere(self, record: TxtRecord) -> bool:
         """Return whether every server of a record's zone responds, and none has the record. Raises DnsFailed."""
 
-        async def query_server(server: Server) -> ServerAnswer:
-            return await self.look(record.name, server, [record.value], recurse=False)
+        async def query_server(server: DnsServer) -> TxtQueryResult:
+            return await self.query_txt_values(record.name, server, [record.value], recurse=False)
 
-        servers = await self._lookup.authoritative(record.name)
-        results = await together(query_server, servers)
-        return all(result.denies for result in results)
+        servers = await self._lookup.find_authoritative_servers(record.name)
+        results = await map_concurrently(query_server, servers)
+        return all(result.is_record_missing for result in results)
 
-    def _timing(self, name: str, provider: Timing) -> Timing:
-        rules = self._lookup.rules(name)
-        timeout = rules.wait + 1 if rules.wait else (rules.timeout or provider.timeout)
-        return Timing(timeout=timeout, interval=min(rules.interval or provider.interval, timeout / 2))
+    def _get_effective_timing(self, name: str, provider_timing: PropagationTiming) -> PropagationTiming:
+        rules = self._lookup.get_query_settings(name)
+        timeout = rules.wait + 1 if rules.wait else (rules.timeout or provider_timing.timeout)
+        return PropagationTiming(timeout=timeout, interval=min(rules.interval or provider_timing.interval, timeout / 2))
 
-    async def _watch(self, name: str, values: Collection[str], interval: float, note: OnAnswer) -> None:
-        rules = self._lookup.rules(name)
+    async def _wait_for_txt_values(
+        self, name: str, values: Collection[str], interval: float, on_result: TxtResultCallback
+    ) -> None:
+        rules = self._lookup.get_query_settings(name)
         if rules.wait:
             await trio.sleep(rules.wait)
             return
         if rules.ask_authoritative:
-            servers = await self._lookup.authoritative(name)
-            await self._watch_all(name, servers, values, interval, note, recurse=False)
+            servers = await self._lookup.find_authoritative_servers(name)
+            await self._poll_servers_until_visible(name, servers, values, interval, on_result, recurse=False)
         if rules.ask_resolvers:
             if not rules.ask_authoritative:
                 await trio.sleep(interval)  # a resolver that is queried too early caches the record's absence
-            await self._watch_all(name, self._lookup.resolvers(name), values, interval, note, recurse=True)
+            await self._poll_servers_until_visible(
+                name, self._lookup.get_resolvers(name), values, interval, on_result, recurse=True
+            )
 
-    async def _watch_all(
+    async def _poll_servers_until_visible(
         self,
         name: str,
-        servers: Sequence[Server],
+        servers: Sequence[DnsServer],
         values: Collection[str],
         interval: float,
-        note: OnAnswer,
+        on_result: TxtResultCallback,
         *,
         recurse: bool,
     ) -> None:
-        latest_results = dict.fromkeys(servers, UNSEEN)
+        latest_results = dict.fromkeys(servers, NO_RESPONSE_YET)
         for server in servers:
-            note(name, server, UNSEEN)
+            on_result(name, server, NO_RESPONSE_YET)
 
-        async def poll_server(server: Server) -> None:
-            for delay in Pauses(_FIRST_PAUSE, interval, _GROWTH):
-                result = await self.look(name, server, values, recurse=recurse)
+        async def poll_server(server: DnsServer) -> None:
+            for delay in Backoff(_INITIAL_POLL_DELAY_SECONDS, interval, _POLL_DELAY_GROWTH):
+                result = await self.query_txt_values(name, server, values, recurse=recurse)
                 latest_results[server] = result
-                is_confirmed = any(other.complete for other in latest_results.values())
-                is_denied = any(other.denies for other in latest_results.values())
+                is_confirmed = any(other.has_all_values for other in latest_results.values())
+                is_denied = any(other.is_record_missing for other in latest_results.values())
                 if is_confirmed and not is_denied:
                     # After a grace period, continue without the servers that give no clear result.
-                    grace_scope.deadline = min(grace_scope.deadline, trio.current_time() + _SILENCE)
+                    grace_scope.deadline = min(grace_scope.deadline, trio.current_time() + _SILENT_SERVER_GRACE_SECONDS)
                 else:
                     grace_scope.deadline = inf
-                note(name, server, result)
-                if result.complete:
+                on_result(name, server, result)
+                if result.has_all_values:
                     return
                 await trio.sleep(delay)
 
         with trio.CancelScope() as grace_scope:
-            await together(poll_server, servers)
+            await map_concurrently(poll_server, servers)
 
-    async def look(self, name: str, server: Server, values: Collection[str], *, recurse: bool) -> ServerAnswer:
+    async def query_txt_values(
+        self, name: str, server: DnsServer, values: Collection[str], *, recurse: bool
+    ) -> TxtQueryResult:
         """Query a server once, and return whether the name has the given TXT values."""
         try:
-            return see(await self._lookup.queries.ask(server, name, TXT, recurse=recurse), values)
-        except NoReply as error:
-            return ServerAnswer(complete=False, words=str(error), silent=True)
+            return evaluate_txt_response(
+                await self._lookup.client.query_server(server, name, TXT, recurse=recurse), values
+            )
+        except NoDnsResponse as error:
+            return TxtQueryResult(has_all_values=False, description=str(error), is_inconclusive=True)

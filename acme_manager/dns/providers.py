@@ -16,35 +16,37 @@ from typing import Protocol, runtime_checkable
 import msgspec
 
 from acme_manager.config.model import Config
-from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.propagation import Timing
-from acme_manager.errors import Complaint, ConfigInvalid
+from acme_manager.dns.lookup import DnsLookup
+from acme_manager.dns.propagation import PropagationTiming
+from acme_manager.errors import ConfigInvalid, ValidationError
 from acme_manager.ports.challenges import DnsProvider
 from acme_manager.shipped_plugin import WEB
-from acme_manager.util.files import read_value
+from acme_manager.util.files import read_single_value_file
 
-COMMON = ("_TTL", "_POLLING_INTERVAL", "_PROPAGATION_TIMEOUT", "_HTTP_TIMEOUT", "_SEQUENCE_INTERVAL")
+TIMING_VARIABLE_SUFFIXES = ("_TTL", "_POLLING_INTERVAL", "_PROPAGATION_TIMEOUT", "_HTTP_TIMEOUT", "_SEQUENCE_INTERVAL")
 """The variables that nearly every provider has, each with the provider's prefix. They set times and are not secret."""
-_QUOTED = "is in quotes, which Docker's --env-file and Kubernetes keep as part of the value; remove the quotes"
+_QUOTED_VALUE_MESSAGE = (
+    "is in quotes, which Docker's --env-file and Kubernetes keep as part of the value; remove the quotes"
+)
 
 
-def quoted(names: Iterable[str], environ: Mapping[str, str]) -> Iterator[Complaint]:
+def find_quoted_variables(names: Iterable[str], environ: Mapping[str, str]) -> Iterator[ValidationError]:
     """Yield an error for each variable whose value is in quotes, which a shell would have removed."""
     for name in names:
         value = environ.get(name, "").strip()
         if len(value) > 1 and value[0] == value[-1] and value[0] in "'\"":
-            yield Complaint(name, _QUOTED)
+            yield ValidationError(name, _QUOTED_VALUE_MESSAGE)
 
 
-def which_instead(name: str, known: Iterable[str], provider: str) -> str:
+def suggest_variable_name(name: str, valid_names: Iterable[str], provider: str) -> str:
     """Return the end of an error about a variable that a provider does not know."""
-    matches = difflib.get_close_matches(name, list(known), n=1)
+    matches = difflib.get_close_matches(name, list(valid_names), n=1)
     if matches:
         return f"; did you mean {matches[0]}?"
     return f"; 'acme-manager-server -dns.show {provider}' lists the valid variables"
 
 
-class ProviderVariables:
+class ProviderVariableReader:
     """Reads one provider's variables and collects validation errors. Messages never contain secret values.
 
     Of several prefixes, the first with a value applies. A variable takes precedence over its `_FILE` form.
@@ -53,9 +55,9 @@ class ProviderVariables:
     def __init__(self, environ: Mapping[str, str], *prefixes: str) -> None:
         self._environ = environ
         self._prefixes = prefixes
-        self.complaints: list[Complaint] = []
+        self.errors: list[ValidationError] = []
 
-    def variable(self, key: str) -> str:
+    def resolve_variable_name(self, key: str) -> str:
         """Return the variable that a value comes from, or the one to set if there is none."""
         for prefix in self._prefixes:
             for name in (prefix + key, prefix + key + "_FILE"):
@@ -63,73 +65,73 @@ class ProviderVariables:
                     return name
         return self._prefixes[0] + key
 
-    def text(self, key: str, default: str = "") -> str:
+    def read_string(self, key: str, default: str = "") -> str:
         """Return a string without surrounding white space."""
-        name = self.variable(key)
+        name = self.resolve_variable_name(key)
         value = self._environ.get(name, "").strip()
         if value and name.endswith(f"{key}_FILE"):
-            value = self.file(name, value)
+            value = self.read_file_variable(name, value)
         return value or default
 
-    def needed(self, key: str, what: str) -> str:
+    def read_required_string(self, key: str, description: str) -> str:
         """Return a string that must be set. `description` describes the expected value, for the error message."""
-        value = self.text(key)
-        if not value and self.variable(key) not in {error.where for error in self.complaints}:
-            self.complain(key, f"is not set in the server's environment or .env file; it must be {what}")
+        value = self.read_string(key)
+        if not value and self.resolve_variable_name(key) not in {error.where for error in self.errors}:
+            self.add_error(key, f"is not set in the server's environment or .env file; it must be {description}")
         return value
 
-    def seconds(self, key: str, default: float) -> float:
+    def read_seconds(self, key: str, default: float) -> float:
         """Return a number of seconds above zero."""
-        text = self.text(key)
+        text = self.read_string(key)
         try:
             value = float(text) if text else default
         except ValueError:
             value = -1.0
         if not (isfinite(value) and value > 0):
-            self.complain(key, f"'{text}' is not a number of seconds above 0, such as {default:g}")
+            self.add_error(key, f"'{text}' is not a number of seconds above 0, such as {default:g}")
             return default
         return value
 
-    def timing(self, default: Timing, prefix: str = "") -> Timing:
+    def read_propagation_timing(self, default: PropagationTiming, prefix: str = "") -> PropagationTiming:
         """Return the provider's propagation timeout and polling interval."""
-        return Timing(
-            timeout=self.seconds(f"{prefix}PROPAGATION_TIMEOUT", default.timeout),
-            interval=self.seconds(f"{prefix}POLLING_INTERVAL", default.interval),
+        return PropagationTiming(
+            timeout=self.read_seconds(f"{prefix}PROPAGATION_TIMEOUT", default.timeout),
+            interval=self.read_seconds(f"{prefix}POLLING_INTERVAL", default.interval),
         )
 
-    def whole(self, key: str, default: int, most: int) -> int:
+    def read_integer(self, key: str, default: int, maximum: int) -> int:
         """Return an integer from 0 to `maximum`."""
-        text = self.text(key)
+        text = self.read_string(key)
         if not text:
             return default
-        if not (text.isascii() and text.isdecimal() and int(text) <= most):
-            self.complain(key, f"'{text}' is not a whole number from 0 to {most}, such as {default}")
+        if not (text.isascii() and text.isdecimal() and int(text) <= maximum):
+            self.add_error(key, f"'{text}' is not a whole number from 0 to {maximum}, such as {default}")
             return default
         return int(text)
 
-    def file(self, name: str, path: str) -> str:
+    def read_file_variable(self, name: str, path: str) -> str:
         """Return the content of the file that a variable specifies. If unreadable, add an error and return nothing."""
         try:
-            return read_value(path)
+            return read_single_value_file(path)
         except ValueError as error:
-            self.complaints.append(Complaint(name, f"'{path}' can't be read: {error}"))
+            self.errors.append(ValidationError(name, f"'{path}' can't be read: {error}"))
             return ""
 
-    def complain(self, key: str, message: str) -> None:
+    def add_error(self, key: str, message: str) -> None:
         """Add a validation error for a variable. If the value is in quotes, the error reports that instead."""
-        name = self.variable(key)
-        self.complaints.append(next(quoted([name], self._environ), Complaint(name, message)))
+        name = self.resolve_variable_name(key)
+        self.errors.append(next(find_quoted_variables([name], self._environ), ValidationError(name, message)))
 
-    def check(self, source: str) -> None:
+    def raise_if_invalid(self, source: str) -> None:
         """Raise ConfigInvalid with all collected errors, if there are any."""
-        if self.complaints:
-            raise ConfigInvalid(source, self.complaints)
+        if self.errors:
+            raise ConfigInvalid(source, self.errors)
 
 
 # Errors of providers are classified by their text. Only the text distinguishes a rate limit from a rejection: Route 53
 # reports rate limits with status 400, and Google and Huawei with 403.
 
-_TOO_FAST = re.compile(
+_RATE_LIMIT_PATTERN = re.compile(
     r"throttl"  # AWS: Throttling; Alibaba: Throttling.User; Cloudflare: consider throttling your request speed
     r"|rate[ _-]?(limit|exceeded)"  # Google: rateLimitExceeded; AWS: Rate exceeded; DNS Made Easy, Vultr, DigitalOcean
     r"|prior ?request ?not ?complete"  # Route 53, while it changes the same zone
@@ -142,11 +144,11 @@ _TOO_FAST = re.compile(
     r"|returned interval",  # Hurricane Electric
     re.IGNORECASE,
 )
-_THERE = (
+_ALREADY_EXISTS_PATTERN = (
     r"already exist|duplicate"  # GoDaddy: DUPLICATE_RECORD; deSEC: Duplicate record content; Google: alreadyExists
     r"|uniqueness|\btaken:"  # Hetzner's new API and its old one
 )
-_CAUSES = (  # the first that matches applies
+_CAUSE_PATTERNS = (  # the first that matches applies
     (
         "unavailable",
         r"time-?out|timed out|deadline exceeded|connection (aborted|refused|reset)|no such host|no route to host"
@@ -158,45 +160,45 @@ _CAUSES = (  # the first that matches applies
         r"|invalid (api|access|token|user|password|sign)|expired token|BADSIG|BADKEY|NOTAUTH|REFUSED",
     ),
     ("unavailable", r"\b50[0-4]\b|temporar"),
-    ("", _THERE),
+    ("", _ALREADY_EXISTS_PATTERN),
     ("zone", r"zone|domain.{0,40}(not|no|could|unknown)|(not|no|could|unknown).{0,40}domain|SOA|\b404\b"),
 )
 
 
-def is_too_fast(error: str) -> bool:
+def is_rate_limit_error(error: str) -> bool:
     """Return whether a provider's error reports a rate limit, so that the same request can succeed later."""
-    return _TOO_FAST.search(error) is not None
+    return _RATE_LIMIT_PATTERN.search(error) is not None
 
 
-def is_there(error: str) -> bool:
+def is_record_exists_error(error: str) -> bool:
     """Return whether a provider's error says that the record already exists. The propagation check verifies that."""
-    return re.search(_THERE, error, re.IGNORECASE) is not None
+    return re.search(_ALREADY_EXISTS_PATTERN, error, re.IGNORECASE) is not None
 
 
-def cause_of(error: str) -> str:
+def classify_provider_error(error: str) -> str:
     """Return the DnsFailed cause for the text of a library's error. Empty if the text matches no pattern."""
-    if is_too_fast(error):
+    if is_rate_limit_error(error):
         return "unavailable"
-    return next((cause for cause, pattern in _CAUSES if re.search(pattern, error, re.IGNORECASE)), "")
+    return next((cause for cause, pattern in _CAUSE_PATTERNS if re.search(pattern, error, re.IGNORECASE)), "")
 
 
-class PatientProvider(DnsProvider, Protocol):
+class DnsProviderWithTiming(DnsProvider, Protocol):
     """A DnsProvider that knows how long its changes take to propagate."""
 
     @property
-    def timing(self) -> Timing:
+    def timing(self) -> PropagationTiming:
         """The propagation timeout and the polling interval."""
 
 
 @runtime_checkable
-class KnowsItsZones(Protocol):
+class ZoneAwareDnsProvider(Protocol):
     """A provider that can tell without writing whether it is responsible for a name."""
 
-    async def own_zone(self, name: str) -> str:
+    async def find_hosted_zone(self, name: str) -> str:
         """Return the provider's own zone that a name is in. Raises DnsFailed, also if the provider can't be used."""
 
 
-class Tier(enum.StrEnum):
+class ProviderSupportTier(enum.StrEnum):
     """How thoroughly a provider has been tested."""
 
     VERIFIED = "verified"  # tested against a real server
@@ -205,19 +207,19 @@ class Tier(enum.StrEnum):
     OWN = "own"  # a plugin in the configuration, which its author tests
 
 
-_GENERAL = re.compile(r".*_(?:CA_BUNDLE|REGION|TTL|TIMEOUT|INTERVAL)")
+_GENERAL_SETTING_PATTERN = re.compile(r".*_(?:CA_BUNDLE|REGION|TTL|TIMEOUT|INTERVAL)")
 
 
-def lets_in(variable: str) -> bool:
+def is_credential_variable(variable: str) -> bool:
     """Return whether a provider's variable may be a credential, rather than a general setting that others share."""
-    return not _GENERAL.fullmatch(variable)
+    return not _GENERAL_SETTING_PATTERN.fullmatch(variable)
 
 
-class ProviderInfo(msgspec.Struct, frozen=True, kw_only=True):
+class DnsProviderInfo(msgspec.Struct, frozen=True, kw_only=True):
     """One provider in a list for users. `source` is the name of its source, and `summary` is a short description."""
 
     name: str
-    tier: Tier
+    tier: ProviderSupportTier
     source: str
     summary: str
     variables: tuple[str, ...] = ()  # without the `_FILE` forms
@@ -225,47 +227,47 @@ class ProviderInfo(msgspec.Struct, frozen=True, kw_only=True):
     extra: str = ""  # the extra of acme-manager that must be installed first
 
     @property
-    def own(self) -> tuple[str, ...]:
+    def specific_variables(self) -> tuple[str, ...]:
         """The provider's variables, without the proxy and CA variables that all providers share."""
         return tuple(name for name in self.variables if name not in WEB)
 
-    def found_in(self, environ: Mapping[str, str]) -> list[str]:
+    def find_set_variables(self, environ: Mapping[str, str]) -> list[str]:
         """Return the provider's specific variables that are set, also in `_FILE` form.
 
         The result is empty for an alias, and for a provider that is not installed.
         """
         names: set[str] = set()
         if not (self.same_as or self.extra):
-            names = {form for name in self.own for form in (name, f"{name}_FILE")}
+            names = {form for name in self.specific_variables for form in (name, f"{name}_FILE")}
         return sorted(name for name, value in environ.items() if value and name in names)
 
     @property
-    def times(self) -> tuple[str, ...]:
+    def timing_variables(self) -> tuple[str, ...]:
         """The provider's timing variables, which nearly every provider has and few users need."""
-        return tuple(name for name in self.own if name.endswith(COMMON))
+        return tuple(name for name in self.specific_variables if name.endswith(TIMING_VARIABLE_SUFFIXES))
 
 
-class Source(Protocol):
+class DnsProviderSource(Protocol):
     """A set of providers, by their names in `dns_challenge`. A source keeps no resources open."""
 
     @property
     def name(self) -> str:
         """The name of this source in the log: `plugin`, `built in`, `lego`, ..."""
 
-    def provider(self, name: str, environ: Mapping[str, str], lookup: Lookup) -> PatientProvider | None:
+    def create_provider(self, name: str, environ: Mapping[str, str], lookup: DnsLookup) -> DnsProviderWithTiming | None:
         """Set up a provider from its variables; return None if this source does not have the name.
 
         Reads small files at most. Raises ConfigInvalid with every variable that is wrong.
         """
 
-    def providers(self) -> Iterable[ProviderInfo]:
+    def list_providers(self) -> Iterable[DnsProviderInfo]:
         """Return all providers of this source, sorted."""
 
-    def at(self, _config: Config) -> Source:
+    def with_config(self, _config: Config) -> DnsProviderSource:
         """Return this source for another configuration. A source that reads no configuration returns itself."""
         return self
 
-    def remedy(self, _name: str) -> str:
+    def get_install_hint(self, _name: str) -> str:
         """Return how to add a provider name to this source, such as an extra to install.
 
         Empty if that is impossible.

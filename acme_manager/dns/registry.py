@@ -14,61 +14,63 @@ from importlib.util import find_spec
 import attrs
 import structlog
 
-from acme_manager.build import how_to_add, manual
+from acme_manager.build import format_install_command, locate_manual_page
 from acme_manager.config.model import Config
-from acme_manager.dns.lego_providers import lego_providers, misspelt
-from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.plugin import Descriptions, PluginSource
+from acme_manager.dns.lego_providers import find_misspelled_cloud_variables, load_lego_providers
+from acme_manager.dns.lookup import DnsLookup
+from acme_manager.dns.plugin import ConfiguredPluginSource, DnsPluginDescriptionCache
 from acme_manager.dns.providers import (
-    PatientProvider,
-    ProviderInfo,
-    Source,
-    Tier,
-    quoted,
+    DnsProviderInfo,
+    DnsProviderSource,
+    DnsProviderWithTiming,
+    ProviderSupportTier,
+    find_quoted_variables,
 )
-from acme_manager.dns.rfc2136 import PREFIXES
-from acme_manager.dns.sources.acmesh import AcmeShSource
-from acme_manager.dns.sources.builtin import BuiltIn, wants_gss
-from acme_manager.dns.sources.lego import LegoSource
-from acme_manager.dns.sources.lexicon import LexiconSource
-from acme_manager.dns.sources.shipped import ShippedSource
-from acme_manager.errors import Complaint, InvalidRequest
+from acme_manager.dns.rfc2136 import RFC2136_VARIABLE_PREFIXES
+from acme_manager.dns.sources.acmesh import AcmeShProviderSource
+from acme_manager.dns.sources.builtin import BuiltInProviderSource, find_gss_tsig_variable
+from acme_manager.dns.sources.lego import LegoProviderSource
+from acme_manager.dns.sources.lexicon import LexiconProviderSource
+from acme_manager.dns.sources.shipped import ShippedPluginSource
+from acme_manager.errors import InvalidRequest, ValidationError
 from acme_manager.plugin_runner import PluginRunner
 
 _log = structlog.get_logger(__name__)
 
 
-_MOST_LISTED = 12  # in an error message
+_MAX_LISTED_PROVIDERS = 12  # in an error message
 
 
-def sources_of(runner: PluginRunner, descriptions: Descriptions | None = None) -> Sequence[Source]:
+def create_provider_sources(
+    runner: PluginRunner, descriptions: DnsPluginDescriptionCache | None = None
+) -> Sequence[DnsProviderSource]:
     """Return every source in search order, starting with the plugins that administrators have configured.
 
     `descriptions` caches the descriptions that a node gets from its plugins.
     """
-    libraries = (AcmeShSource(runner), LegoSource(runner), LexiconSource(runner))
-    plugins = PluginSource(runner, descriptions or Descriptions(runner))
-    return (plugins, BuiltIn(), ShippedSource(runner), *libraries)
+    libraries = (AcmeShProviderSource(runner), LegoProviderSource(runner), LexiconProviderSource(runner))
+    plugins = ConfiguredPluginSource(runner, descriptions or DnsPluginDescriptionCache(runner))
+    return (plugins, BuiltInProviderSource(), ShippedPluginSource(runner), *libraries)
 
 
 @attrs.frozen
-class Registry:
+class DnsProviderRegistry:
     """Searches the sources for a provider name. Logs the matching source the first time, and whenever it changes."""
 
-    sources: Sequence[Source] = (BuiltIn(),)
-    _said: dict[str, str] = attrs.field(factory=dict, eq=False)  # by provider name
+    sources: Sequence[DnsProviderSource] = (BuiltInProviderSource(),)
+    _logged_sources: dict[str, str] = attrs.field(factory=dict, eq=False)  # by provider name
 
-    def at(self, config: Config) -> Registry:
+    def with_config(self, config: Config) -> DnsProviderRegistry:
         """Return the registry for another configuration."""
-        return Registry([source.at(config) for source in self.sources], self._said)
+        return DnsProviderRegistry([source.with_config(config) for source in self.sources], self._logged_sources)
 
-    def provider(self, name: str, environ: Mapping[str, str], lookup: Lookup) -> PatientProvider:
+    def create_provider(self, name: str, environ: Mapping[str, str], lookup: DnsLookup) -> DnsProviderWithTiming:
         """Set up a provider. Raises InvalidRequest if it does not exist, ConfigInvalid if its variables are wrong."""
-        source, provider = self._find(name, environ, lookup)
-        if self._said.get(name) != source.name:
-            self._said[name] = source.name
+        source, provider = self._create_from_first_matching_source(name, environ, lookup)
+        if self._logged_sources.get(name) != source.name:
+            self._logged_sources[name] = source.name
             _log.info("DNS provider found", provider=name, source=source.name)
-            for warning in self.doubts(name, environ):
+            for warning in self.find_suspicious_variables(name, environ):
                 _log.warning(
                     "a variable of the DNS provider may be wrong; check it in the server's environment or .env file",
                     variable=warning.where,
@@ -76,68 +78,72 @@ class Registry:
                 )
         return provider
 
-    def doubts(self, name: str, environ: Mapping[str, str]) -> Iterator[Complaint]:
+    def find_suspicious_variables(self, name: str, environ: Mapping[str, str]) -> Iterator[ValidationError]:
         """Yield warnings about variables that a provider accepts, but that are probably wrong."""
-        yield from misspelt(name, environ)
-        gss_variable = wants_gss(environ) if name in PREFIXES else ""
+        yield from find_misspelled_cloud_variables(name, environ)
+        gss_variable = find_gss_tsig_variable(environ) if name in RFC2136_VARIABLE_PREFIXES else ""
         if gss_variable and find_spec("lego_bridge") is None:
-            yield Complaint(
+            yield ValidationError(
                 gss_variable,
                 f"is ignored because the optional DNS library lego is not installed, so DNS updates are not signed "
-                f"with GSS-TSIG (Kerberos). To install lego: {how_to_add('lego')}",
+                f"with GSS-TSIG (Kerberos). To install lego: {format_install_command('lego')}",
             )
         # Configured plugins get no variables from the environment.
-        sources = [source for source in self.sources if not isinstance(source, PluginSource)]
-        matches = [info for source in sources for info in source.providers() if info.name == name]
-        yield from quoted(sorted({variable for info in matches for variable in info.variables}), environ)
+        sources = [source for source in self.sources if not isinstance(source, ConfiguredPluginSource)]
+        matches = [info for source in sources for info in source.list_providers() if info.name == name]
+        yield from find_quoted_variables(sorted({variable for info in matches for variable in info.variables}), environ)
 
-    def check(self, name: str, environ: Mapping[str, str], lookup: Lookup) -> PatientProvider:
+    def validate_provider(self, name: str, environ: Mapping[str, str], lookup: DnsLookup) -> DnsProviderWithTiming:
         """Set up a provider like `create_provider`, but without logging, because the provider will not be used."""
-        return self._find(name, environ, lookup)[1]
+        return self._create_from_first_matching_source(name, environ, lookup)[1]
 
-    def providers(self) -> Iterator[ProviderInfo]:
+    def list_providers(self) -> Iterator[DnsProviderInfo]:
         """Yield every provider, from the first source that has it without an extra to install, in source order."""
-        info_by_name: dict[str, ProviderInfo] = {}
+        info_by_name: dict[str, DnsProviderInfo] = {}
         for source in self.sources:
-            for info in source.providers():
+            for info in source.list_providers():
                 previous = info_by_name.setdefault(info.name, info)
                 if previous.extra and not info.extra:
                     info_by_name[info.name] = info
         yield from info_by_name.values()
 
-    def _find(self, name: str, environ: Mapping[str, str], lookup: Lookup) -> tuple[Source, PatientProvider]:
+    def _create_from_first_matching_source(
+        self, name: str, environ: Mapping[str, str], lookup: DnsLookup
+    ) -> tuple[DnsProviderSource, DnsProviderWithTiming]:
         for source in self.sources:
-            provider = source.provider(name, environ, lookup)
+            provider = source.create_provider(name, environ, lookup)
             if provider is not None:
                 return source, provider
-        raise self.missing(name)
+        raise self.make_unknown_provider_error(name)
 
-    def missing(self, name: str) -> InvalidRequest:
+    def make_unknown_provider_error(self, name: str) -> InvalidRequest:
         """Return the error for a provider name that does not exist, or that the caller may not see."""
-        return InvalidRequest(f"DNS provider '{name}' does not exist; {self._advice(name)}", "dns_challenge")
+        return InvalidRequest(
+            f"DNS provider '{name}' does not exist; {self._format_unknown_provider_advice(name)}", "dns_challenge"
+        )
 
-    def _advice(self, name: str) -> str:
-        remedies = list(filter(None, (source.remedy(name) for source in self.sources)))
+    def _format_unknown_provider_advice(self, name: str) -> str:
+        remedies = list(filter(None, (source.get_install_hint(name) for source in self.sources)))
         if remedies:
             return "; or ".join(remedies)
-        names = [info.name for info in self.providers() if info.name != name]
+        names = [info.name for info in self.list_providers() if info.name != name]
         matches = difflib.get_close_matches(name, names, n=1)
         if matches:
             return f"did you mean '{matches[0]}'?"
-        if len(names) > _MOST_LISTED:
+        if len(names) > _MAX_LISTED_PROVIDERS:
             return f"the DNS providers page and 'acme-manager-server -dns.list' list all {len(names)} providers"
         return f"available providers: {', '.join(sorted(names))}"
 
 
-BUILT_IN = Registry()
+BUILT_IN_REGISTRY = DnsProviderRegistry()
 """The providers that are available without a configuration."""
 
 
-def reference(one: ProviderInfo) -> str:
+def get_provider_documentation_link(provider: DnsProviderInfo) -> str:
     """Return the path or the URL of the documentation of a provider's variables."""
-    name = one.same_as or one.name
-    if one.tier is not Tier.MAPPED or one.source not in {"lego", "lexicon"}:
-        return str(manual("reference/dns-providers.md"))
-    if name in lego_providers():
+    name = provider.same_as or provider.name
+    if provider.tier is not ProviderSupportTier.MAPPED or provider.source not in {"lego", "lexicon"}:
+        return str(locate_manual_page("reference/dns-providers.md"))
+    if name in load_lego_providers():
         return f"https://go-acme.github.io/lego/dns/{name}/"
     return "https://dns-lexicon.readthedocs.io/en/latest/configuration_reference.html"

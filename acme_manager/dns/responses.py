@@ -21,151 +21,182 @@ from dns.rdata import Rdata
 from dns.rdatatype import CNAME, NS, SOA, TXT, RdataType
 from dns.rrset import RRset
 
-from acme_manager.dns.challenge import ServerAnswer, within
+from acme_manager.dns.challenge import TxtQueryResult, is_within_zone
 
-_VALUES_SHOWN = 3
-_INTERCEPTED = "but not authoritatively: a DNS cache answers in its place"
-_RCODES = {
+_MAX_LISTED_VALUES = 3
+_INTERCEPTED_TEXT = "but not authoritatively: a DNS cache answers in its place"
+_RCODE_DESCRIPTIONS = {
     Rcode.NXDOMAIN: "reports that the name does not exist (NXDOMAIN)",
     Rcode.REFUSED: "refuses the query (REFUSED)",
     Rcode.SERVFAIL: "fails to answer the query (SERVFAIL)",
 }
 
 
-UNSEEN = ServerAnswer(complete=False, words="has not responded yet", silent=True)
+NO_RESPONSE_YET = TxtQueryResult(has_all_values=False, description="has not responded yet", is_inconclusive=True)
 
 
-def see(message: Message, wanted: Collection[str]) -> ServerAnswer:
+def evaluate_txt_response(message: Message, expected_values: Collection[str]) -> TxtQueryResult:
     """Return whether a response to a TXT query has all expected values, and otherwise what it has instead."""
-    inconclusive_reason = silence(message)
+    inconclusive_reason = describe_inconclusive_response(message)
     if inconclusive_reason:
-        return ServerAnswer(complete=False, words=inconclusive_reason, silent=True)
-    rrsets = list(_of_type(message.answer, TXT))
-    returned_values = [value for rrset in rrsets for value in txt_values(rrset)]
+        return TxtQueryResult(has_all_values=False, description=inconclusive_reason, is_inconclusive=True)
+    rrsets = list(_filter_rrsets_by_type(message.answer, TXT))
+    returned_values = [value for rrset in rrsets for value in decode_txt_values(rrset)]
     values = frozenset(returned_values)
     ttl = max((rrset.ttl for rrset in rrsets), default=0)
-    expected = set(wanted)
+    expected = set(expected_values)
     present = expected & values
     if present == expected:
-        return ServerAnswer(complete=True, words="returns the record", values=values, ttl=ttl)
-    description = f"returns {len(present)} of {len(expected)} values" if present else _lack(message, returned_values)
+        return TxtQueryResult(has_all_values=True, description="returns the record", values=values, ttl=ttl)
+    description = (
+        f"returns {len(present)} of {len(expected)} values"
+        if present
+        else _describe_missing_txt_values(message, returned_values)
+    )
     if message.flags & AA:
-        return ServerAnswer(complete=False, words=description, values=values, ttl=ttl)
-    cache_note = "possibly from its cache" if message.flags & RD else _INTERCEPTED
-    return ServerAnswer(complete=False, words=f"{description}, {cache_note}", cached=True)
+        return TxtQueryResult(has_all_values=False, description=description, values=values, ttl=ttl)
+    cache_note = "possibly from its cache" if message.flags & RD else _INTERCEPTED_TEXT
+    return TxtQueryResult(has_all_values=False, description=f"{description}, {cache_note}", is_cached=True)
 
 
-def silence(message: Message) -> str:
+def describe_inconclusive_response(message: Message) -> str:
     """Describe why a response is inconclusive (an error code or a referral). Empty if it answers the query."""
-    if not usable(message):
-        return refusal(message)
+    if not is_usable_response(message):
+        return describe_response_code(message)
     is_referral = (
-        not message.answer and any(_of_type(message.authority, NS)) and not any(_of_type(message.authority, SOA))
+        not message.answer
+        and any(_filter_rrsets_by_type(message.authority, NS))
+        and not any(_filter_rrsets_by_type(message.authority, SOA))
     )
     return "refers to other servers, as it does not serve the zone" if is_referral and not message.flags & AA else ""
 
 
-def unfit(message: Message) -> str:
+def describe_non_authoritative_response(message: Message) -> str:
     """Describe why a response is not from an authoritative server of the name's zone. Empty if it is."""
-    return silence(message) or ("" if message.flags & AA else f"responds, {_INTERCEPTED}")
+    return describe_inconclusive_response(message) or ("" if message.flags & AA else f"responds, {_INTERCEPTED_TEXT}")
 
 
-def _lack(message: Message, shown: Sequence[str]) -> str:
+def _describe_missing_txt_values(message: Message, returned_values: Sequence[str]) -> str:
     """Describe a conclusive response that has none of the expected values."""
     if message.rcode() != Rcode.NOERROR:
-        return refusal(message)
-    if not shown:
-        aliases = [str(target) for rrset in _of_type(message.answer, CNAME) for target in _targets(rrset)]
+        return describe_response_code(message)
+    if not returned_values:
+        aliases = [
+            str(target)
+            for rrset in _filter_rrsets_by_type(message.answer, CNAME)
+            for target in _iter_target_names(rrset)
+        ]
         return f"returns a CNAME to {aliases[-1]}" if aliases else "returns no TXT record"
-    more = f" and {len(shown) - _VALUES_SHOWN} more" if len(shown) > _VALUES_SHOWN else ""
-    values = ", ".join(f"'{value[:60]}'" for value in shown[:_VALUES_SHOWN])
+    more = f" and {len(returned_values) - _MAX_LISTED_VALUES} more" if len(returned_values) > _MAX_LISTED_VALUES else ""
+    values = ", ".join(f"'{value[:60]}'" for value in returned_values[:_MAX_LISTED_VALUES])
     return f"returns other values: {values}{more}"
 
 
-def refusal(message: Message) -> str:
+def describe_response_code(message: Message) -> str:
     """Describe a response code other than NOERROR, in words that continue a sentence that starts with the server."""
     code = message.rcode()
-    return _RCODES.get(code, f"returns {rcode_text(code)}") + _reasons(message)
+    return _RCODE_DESCRIPTIONS.get(code, f"returns {rcode_text(code)}") + _format_extended_dns_errors(message)
 
 
-def bogus(message: Message) -> str:
+def describe_dnssec_failure(message: Message) -> str:
     """Describe the SERVFAIL of a resolver that answers when DNSSEC validation is disabled."""
-    return f"rejects the DNSSEC signatures (SERVFAIL, but it answers with validation disabled){_reasons(message)}"
+    return (
+        "rejects the DNSSEC signatures (SERVFAIL, but it answers with validation "
+        f"disabled){_format_extended_dns_errors(message)}"
+    )
 
 
-def _reasons(message: Message) -> str:
+def _format_extended_dns_errors(message: Message) -> str:
     """Format the extended errors of a response (RFC 8914) as a suffix for a message. Empty if there are none."""
     errors = [option for option in message.options if isinstance(option, EDEOption)]
     texts = (f"{error.code.name.replace('_', ' ').lower()} (extended error {int(error.code)})" for error in errors)
     return "".join(f": {text}" for text in texts)
 
 
-def usable(message: Message) -> bool:
+def is_usable_response(message: Message) -> bool:
     """Return whether the server gave information about the name, even if only that it does not exist."""
     return message.rcode() in {Rcode.NOERROR, Rcode.NXDOMAIN}
 
 
-def alias_of(message: Message, name: str) -> str | None:
+def get_cname_target(message: Message, name: str) -> str | None:
     """Return the target of a name's CNAME record in a response."""
-    for rrset in _of_type(message.answer, CNAME):
-        if plain(rrset.name) == name:
-            return next(_targets(rrset), None)
+    for rrset in _filter_rrsets_by_type(message.answer, CNAME):
+        if normalize_dns_name(rrset.name) == name:
+            return next(_iter_target_names(rrset), None)
     return None
 
 
-def zone_of(message: Message, name: str) -> str | None:
+def get_zone_from_soa(message: Message, name: str) -> str | None:
     """Return the zone of a name if the response has the zone's SOA record, as an answer or as proof of a denial."""
-    if alias_of(message, name) is not None:
+    if get_cname_target(message, name) is not None:
         return None  # the SOA record belongs to the zone of the alias's target
-    zones = [plain(rrset.name) for rrset in _of_type([*message.answer, *message.authority], SOA)]
-    return max((zone for zone in zones if within(name, zone)), key=len, default=None)
+    zones = [
+        normalize_dns_name(rrset.name) for rrset in _filter_rrsets_by_type([*message.answer, *message.authority], SOA)
+    ]
+    return max((zone for zone in zones if is_within_zone(name, zone)), key=len, default=None)
 
 
-def referral(message: Message, name: str, zone: str) -> str | None:
+def get_referral_zone(message: Message, name: str, zone: str) -> str | None:
     """Return the zone below `zone` to which a server refers because it does not know the name itself."""
-    if message.answer or any(_of_type(message.authority, SOA)):
+    if message.answer or any(_filter_rrsets_by_type(message.authority, SOA)):
         return None
-    cuts = [plain(rrset.name) for rrset in _of_type(message.authority, NS)]
-    return next((cut for cut in cuts if cut != zone and within(cut, zone) and within(name, cut)), None)
+    cuts = [normalize_dns_name(rrset.name) for rrset in _filter_rrsets_by_type(message.authority, NS)]
+    return next((cut for cut in cuts if cut != zone and is_within_zone(cut, zone) and is_within_zone(name, cut)), None)
 
 
-def delegated(message: Message, cut: str) -> list[str]:
+def get_delegated_name_servers(message: Message, child_zone: str) -> list[str]:
     """Return the servers of a zone to which a response refers."""
-    return [host for rrset in _of_type(message.authority, NS) if plain(rrset.name) == cut for host in _targets(rrset)]
+    return [
+        host
+        for rrset in _filter_rrsets_by_type(message.authority, NS)
+        if normalize_dns_name(rrset.name) == child_zone
+        for host in _iter_target_names(rrset)
+    ]
 
 
-def targets(message: Message, kind: RdataType) -> list[str]:
+def get_answer_texts(message: Message, record_type: RdataType) -> list[str]:
     """Return all records of one type in a response as text: names for NS, addresses for A."""
-    return [str(data).rstrip(".").lower() for rrset in _of_type(message.answer, kind) for data in rrset]
+    return [
+        str(data).rstrip(".").lower() for rrset in _filter_rrsets_by_type(message.answer, record_type) for data in rrset
+    ]
 
 
-def records_of(message: Message, name: str, kind: RdataType) -> tuple[Rdata, ...]:
+def get_answer_records(message: Message, name: str, record_type: RdataType) -> tuple[Rdata, ...]:
     """Return a name's own records of one type in a response."""
-    return tuple(data for rrset in _of_type(message.answer, kind) if plain(rrset.name) == name for data in rrset)
+    return tuple(
+        data
+        for rrset in _filter_rrsets_by_type(message.answer, record_type)
+        if normalize_dns_name(rrset.name) == name
+        for data in rrset
+    )
 
 
-def serials(message: Message) -> set[str]:
+def get_soa_serials(message: Message) -> set[str]:
     """Return the serial number of the zone that a response is from; nothing if the response has no SOA record."""
-    return {str(soa).split()[2] for rrset in _of_type([*message.answer, *message.authority], SOA) for soa in rrset}
+    return {
+        str(soa).split()[2]
+        for rrset in _filter_rrsets_by_type([*message.answer, *message.authority], SOA)
+        for soa in rrset
+    }
 
 
-def txt_values(data: Iterable[Rdata]) -> Iterator[str]:
+def decode_txt_values(records: Iterable[Rdata]) -> Iterator[str]:
     """Return the values of the TXT records among `records`."""
     return (
         b"".join(record.strings).decode("utf-8", "replace")
-        for record in data
+        for record in records
         if isinstance(record, dns.rdtypes.ANY.TXT.TXT)
     )
 
 
-def plain(name: Name) -> str:
+def normalize_dns_name(name: Name) -> str:
     """Return a name in lower case, without the final dot. The root is an empty string."""
     return name.to_text(omit_final_dot=True).rstrip(".").lower()
 
 
-def _of_type(section: list[RRset], kind: RdataType) -> Iterator[RRset]:
-    return (rrset for rrset in section if rrset.rdtype == kind)
+def _filter_rrsets_by_type(section: list[RRset], record_type: RdataType) -> Iterator[RRset]:
+    return (rrset for rrset in section if rrset.rdtype == record_type)
 
 
-def _targets(rrset: RRset) -> Iterator[str]:
-    return (plain(data.target) for data in rrset)
+def _iter_target_names(rrset: RRset) -> Iterator[str]:
+    return (normalize_dns_name(data.target) for data in rrset)

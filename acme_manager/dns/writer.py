@@ -10,25 +10,25 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.dns.challenge import TxtRecord
-from acme_manager.dns.credentials import Choice
+from acme_manager.dns.credentials import DnsProviderBinding
 from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.plugin import PluginProvider
-from acme_manager.dns.providers import PatientProvider
-from acme_manager.dns.rate_limiter import DnsPace
-from acme_manager.dns.record_state import RecordState, choice_of
-from acme_manager.errors import DnsFailed, Rejected
-from acme_manager.util.concurrency import together
+from acme_manager.dns.plugin import PluginDnsProvider
+from acme_manager.dns.providers import DnsProviderWithTiming
+from acme_manager.dns.rate_limiter import DnsProviderRateLimiter
+from acme_manager.dns.record_state import SharedTxtRecordState, get_provider_binding
+from acme_manager.errors import DnsFailed, InputRejected
+from acme_manager.util.concurrency import map_concurrently
 
 _log = structlog.get_logger(__name__)
 
 
-AT_ONCE = 16
-_REMOVAL_PATIENCE = 5.0  # then the order continues, and the record is removed later
-_NOTHING_DONE = ("credentials", "zone")  # failures that leave nothing to remove
-LONGEST_ORDER = 240.0  # if there is no other limit
+MAX_CONCURRENT_CHANGES_PER_ORDER = 16
+_REMOVAL_RETRY_SECONDS = 5.0  # then the order continues, and the record is removed later
+_NO_CHANGE_CAUSES = ("credentials", "zone")  # failures that leave nothing to remove
+DEFAULT_ORDER_TIMEOUT_SECONDS = 240.0  # if there is no other limit
 
 
-class RecordWriter:
+class TxtRecordWriter:
     """Writes and removes the records of one order.
 
     `select_binding` returns the provider binding for a name. `providers` are the providers that are already set up.
@@ -36,72 +36,72 @@ class RecordWriter:
 
     def __init__(
         self,
-        state: RecordState,
+        state: SharedTxtRecordState,
         metrics: DnsMetrics,
-        create_provider: Callable[[Choice], Awaitable[PatientProvider]],
-        choose: Callable[[str], Choice],
-        ready: Mapping[Choice, PatientProvider],
+        create_provider: Callable[[DnsProviderBinding], Awaitable[DnsProviderWithTiming]],
+        select_binding: Callable[[str], DnsProviderBinding],
+        providers: Mapping[DnsProviderBinding, DnsProviderWithTiming],
     ) -> None:
         self._state = state
         self._metrics = metrics
         self._create_provider = create_provider
-        self._choose = choose
-        self._ready = dict(ready)
+        self._select_binding = select_binding
+        self._providers = dict(providers)
 
-    async def provider_of(self, record: TxtRecord) -> PatientProvider:
+    async def get_provider_for_record(self, record: TxtRecord) -> DnsProviderWithTiming:
         """Return a record's provider. The provider that wrote a record removes it, even after a reconfiguration."""
-        binding = choice_of(record)
-        if binding not in self._ready:
+        binding = get_provider_binding(record)
+        if binding not in self._providers:
             try:
-                self._ready[binding] = await self._create_provider(binding)
-            except Rejected as error:
+                self._providers[binding] = await self._create_provider(binding)
+            except InputRejected as error:
                 raise DnsFailed(
                     f"the TXT record {record.name} can't be changed: {error}", cause="credentials"
                 ) from error
-        provider = self._ready[binding]
-        if isinstance(provider, PluginProvider):  # lego's programs need to know what the record was made from
-            return replace(provider, made_from=record, is_needed=self._state.holds.needs)
+        provider = self._providers[binding]
+        if isinstance(provider, PluginDnsProvider):  # lego's programs need to know what the record was made from
+            return replace(provider, source_record=record, is_name_in_use=self._state.ref_counts.is_name_in_use)
         return provider
 
-    async def put(self, record: TxtRecord, begun: dict[TxtRecord, None]) -> TxtRecord:
+    async def write_record(self, record: TxtRecord, attempted: dict[TxtRecord, None]) -> TxtRecord:
         """Write a record, at its fallback name if necessary, and return the record as written. Raises DnsFailed.
 
         Records that may have to be removed later are added to `attempted`.
         """
-        provider = await self.provider_of(record)
+        provider = await self.get_provider_for_record(record)
 
         async def reference_and_write(name: str, value: str) -> None:
-            if record not in begun:
-                begun[record] = None
-                self._state.holds.take(record)
+            if record not in attempted:
+                attempted[record] = None
+                self._state.ref_counts.add_reference(record)
             await provider.put_txt(name, value)
 
         try:
-            async with self._state.holds.changing(record):
-                time_left = min(trio.current_effective_deadline() - trio.current_time(), LONGEST_ORDER)
-                await self._change(
+            async with self._state.ref_counts.lock_record(record):
+                time_left = min(trio.current_effective_deadline() - trio.current_time(), DEFAULT_ORDER_TIMEOUT_SECONDS)
+                await self._run_rate_limited_change(
                     record, "put", reference_and_write, time_left / 2
                 )  # the other half is for propagation
         except DnsFailed as error:
-            if error.cause in _NOTHING_DONE and record in begun:
-                del begun[record]
-                self._state.holds.drop(record)
-            if error.cause not in _NOTHING_DONE or not record.elsewhere:
+            if error.cause in _NO_CHANGE_CAUSES and record in attempted:
+                del attempted[record]
+                self._state.ref_counts.remove_reference(record)
+            if error.cause not in _NO_CHANGE_CAUSES or not record.elsewhere:
                 raise
             try:
-                return await self.put(self._elsewhere(record), begun)
+                return await self.write_record(self._move_to_fallback_name(record), attempted)
             except DnsFailed:
                 raise error from None
         return record
 
-    async def remove_all(self, records: Sequence[TxtRecord]) -> list[DnsFailed]:
+    async def remove_records(self, records: Sequence[TxtRecord]) -> list[DnsFailed]:
         """Try to remove all records, and return the errors. Records that remain are queued for a later removal."""
         remaining = dict.fromkeys(records, "timed out")
         failures: list[DnsFailed] = []
 
         async def try_remove_record(record: TxtRecord) -> None:
             try:
-                await self.remove(record)
+                await self.remove_record(record)
                 del remaining[record]
             except DnsFailed as error:
                 remaining[record] = str(error)
@@ -115,7 +115,7 @@ class RecordWriter:
                 )
 
         try:
-            await together(try_remove_record, records, at_once=AT_ONCE)
+            await map_concurrently(try_remove_record, records, max_concurrency=MAX_CONCURRENT_CHANGES_PER_ORDER)
         finally:
             for record, reason in remaining.items():
                 _log.warning(
@@ -125,33 +125,35 @@ class RecordWriter:
                     reason=reason,
                 )
                 self._metrics.left_behind.labels(record.provider).inc()
-                provider = self._ready.get(choice_of(record))
-                if not (isinstance(provider, PluginProvider) and provider.sessions):  # a session's process has exited
-                    self._state.left[record] = None
-            if self._state.left:
-                self._state.left_more.ring()
+                provider = self._providers.get(get_provider_binding(record))
+                if not (
+                    isinstance(provider, PluginDnsProvider) and provider.sessions
+                ):  # a session's process has exited
+                    self._state.leftover_records[record] = None
+            if self._state.leftover_records:
+                self._state.leftover_wakeup.notify()
         return failures
 
-    async def remove(self, record: TxtRecord, patience: float = _REMOVAL_PATIENCE) -> None:
+    async def remove_record(self, record: TxtRecord, retry_timeout: float = _REMOVAL_RETRY_SECONDS) -> None:
         """Remove a record, unless an order in progress needs it. Raises DnsFailed."""
-        provider = await self.provider_of(record)
-        async with self._state.holds.changing(record):
-            if record in self._state.holds:
+        provider = await self.get_provider_for_record(record)
+        async with self._state.ref_counts.lock_record(record):
+            if record in self._state.ref_counts:
                 return  # the last holder removes it
             try:
-                await self._change(record, "remove", provider.remove_txt, patience)
+                await self._run_rate_limited_change(record, "remove", provider.remove_txt, retry_timeout)
             except DnsFailed as error:
-                if error.cause not in _NOTHING_DONE or not record.elsewhere:
+                if error.cause not in _NO_CHANGE_CAUSES or not record.elsewhere:
                     raise
                 try:
-                    await self.remove(self._elsewhere(record), patience)
+                    await self.remove_record(self._move_to_fallback_name(record), retry_timeout)
                 except DnsFailed:
                     raise error from None
 
-    def _elsewhere(self, record: TxtRecord) -> TxtRecord:
+    def _move_to_fallback_name(self, record: TxtRecord) -> TxtRecord:
         """Return the record at its fallback name, for a provider that can't write at its own name. Raises DnsFailed."""
         name = record.elsewhere
-        binding = self._choose(name)
+        binding = self._select_binding(name)
         _log.info(
             "the challenge name matches a wildcard CNAME record; writing the TXT record at the CNAME's target",
             name=record.name,
@@ -159,16 +161,16 @@ class RecordWriter:
         )
         return attrs.evolve(record, provider=binding.provider, credentials=binding.credentials, name=name, elsewhere="")
 
-    async def _change(
+    async def _run_rate_limited_change(
         self,
         record: TxtRecord,
         action: str,
         change: Callable[[str, str], Awaitable[None]],
-        patience: float,
+        retry_timeout: float,
     ) -> None:
         async def run_measured_change() -> None:
-            with self._metrics.change(record.provider, action):
+            with self._metrics.measure_record_change(record.provider, action):
                 await change(record.name, record.value)
 
-        rate_limiter = self._state.paces.setdefault(choice_of(record), DnsPace())
-        await rate_limiter.make(run_measured_change, patience)
+        rate_limiter = self._state.rate_limiters.setdefault(get_provider_binding(record), DnsProviderRateLimiter())
+        await rate_limiter.run_change_with_retries(run_measured_change, retry_timeout)

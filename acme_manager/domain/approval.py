@@ -10,7 +10,7 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.domain.patterns import matches, outside
+from acme_manager.domain.patterns import list_unmatched_names, matches_any_pattern
 from acme_manager.domain.token import Scope, Token
 
 ALL_ISSUERS = ""
@@ -20,7 +20,7 @@ MAX_PURPOSE_CHARACTERS = 300
 _ID_CHARACTERS = 24
 
 
-class Status(enum.StrEnum):
+class ApprovalStatus(enum.StrEnum):
     """The state of an approval request, or the decision of one team."""
 
     PENDING = "pending"
@@ -30,11 +30,11 @@ class Status(enum.StrEnum):
     NOT_REQUIRED = "not_required"  # the name lost its protection before the teams had decided
 
 
-class Decision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class TeamDecision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One team's decision. `by` is empty and `at` (Unix milliseconds) is 0 if they were not recorded."""
 
     team: str
-    status: Status
+    status: ApprovalStatus
     by: str = ""
     at: int = 0
 
@@ -46,7 +46,7 @@ class ApprovalRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     name: str
     issuer: str = ALL_ISSUERS
     teams: tuple[str, ...] = ()  # all of them must approve
-    decisions: tuple[Decision, ...] = ()  # at most one per team
+    decisions: tuple[TeamDecision, ...] = ()  # at most one per team
     purpose: str = ""
     requested_by: str = ""  # a token ID, `oidc <name>` or an API key
     requester: str = ""  # the display name of the requester, which outlives the token
@@ -56,17 +56,17 @@ class ApprovalRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     @property
     def id(self) -> str:
         """The identifier in the API."""
-        return approval_id(self.owner, self.issuer, self.name)
+        return derive_approval_id(self.owner, self.issuer, self.name)
 
     @property
-    def status(self) -> Status:
+    def status(self) -> ApprovalStatus:
         """The state that follows from the decisions: one denial outweighs any number of approvals."""
         if not self.teams:
-            return Status.NOT_REQUIRED
-        for status in (Status.DENIED, Status.WITHDRAWN):
+            return ApprovalStatus.NOT_REQUIRED
+        for status in (ApprovalStatus.DENIED, ApprovalStatus.WITHDRAWN):
             if any(decision.status is status for decision in self.decisions):
                 return status
-        return Status.PENDING if self.outstanding_teams else Status.APPROVED
+        return ApprovalStatus.PENDING if self.outstanding_teams else ApprovalStatus.APPROVED
 
     @property
     def outstanding_teams(self) -> Sequence[str]:
@@ -80,32 +80,34 @@ class ApprovalRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
 
     def is_approved_by(self, team: str) -> bool:
         """Return True if this team's approval stands."""
-        return any(decision.team == team and decision.status is Status.APPROVED for decision in self.decisions)
+        return any(decision.team == team and decision.status is ApprovalStatus.APPROVED for decision in self.decisions)
 
-    def decided_by(self, status: Status) -> Sequence[str]:
+    def list_deciders(self, status: ApprovalStatus) -> Sequence[str]:
         """Return the users who made a decision with this status."""
         people = [decision.by for decision in self.decisions if decision.status is status and decision.by]
         return list(dict.fromkeys(people))
 
-    def for_teams(self, teams: Sequence[str]) -> ApprovalRequest:
+    def with_teams(self, teams: Sequence[str]) -> ApprovalRequest:
         """Return the request addressed to these teams, without the decisions of any other team."""
         decisions = tuple(decision for decision in self.decisions if decision.team in teams)
         return replace(self, teams=tuple(teams), decisions=decisions)
 
-    def with_decision(self, teams: Collection[str], status: Status, *, by: str = "", at: int = 0) -> ApprovalRequest:
+    def with_decision(
+        self, teams: Collection[str], status: ApprovalStatus, *, by: str = "", at: int = 0
+    ) -> ApprovalRequest:
         """Return the request with a decision that replaces the earlier decisions of these teams."""
         others = [decision for decision in self.decisions if decision.team not in teams]
-        new = [Decision(team=team, status=status, by=by, at=at) for team in teams]
+        new = [TeamDecision(team=team, status=status, by=by, at=at) for team in teams]
         return replace(self, decisions=(*others, *new))
 
 
-def approval_id(owner: str, issuer: str, name: str) -> str:
+def derive_approval_id(owner: str, issuer: str, name: str) -> str:
     """Return the ID of a request. The ID is deterministic, so a client that retries creates no duplicates."""
     return hashlib.sha256(f"{owner}\0{issuer}\0{name}".encode()).hexdigest()[:_ID_CHARACTERS]
 
 
 @attrs.frozen(kw_only=True)
-class Participant:
+class ApprovalParticipant:
     """A user or token that views or acts on approval requests.
 
     `name` has the form of `ApprovalRequest.requested_by`. `token` has the permissions of a participant who acts for an
@@ -133,15 +135,15 @@ class Participant:
             return False
         if token.certificates and token.username != request.owner:
             return False  # a host token reaches only its own certificates
-        if token.domains and outside([request.name], token.domains):
+        if token.domains and list_unmatched_names([request.name], token.domains):
             return False
         if not token.issuers:
             return True
         if request.issuer == ALL_ISSUERS:
             return token.username == request.owner
-        return matches(request.issuer, token.issuers)
+        return matches_any_pattern(request.issuer, token.issuers)
 
-    def decides_for(self, request: ApprovalRequest) -> Sequence[str]:
+    def list_represented_teams(self, request: ApprovalRequest) -> Sequence[str]:
         """Return the teams in whose name the participant may approve, deny, or withdraw an approval."""
         if self.is_admin:
             return request.teams
@@ -160,4 +162,4 @@ class Participant:
         return (self._has_scope(Scope.CREATE) or self._has_scope(Scope.UPDATE)) and self.is_involved(request)
 
     def _has_scope(self, scope: Scope) -> bool:
-        return self.token is not None and scope.given_by(self.token.scope)
+        return self.token is not None and scope.is_granted_by(self.token.scope)

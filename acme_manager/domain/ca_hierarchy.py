@@ -13,10 +13,10 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.domain.keys import spki
+from acme_manager.domain.keys import encode_public_key_info
 
 
-class Crl(msgspec.Struct, frozen=True, kw_only=True):
+class SignedCrl(msgspec.Struct, frozen=True, kw_only=True):
     """A CRL with the fields that are needed often. `pem` has no trailing newline."""
 
     pem: str
@@ -26,7 +26,7 @@ class Crl(msgspec.Struct, frozen=True, kw_only=True):
     next_update: datetime
 
     @classmethod
-    def parse(cls, pem: str) -> Crl:
+    def parse(cls, pem: str) -> SignedCrl:
         """Parse a CRL. Raises ValueError."""
         crl = x509.load_pem_x509_crl(pem.encode())
         if crl.next_update_utc is None:
@@ -45,19 +45,19 @@ class Crl(msgspec.Struct, frozen=True, kw_only=True):
         """The time from thisUpdate to nextUpdate."""
         return self.next_update - self.this_update
 
-    def share_left(self, now: datetime) -> float:
+    def remaining_lifetime_share(self, now: datetime) -> float:
         """Return the share of the CRL's lifetime that is left: 1 when new, and 0 or less when expired."""
         return (self.next_update - now) / max(self.lifetime, timedelta(seconds=1))
 
 
-class Authority(msgspec.Struct, frozen=True, kw_only=True):
+class PrivateCaAuthority(msgspec.Struct, frozen=True, kw_only=True):
     """A root or intermediate in a PKI engine. `crl` is None if the engine can't sign a CRL with it."""
 
     issuer_id: str  # the engine's ID of this CA
     certificate: x509.Certificate
     is_default: bool = False  # whether the engine signs with this CA, unless a role names another issuer
     retired: bool = False  # only for roots
-    crl: Crl | None = None
+    crl: SignedCrl | None = None
 
     @property
     def name(self) -> str:
@@ -77,10 +77,12 @@ class Authority(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def crl_scope(self) -> str:
         """A digest of subject and key. Reissued and cross-signed certificates of one CA share it, and one CRL."""
-        return hashlib.sha256(self.certificate.subject.public_bytes() + spki(self.certificate)).hexdigest()[:32]
+        return hashlib.sha256(
+            self.certificate.subject.public_bytes() + encode_public_key_info(self.certificate)
+        ).hexdigest()[:32]
 
 
-def to_pem(certificate: x509.Certificate) -> str:
+def certificate_to_pem(certificate: x509.Certificate) -> str:
     """Return a certificate in PEM."""
     return certificate.public_bytes(Encoding.PEM).decode()
 
@@ -94,7 +96,7 @@ def is_issued_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
     return True
 
 
-def is_crl_of(crl: x509.CertificateRevocationList, ca: x509.Certificate) -> bool:
+def is_crl_signed_by(crl: x509.CertificateRevocationList, ca: x509.Certificate) -> bool:
     """Return whether a CA has signed a CRL."""
     try:
         return crl.issuer == ca.subject and crl.is_signature_valid(cast("Any", ca.public_key()))
@@ -102,7 +104,7 @@ def is_crl_of(crl: x509.CertificateRevocationList, ca: x509.Certificate) -> bool
         return False
 
 
-def roots_of(certificate: x509.Certificate, cas: Iterable[x509.Certificate]) -> set[x509.Certificate]:
+def find_root_certificates(certificate: x509.Certificate, cas: Iterable[x509.Certificate]) -> set[x509.Certificate]:
     """Return the roots among `cas` to which a certificate chains. With cross-signing there can be several."""
     unvisited = set(cas)
     ancestors = set[x509.Certificate]()

@@ -16,23 +16,23 @@ from msgspec.structs import replace
 
 from acme_manager import errors
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.renewal_plan import RenewalState, life_of, spread
-from acme_manager.domain.sizes import shortened_but_links
+from acme_manager.domain.renewal_plan import RenewalState, compute_jitter_fraction, get_validity_period
+from acme_manager.domain.sizes import truncate_keeping_final_link
 
-_LONGEST = 500  # of an error that every node stores, not counting its link
-_ABOUT_KEYS = re.compile(r"(?<![^\W_])keys?(?![^\W_])", re.IGNORECASE)  # also in KEY_REUSE_NOT_ALLOWED
-_UNPAUSE = re.compile(r"https://\S+/unpause\b")  # boulder, wfe2/wfe.go: NewOrder
+_MAX_ERROR_CHARACTERS = 500  # of an error that every node stores, not counting its link
+_MENTIONS_KEY = re.compile(r"(?<![^\W_])keys?(?![^\W_])", re.IGNORECASE)  # also in KEY_REUSE_NOT_ALLOWED
+_UNPAUSE_URL = re.compile(r"https://\S+/unpause\b")  # boulder, wfe2/wfe.go: NewOrder
 
-_STEPS = (60.0, 600.0, 6000.0, 86400.0)  # the last step repeats
-_PARTS = 10  # the longest delay is the remaining lifetime divided by this
-_ASKED_PARTS = 2  # applies instead if the CA asks for a longer delay
-_BUSY = 900.0  # the cap is never lower, because CAs count failures per hour
+_BACKOFF_STEPS_SECONDS = (60.0, 600.0, 6000.0, 86400.0)  # the last step repeats
+_BACKOFF_LIFETIME_DIVISOR = 10  # the longest delay is the remaining lifetime divided by this
+_RETRY_AFTER_LIFETIME_DIVISOR = 2  # applies instead if the CA asks for a longer delay
+_MIN_BACKOFF_CAP_SECONDS = 900.0  # the cap is never lower, because CAs count failures per hour
 # The minimum cap after expiry, and a lifetime that is long enough for both minimums to apply in full.
-_EXPIRED = 3600.0
-_LONG = 86400.0
+_MIN_EXPIRED_BACKOFF_CAP_SECONDS = 3600.0
+_DEFAULT_LIFETIME_SECONDS = 86400.0
 
 
-class Cure(enum.StrEnum):
+class FailureRecovery(enum.StrEnum):
     """The condition under which the next attempt can succeed: time passes, another CA is used, or a person acts."""
 
     TIME = "time"
@@ -40,7 +40,7 @@ class Cure(enum.StrEnum):
     PERSON = "person"
 
 
-class Cause(msgspec.Struct, frozen=True, kw_only=True):
+class IssuanceFailureCause(msgspec.Struct, frozen=True, kw_only=True):
     """The cause of a failed issuance. `sentence` is the error message; `retry_after` is the CA's value, in seconds.
 
     `counted` is False if the failure is unrelated to the certificate, such as unavailable storage; it is retried soon.
@@ -49,11 +49,11 @@ class Cause(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     name: str
-    cure: Cure
+    cure: FailureRecovery
     sentence: str
     retry_after: float | None = None
     counted: bool = True
-    elsewhere: bool = False
+    allows_fallback: bool = False
     runbook_key: str = ""
 
 
@@ -64,29 +64,29 @@ PRIVATE_CA = "private_ca"
 _WRONG_CERTIFICATE = "wrong_certificate"
 _PAUSED = "paused"
 _ACCOUNT = "account"
-_BY_PROBLEM: Mapping[str, tuple[str, Cure]] = {  # RFC 8555 section 6.7
-    "rateLimited": ("rate_limit", Cure.ANOTHER_CA),
-    "serverInternal": ("ca_unavailable", Cure.ANOTHER_CA),
-    "caa": (CAA, Cure.PERSON),
-    "dns": ("dns", Cure.TIME),
-    "dnssec": ("dns", Cure.PERSON),
-    "connection": (CHALLENGE, Cure.TIME),
-    "tls": (CHALLENGE, Cure.TIME),
-    "incorrectResponse": (CHALLENGE, Cure.TIME),
-    "unauthorized": (CHALLENGE, Cure.TIME),  # the response was not there yet, or was wrong
-    "accountDoesNotExist": (_ACCOUNT, Cure.PERSON),
-    "externalAccountRequired": (_ACCOUNT, Cure.PERSON),
-    "userActionRequired": (_ACCOUNT, Cure.PERSON),
-    "orderNotReady": ("rejected", Cure.TIME),
-    "badNonce": ("ca_unavailable", Cure.TIME),
+_CAUSE_BY_ACME_PROBLEM: Mapping[str, tuple[str, FailureRecovery]] = {  # RFC 8555 section 6.7
+    "rateLimited": ("rate_limit", FailureRecovery.ANOTHER_CA),
+    "serverInternal": ("ca_unavailable", FailureRecovery.ANOTHER_CA),
+    "caa": (CAA, FailureRecovery.PERSON),
+    "dns": ("dns", FailureRecovery.TIME),
+    "dnssec": ("dns", FailureRecovery.PERSON),
+    "connection": (CHALLENGE, FailureRecovery.TIME),
+    "tls": (CHALLENGE, FailureRecovery.TIME),
+    "incorrectResponse": (CHALLENGE, FailureRecovery.TIME),
+    "unauthorized": (CHALLENGE, FailureRecovery.TIME),  # the response was not there yet, or was wrong
+    "accountDoesNotExist": (_ACCOUNT, FailureRecovery.PERSON),
+    "externalAccountRequired": (_ACCOUNT, FailureRecovery.PERSON),
+    "userActionRequired": (_ACCOUNT, FailureRecovery.PERSON),
+    "orderNotReady": ("rejected", FailureRecovery.TIME),
+    "badNonce": ("ca_unavailable", FailureRecovery.TIME),
 }
-_BY_DNS: Mapping[str, tuple[str, Cure]] = {
-    "credentials": ("credentials", Cure.PERSON),
-    "zone": ("unknown_zone", Cure.PERSON),
-    "input": ("dns", Cure.PERSON),
-    "dnssec": ("dns", Cure.PERSON),
+_CAUSE_BY_DNS_FAILURE: Mapping[str, tuple[str, FailureRecovery]] = {
+    "credentials": ("credentials", FailureRecovery.PERSON),
+    "zone": ("unknown_zone", FailureRecovery.PERSON),
+    "input": ("dns", FailureRecovery.PERSON),
+    "dnssec": ("dns", FailureRecovery.PERSON),
 }
-_REJECTED = ("rejected", Cure.PERSON)
+_REJECTED = ("rejected", FailureRecovery.PERSON)
 _RUNBOOK_KEY_BY_PROBLEM = {
     "serverInternal": "CA error",
     "badNonce": "CA error",
@@ -96,125 +96,134 @@ _RUNBOOK_KEY_BY_PROBLEM = {
 _RUNBOOK_KEY_BY_DNS_CAUSE = {"dnssec": "dnssec", "unavailable": "DNS provider unavailable"}
 
 
-def classify(error: errors.AcmeManagerError) -> Cause:
+def classify_issuance_error(error: errors.AcmeManagerError) -> IssuanceFailureCause:
     """Return the cause of an error that an issuance raised."""
-    name, recovery = _kind(error)
+    name, recovery = _determine_cause_and_recovery(error)
     counted = not isinstance(error, errors.Unavailable) or isinstance(error, errors.IssuerUnavailable)
-    allows_fallback = recovery is Cure.ANOTHER_CA or name in {_PAUSED, _ACCOUNT, PRIVATE_CA, _WRONG_CERTIFICATE}
-    return Cause(
+    allows_fallback = recovery is FailureRecovery.ANOTHER_CA or name in {
+        _PAUSED,
+        _ACCOUNT,
+        PRIVATE_CA,
+        _WRONG_CERTIFICATE,
+    }
+    return IssuanceFailureCause(
         name=name,
         cure=recovery,
         sentence=str(error),
         retry_after=error.retry_after,
         counted=counted,
-        elsewhere=allows_fallback,
-        runbook_key=_specific_runbook_key(error, name),
+        allows_fallback=allows_fallback,
+        runbook_key=_find_specific_runbook_key(error, name),
     )
 
 
-def _specific_runbook_key(error: errors.AcmeManagerError, cause: str) -> str:
+def _find_specific_runbook_key(error: errors.AcmeManagerError, cause: str) -> str:
     """Return the key of a runbook entry that fits the error better than that of its cause; empty if none does."""
     match error:
         case errors.DnsFailed():
             return _RUNBOOK_KEY_BY_DNS_CAUSE.get(error.cause, "")
         case errors.OrderLost(problem=None):
             return "order failed"
-        case errors.IssuanceFailed(problem=errors.Problem() as problem):
-            codes = [leaf.code for leaf in _leaves(problem)]
-            deciding = next((code for code in codes if _BY_PROBLEM.get(code, _REJECTED)[0] == cause), "")
+        case errors.IssuanceFailed(problem=errors.AcmeProblemDocument() as problem):
+            codes = [leaf.code for leaf in _iter_leaf_problems(problem)]
+            deciding = next((code for code in codes if _CAUSE_BY_ACME_PROBLEM.get(code, _REJECTED)[0] == cause), "")
             return _RUNBOOK_KEY_BY_PROBLEM.get(deciding, error.runbook_key)
     return error.runbook_key
 
 
-def paused_names(problem: errors.Problem | None) -> bool:
+def is_paused_names_problem(problem: errors.AcmeProblemDocument | None) -> bool:
     """Return True if the CA has paused names until a person opens the link in the problem.
 
     Let's Encrypt does this after many consecutive failed validations, and reports it as `rateLimited`.
     """
-    return problem is not None and _UNPAUSE.search(problem.detail) is not None
+    return problem is not None and _UNPAUSE_URL.search(problem.detail) is not None
 
 
-def _kind(error: errors.AcmeManagerError) -> tuple[str, Cure]:
+def _determine_cause_and_recovery(error: errors.AcmeManagerError) -> tuple[str, FailureRecovery]:
     match error:
         case errors.IssuanceFailed():
-            return _of_refusal(error)
+            return _classify_ca_failure(error)
         case errors.IssuerUnavailable():
-            return "ca_unavailable", Cure.ANOTHER_CA
-        case errors.OrderRefused():
-            return "hook", Cure.PERSON
+            return "ca_unavailable", FailureRecovery.ANOTHER_CA
+        case errors.OrderRejectedByHook():
+            return "hook", FailureRecovery.PERSON
         case errors.DnsFailed():
-            return _BY_DNS.get(error.cause, ("dns", Cure.TIME))
+            return _CAUSE_BY_DNS_FAILURE.get(error.cause, ("dns", FailureRecovery.TIME))
         case errors.ChallengeFailed():
-            return "response", Cure.TIME
+            return "response", FailureRecovery.TIME
         case errors.Unavailable():
             is_storage_error = isinstance(error, errors.StorageUnavailable | errors.StorageDenied)
             name = "storage" if is_storage_error else "cluster"
-            return name, Cure.TIME
+            return name, FailureRecovery.TIME
         case errors.InvalidRequest(where="csr"):
-            return REFUSED_KEY, Cure.PERSON
-        case errors.Rejected() | errors.RecordTooLarge():
-            return "configuration", Cure.PERSON
-    return "internal", Cure.TIME
+            return REFUSED_KEY, FailureRecovery.PERSON
+        case errors.InputRejected() | errors.RecordTooLarge():
+            return "configuration", FailureRecovery.PERSON
+    return "internal", FailureRecovery.TIME
 
 
-def _of_refusal(error: errors.IssuanceFailed) -> tuple[str, Cure]:
+def _classify_ca_failure(error: errors.IssuanceFailed) -> tuple[str, FailureRecovery]:
     match error:
-        case _ if paused_names(error.problem):
-            return _PAUSED, Cure.PERSON
+        case _ if is_paused_names_problem(error.problem):
+            return _PAUSED, FailureRecovery.PERSON
         case errors.IssuerRateLimited():
-            return "rate_limit", Cure.ANOTHER_CA
+            return "rate_limit", FailureRecovery.ANOTHER_CA
         case errors.IssuanceTimedOut():
-            return "timeout", Cure.ANOTHER_CA
+            return "timeout", FailureRecovery.ANOTHER_CA
         case errors.AccountRefused():
-            return _ACCOUNT, Cure.PERSON
+            return _ACCOUNT, FailureRecovery.PERSON
         case errors.PrivateCaFault():
-            return PRIVATE_CA, Cure.PERSON
+            return PRIVATE_CA, FailureRecovery.PERSON
         case errors.CertificateRejected():
-            return (_WRONG_CERTIFICATE if error.ca_at_fault else "rejected"), Cure.PERSON
+            return (_WRONG_CERTIFICATE if error.ca_at_fault else "rejected"), FailureRecovery.PERSON
         case errors.OrderLost(problem=None):  # a second order has not helped: the fault is the CA's
-            return "rejected", Cure.ANOTHER_CA
-    return _of_problem(error.problem)
+            return "rejected", FailureRecovery.ANOTHER_CA
+    return _classify_acme_problem(error.problem)
 
 
-def _of_problem(problem: errors.Problem | None) -> tuple[str, Cure]:
+def _classify_acme_problem(problem: errors.AcmeProblemDocument | None) -> tuple[str, FailureRecovery]:
     """Return the cause and recovery of an ACME problem. With subproblems, the hardest one to fix decides."""
     if problem is None:
-        return "rejected", Cure.TIME
-    if any(is_key_refusal(leaf.code, leaf.detail) for leaf in _leaves(problem)):
-        return REFUSED_KEY, Cure.PERSON
-    kinds = [_BY_PROBLEM.get(leaf.code, _REJECTED) for leaf in _leaves(problem)]
-    return next((kind for kind in kinds if kind[1] is Cure.PERSON), kinds[0])
+        return "rejected", FailureRecovery.TIME
+    if any(is_key_refusal(leaf.code, leaf.detail) for leaf in _iter_leaf_problems(problem)):
+        return REFUSED_KEY, FailureRecovery.PERSON
+    kinds = [_CAUSE_BY_ACME_PROBLEM.get(leaf.code, _REJECTED) for leaf in _iter_leaf_problems(problem)]
+    return next((kind for kind in kinds if kind[1] is FailureRecovery.PERSON), kinds[0])
 
 
 def is_key_refusal(code: str, detail: str) -> bool:
     """Return whether a CA's problem (RFC 8555 section 6.7) says that the key of the CSR is not acceptable."""
-    return code == "badCSR" and _ABOUT_KEYS.search(detail) is not None
+    return code == "badCSR" and _MENTIONS_KEY.search(detail) is not None
 
 
-def _leaves(problem: errors.Problem) -> Iterator[errors.Problem]:
+def _iter_leaf_problems(problem: errors.AcmeProblemDocument) -> Iterator[errors.AcmeProblemDocument]:
     if not problem.subproblems:
         yield problem
     for subproblem in problem.subproblems:
-        yield from _leaves(subproblem)
+        yield from _iter_leaf_problems(subproblem)
 
 
-def after_failure(known: RenewalState, certificate: Certificate, cause: Cause, now: datetime) -> RenewalState:
+def record_renewal_failure(
+    state: RenewalState, certificate: Certificate, cause: IssuanceFailureCause, now: datetime
+) -> RenewalState:
     """Return the renewal state after another failed attempt, with the error and the time of the next retry."""
-    known = known.at(now)
-    failures = known.failures + 1 if cause.counted else known.failures
-    validity = life_of(certificate)
+    state = state.without_future_attempts(now)
+    failures = state.failures + 1 if cause.counted else state.failures
+    validity = get_validity_period(certificate)
     if validity:
         seconds_left = (validity.end - now).total_seconds()
         lifetime = validity.length.total_seconds()
     else:
         seconds_left = 0.0
-        lifetime = _LONG
+        lifetime = _DEFAULT_LIFETIME_SECONDS
     # A failure that is not counted is not about this certificate, so the first step of the back-off is enough.
-    delay = backoff(failures if cause.counted else 1, seconds_left, cause.retry_after, certificate.id.key, lifetime)
+    delay = compute_renewal_retry_delay(
+        failures if cause.counted else 1, seconds_left, cause.retry_after, certificate.id.key, lifetime
+    )
     return replace(
-        known,
+        state,
         failures=failures,
-        error=shortened_but_links(cause.sentence, _LONGEST),
+        error=truncate_keeping_final_link(cause.sentence, _MAX_ERROR_CHARACTERS),
         cause=cause.name,
         cure=cause.cure.value,
         runbook_key=cause.runbook_key,
@@ -224,13 +233,19 @@ def after_failure(known: RenewalState, certificate: Certificate, cause: Cause, n
     )
 
 
-def without_failures(known: RenewalState) -> RenewalState:
+def clear_renewal_failures(state: RenewalState) -> RenewalState:
     """Return the renewal state without failed attempts, so that the next attempt can start immediately."""
-    noted_at = known.noted_at if known.ask_at else None
-    return replace(known, failures=0, error="", cause="", cure="", runbook_key="", retry_at=None, noted_at=noted_at)
+    noted_at = state.noted_at if state.ask_at else None
+    return replace(state, failures=0, error="", cause="", cure="", runbook_key="", retry_at=None, noted_at=noted_at)
 
 
-def backoff(failures: int, left: float, retry_after: float | None, key: str, lifetime: float = _LONG) -> float:
+def compute_renewal_retry_delay(
+    failures: int,
+    seconds_left: float,
+    retry_after: float | None,
+    jitter_key: str,
+    lifetime: float = _DEFAULT_LIFETIME_SECONDS,
+) -> float:
     """Return the seconds to wait after the `failures`-th consecutive failure, with `seconds_left` until expiry.
 
     The steps are 1 min, 10 min, 100 min, then daily, plus up to a fifth, so that certificates that failed together are
@@ -238,7 +253,12 @@ def backoff(failures: int, left: float, retry_after: float | None, key: str, lif
     `_MIN_BACKOFF_CAP_SECONDS`). A CA's Retry-After lengthens the delay, but only up to half of that time: some CAs send
     a day or more whatever the reason, and the certificate must not expire meanwhile.
     """
-    step = _STEPS[min(failures, len(_STEPS)) - 1] * (1 + 0.2 * spread(f"{failures} {key}"))
-    min_cap = min(_BUSY if left > 0 else _EXPIRED, max(lifetime / 20, _STEPS[0]))
-    requested_delay = min(retry_after or 0.0, max(abs(left) / _ASKED_PARTS, min_cap))
-    return max(min(step, max(abs(left) / _PARTS, min_cap)), requested_delay)
+    step = _BACKOFF_STEPS_SECONDS[min(failures, len(_BACKOFF_STEPS_SECONDS)) - 1] * (
+        1 + 0.2 * compute_jitter_fraction(f"{failures} {jitter_key}")
+    )
+    min_cap = min(
+        _MIN_BACKOFF_CAP_SECONDS if seconds_left > 0 else _MIN_EXPIRED_BACKOFF_CAP_SECONDS,
+        max(lifetime / 20, _BACKOFF_STEPS_SECONDS[0]),
+    )
+    requested_delay = min(retry_after or 0.0, max(abs(seconds_left) / _RETRY_AFTER_LIFETIME_DIVISOR, min_cap))
+    return max(min(step, max(abs(seconds_left) / _BACKOFF_LIFETIME_DIVISOR, min_cap)), requested_delay)

@@ -18,32 +18,38 @@ import attrs
 import msgspec
 from msgspec.structs import fields, force_setattr, replace
 
-from acme_manager.domain.http_challenge import stored_name
-from acme_manager.domain.names import Identifier, bare_name, bare_names, parse_identifier, parse_san
-from acme_manager.domain.sanitize import csr_as_sent, holds_private_key, without_private_keys
-from acme_manager.domain.sizes import CSR, LABELS, NAMES, NAMES_TEXT, text
+from acme_manager.domain.http_challenge import to_stored_challenge_name
+from acme_manager.domain.names import Identifier, clean_pasted_name, clean_pasted_names, parse_identifier, parse_san
+from acme_manager.domain.sanitize import contains_private_key, normalize_pasted_csr, remove_private_keys
+from acme_manager.domain.sizes import (
+    MAX_CSR_BYTES,
+    MAX_LABELS_BYTES,
+    MAX_NAMES_BYTES,
+    MAX_NAMES_PER_CERTIFICATE,
+    limited_text_field,
+)
 
 # This owner name is reserved for the server's own certificates. Earlier releases allowed tokens with this name. Such
 # tokens keep working, but can't see the server's own certificates.
-OWNER = "acme-server"
-API = "api.tls"  # independent of the certificate's domains
-NOBODY = "0" * 64  # matches no secret; marks callers without a token, who may change server certificates
-RESERVED = "is reserved for this server's own certificates: choose a different name"
+SERVER_OWNER = "acme-server"
+API_CERTIFICATE_NAME = "api.tls"  # independent of the certificate's domains
+INTERNAL_TOKEN_HASH = "0" * 64  # matches no secret; marks callers without a token, who may change server certificates
+RESERVED_OWNER_MESSAGE = "is reserved for this server's own certificates: choose a different name"
 
 
-def name_for(host: str) -> str:
+def server_certificate_name(host: str) -> str:
     """Return the name of the certificate for a host of this server."""
     return host.replace(":", "-")
 
 
-def is_own(certificate: Certificate) -> bool:
+def is_server_certificate(certificate: Certificate) -> bool:
     """Return whether a certificate is one of this server's own."""
-    has_reserved_name = certificate.name in {API, name_for(certificate.domain)}
-    return certificate.owner == OWNER and has_reserved_name and not certificate.acme_account
+    has_reserved_name = certificate.name in {API_CERTIFICATE_NAME, server_certificate_name(certificate.domain)}
+    return certificate.owner == SERVER_OWNER and has_reserved_name and not certificate.acme_account
 
 
-_FREE_TEXTS = ("csr", "labels", "profile", "key_type")  # the first release accepted any text in these
-_COMMON = frozenset(
+_FREE_TEXT_FIELDS = ("csr", "labels", "profile", "key_type")  # the first release accepted any text in these
+_INTERNED_FIELDS = frozenset(
     (
         "issuer",
         "owner",
@@ -69,7 +75,7 @@ class CertificateId(msgspec.Struct, frozen=True):
     @property
     def key(self) -> str:
         """`owner/name` or `owner/issuer/domain`: the same below the prefix in storage and in the shared map."""
-        return _key(self)
+        return _format_certificate_key(self)
 
     @classmethod
     def from_key(cls, key: str) -> CertificateId:
@@ -82,15 +88,19 @@ class CertificateId(msgspec.Struct, frozen=True):
         return self.key
 
 
-def _key(named: CertificateId | Certificate) -> str:
-    return f"{named.owner}/{named.name}" if named.name else f"{named.owner}/{named.issuer}/{named.domain}"
+def _format_certificate_key(certificate: CertificateId | Certificate) -> str:
+    return (
+        f"{certificate.owner}/{certificate.name}"
+        if certificate.name
+        else f"{certificate.owner}/{certificate.issuer}/{certificate.domain}"
+    )
 
 
 QuotedText: TypeAlias = Annotated[msgspec.Raw, msgspec.Meta(extra_json_schema={"type": "string"})] | msgspec.UnsetType
 """A JSON-encoded string that can share memory with the record that it was read from; UNSET if empty."""
 
 
-def quoted(text: str) -> QuotedText:
+def encode_quoted_text(text: str) -> QuotedText:
     """Encode a text as JSON for `Certificate.quoted_csr`."""
     return msgspec.Raw(msgspec.json.encode(text.encode(errors="replace").decode())) if text else msgspec.UNSET
 
@@ -149,7 +159,7 @@ class Certificate(
     @property
     def key(self) -> str:
         """The same as `id.key`."""
-        return _key(self)
+        return _format_certificate_key(self)
 
     @property
     def csr(self) -> str:
@@ -166,9 +176,9 @@ class Certificate(
         """The issuer for the next renewal: `issuer`, unless the certificate was moved."""
         return self.moved_to or self.issuer
 
-    def moved(self, to: str) -> Certificate:
+    def with_renewal_issuer(self, issuer: str) -> Certificate:
         """Return a copy that this issuer renews. The identity is unchanged, so that agents and links keep working."""
-        return replace(self, moved_to="" if to == self.issuer else to)
+        return replace(self, moved_to="" if issuer == self.issuer else issuer)
 
     @property
     def version(self) -> str:
@@ -178,11 +188,11 @@ class Certificate(
     @property
     def identifiers(self) -> tuple[Identifier, ...]:
         """All names, the primary name first. Raises InvalidRequest if another program has stored an invalid name."""
-        return _identifiers(self.domain, self.san)
+        return _parse_certificate_identifiers(self.domain, self.san)
 
 
 @functools.lru_cache(maxsize=64)  # a request needs the identifiers several times, and there may be many
-def _identifiers(domain: str, san: str) -> tuple[Identifier, ...]:
+def _parse_certificate_identifiers(domain: str, san: str) -> tuple[Identifier, ...]:
     return tuple(dict.fromkeys((parse_identifier(domain), *parse_san(san))))
 
 
@@ -207,35 +217,39 @@ class CertificateParams:
       5280 revocation reason, by name or number; the default is `superseded`.
     """
 
-    domain: str = attrs.field(default="", converter=bare_name)
+    domain: str = attrs.field(default="", converter=clean_pasted_name)
     issuer: str = ""
     name: str = ""
     bundle: bool = False
-    san: str = text(NAMES_TEXT, NAMES, converter=bare_names)  # comma-separated
-    csr: str = text(CSR, converter=csr_as_sent)  # base64 of PEM; empty: the server makes key and CSR
+    san: str = limited_text_field(
+        MAX_NAMES_BYTES, MAX_NAMES_PER_CERTIFICATE, converter=clean_pasted_names
+    )  # comma-separated
+    csr: str = limited_text_field(
+        MAX_CSR_BYTES, converter=normalize_pasted_csr
+    )  # base64 of PEM; empty: the server makes key and CSR
     days: int = 0
     renewal_days: str = ""  # N or MIN-MAX
     dns_challenge: str = ""
-    http_challenge: str = attrs.field(default="", converter=stored_name)
+    http_challenge: str = attrs.field(default="", converter=to_stored_challenge_name)
     revoke: bool = False  # PUT: revoke the old certificate once the new one is stored
     reason: str = ""  # for the revocation: a code of RFC 5280, by number or name; empty: superseded
-    labels: str = text(LABELS)  # k=v,k2=v2
+    labels: str = limited_text_field(MAX_LABELS_BYTES)  # k=v,k2=v2
     key_type: str = ""
     profile: str = ""
     reuse_key: bool | None = None  # None: as stored, so that clients that don't know the field don't reset it
 
 
-class Change(enum.Enum):
+class FieldChangeEffect(enum.Enum):
     """The effect of changing a certificate field."""
 
-    REQUEST = enum.auto()  # needs a separate request: the field identifies the certificate
-    ORDER = enum.auto()  # needs a new certificate
-    MEANING = enum.auto()  # like REISSUE, unless only the spelling or an implied default differs
-    EDIT = enum.auto()
-    NOBODY = enum.auto()  # set by the CA or this server
+    NEW_IDENTITY = enum.auto()  # needs a separate request: the field identifies the certificate
+    REISSUE = enum.auto()  # needs a new certificate
+    REISSUE_IF_DIFFERENT = enum.auto()  # like REISSUE, unless only the spelling or an implied default differs
+    METADATA_ONLY = enum.auto()
+    READ_ONLY = enum.auto()  # set by the CA or this server
 
 
-class Use(enum.Flag):
+class FieldUsage(enum.Flag):
     """The places where a certificate field is used, other than the certificate's own page."""
 
     COLUMN = enum.auto()  # a sortable column of the certificate table
@@ -244,62 +258,82 @@ class Use(enum.Flag):
     API_SEARCH = enum.auto()
 
 
-class Field(msgspec.Struct, frozen=True):
+class CertificateField(msgspec.Struct, frozen=True):
     """The description of a certificate field. A field without a fixed position on pages needs a `help` text."""
 
     name: str
     label: str
-    change: Change
-    use: Use = Use(0)
+    change: FieldChangeEffect
+    use: FieldUsage = FieldUsage(0)
     help: str = ""
 
 
-_EVERYWHERE = Use.COLUMN | Use.SEARCH | Use.API_SORT | Use.API_SEARCH
-FIELDS = (
-    Field("domain", "Domain", Change.MEANING, _EVERYWHERE),
-    Field("issuer", "Issuer", Change.ORDER, _EVERYWHERE),
-    Field("name", "Name", Change.REQUEST, _EVERYWHERE),
-    Field("san", "Alternative names (SANs)", Change.MEANING, Use.COLUMN | Use.SEARCH | Use.API_SEARCH),
-    Field("bundle", "Bundle", Change.ORDER, Use.COLUMN),
-    Field("days", "Requested lifetime", Change.ORDER, Use.COLUMN),
-    Field("renewal_days", "Renew before expiry", Change.EDIT, Use.COLUMN),
-    Field("dns_challenge", "DNS challenge", Change.ORDER),
-    Field("http_challenge", "HTTP challenge", Change.ORDER),
-    Field("csr", "CSR", Change.ORDER),
-    Field("key_type", "Key type", Change.MEANING, Use.COLUMN),
-    Field("reuse_key", "Keep the key at renewals", Change.EDIT),
-    Field("labels", "Labels", Change.EDIT, Use.COLUMN | Use.SEARCH | Use.API_SEARCH),
-    Field("profile", "Profile", Change.ORDER, Use.COLUMN),
-    Field("owner", "Owner", Change.NOBODY, Use.COLUMN | Use.SEARCH),
-    Field("issued_by", "Issued by", Change.NOBODY, Use.SEARCH),
-    Field("expires", "Expires", Change.NOBODY, Use.COLUMN | Use.API_SORT),
-    Field("renewal_date", "Renewal date", Change.NOBODY, Use.COLUMN | Use.API_SORT),
-    Field("serial", "Serial", Change.NOBODY, _EVERYWHERE),  # searches correct typos with the words of the fields above
-    Field("updated_at", "Changed", Change.NOBODY, Use.COLUMN | Use.API_SORT),
-    Field("renewal_count", "Renewals", Change.NOBODY, Use.COLUMN | Use.API_SORT),
-    Field("encryption", "Encryption", Change.NOBODY, Use.COLUMN),
-    Field("fingerprint", "Fingerprint", Change.NOBODY, Use.SEARCH),
-    Field("leaf_sha256", "SHA-256 fingerprint", Change.NOBODY, Use.SEARCH),
-    Field("acme_client", "ACME client", Change.NOBODY, Use.COLUMN | Use.SEARCH),
-    Field("acme_account", "ACME account", Change.NOBODY, Use.SEARCH),
+_EVERYWHERE = FieldUsage.COLUMN | FieldUsage.SEARCH | FieldUsage.API_SORT | FieldUsage.API_SEARCH
+CERTIFICATE_FIELDS = (
+    CertificateField("domain", "Domain", FieldChangeEffect.REISSUE_IF_DIFFERENT, _EVERYWHERE),
+    CertificateField("issuer", "Issuer", FieldChangeEffect.REISSUE, _EVERYWHERE),
+    CertificateField("name", "Name", FieldChangeEffect.NEW_IDENTITY, _EVERYWHERE),
+    CertificateField(
+        "san",
+        "Alternative names (SANs)",
+        FieldChangeEffect.REISSUE_IF_DIFFERENT,
+        FieldUsage.COLUMN | FieldUsage.SEARCH | FieldUsage.API_SEARCH,
+    ),
+    CertificateField("bundle", "Bundle", FieldChangeEffect.REISSUE, FieldUsage.COLUMN),
+    CertificateField("days", "Requested lifetime", FieldChangeEffect.REISSUE, FieldUsage.COLUMN),
+    CertificateField("renewal_days", "Renew before expiry", FieldChangeEffect.METADATA_ONLY, FieldUsage.COLUMN),
+    CertificateField("dns_challenge", "DNS challenge", FieldChangeEffect.REISSUE),
+    CertificateField("http_challenge", "HTTP challenge", FieldChangeEffect.REISSUE),
+    CertificateField("csr", "CSR", FieldChangeEffect.REISSUE),
+    CertificateField("key_type", "Key type", FieldChangeEffect.REISSUE_IF_DIFFERENT, FieldUsage.COLUMN),
+    CertificateField("reuse_key", "Keep the key at renewals", FieldChangeEffect.METADATA_ONLY),
+    CertificateField(
+        "labels",
+        "Labels",
+        FieldChangeEffect.METADATA_ONLY,
+        FieldUsage.COLUMN | FieldUsage.SEARCH | FieldUsage.API_SEARCH,
+    ),
+    CertificateField("profile", "Profile", FieldChangeEffect.REISSUE, FieldUsage.COLUMN),
+    CertificateField("owner", "Owner", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.SEARCH),
+    CertificateField("issued_by", "Issued by", FieldChangeEffect.READ_ONLY, FieldUsage.SEARCH),
+    CertificateField("expires", "Expires", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.API_SORT),
+    CertificateField(
+        "renewal_date", "Renewal date", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.API_SORT
+    ),
+    CertificateField(
+        "serial", "Serial", FieldChangeEffect.READ_ONLY, _EVERYWHERE
+    ),  # searches correct typos with the words of the fields above
+    CertificateField("updated_at", "Changed", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.API_SORT),
+    CertificateField("renewal_count", "Renewals", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.API_SORT),
+    CertificateField("encryption", "Encryption", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN),
+    CertificateField("fingerprint", "Fingerprint", FieldChangeEffect.READ_ONLY, FieldUsage.SEARCH),
+    CertificateField("leaf_sha256", "SHA-256 fingerprint", FieldChangeEffect.READ_ONLY, FieldUsage.SEARCH),
+    CertificateField("acme_client", "ACME client", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.SEARCH),
+    CertificateField("acme_account", "ACME account", FieldChangeEffect.READ_ONLY, FieldUsage.SEARCH),
 )
 """Defines how the API, the web UI, the audit log and the agent treat each field."""
 
 
-def used_in(use: Use) -> Sequence[str]:
+def list_fields_with_usage(usage: FieldUsage) -> Sequence[str]:
     """Return the names of the certificate fields that have this usage."""
-    return tuple(field.name for field in FIELDS if use in field.use)
+    return tuple(field.name for field in CERTIFICATE_FIELDS if usage in field.use)
 
 
-FURTHER = tuple(field for field in FIELDS if field.help)
+ADDITIONAL_FIELDS = tuple(field for field in CERTIFICATE_FIELDS if field.help)
 """The fields without a fixed position on pages, which are shown below the others."""
-MADE_OF = tuple(field.name for field in FIELDS if field.change is Change.ORDER)
-EDITED = tuple(field.name for field in FIELDS if field.change is Change.EDIT)
-ASKED_FOR = tuple(field.name for field in FIELDS if field.change is not Change.NOBODY and field.name != "csr")
+REISSUE_FIELDS = tuple(field.name for field in CERTIFICATE_FIELDS if field.change is FieldChangeEffect.REISSUE)
+METADATA_ONLY_FIELDS = tuple(
+    field.name for field in CERTIFICATE_FIELDS if field.change is FieldChangeEffect.METADATA_ONLY
+)
+REQUEST_FIELDS = tuple(
+    field.name
+    for field in CERTIFICATE_FIELDS
+    if field.change is not FieldChangeEffect.READ_ONLY and field.name != "csr"
+)
 """The settings of a certificate that requests choose."""
-AGENT_SETTINGS = tuple(name for name in ASKED_FOR if name != "reuse_key")
+AGENT_SETTINGS = tuple(name for name in REQUEST_FIELDS if name != "reuse_key")
 """The settings that an agent's configuration controls. An agent keeps its own keys by `key_renewal`."""
-AGENT_EDITS = tuple(name for name in EDITED if name in AGENT_SETTINGS)
+AGENT_EDITS = tuple(name for name in METADATA_ONLY_FIELDS if name in AGENT_SETTINGS)
 
 
 @attrs.frozen(kw_only=True)
@@ -319,7 +353,7 @@ class StoredCertificate:
 
 
 _decoder = msgspec.json.Decoder(Certificate)
-_KINDS: dict[str, type[str | int]] = {
+_FIELD_TYPES: dict[str, type[str | int]] = {
     field.encode_name: str if field.name == "quoted_csr" else field.type for field in fields(Certificate)
 }
 
@@ -335,18 +369,19 @@ def certificate_from_json(record: Mapping[str, Any]) -> Certificate:
 
     Records may come from other programs and versions: unknown fields are ignored, missing ones are zero.
     """
-    sanitized = without_pasted_keys(record)
-    given = {name: (kind, sanitized[name]) for name, kind in _KINDS.items() if sanitized.get(name) is not None}
+    sanitized = strip_pasted_private_keys(record)
+    given = {name: (kind, sanitized[name]) for name, kind in _FIELD_TYPES.items() if sanitized.get(name) is not None}
     try:
         values: dict[str, Any] = {
-            name: intern(str(value)) if name in _COMMON else kind(value) for name, (kind, value) in given.items()
+            name: intern(str(value)) if name in _INTERNED_FIELDS else kind(value)
+            for name, (kind, value) in given.items()
         }
-        return Certificate(quoted_csr=quoted(values.pop("csr", "")), **values)
+        return Certificate(quoted_csr=encode_quoted_text(values.pop("csr", "")), **values)
     except (TypeError, ValueError, OverflowError) as error:
         raise ValueError(f"invalid certificate record: {error}") from error
 
 
-def certificate_from_text(text: bytes, *, clean: bool = False) -> tuple[Certificate, bool]:
+def decode_certificate_record(text: bytes, *, known_clean: bool = False) -> tuple[Certificate, bool]:
     """Parse a JSON metadata record, and also return whether it contained private keys. Raises ValueError.
 
     `known_clean` skips the search for private keys, for a record that was checked before.
@@ -356,20 +391,22 @@ def certificate_from_text(text: bytes, *, clean: bool = False) -> tuple[Certific
     try:
         certificate = _decoder.decode(text)
         # We omit an empty CSR, and write others without escapes: otherwise equal certificates would differ.
-        is_canonical = certificate.quoted_csr == quoted(certificate.csr)
+        is_canonical = certificate.quoted_csr == encode_quoted_text(certificate.csr)
     except ValueError:
-        record = json_object(text)
+        record = parse_json_object(text)
     else:
-        if is_canonical and (clean or not any(holds_private_key(getattr(certificate, name)) for name in _FREE_TEXTS)):
-            for name in _COMMON:
+        if is_canonical and (
+            known_clean or not any(contains_private_key(getattr(certificate, name)) for name in _FREE_TEXT_FIELDS)
+        ):
+            for name in _INTERNED_FIELDS:
                 if value := getattr(certificate, name):
                     force_setattr(certificate, name, intern(value))
             return certificate, False
         record = certificate_to_json(certificate)
-    return certificate_from_json(record), without_pasted_keys(record) is not record
+    return certificate_from_json(record), strip_pasted_private_keys(record) is not record
 
 
-def json_object(text: bytes) -> dict[str, Any]:
+def parse_json_object(text: bytes) -> dict[str, Any]:
     """Parse a JSON object as tolerantly as Python does. Raises ValueError."""
     record = json.loads(text)
     if not isinstance(record, dict):
@@ -377,19 +414,19 @@ def json_object(text: bytes) -> dict[str, Any]:
     return record
 
 
-def without_pasted_keys(record: Mapping[str, Any]) -> Mapping[str, Any]:
+def strip_pasted_private_keys(record: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the record without private keys that were pasted into text fields; the same object if it has none."""
     stripped_fields = {}
-    for name in _FREE_TEXTS:
+    for name in _FREE_TEXT_FIELDS:
         value = record.get(name)
         if isinstance(value, str) and value:
-            stripped = without_private_keys(value)
+            stripped = remove_private_keys(value)
             if stripped is not value:
                 stripped_fields[name] = stripped
     return {**record, **stripped_fields} if stripped_fields else record
 
 
-def stored_to_json(stored: StoredCertificate) -> dict[str, Any]:
+def stored_certificate_to_json(stored: StoredCertificate) -> dict[str, Any]:
     """Return the public secret: the metadata inlined, and `cert`, `ca_issuer`, `url` always present."""
     record = certificate_to_json(stored.certificate)
     record |= {"cert": stored.cert, "ca_issuer": stored.ca_issuer, "url": stored.url}
@@ -398,7 +435,7 @@ def stored_to_json(stored: StoredCertificate) -> dict[str, Any]:
     return record
 
 
-def stored_from_json(record: Mapping[str, Any]) -> StoredCertificate:
+def stored_certificate_from_json(record: Mapping[str, Any]) -> StoredCertificate:
     """Parse a secret that we or the Go original wrote. Raises ValueError."""
     return StoredCertificate(
         certificate=certificate_from_json(record),
@@ -406,34 +443,36 @@ def stored_from_json(record: Mapping[str, Any]) -> StoredCertificate:
     )
 
 
-_SECRET = _KINDS.keys() | {field.name for field in attrs.fields(StoredCertificate) if field.name != "certificate"}
+_SECRET_FIELDS = _FIELD_TYPES.keys() | {
+    field.name for field in attrs.fields(StoredCertificate) if field.name != "certificate"
+}
 
 
-def foreign_fields(record: Mapping[str, Any]) -> list[str]:
+def list_unknown_secret_fields(record: Mapping[str, Any]) -> list[str]:
     """Return the fields that another program has added to a secret, such as a host that stores its key there."""
-    return sorted(set(record) - _SECRET)
+    return sorted(set(record) - _SECRET_FIELDS)
 
 
-_BITS = 128
+_DIGEST_BITS = 128
 
 
-def weight(certificate: Certificate) -> int:
+def compute_digest_term(certificate: Certificate) -> int:
     """Return a certificate's term in the digest sum: a hash of its identity, fingerprint and `updated_at`.
 
     The sum does not depend on the order, and a changed certificate costs one hash, however many others there are.
     """
     hashed_text = "\0".join((certificate.id.key, certificate.fingerprint, str(certificate.updated_at)))
-    return int.from_bytes(hashlib.sha256(hashed_text.encode(errors="replace")).digest()[: _BITS // 8], "big")
+    return int.from_bytes(hashlib.sha256(hashed_text.encode(errors="replace")).digest()[: _DIGEST_BITS // 8], "big")
 
 
-def digest_text(total: int) -> str:
+def format_certificates_digest(total: int) -> str:
     """Return the digest of certificates whose terms add up to `total`."""
-    return f"{total % 2**_BITS:0{_BITS // 4}x}"
+    return f"{total % 2**_DIGEST_BITS:0{_DIGEST_BITS // 4}x}"
 
 
-def digest_of(certificates: Iterable[Certificate]) -> str:
+def compute_certificates_digest(certificates: Iterable[Certificate]) -> str:
     """Return the digest of these certificates, as server and agent compute it.
 
     An agent sends the digest of its certificates to learn when they are out of date.
     """
-    return digest_text(sum(map(weight, certificates)))
+    return format_certificates_digest(sum(map(compute_digest_term, certificates)))

@@ -19,19 +19,19 @@ from cryptography.hazmat.primitives.serialization.pkcs12 import PBES, serialize_
 from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsageOID, SignatureAlgorithmOID
 
 from acme_manager.domain.certificate import Certificate, StoredCertificate
-from acme_manager.domain.keys import encryption, extension_of, read_private_key
-from acme_manager.domain.pem_files import ODD_EXTENSIONS
-from acme_manager.domain.tlsa import record_to_publish
+from acme_manager.domain.keys import describe_public_key, find_x509_extension, read_private_key
+from acme_manager.domain.pem_files import EXTENSION_PARSE_ERRORS
+from acme_manager.domain.tlsa import build_recommended_tlsa_record
 from acme_manager.errors import InvalidRequest
 
 # PBKDF2 makes guessing a password expensive (20 ms). But a file's MAC also confirms a correct guess, and the library
 # always uses 2,048 rounds for the MAC. So only a long password protects a file.
-_ROUNDS = 100_000
-_LONGEST_PASSWORD = 256
-_PUBLIC = re.compile(r"2\.23\.140\.1\.[12]\b")  # server policies of the CA/Browser Forum
+_PBKDF2_ROUNDS = 100_000
+_MAX_PASSWORD_CHARACTERS = 256
+_PUBLIC_TLS_POLICY = re.compile(r"2\.23\.140\.1\.[12]\b")  # server policies of the CA/Browser Forum
 
 
-class Link(msgspec.Struct, frozen=True, kw_only=True):
+class ChainCertificate(msgspec.Struct, frozen=True, kw_only=True):
     """One certificate of a chain. Distinguished names are as in RFC 4514; IDs and serials are lower-case hex.
 
     Examples: `key` is `ECDSA-256`, `signature` is `ECDSA with SHA384`, and `usages` (extended key usage, RFC 5280
@@ -60,66 +60,76 @@ class Link(msgspec.Struct, frozen=True, kw_only=True):
     unlogged: bool
 
 
-def describe_chain(pem: str) -> Sequence[Link]:
+def describe_chain(pem: str) -> Sequence[ChainCertificate]:
     """Parse all certificates in a PEM text, in their order. Raises ValueError."""
     try:
-        return [_link(certificate) for certificate in x509.load_pem_x509_certificates(pem.encode())]
-    except (UnsupportedAlgorithm, TypeError, *ODD_EXTENSIONS) as error:
+        return [
+            _describe_chain_certificate(certificate) for certificate in x509.load_pem_x509_certificates(pem.encode())
+        ]
+    except (UnsupportedAlgorithm, TypeError, *EXTENSION_PARSE_ERRORS) as error:
         raise ValueError(f"the certificate can't be read: {error}") from error
 
 
-def _link(one: x509.Certificate) -> Link:
-    constraints = extension_of(one, x509.BasicConstraints)
-    subject_key_id = extension_of(one, x509.SubjectKeyIdentifier)
-    authority_key_id = extension_of(one, x509.AuthorityKeyIdentifier)
+def _describe_chain_certificate(certificate: x509.Certificate) -> ChainCertificate:
+    constraints = find_x509_extension(certificate, x509.BasicConstraints)
+    subject_key_id = find_x509_extension(certificate, x509.SubjectKeyIdentifier)
+    authority_key_id = find_x509_extension(certificate, x509.AuthorityKeyIdentifier)
     access_locations = defaultdict[x509.ObjectIdentifier, list[x509.GeneralName]](list)
-    for access in extension_of(one, x509.AuthorityInformationAccess) or ():
+    for access in find_x509_extension(certificate, x509.AuthorityInformationAccess) or ():
         access_locations[access.access_method].append(access.access_location)
-    distribution_points = [point.full_name or () for point in extension_of(one, x509.CRLDistributionPoints) or ()]
-    timestamps = len(extension_of(one, x509.PrecertificateSignedCertificateTimestamps) or ())
-    policies = (policy.policy_identifier.dotted_string for policy in extension_of(one, x509.CertificatePolicies) or ())
+    distribution_points = [
+        point.full_name or () for point in find_x509_extension(certificate, x509.CRLDistributionPoints) or ()
+    ]
+    timestamps = len(find_x509_extension(certificate, x509.PrecertificateSignedCertificateTimestamps) or ())
+    policies = (
+        policy.policy_identifier.dotted_string
+        for policy in find_x509_extension(certificate, x509.CertificatePolicies) or ()
+    )
     is_ca = constraints is not None and constraints.ca
-    return Link(
-        subject=one.subject.rfc4514_string(),
-        issuer=one.issuer.rfc4514_string(),
-        serial=f"{one.serial_number:x}",
-        not_before=one.not_valid_before_utc,
-        not_after=one.not_valid_after_utc,
-        names=tuple(_text(name) for name in extension_of(one, x509.SubjectAlternativeName) or ()),
-        key=encryption(one.public_key()).removesuffix("-0"),
-        signature=_name_of(one.signature_algorithm_oid, SignatureAlgorithmOID),
-        fingerprint=one.fingerprint(hashes.SHA256()).hex(),
-        tlsa=str(record_to_publish(one)),
+    return ChainCertificate(
+        subject=certificate.subject.rfc4514_string(),
+        issuer=certificate.issuer.rfc4514_string(),
+        serial=f"{certificate.serial_number:x}",
+        not_before=certificate.not_valid_before_utc,
+        not_after=certificate.not_valid_after_utc,
+        names=tuple(
+            _format_general_name(name) for name in find_x509_extension(certificate, x509.SubjectAlternativeName) or ()
+        ),
+        key=describe_public_key(certificate.public_key()).removesuffix("-0"),
+        signature=_format_oid_name(certificate.signature_algorithm_oid, SignatureAlgorithmOID),
+        fingerprint=certificate.fingerprint(hashes.SHA256()).hex(),
+        tlsa=str(build_recommended_tlsa_record(certificate)),
         ca=is_ca,
         key_id=subject_key_id.digest.hex() if subject_key_id else "",
         issuer_key_id=(authority_key_id.key_identifier or b"").hex() if authority_key_id else "",
         usages=tuple(
-            _name_of(usage, ExtendedKeyUsageOID).lower() for usage in extension_of(one, x509.ExtendedKeyUsage) or ()
+            _format_oid_name(usage, ExtendedKeyUsageOID).lower()
+            for usage in find_x509_extension(certificate, x509.ExtendedKeyUsage) or ()
         ),
-        crl_urls=tuple(_urls(name for names in distribution_points for name in names)),
-        ocsp_urls=tuple(_urls(access_locations[AuthorityInformationAccessOID.OCSP])),
-        issuer_urls=tuple(_urls(access_locations[AuthorityInformationAccessOID.CA_ISSUERS])),
+        crl_urls=tuple(_extract_urls(name for names in distribution_points for name in names)),
+        ocsp_urls=tuple(_extract_urls(access_locations[AuthorityInformationAccessOID.OCSP])),
+        issuer_urls=tuple(_extract_urls(access_locations[AuthorityInformationAccessOID.CA_ISSUERS])),
         timestamps=timestamps,
-        unlogged=not (is_ca or timestamps) and any(map(_PUBLIC.match, policies)),
+        unlogged=not (is_ca or timestamps) and any(map(_PUBLIC_TLS_POLICY.match, policies)),
     )
 
 
-def _urls(names: Iterable[x509.GeneralName]) -> Iterator[str]:
+def _extract_urls(names: Iterable[x509.GeneralName]) -> Iterator[str]:
     return (name.value for name in names if isinstance(name, x509.UniformResourceIdentifier))
 
 
-def _text(name: x509.GeneralName) -> str:
+def _format_general_name(name: x509.GeneralName) -> str:
     return name.value.rfc4514_string() if isinstance(name.value, x509.Name) else str(name.value)
 
 
-def _name_of(oid: x509.ObjectIdentifier, names: type) -> str:
+def _format_oid_name(oid: x509.ObjectIdentifier, oid_class: type) -> str:
     """Return the library's name for an OID, with spaces; if it has none, the dotted numbers."""
-    constant_name = next((name for name, value in vars(names).items() if value == oid), oid.dotted_string)
+    constant_name = next((name for name, value in vars(oid_class).items() if value == oid), oid.dotted_string)
     return constant_name.replace("_WITH_", " with ").replace("_", " ")
 
 
 @attrs.frozen(kw_only=True)
-class Parts:
+class PemBundle:
     """A certificate as PEM: the leaf (in a bundle, followed by its chain), the chain, and the key."""
 
     certificate: str
@@ -127,7 +137,7 @@ class Parts:
     key: str = attrs.field(default="", repr=False)
 
     @classmethod
-    def of(cls, stored: StoredCertificate) -> Parts:
+    def from_stored_certificate(cls, stored: StoredCertificate) -> PemBundle:
         """Return the PEM texts of a stored certificate. The key is included only if the server created it."""
         return cls(certificate=stored.cert, chain=stored.ca_issuer, key=stored.private_key)
 
@@ -151,25 +161,25 @@ class Parts:
         return key
 
 
-def pkcs12(parts: Parts, alias: str, password: str, *, old: bool = False) -> bytes:
+def build_pkcs12(bundle: PemBundle, alias: str, password: str, *, legacy: bool = False) -> bytes:
     """Return a PKCS#12 file in the format of OpenSSL 3 and Java 17: PBES2 with AES-256, and a MAC with SHA-256.
 
     With `legacy`, the file uses 3DES and SHA-1, which every program can read. Windows Server 2016 reports a wrong
     password for the modern format. `alias` is the entry's name. Without a password, nothing is encrypted. Raises
     ValueError if a part of the bundle can't be read.
     """
-    leaf, *chain = x509.load_pem_x509_certificates(parts.fullchain.encode())
+    leaf, *chain = x509.load_pem_x509_certificates(bundle.fullchain.encode())
     cipher, digest = (
         (PBES.PBESv1SHA1And3KeyTripleDESCBC, hashes.SHA1())  # noqa: S303
-        if old
+        if legacy
         else (PBES.PBESv2SHA256AndAES256CBC, hashes.SHA256())
     )
-    builder = PrivateFormat.PKCS12.encryption_builder().kdf_rounds(_ROUNDS).hmac_hash(digest)
+    builder = PrivateFormat.PKCS12.encryption_builder().kdf_rounds(_PBKDF2_ROUNDS).hmac_hash(digest)
     encryption = builder.key_cert_algorithm(cipher).build(password.encode()) if password else NoEncryption()
-    return serialize_key_and_certificates(alias.encode(), parts.private_key, leaf, chain, encryption)
+    return serialize_key_and_certificates(alias.encode(), bundle.private_key, leaf, chain, encryption)
 
 
-def pkcs12_of(stored: StoredCertificate, password: str, *, old: bool = False) -> bytes:
+def export_stored_certificate_as_pkcs12(stored: StoredCertificate, password: str, *, legacy: bool = False) -> bytes:
     """Return the PKCS#12 file of a certificate whose key the server created. `legacy` is as for `build_pkcs12`.
 
     Raises InvalidRequest if the key is on the host, or if the password is empty or too long.
@@ -180,28 +190,30 @@ def pkcs12_of(stored: StoredCertificate, password: str, *, old: bool = False) ->
             "was requested with a CSR. Create the file on the host that has the private key, "
             "for example with 'openssl pkcs12 -export'"
         )
-    if not 0 < len(password) <= _LONGEST_PASSWORD:
-        raise InvalidRequest(f"'password' must have 1 to {_LONGEST_PASSWORD} characters", "password")
+    if not 0 < len(password) <= _MAX_PASSWORD_CHARACTERS:
+        raise InvalidRequest(f"'password' must have 1 to {_MAX_PASSWORD_CHARACTERS} characters", "password")
     try:
-        return pkcs12(Parts.of(stored), _title(stored.certificate), password, old=old)
+        return build_pkcs12(
+            PemBundle.from_stored_certificate(stored), _get_name_or_domain(stored.certificate), password, legacy=legacy
+        )
     except ValueError as error:
         raise InvalidRequest(
             f"the stored certificate can't be read: {error}. Renew the certificate, then download it again"
         ) from error
 
 
-def file_name(certificate: Certificate, extension: str) -> str:
+def build_download_file_name(certificate: Certificate, extension: str) -> str:
     """Return the name of a download: `www.example.com.p12`, `_.example.com.key`, `münchen.key`.
 
     It is safe for file systems and shells.
     """
     allowed_categories = "LMN"  # letters of any script, marks on them, and digits
-    title = normalize("NFC", _title(certificate))
+    title = normalize("NFC", _get_name_or_domain(certificate))
     safe = (
         character if character in "._-" or category(character)[0] in allowed_categories else "_" for character in title
     )
     return "".join(safe).lstrip(".") + extension
 
 
-def _title(certificate: Certificate) -> str:
+def _get_name_or_domain(certificate: Certificate) -> str:
     return certificate.name or certificate.domain

@@ -15,10 +15,10 @@ from datetime import datetime, timedelta
 import msgspec
 from msgspec.structs import replace
 
-LONGEST_LIFE = timedelta(days=398)
+MAX_PUBLIC_LIFETIME = timedelta(days=398)
 """The maximum lifetime for public CAs since September 2020 (CA/Browser Forum Baseline Requirements, section 6.3.2)."""
 
-_LAST_PART = 4  # caps the revocation window: old certificates should stay valid for a while
+_WINDOW_LIFETIME_DIVISOR = 4  # caps the revocation window: old certificates should stay valid for a while
 
 
 class CleanupAction(enum.StrEnum):
@@ -31,7 +31,7 @@ class CleanupAction(enum.StrEnum):
     SKIP = "skip"  # kept too, but for a reason worth reporting
 
 
-class Content(msgspec.Struct, frozen=True, kw_only=True):
+class VersionedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     """The certificate in a secret version.
 
     Times are aware. All but `issuer` and `renewal` come from the certificate.
@@ -43,18 +43,18 @@ class Content(msgspec.Struct, frozen=True, kw_only=True):
     not_before: datetime
     not_after: datetime
     renewal: datetime | None  # when the renewal was due; None if unknown
-    client: bool = False  # whether an ACME client has the key
+    has_acme_client: bool = False  # whether an ACME client has the key
     replaces: str = ""  # the serial number that the client declared as replaced
 
 
-class Version(msgspec.Struct, frozen=True, kw_only=True):
+class CleanupSecretVersion(msgspec.Struct, frozen=True, kw_only=True):
     """One version of a secret. Without `content`, it is unreadable, or another program wrote it (see `foreign`)."""
 
     number: int
     created: datetime
     deleted: bool = False
     destroyed: bool = False
-    content: Content | None = None
+    content: VersionedCertificate | None = None
     foreign: str = ""
 
 
@@ -66,7 +66,7 @@ class CleanupRules(msgspec.Struct, frozen=True, kw_only=True):
     issuers: AbstractSet[str]
 
 
-class Decision(msgspec.Struct, frozen=True):
+class CleanupDecision(msgspec.Struct, frozen=True):
     """The action for a version, with the reason. Version 0 is the whole secret."""
 
     action: CleanupAction
@@ -75,14 +75,14 @@ class Decision(msgspec.Struct, frozen=True):
     serial: str = ""  # of the version's certificate, if it can be read
 
 
-def judge(
-    history: Sequence[Version],
+def plan_version_cleanup(
+    history: Sequence[CleanupSecretVersion],
     rules: CleanupRules,
     now: datetime,
     *,
-    revoked: AbstractSet[str] = frozenset(),
-    served: AbstractSet[str] = frozenset(),
-) -> list[Decision]:
+    revoked_serials: AbstractSet[str] = frozenset(),
+    served_serials: AbstractSet[str] = frozenset(),
+) -> list[CleanupDecision]:
     """Return a decision for each version that is not destroyed yet, oldest first, or one for the whole secret.
 
     `history` is oldest first. `revoked_serials` were revoked by earlier runs. `served_serials` are in use although the
@@ -91,7 +91,7 @@ def judge(
     foreign_version = next((version for version in history if version.foreign), None)
     if foreign_version is not None:
         return [
-            Decision(
+            CleanupDecision(
                 CleanupAction.SKIP,
                 0,
                 "contains data that ACME Manager did not write: "
@@ -100,109 +100,122 @@ def judge(
         ]
     present = [version for version in history if not version.destroyed]
     if history and not present:
-        return [Decision(CleanupAction.PURGE, 0, "all its versions are destroyed")]
-    live = live_version(history)
+        return [CleanupDecision(CleanupAction.PURGE, 0, "all its versions are destroyed")]
+    live = find_live_version(history)
     if live is not None and live.content is not None:
-        served = served | {live.content.serial}
-    decisions: list[Decision] = []
+        served_serials = served_serials | {live.content.serial}
+    decisions: list[CleanupDecision] = []
     for version in present:
         if version is live:
-            decision = _live(version, rules, now, revoked)
+            decision = _decide_live_version_cleanup(version, rules, now, revoked_serials)
         elif version.content is None:
-            decision = _unread(version, _bound(present), now)
+            decision = _decide_deleted_version_cleanup(version, _estimate_max_lifetime(present), now)
         else:
-            decision = _replaced(version, version.content, rules, now, revoked, served)
+            decision = _decide_superseded_version_cleanup(
+                version, version.content, rules, now, revoked_serials, served_serials
+            )
         if version.content is not None:
             decision = replace(decision, serial=version.content.serial)
         if decision.action is CleanupAction.REVOKE:
             # Editing labels creates another version of the same certificate: revoke it once, and count that for both.
-            served = served | {decision.serial}
+            served_serials = served_serials | {decision.serial}
         decisions.append(decision)
     return decisions
 
 
-def kept_by_clients(contents: Iterable[Content]) -> AbstractSet[str]:
+def find_serials_used_by_acme_clients(contents: Iterable[VersionedCertificate]) -> AbstractSet[str]:
     """Return the serial numbers that ACME clients may still use, because no client has declared them replaced."""
     certificates = tuple(contents)
-    return {certificate.serial for certificate in certificates if certificate.client} - {
+    return {certificate.serial for certificate in certificates if certificate.has_acme_client} - {
         certificate.replaces for certificate in certificates
     }
 
 
-def live_version(history: Sequence[Version]) -> Version | None:
+def find_live_version(history: Sequence[CleanupSecretVersion]) -> CleanupSecretVersion | None:
     """Return the version that is served: the newest, unless it is deleted or destroyed."""
     newest = history[-1] if history else None
     return None if newest is None or newest.deleted or newest.destroyed else newest
 
 
-def _unread(version: Version, bound: timedelta, now: datetime) -> Decision:
+def _decide_deleted_version_cleanup(
+    version: CleanupSecretVersion, max_lifetime: timedelta, now: datetime
+) -> CleanupDecision:
     """Decide about a deleted version, of which only the creation time is known."""
-    assumed_expiry = version.created + bound
+    assumed_expiry = version.created + max_lifetime
     if assumed_expiry > now:
-        return _keep(
+        return _build_keep_decision(
             version,
             "deleted, so its expiry date can't be read; "
-            f"the certificate is assumed to be valid until {_text(assumed_expiry)}",
+            f"the certificate is assumed to be valid until {_format_utc_time(assumed_expiry)}",
         )
-    return Decision(
+    return CleanupDecision(
         CleanupAction.DESTROY,
         version.number,
-        f"deleted; created on {_text(version.created)}, so its certificate has expired",
+        f"deleted; created on {_format_utc_time(version.created)}, so its certificate has expired",
     )
 
 
-def _bound(versions: Sequence[Version]) -> timedelta:
+def _estimate_max_lifetime(versions: Sequence[CleanupSecretVersion]) -> timedelta:
     """Return the longest lifetime to assume: MAX_PUBLIC_LIFETIME, or more if a readable version lives longer."""
     return max(
         [
-            LONGEST_LIFE,
+            MAX_PUBLIC_LIFETIME,
             *(version.content.not_after - version.content.not_before for version in versions if version.content),
         ]
     )
 
 
-def _live(version: Version, rules: CleanupRules, now: datetime, revoked: AbstractSet[str]) -> Decision:
+def _decide_live_version_cleanup(
+    version: CleanupSecretVersion, rules: CleanupRules, now: datetime, revoked_serials: AbstractSet[str]
+) -> CleanupDecision:
     content = version.content
     if content is None or not rules.last_version:
-        return _keep(version, "it is the current version")
+        return _build_keep_decision(version, "it is the current version")
     overdue = content.renewal is not None and content.renewal <= now
     if content.not_after > now and not overdue:
-        return _keep(version, "it is the current version, and not overdue for renewal")
-    return _replaced(version, content, rules, now, revoked, frozenset())
+        return _build_keep_decision(version, "it is the current version, and not overdue for renewal")
+    return _decide_superseded_version_cleanup(version, content, rules, now, revoked_serials, frozenset())
 
 
-def _replaced(
-    version: Version,
-    content: Content,
+def _decide_superseded_version_cleanup(
+    version: CleanupSecretVersion,
+    content: VersionedCertificate,
     rules: CleanupRules,
     now: datetime,
-    revoked: AbstractSet[str],
-    served: AbstractSet[str],
-) -> Decision:
+    revoked_serials: AbstractSet[str],
+    served_serials: AbstractSet[str],
+) -> CleanupDecision:
     if content.not_after <= now:
-        return Decision(CleanupAction.DESTROY, version.number, f"expired on {_text(content.not_after)}")
-    if content.serial in served:
-        return _keep(version, "its certificate is in use, or is being revoked with another version")
-    if content.serial in revoked:
-        return Decision(CleanupAction.DESTROY, version.number, "revoked in an earlier run")
+        return CleanupDecision(
+            CleanupAction.DESTROY, version.number, f"expired on {_format_utc_time(content.not_after)}"
+        )
+    if content.serial in served_serials:
+        return _build_keep_decision(version, "its certificate is in use, or is being revoked with another version")
+    if content.serial in revoked_serials:
+        return CleanupDecision(CleanupAction.DESTROY, version.number, "revoked in an earlier run")
     lifetime = content.not_after - content.not_before
-    revoke_at = content.not_after - min(rules.window, lifetime / _LAST_PART)
+    revoke_at = content.not_after - min(rules.window, lifetime / _WINDOW_LIFETIME_DIVISOR)
     if revoke_at > now:
-        return _keep(version, f"valid until {_text(content.not_after)}; to be revoked after {_text(revoke_at)}")
+        return _build_keep_decision(
+            version,
+            f"valid until {_format_utc_time(content.not_after)}; to be revoked after {_format_utc_time(revoke_at)}",
+        )
     if content.issuer not in rules.issuers:
         reason = (
             f"can't be revoked, because the issuer '{content.issuer}' is not configured; it is removed when it "
             "expires, on "
         )
-        return Decision(CleanupAction.SKIP, version.number, reason + _text(content.not_after))
-    return Decision(
-        CleanupAction.REVOKE, version.number, f"expires on {_text(content.not_after)}, and is no longer needed"
+        return CleanupDecision(CleanupAction.SKIP, version.number, reason + _format_utc_time(content.not_after))
+    return CleanupDecision(
+        CleanupAction.REVOKE,
+        version.number,
+        f"expires on {_format_utc_time(content.not_after)}, and is no longer needed",
     )
 
 
-def _keep(version: Version, reason: str) -> Decision:
-    return Decision(CleanupAction.KEEP, version.number, reason)
+def _build_keep_decision(version: CleanupSecretVersion, reason: str) -> CleanupDecision:
+    return CleanupDecision(CleanupAction.KEEP, version.number, reason)
 
 
-def _text(at: datetime) -> str:
+def _format_utc_time(at: datetime) -> str:
     return f"{at:%Y-%m-%d %H:%M} UTC"

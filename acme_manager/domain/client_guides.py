@@ -17,14 +17,14 @@ _CRON_DIRECTORY = "/etc/cron.d/"  # in these files, an unescaped % ends the comm
 _PLACEHOLDER = re.compile(rf"{re.escape(_EXAMPLE_NAME)}|\b(?:DIRECTORY|HMAC_KEY|KID)\b")
 
 
-class ClientGuide(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class AcmeClientGuide(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The steps with which an ACME client gets a certificate from this server, and a closing note."""
 
     name: str
     steps: tuple[SetupStep, ...]
     note: str = ""
 
-    def filled_in(self, *, directory: str, kid: str, hmac_key: str, name: str) -> ClientGuide:
+    def fill_placeholders(self, *, directory: str, kid: str, hmac_key: str, name: str) -> AcmeClientGuide:
         """Return the guide with a directory URL, EAB credentials and a domain name in place of the placeholders."""
         values = {"DIRECTORY": directory, "KID": kid, "HMAC_KEY": hmac_key, _EXAMPLE_NAME: name}
 
@@ -38,15 +38,15 @@ class ClientGuide(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         return replace(self, steps=tuple(steps))
 
 
-class _GuidesFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    clients: Sequence[ClientGuide]
+class _ClientGuidesFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    clients: Sequence[AcmeClientGuide]
 
 
 @cache
-def acme_clients() -> Sequence[ClientGuide]:
+def load_acme_client_guides() -> Sequence[AcmeClientGuide]:
     """Return the guides of all clients, the most widely used first."""
     content = files("acme_manager.domain").joinpath("client_guides.toml").read_bytes()
-    guides = msgspec.toml.decode(content, type=_GuidesFile).clients
+    guides = msgspec.toml.decode(content, type=_ClientGuidesFile).clients
     return tuple(replace(guide, steps=tuple(map(_without_final_newline, guide.steps))) for guide in guides)
 
 
@@ -54,21 +54,30 @@ def _without_final_newline(step: SetupStep) -> SetupStep:
     return replace(step, text=step.text.removesuffix("\n"))
 
 
-def find_client(name: str) -> ClientGuide | None:
+def find_acme_client_guide(name: str) -> AcmeClientGuide | None:
     """Return a client's guide by name, ignoring case and punctuation."""
-    return next((guide for guide in acme_clients() if _normalized(guide.name) == _normalized(name)), None)
+    return next(
+        (
+            guide
+            for guide in load_acme_client_guides()
+            if _normalize_client_name(guide.name) == _normalize_client_name(name)
+        ),
+        None,
+    )
 
 
-def _normalized(name: str) -> str:
+def _normalize_client_name(name: str) -> str:
     return re.sub(r"[^a-z0-9]", "", name.lower())
 
 
-def example_name(patterns: Sequence[str]) -> str:
+def suggest_example_domain(patterns: Sequence[str]) -> str:
     """Return a plausible domain name that these name patterns allow, or www.example.com if there is none."""
-    literal = [pattern for pattern in patterns if _is_literal(pattern)]
-    below_wildcards = [f"www.{pattern[2:]}" for pattern in patterns if pattern[:2] == "*." and _is_literal(pattern[2:])]
+    literal = [pattern for pattern in patterns if _is_literal_pattern(pattern)]
+    below_wildcards = [
+        f"www.{pattern[2:]}" for pattern in patterns if pattern[:2] == "*." and _is_literal_pattern(pattern[2:])
+    ]
     return next(iter(below_wildcards + literal), _EXAMPLE_NAME)
 
 
-def _is_literal(pattern: str) -> bool:
+def _is_literal_pattern(pattern: str) -> bool:
     return not set(pattern) & set("*?[")

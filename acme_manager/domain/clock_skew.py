@@ -6,32 +6,32 @@ a clock that was ahead counts as unknown, and is determined again. Times are in 
 
 from __future__ import annotations
 
-CLOCK = "clock"  # the node attribute with the node's wall-clock time, in Unix seconds
-SKEW = 300.0  # tolerated difference between the clocks of machines
-_STEP = 60.0  # smaller jumps are ignored: they delay due work by no more than this
+CLOCK_ATTRIBUTE = "clock"  # the node attribute with the node's wall-clock time, in Unix seconds
+TOLERATED_CLOCK_SKEW_SECONDS = 300.0  # tolerated difference between the clocks of machines
+_MIN_CLOCK_JUMP_SECONDS = 60.0  # smaller jumps are ignored: they delay due work by no more than this
 
 
-def is_ahead(noted: float, now: float) -> bool:
+def is_recorded_in_future(recorded_at: float, now: float) -> bool:
     """Return True if the time of a past event lies in the future, so a clock that was ahead must have recorded it."""
-    return noted > now + SKEW
+    return recorded_at > now + TOLERATED_CLOCK_SKEW_SECONDS
 
 
-def waits(until: float, now: float, longest: float) -> bool:
+def should_wait_until(deadline: float, now: float, max_wait_seconds: float) -> bool:
     """Return True if the deadline is in the future, but no further away than the longest possible wait."""
-    return now < until <= now + longest + SKEW
+    return now < deadline <= now + max_wait_seconds + TOLERATED_CLOCK_SKEW_SECONDS
 
 
-class ClockSteps:
+class ClockJumpDetector:
     """Detects that the clock was set, or that the machine was suspended, which stops Linux's monotonic clock."""
 
     def __init__(self) -> None:
         self._offset: float | None = None
 
-    def step(self, at: float, now: float) -> float:
+    def measure_jump(self, wall_time: float, monotonic_time: float) -> float:
         """Return by how many seconds the wall clock has jumped ahead since the last call; 0.0 if it has not jumped."""
-        offset = at - now
+        offset = wall_time - monotonic_time
         jump = 0.0 if self._offset is None else offset - self._offset
-        if self._offset is not None and abs(jump) < _STEP:
+        if self._offset is not None and abs(jump) < _MIN_CLOCK_JUMP_SECONDS:
             return 0.0
         self._offset = offset
         return jump

@@ -14,18 +14,24 @@ from typing import Any
 import msgspec
 
 from acme_manager.domain.certificate import Certificate, certificate_from_json
-from acme_manager.domain.host_report import HostUse
-from acme_manager.domain.renewal_plan import NOTHING_KNOWN, Life, RenewalPlan, RenewalState, client_late
-from acme_manager.domain.runbook import link_to
+from acme_manager.domain.host_report import HostDeploymentStatus
+from acme_manager.domain.renewal_plan import (
+    EMPTY_RENEWAL_STATE,
+    RenewalPlan,
+    RenewalState,
+    ValidityPeriod,
+    compute_acme_client_overdue_time,
+)
+from acme_manager.domain.runbook import build_runbook_link
 
 # Allows time for an order, and for hosts that check only periodically; see ConditionInputs.grace.
-_GRACE = timedelta(hours=1)
-SHOWN_FOR = timedelta(days=3)  # how long a failed request is shown
-STALE = timedelta(hours=1)
+_MAX_GRACE_PERIOD = timedelta(hours=1)
+FAILED_REQUEST_RETENTION = timedelta(days=3)  # how long a failed request is shown
+MAX_ATTEMPT_DURATION = timedelta(hours=1)
 """An attempt that has run this long counts as ended, whatever its record says: its node has died."""
 
 
-class Attempt(msgspec.Struct, frozen=True, kw_only=True):
+class IssuanceAttempt(msgspec.Struct, frozen=True, kw_only=True):
     """An issuance attempt, or a manual removal from storage. services/activity/attempts.py writes `outcome`.
 
     `steps` has the name and time of each step, oldest first.
@@ -48,43 +54,43 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the attempt has no result yet: it is in progress, or its node has died."""
         return self.outcome == "running"
 
-    def goes_on(self, now: datetime) -> bool:
+    def is_in_progress(self, now: datetime) -> bool:
         """Return True if the attempt is running and has not exceeded MAX_ATTEMPT_DURATION."""
-        return self.running and now < self.began + STALE
+        return self.running and now < self.began + MAX_ATTEMPT_DURATION
 
     @property
     def failed_at(self) -> datetime | None:
         """When the attempt failed, or will count as failed if it is still running then; None if it succeeded."""
         if self.running:
-            return self.began + STALE
+            return self.began + MAX_ATTEMPT_DURATION
         if self.outcome in {"failed", "interrupted", "removed"}:
             return self.ended or self.began
         return None
 
 
-_ATTEMPT_TEXTS = ("reason", "issuer", "error", "cause", "runbook_key", "problem")
+_ATTEMPT_TEXT_FIELDS = ("reason", "issuer", "error", "cause", "runbook_key", "problem")
 
 
-def attempt_from_json(record: Mapping[str, Any]) -> Attempt:
+def attempt_from_json(record: Mapping[str, Any]) -> IssuanceAttempt:
     """Parse an attempt from the shared map. Raises ValueError."""
     try:
-        return Attempt(
+        return IssuanceAttempt(
             outcome=str(record["outcome"]),
-            began=_instant(record["began"]),
-            ended=_instant(record["ended"]) if record.get("ended") else None,
-            **{name: str(record.get(name, "")) for name in _ATTEMPT_TEXTS},
-            steps=tuple((str(step["step"]), _instant(step["at"])) for step in record.get("steps", ())),
+            began=_parse_iso_time_as_utc(record["began"]),
+            ended=_parse_iso_time_as_utc(record["ended"]) if record.get("ended") else None,
+            **{name: str(record.get(name, "")) for name in _ATTEMPT_TEXT_FIELDS},
+            steps=tuple((str(step["step"]), _parse_iso_time_as_utc(step["at"])) for step in record.get("steps", ())),
             request=certificate_from_json(record["request"]) if record.get("request") else None,
         )
     except (KeyError, TypeError, AttributeError, ValueError) as error:
         raise ValueError(f"invalid attempt: {error!r}") from error
 
 
-def _instant(text: str) -> datetime:
+def _parse_iso_time_as_utc(text: str) -> datetime:
     return datetime.fromisoformat(text).astimezone(UTC)
 
 
-class Code(enum.StrEnum):
+class ConditionCode(enum.StrEnum):
     """The machine-readable condition of a certificate, most urgent first."""
 
     EXPIRED = "expired"
@@ -109,7 +115,7 @@ class Code(enum.StrEnum):
     FINE = "fine"  # the deployment has been verified
 
 
-class Tone(enum.StrEnum):
+class Severity(enum.StrEnum):
     """The severity of a condition or an alert, worst first."""
 
     BAD = "bad"
@@ -119,17 +125,17 @@ class Tone(enum.StrEnum):
     GOOD = "good"
 
     @property
-    def wrong(self) -> bool:
+    def needs_attention(self) -> bool:
         """Whether an operator should investigate."""
-        return self in {Tone.BAD, Tone.WARN}
+        return self in {Severity.BAD, Severity.WARN}
 
     @property
     def rank(self) -> int:
         """The sort position, with the worst severity first."""
-        return list(Tone).index(self)
+        return list(Severity).index(self)
 
 
-class Remedy(enum.StrEnum):
+class ConditionRemedy(enum.StrEnum):
     """The kind of action that fixes a condition, if any."""
 
     NONE = "none"  # the condition resolves itself, or a third party has to act
@@ -141,23 +147,23 @@ class Remedy(enum.StrEnum):
     HOSTS = "hosts"
 
 
-CODES = tuple(Code)
-TONES = tuple(Tone)
-_ORDER = {pair: rank for rank, pair in enumerate(product(TONES, CODES))}
+CONDITION_CODES = tuple(ConditionCode)
+SEVERITIES = tuple(Severity)
+_URGENCY_RANKS = {pair: rank for rank, pair in enumerate(product(SEVERITIES, CONDITION_CODES))}
 
 
-def urgency(tone: Tone, code: Code) -> int:
+def compute_urgency_rank(severity: Severity, code: ConditionCode) -> int:
     """Return the sort key by severity, then by code: the smaller, the more urgent."""
-    return _ORDER[tone, code]
+    return _URGENCY_RANKS[severity, code]
 
 
-class Condition(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class CertificateCondition(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The condition of one certificate. It does not change before `until`, unless its inputs do."""
 
-    code: Code
-    tone: Tone
+    code: ConditionCode
+    tone: Severity
     sentence: str
-    remedy: Remedy = Remedy.NONE
+    remedy: ConditionRemedy = ConditionRemedy.NONE
     advice: str = ""  # a sentence with the recommended action
     runbook_key: str = ""  # of the runbook entry with that advice, if there is one
     cause: str = ""  # of a failure (domain/causes.py)
@@ -171,100 +177,110 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     @property
     def urgency(self) -> int:
         """The sort key; see `compute_urgency_rank`."""
-        return urgency(self.tone, self.code)
+        return compute_urgency_rank(self.tone, self.code)
 
     @property
     def runbook_link(self) -> str:
         """The URL of the condition's troubleshooting entry, relative to `/ui/`; empty if there is none."""
-        return link_to(self.runbook_key)
+        return build_runbook_link(self.runbook_key)
 
 
-class ConditionFacts(msgspec.Struct, frozen=True, kw_only=True):
+class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that the condition of a certificate depends on, except the time."""
 
-    life: Life | None  # None if the record has no readable expiry date
+    validity: ValidityPeriod | None  # None if the record has no readable expiry date
     plan: RenewalPlan | None = None
-    renewal: RenewalState = NOTHING_KNOWN  # of this exact certificate
+    renewal: RenewalState = EMPTY_RENEWAL_STATE  # of this exact certificate
     issuer: str = ""
-    configured: bool = True
-    client: bool = False  # an ACME client renews the certificate, not the server
-    held: str = ""  # why a bulk operation has put the renewal on hold
+    is_issuer_configured: bool = True
+    has_acme_client: bool = False  # an ACME client renews the certificate, not the server
+    hold_reason: str = ""  # why a bulk operation has put the renewal on hold
     revoked: bool = False  # because the private key may be compromised
     disclosed: bool = False  # the private key was pasted into a request
     host_key: bool = False  # the host generated the key, not the server
-    hosts: Mapping[HostUse, Sequence[str]] = {}  # host names by deployment status
+    hosts: Mapping[HostDeploymentStatus, Sequence[str]] = {}  # host names by deployment status
     predecessor_end: datetime | None = None  # the earliest expiry of the predecessors that hosts serve
     never_delivered: Collection[str] = ()  # destinations whose first delivery failed: they have no predecessor
-    attempt: Attempt | None = None  # the latest attempt, unless it succeeded
+    attempt: IssuanceAttempt | None = None  # the latest attempt, unless it succeeded
 
     @property
     def grace(self) -> timedelta:
         """How long a renewal or deployment may take before it is reported: an hour, or 1/20 of a short lifetime."""
-        return _GRACE if self.life is None else min(_GRACE, self.life.length / 20)
+        return _MAX_GRACE_PERIOD if self.validity is None else min(_MAX_GRACE_PERIOD, self.validity.length / 20)
 
     @property
-    def closes(self) -> datetime | None:
+    def window_end(self) -> datetime | None:
         """The end of the renewal window; without a plan, the last safe time to renew."""
         if self.plan is not None:
             return self.plan.end
-        return self.life.safe if self.life is not None else None
+        return self.validity.calendar_deadline if self.validity is not None else None
 
     @property
-    def late(self) -> datetime | None:
+    def overdue_at(self) -> datetime | None:
         """When the renewal is overdue: its window is over, and the planned time has passed by more than `grace`."""
         if self.plan is None:
             return None
-        if self.client and self.life is not None:
-            return client_late(self.life, self.plan)
+        if self.has_acme_client and self.validity is not None:
+            return compute_acme_client_overdue_time(self.validity, self.plan)
         return max(self.plan.end, self.plan.due + self.grace)
 
     @property
-    def settled(self) -> datetime | None:
+    def deployment_deadline(self) -> datetime | None:
         """When hosts should have installed the certificate. The grace period ends if a served predecessor expires."""
-        if self.life is None:
+        if self.validity is None:
             return None
-        grace_end = self.life.start + self.grace
+        grace_end = self.validity.start + self.grace
         return grace_end if self.predecessor_end is None else min(grace_end, self.predecessor_end)
 
     @property
-    def predecessor_gone(self) -> datetime | None:
+    def predecessor_expires_at(self) -> datetime | None:
         """The expiry of the previous certificate, as reported by hosts or else estimated.
 
         The estimate assumes that the previous certificate was renewed at the start of a similar renewal window.
         """
         if self.predecessor_end is not None:
             return self.predecessor_end
-        if self.life is None or self.plan is None:
+        if self.validity is None or self.plan is None:
             return None
-        return self.life.start + (self.life.end - min(max(self.plan.start, self.life.start), self.life.end))
+        return self.validity.start + (
+            self.validity.end - min(max(self.plan.start, self.validity.start), self.validity.end)
+        )
 
     @property
-    def seen(self) -> bool:
+    def is_deployment_verified(self) -> bool:
         """Whether the certificate was recently verified wherever it should be served."""
-        return HostUse.CURRENT in self.hosts and not any(use.wrong or use is HostUse.UNSEEN for use in self.hosts)
+        return HostDeploymentStatus.CURRENT in self.hosts and not any(
+            use.needs_attention or use is HostDeploymentStatus.UNSEEN for use in self.hosts
+        )
 
-    def has_settled(self, now: datetime) -> bool:
+    def is_past_deployment_deadline(self, now: datetime) -> bool:
         """Return True if the hosts have had enough time to install the certificate."""
-        return self.settled is None or now >= self.settled
+        return self.deployment_deadline is None or now >= self.deployment_deadline
 
-    def is_behind(self, use: HostUse, now: datetime) -> bool:
+    def is_deployment_overdue(self, status: HostDeploymentStatus, now: datetime) -> bool:
         """Return True if a host with this status is overdue. Only a pending installation gets a grace period."""
-        return use.wrong and (use is not HostUse.NOT_INSTALLED or self.has_settled(now))
+        return status.needs_attention and (
+            status is not HostDeploymentStatus.NOT_INSTALLED or self.is_past_deployment_deadline(now)
+        )
 
-    def tone_of_hosts(self, now: datetime) -> Tone:
+    def compute_outdated_host_severity(self, now: datetime) -> Severity:
         """Return the severity of a host that still has the previous certificate."""
-        return Tone.BAD if self.predecessor_gone is not None and now >= self.predecessor_gone else Tone.WARN
+        return (
+            Severity.BAD
+            if self.predecessor_expires_at is not None and now >= self.predecessor_expires_at
+            else Severity.WARN
+        )
 
-    def running(self, now: datetime) -> bool:
+    def has_attempt_in_progress(self, now: datetime) -> bool:
         """Return whether an attempt is in progress."""
-        return self.attempt is not None and self.attempt.goes_on(now)
+        return self.attempt is not None and self.attempt.is_in_progress(now)
 
-    def boundaries(self) -> Iterator[datetime | None]:
+    def iter_transition_times(self) -> Iterator[datetime | None]:
         """Yield every time at which the condition can change although the inputs don't."""
-        yield from (self.closes, self.late, self.settled, self.predecessor_gone)
-        if self.life is not None:
-            yield self.life.end
+        yield from (self.window_end, self.overdue_at, self.deployment_deadline, self.predecessor_expires_at)
+        if self.validity is not None:
+            yield self.validity.end
         if self.plan is not None:
             yield self.plan.due
         if self.attempt is not None and self.attempt.failed_at is not None:
-            yield from (self.attempt.failed_at, self.attempt.failed_at + SHOWN_FOR)
+            yield from (self.attempt.failed_at, self.attempt.failed_at + FAILED_REQUEST_RETENTION)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import attrs
 from cryptography import x509
 
-from acme_manager.domain.private_ca import REVOKED
+from acme_manager.domain.private_ca import CRL_PEM_BLOCK
 
 
 class CrlSigner(NamedTuple):
@@ -19,7 +19,7 @@ class CrlSigner(NamedTuple):
 
 
 @attrs.frozen(kw_only=True, eq=False)
-class Crl:
+class BundledCrl:
     """One CRL of a bundle."""
 
     pem: str = attrs.field(repr=False)
@@ -37,20 +37,20 @@ class Crl:
         """The time at which the CRL expires."""
         return self.parsed.next_update_utc
 
-    def serials(self) -> set[int]:
+    def read_revoked_serials(self) -> set[int]:
         """Return the revoked serial numbers. Call this in a thread: a CRL can have 100,000 entries."""
         return {entry.serial_number for entry in self.parsed}
 
 
-def parse_crl_bundle(text: str) -> list[Crl]:
+def parse_crl_bundle(text: str) -> list[BundledCrl]:
     """Return the CRLs of a PEM text, in their order. Raises ValueError if one of them is damaged or truncated."""
-    blocks = REVOKED.findall(text)
+    blocks = CRL_PEM_BLOCK.findall(text)
     if len(blocks) != text.count("-----BEGIN"):
         raise ValueError("a PEM block is truncated or is not a CRL")
     return [_parse_crl(block) for block in blocks]
 
 
-def _parse_crl(pem: str) -> Crl:
+def _parse_crl(pem: str) -> BundledCrl:
     try:
         parsed = x509.load_pem_x509_crl(pem.encode())
         extensions = [extension.value for extension in parsed.extensions]
@@ -64,4 +64,4 @@ def _parse_crl(pem: str) -> Crl:
         elif isinstance(extension, x509.CRLNumber):
             number = extension.crl_number
     signer = CrlSigner(parsed.issuer.rfc4514_string(), key_id)
-    return Crl(pem=f"{pem.strip()}\n", parsed=parsed, signer=signer, number=number)
+    return BundledCrl(pem=f"{pem.strip()}\n", parsed=parsed, signer=signer, number=number)

@@ -9,32 +9,32 @@ from functools import lru_cache
 import msgspec
 
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.keys import public_key_of
+from acme_manager.domain.keys import extract_csr_public_key
 
 
-class Disclosure(msgspec.Struct, frozen=True, kw_only=True):
+class KeyDisclosure(msgspec.Struct, frozen=True, kw_only=True):
     """A certificate's disclosed key. `key` comes from `derive_key_identifier`; `found_at` is in Unix milliseconds."""
 
     certificate: str  # CertificateId.key
     key: str
     found_at: int
 
-    def is_about(self, certificate: Certificate) -> bool:
+    def applies_to(self, certificate: Certificate) -> bool:
         """Return True if the certificate still has the disclosed key."""
-        return self.key == key_of(certificate)
+        return self.key == derive_key_identifier(certificate)
 
 
-def key_of(certificate: Certificate) -> str:
+def derive_key_identifier(certificate: Certificate) -> str:
     """Return an identifier of a certificate's key, as far as the metadata determines the key.
 
     A host's key is in its CSR. The server creates a new key for each certificate, so the fingerprint suffices there.
     """
-    return _digest(certificate.csr) if certificate.csr else certificate.fingerprint
+    return _hash_csr_public_key(certificate.csr) if certificate.csr else certificate.fingerprint
 
 
 @lru_cache(1024)
-def _digest(csr: str) -> str:
+def _hash_csr_public_key(csr: str) -> str:
     try:
-        return hashlib.sha256(public_key_of(base64.b64decode(csr))).hexdigest()
+        return hashlib.sha256(extract_csr_public_key(base64.b64decode(csr))).hexdigest()
     except ValueError:  # a record of another program
         return hashlib.sha256(csr.encode()).hexdigest()

@@ -7,12 +7,12 @@ import json
 from typing import Any
 
 
-def b64(data: bytes) -> str:
+def encode_base64url(data: bytes) -> str:
     """Encode as base64url without padding."""
     return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
 
-def from_base64(text: str) -> bytes:
+def decode_base64_or_empty(text: str) -> bytes:
     """Decode base64. Return empty bytes if the text is invalid."""
     try:
         return base64.b64decode(text, validate=True)
@@ -20,7 +20,7 @@ def from_base64(text: str) -> bytes:
         return b""
 
 
-def from_json(text: bytes) -> Any:
+def parse_json_or_none(text: bytes) -> Any:
     """Parse JSON. Return None if the text is invalid."""
     try:
         return json.loads(text)
@@ -28,7 +28,7 @@ def from_json(text: bytes) -> Any:
         return None
 
 
-def object_in(text: bytes) -> dict[str, Any] | None:
+def parse_json_object_or_none(text: bytes) -> dict[str, Any] | None:
     """Parse a JSON object. Return None if the text is invalid or has another type of value."""
-    value = from_json(text)
+    value = parse_json_or_none(text)
     return value if isinstance(value, dict) else None

@@ -15,48 +15,48 @@ from typing import NamedTuple
 
 import msgspec
 
-from acme_manager.domain.budget import KEPT_FOR_PEOPLE
+from acme_manager.domain.budget import INTERACTIVE_RESERVE_SHARE
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.rate_limits import Limit
+from acme_manager.domain.rate_limits import TokenBucketLimit
 
 NEVER = math.inf
-HORIZON = 90 * 86400.0
+FORECAST_HORIZON_SECONDS = 90 * 86400.0
 """How far a forecast looks ahead."""
-_AGE = 2 / 3  # of the lifetime: the latest age for renewal, unless a setting says otherwise
-MOST_SLACK = 12 * 3600.0  # for an order and its deployment, including one failure
+_LATEST_RENEWAL_SHARE = 2 / 3  # of the lifetime: the latest age for renewal, unless a setting says otherwise
+MAX_RENEWAL_SLACK_SECONDS = 12 * 3600.0  # for an order and its deployment, including one failure
 
 
-class Term(msgspec.Struct, frozen=True, gc=False):
+class CertificateRenewalCycle(msgspec.Struct, frozen=True, gc=False):
     """When a certificate `expires` and is `due` for renewal, and the lifetime of the next certificate."""
 
     expires: float
     due: float
-    life: float
+    lifetime: float
 
     @property
     def slack(self) -> float:
         """The seconds that an order and its deployment may take."""
-        return min(MOST_SLACK, self.life / 20)
+        return min(MAX_RENEWAL_SLACK_SECONDS, self.lifetime / 20)
 
     @property
-    def age(self) -> float:
+    def renewal_age(self) -> float:
         """The age, in seconds, at which the next certificate is renewed."""
-        return max(_AGE, 1 - (self.expires - self.due) / self.life) * self.life
+        return max(_LATEST_RENEWAL_SHARE, 1 - (self.expires - self.due) / self.lifetime) * self.lifetime
 
-    def lasts(self, works: float, now: float) -> float:
+    def predict_expiry(self, works_until: float, now: float) -> float:
         """Return when the certificate or its last successor expires; NEVER if that is beyond the horizon.
 
         Orders and deployments are assumed to work until `works_until`, and never again.
         """
         end = self.expires
         due = max(self.due, now)
-        if due + self.slack < min(works, end):
+        if due + self.slack < min(works_until, end):
             # Later renewals happen at a similar age, but the exact day is unknown.
-            end = max(due + self.life, works + self.life - self.age - self.slack)
-        return end if end < now + HORIZON else NEVER
+            end = max(due + self.lifetime, works_until + self.lifetime - self.renewal_age - self.slack)
+        return end if end < now + FORECAST_HORIZON_SECONDS else NEVER
 
 
-class Kept(NamedTuple):
+class ForecastCertificate(NamedTuple):
     """A certificate with its expiry, its renewal time, when that is overdue (`late`), and if it was `seen` served.
 
     `expires` is NEVER if the expiry can't be read. `late` is 0 if no renewal is planned.
@@ -69,7 +69,7 @@ class Kept(NamedTuple):
     seen: bool = False
 
 
-class Outage(msgspec.Struct, frozen=True, kw_only=True):
+class PredictedOutage(msgspec.Struct, frozen=True, kw_only=True):
     """The time from which clients get errors, because a certificate has expired, is revoked or is not served.
 
     `certificate` is the certificate's key. `obstacle` is the key of the alert that leads to the outage; empty if the
@@ -84,26 +84,28 @@ class Outage(msgspec.Struct, frozen=True, kw_only=True):
     crl_issuer: str = ""
 
 
-class Forecast(msgspec.Struct, frozen=True, kw_only=True):
+class OutageForecast(msgspec.Struct, frozen=True, kw_only=True):
     """The first predicted outage, if any, and the first outage time by key of obstacle and of certificate.
 
     `unseen` is the number of certificates whose deployment has not been verified recently.
     """
 
     at: float
-    first: Outage | None = None
+    first: PredictedOutage | None = None
     obstacles: Mapping[str, float] = {}
     certificates: Mapping[str, float] = {}
     unseen: int = 0
 
-    def by(self, obstacles: Iterable[str] = (), certificates: Iterable[str] = ()) -> datetime | None:
+    def find_first_outage_time(
+        self, obstacles: Iterable[str] = (), certificates: Iterable[str] = ()
+    ) -> datetime | None:
         """Return when the first of these obstacles or certificates causes an outage; None if none is predicted to."""
         obstacle_times = [self.obstacles.get(key, NEVER) for key in obstacles]
         earliest = min([*obstacle_times, *(self.certificates.get(key, NEVER) for key in certificates)], default=NEVER)
         return None if earliest == NEVER else datetime.fromtimestamp(earliest, UTC)
 
     @classmethod
-    def of(cls, at: float, outages: Iterable[Outage], unseen: int) -> Forecast:
+    def from_outages(cls, at: float, outages: Iterable[PredictedOutage], unseen: int) -> OutageForecast:
         """Summarize the predicted outages."""
         first = None
         obstacles = dict[str, float]()
@@ -118,11 +120,13 @@ class Forecast(msgspec.Struct, frozen=True, kw_only=True):
         return cls(at=at, first=first, obstacles=obstacles, certificates=certificates, unseen=unseen)
 
 
-NOTHING = Forecast(at=0.0)
+EMPTY_FORECAST = OutageForecast(at=0.0)
 """A forecast without any outage."""
 
 
-def order_times(terms: Sequence[Term], limit: Limit, full: float, begin: float) -> Iterator[tuple[float, float, int]]:
+def simulate_rate_limited_orders(
+    cycles: Sequence[CertificateRenewalCycle], limit: TokenBucketLimit, full_at: float, start_at: float
+) -> Iterator[tuple[float, float, int]]:
     """Yield for each order its time, the outage time if it is too late (else NEVER), and the index of its cycle.
 
     The most urgent order comes first, as in services/runtime/queues.py. Each certificate becomes due again later, so
@@ -131,26 +135,29 @@ def order_times(terms: Sequence[Term], limit: Limit, full: float, begin: float) 
     """
     interval = limit.interval.total_seconds()
     lag = limit.lag.total_seconds()
-    burst_seconds = max(0.0, interval * (limit.count * (1 - KEPT_FOR_PEOPLE) - 1))
-    upcoming = [(cycle.due, cycle.expires, index) for index, cycle in enumerate(terms)]
+    burst_seconds = max(0.0, interval * (limit.count * (1 - INTERACTIVE_RESERVE_SHARE) - 1))
+    upcoming = [(cycle.due, cycle.expires, index) for index, cycle in enumerate(cycles)]
     heapify(upcoming)
     waiting = list[tuple[float, int]]()
-    at = begin
+    at = start_at
     while upcoming or waiting:
-        at = max(at, full - burst_seconds, 0.0 if waiting else upcoming[0][0])
+        at = max(at, full_at - burst_seconds, 0.0 if waiting else upcoming[0][0])
         while upcoming and upcoming[0][0] <= at:
             _, expires, index = heappop(upcoming)
             heappush(waiting, (expires, index))
         expires, index = heappop(waiting)
-        cycle = terms[index]
+        cycle = cycles[index]
         yield at, expires if at + cycle.slack > expires else NEVER, index
-        full = max(full, at + lag) + interval
-        heappush(upcoming, (at + cycle.age, at + cycle.life, index))
+        full_at = max(full_at, at + lag) + interval
+        heappush(upcoming, (at + cycle.renewal_age, at + cycle.lifetime, index))
 
 
-def has_room(number: int, shortest: float, limit: Limit) -> bool:
+def can_renew_all_in_time(renewal_count: int, min_seconds_to_expiry: float, limit: TokenBucketLimit) -> bool:
     """Return True if no renewal can be late, even if all are due at once. Most rate limits are that high.
 
     Each certificate has at least `min_seconds_to_expiry` left.
     """
-    return limit.interval.total_seconds() * (number + limit.count) + MOST_SLACK < shortest
+    return (
+        limit.interval.total_seconds() * (renewal_count + limit.count) + MAX_RENEWAL_SLACK_SECONDS
+        < min_seconds_to_expiry
+    )

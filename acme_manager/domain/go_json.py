@@ -7,35 +7,35 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-Line: TypeAlias = tuple[bytes | memoryview, ...]
+JsonFragments: TypeAlias = tuple[bytes | memoryview, ...]
 """An encoded value in fragments, of which only the last is short. A list of thousands is thus copied only once."""
 
 # JSON has these characters only inside strings, so they can be replaced in the encoded text.
-_ASCII = ((b"<", rb"\u003c"), (b">", rb"\u003e"), (b"&", rb"\u0026"))
-_OTHERS = (("\u2028".encode(), rb"\u2028"), ("\u2029".encode(), rb"\u2029"))
-_TOGETHER = 200
+_ASCII_ESCAPES = ((b"<", rb"\u003c"), (b">", rb"\u003e"), (b"&", rb"\u0026"))
+_UNICODE_ESCAPES = (("\u2028".encode(), rb"\u2028"), ("\u2029".encode(), rb"\u2029"))
+_FRAGMENTS_PER_CHUNK = 200
 
 _encoder = msgspec.json.Encoder()
 
 
-def encode(value: Any) -> bytes:
+def encode_go_json(value: Any) -> bytes:
     """Encode builtin types and attrs values; attributes keep their order."""
     text = _encoder.encode(value)
-    for character, escape in _ASCII if text.isascii() else (*_ASCII, *_OTHERS):
+    for character, escape in _ASCII_ESCAPES if text.isascii() else (*_ASCII_ESCAPES, *_UNICODE_ESCAPES):
         text = text.replace(character, escape)
     return text
 
 
-def extend(line: Line, more: dict[str, Any]) -> Line:
+def append_json_members(encoded_object: JsonFragments, members: dict[str, Any]) -> JsonFragments:
     """Return an encoded object with further members at its end. Neither argument may be empty."""
-    return *line[:-1], bytes(line[-1])[:-1] + b"," + encode(more)[1:]
+    return *encoded_object[:-1], bytes(encoded_object[-1])[:-1] + b"," + encode_go_json(members)[1:]
 
 
-def join(lines: Iterable[Line]) -> Iterator[bytes]:
+def stream_json_array(encoded_values: Iterable[JsonFragments]) -> Iterator[bytes]:
     """Yield a JSON array of encoded values, in chunks of a few dozen values."""
     pieces: list[bytes | memoryview] = [b"["]
-    for index, fragments in enumerate(lines):
-        if len(pieces) > _TOGETHER:
+    for index, fragments in enumerate(encoded_values):
+        if len(pieces) > _FRAGMENTS_PER_CHUNK:
             yield b"".join(pieces)
             pieces.clear()
         if index:

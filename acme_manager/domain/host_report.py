@@ -13,28 +13,28 @@ from cattrs import Converter
 from cattrs.gen import make_dict_unstructure_fn
 
 from acme_manager.domain.installed_crl import InstalledCrl
-from acme_manager.domain.runbook import runbook
-from acme_manager.errors import Complaint, InvalidRequest, raise_if_any
+from acme_manager.domain.runbook import load_runbook_entries
+from acme_manager.errors import InvalidRequest, ValidationError, raise_validation_errors
 
-MOST_CERTIFICATES = 1000
-LONGEST_WHY = 500
-MOST_FOREIGN = 100
-LONGEST_NAMES = 1000
-MOST_UNDONE = 10
+MAX_REPORTED_CERTIFICATES = 1000
+MAX_REASON_CHARACTERS = 500
+MAX_UNMANAGED_CERTIFICATES = 100
+MAX_NAMES_CHARACTERS = 1000
+MAX_UNDONE_ITEMS = 10
 MAX_CRLS = 100
-_HOST = re.compile(r"[A-Za-z0-9._:-]{1,253}")
-_LONGEST = 253
-_TIMES = frozenset({"installed_at", "at", "not_after", "this_update", "next_update"})
+_HOST_NAME = re.compile(r"[A-Za-z0-9._:-]{1,253}")
+_MAX_FIELD_CHARACTERS = 253
+_TIME_FIELDS = frozenset({"installed_at", "at", "not_after", "this_update", "next_update"})
 _EARLIEST_CRL_TIME = datetime(1950, 1, 1, tzinfo=UTC)  # X.509 has no earlier times
 _LATEST_TIME = datetime.max.replace(tzinfo=UTC)
-_NOT_A_HOST = "'host' must be a name of 1 to 253 letters, digits and the characters '.', '_', ':', '-'"
+_INVALID_HOST_MESSAGE = "'host' must be a name of 1 to 253 letters, digits and the characters '.', '_', ':', '-'"
 
 
-Facts = tuple[object, ...]
+ReportComparisonKey = tuple[object, ...]
 
 
 @attrs.frozen(kw_only=True)
-class Served:
+class ServedCertificateProbe:
     """The certificate that a service presented to the agent's TLS probe. If `ok` is false, `why` is the error.
 
     `at` is the time of the probe, and `not_after` is the certificate's expiry, both in RFC 3339.
@@ -59,7 +59,7 @@ class Served:
 
 
 @attrs.frozen(kw_only=True)
-class Installed:
+class InstalledCertificate:
     """A certificate that is installed on a host, with the result of the deployment verification.
 
     - `fingerprint`: the `fingerprint` from the certificate's metadata on the server.
@@ -78,7 +78,7 @@ class Installed:
     serial: str = ""
     installed_at: str = ""
     check: str = ""
-    served: Served | None = None
+    served: ServedCertificateProbe | None = None
     unseen: str = ""
     listed: bool = False
     keep_key: bool = False
@@ -88,13 +88,13 @@ class Installed:
         """Whether this is a destination that has neither received nor served any version of the certificate."""
         return not self.fingerprint and not (self.served is not None and self.served.shown)
 
-    def key(self, owner: str) -> str:
+    def build_certificate_key(self, owner: str) -> str:
         """Return the certificate's key (CertificateId.key)."""
         return f"{owner}/{self.name}" if self.name else f"{owner}/{self.issuer}/{self.domain}"
 
 
 @attrs.frozen(kw_only=True)
-class Foreign:
+class UnmanagedCertificate:
     """An unmanaged certificate: a service on the host presents it, but the host's agent does not manage it.
 
     `names` are separated by commas. `not_after` is the expiry, in RFC 3339. `service` is the service's name and port.
@@ -107,7 +107,7 @@ class Foreign:
 
 
 @attrs.frozen(kw_only=True)
-class Report:
+class AgentHostReport:
     """An agent's report about the certificates on one host.
 
     - `version`: the agent's version.
@@ -120,122 +120,137 @@ class Report:
     host: str = ""
     version: str = ""
     redelivers: bool = False
-    certificates: tuple[Installed, ...] = ()
-    foreign: tuple[Foreign, ...] = ()
+    certificates: tuple[InstalledCertificate, ...] = ()
+    foreign: tuple[UnmanagedCertificate, ...] = ()
     undone: tuple[str, ...] = ()
     crls: tuple[InstalledCrl, ...] = ()
 
     @property
-    def facts(self) -> Facts:
+    def facts(self) -> ReportComparisonKey:
         """The contents without the times of probes, to detect whether a report has changed."""
-        certificates = tuple(map(_without_time, self.certificates))
+        certificates = tuple(map(_build_comparison_key, self.certificates))
         return self.host, self.version, self.redelivers, certificates, self.foreign, self.undone, self.crls
 
 
 _converter = Converter()
-for _shape in (Served, Installed, Foreign, InstalledCrl, Report):
+for _report_class in (
+    ServedCertificateProbe,
+    InstalledCertificate,
+    UnmanagedCertificate,
+    InstalledCrl,
+    AgentHostReport,
+):
     _converter.register_unstructure_hook(
-        _shape, make_dict_unstructure_fn(_shape, _converter, _cattrs_omit_if_default=True)
+        _report_class, make_dict_unstructure_fn(_report_class, _converter, _cattrs_omit_if_default=True)
     )
 
 
-def report_to_json(report: Report) -> dict[str, Any]:
+def host_report_to_json(report: AgentHostReport) -> dict[str, Any]:
     """Return the report without fields that have their zero value."""
     record: dict[str, Any] = _converter.unstructure(report)
     return record
 
 
-def check_host(host: str) -> None:
+def validate_host_name(host: str) -> None:
     """Raise InvalidRequest if the host name is invalid."""
-    if not _HOST.fullmatch(host):
-        raise InvalidRequest(_NOT_A_HOST, "host")
+    if not _HOST_NAME.fullmatch(host):
+        raise InvalidRequest(_INVALID_HOST_MESSAGE, "host")
 
 
-def check_report(report: Report) -> None:
+def validate_host_report(report: AgentHostReport) -> None:
     """Raise InvalidRequest with all validation errors of the report, if it has any."""
-    errors: list[Complaint] = []
-    if not _HOST.fullmatch(report.host):
-        errors.append(Complaint("host", _NOT_A_HOST))
-    errors += _texts("", {"version": report.version})
-    if len(report.certificates) > MOST_CERTIFICATES:
+    errors: list[ValidationError] = []
+    if not _HOST_NAME.fullmatch(report.host):
+        errors.append(ValidationError("host", _INVALID_HOST_MESSAGE))
+    errors += _validate_text_fields("", {"version": report.version})
+    if len(report.certificates) > MAX_REPORTED_CERTIFICATES:
         count = len(report.certificates)
         errors.append(
-            Complaint("certificates", f"'certificates' has {count} elements; at most {MOST_CERTIFICATES} are allowed")
+            ValidationError(
+                "certificates", f"'certificates' has {count} elements; at most {MAX_REPORTED_CERTIFICATES} are allowed"
+            )
         )
     else:
         for index, installed in enumerate(report.certificates):
-            errors += _check(installed, f"certificates/{index}/")
-    if len(report.foreign) > MOST_FOREIGN:
+            errors += _validate_installed_certificate(installed, f"certificates/{index}/")
+    if len(report.foreign) > MAX_UNMANAGED_CERTIFICATES:
         errors.append(
-            Complaint(
+            ValidationError(
                 "foreign",
-                f"'foreign' has more than {MOST_FOREIGN} elements: an agent's report may list at most "
-                f"{MOST_FOREIGN} unmanaged certificates, so send fewer",
+                f"'foreign' has more than {MAX_UNMANAGED_CERTIFICATES} elements: an agent's report may list at most "
+                f"{MAX_UNMANAGED_CERTIFICATES} unmanaged certificates, so send fewer",
             )
         )
-    for index, unmanaged in enumerate(report.foreign[:MOST_FOREIGN]):
-        errors += _texts(f"foreign/{index}/", attrs.asdict(unmanaged))
-    if len(report.undone) > MOST_UNDONE:
+    for index, unmanaged in enumerate(report.foreign[:MAX_UNMANAGED_CERTIFICATES]):
+        errors += _validate_text_fields(f"foreign/{index}/", attrs.asdict(unmanaged))
+    if len(report.undone) > MAX_UNDONE_ITEMS:
         errors.append(
-            Complaint(
+            ValidationError(
                 "undone",
-                f"'undone' has more than {MOST_UNDONE} elements: an agent's report may list at most "
-                f"{MOST_UNDONE} rolled-back installations, so send fewer",
+                f"'undone' has more than {MAX_UNDONE_ITEMS} elements: an agent's report may list at most "
+                f"{MAX_UNDONE_ITEMS} rolled-back installations, so send fewer",
             )
         )
-    for index, reason in enumerate(report.undone[:MOST_UNDONE]):
-        errors += _texts(f"undone/{index}/", {"why": reason})
+    for index, reason in enumerate(report.undone[:MAX_UNDONE_ITEMS]):
+        errors += _validate_text_fields(f"undone/{index}/", {"why": reason})
     if len(report.crls) > MAX_CRLS:
         errors.append(
-            Complaint(
+            ValidationError(
                 "crls",
                 f"'crls' has more than {MAX_CRLS} elements: an agent's report may list at most {MAX_CRLS} "
                 "installed CRLs, so send only those that expire first",
             )
         )
     for index, crl in enumerate(report.crls[:MAX_CRLS]):
-        errors += _check_crl(crl, f"crls/{index}/")
-    raise_if_any(errors)
+        errors += _validate_installed_crl(crl, f"crls/{index}/")
+    raise_validation_errors(errors)
 
 
-def _check_crl(crl: InstalledCrl, where: str) -> Iterable[Complaint]:
+def _validate_installed_crl(crl: InstalledCrl, path: str) -> Iterable[ValidationError]:
     texts = {"issuer": crl.issuer, "this_update": crl.this_update, "next_update": crl.next_update}
     for field, text in texts.items():
         if not text:
-            yield Complaint(where + field, f"'{where}{field}' is missing")
-    yield from _texts(where, texts)
-    if _is_time(crl.next_update) and not _EARLIEST_CRL_TIME <= datetime.fromisoformat(crl.next_update) <= _LATEST_TIME:
-        yield Complaint(f"{where}next_update", f"'{where}next_update' must be in the years 1950 to 9999")
+            yield ValidationError(path + field, f"'{path}{field}' is missing")
+    yield from _validate_text_fields(path, texts)
+    if (
+        _is_rfc3339_time(crl.next_update)
+        and not _EARLIEST_CRL_TIME <= datetime.fromisoformat(crl.next_update) <= _LATEST_TIME
+    ):
+        yield ValidationError(f"{path}next_update", f"'{path}next_update' must be in the years 1950 to 9999")
 
 
-def _check(installed: Installed, where: str) -> Iterable[Complaint]:
+def _validate_installed_certificate(installed: InstalledCertificate, path: str) -> Iterable[ValidationError]:
     if not installed.name and not (installed.issuer and installed.domain):
         missing = "domain" if installed.issuer else "issuer"
-        yield Complaint(where + missing, f"'{where}{missing}' is missing: specify 'issuer' and 'domain', or 'name'")
+        yield ValidationError(path + missing, f"'{path}{missing}' is missing: specify 'issuer' and 'domain', or 'name'")
     texts = attrs.asdict(installed, filter=lambda field, _: field.name not in {"served", "listed", "keep_key"})
-    yield from _texts(where, texts)
+    yield from _validate_text_fields(path, texts)
     if installed.served is not None:
         texts = attrs.asdict(installed.served, filter=lambda field, _: field.name != "ok")
-        yield from _texts(f"{where}served/", texts)
+        yield from _validate_text_fields(f"{path}served/", texts)
 
 
-def _texts(where: str, texts: Mapping[str, str]) -> Iterable[Complaint]:
+def _validate_text_fields(path: str, texts: Mapping[str, str]) -> Iterable[ValidationError]:
     for field, text in texts.items():
-        max_length = {"why": LONGEST_WHY, "unseen": LONGEST_WHY, "names": LONGEST_NAMES}.get(field, _LONGEST)
+        max_length = {"why": MAX_REASON_CHARACTERS, "unseen": MAX_REASON_CHARACTERS, "names": MAX_NAMES_CHARACTERS}.get(
+            field, _MAX_FIELD_CHARACTERS
+        )
         if len(text) > max_length or not text.isprintable():
-            yield Complaint(where + field, f"'{where}{field}' must have at most {max_length} printable characters")
-        elif text and field in _TIMES and not _is_time(text):
-            yield Complaint(where + field, f"'{where}{field}' must be a time like '2026-11-24T12:00:00Z' (RFC 3339)")
+            yield ValidationError(path + field, f"'{path}{field}' must have at most {max_length} printable characters")
+        elif text and field in _TIME_FIELDS and not _is_rfc3339_time(text):
+            yield ValidationError(
+                path + field, f"'{path}{field}' must be a time like '2026-11-24T12:00:00Z' (RFC 3339)"
+            )
 
 
-def _is_time(text: str) -> bool:
+def _is_rfc3339_time(text: str) -> bool:
     try:
         return datetime.fromisoformat(text).tzinfo is not None
     except ValueError:
         return False
 
 
-def _without_time(installed: Installed) -> tuple[object, ...]:
+def _build_comparison_key(installed: InstalledCertificate) -> tuple[object, ...]:
     # Written out, because a host may have a thousand certificates.
     served = installed.served
     probe = None if served is None else (served.ok, served.why, served.serial, served.fingerprint)
@@ -253,7 +268,7 @@ def _without_time(installed: Installed) -> tuple[object, ...]:
     )
 
 
-class HostUse(enum.StrEnum):
+class HostDeploymentStatus(enum.StrEnum):
     """The deployment status of a certificate on a host, ordered from worst to best."""
 
     REFUSED = "refused"  # the delivery of the current certificate has failed
@@ -268,16 +283,24 @@ class HostUse(enum.StrEnum):
     CURRENT = "current"  # the service serves the current certificate
 
     @property
-    def old(self) -> bool:
+    def is_outdated(self) -> bool:
         """Whether an old certificate is in use."""
-        return self in {HostUse.REFUSED, HostUse.OLD_SERVED, HostUse.NOT_INSTALLED}
+        return self in {
+            HostDeploymentStatus.REFUSED,
+            HostDeploymentStatus.OLD_SERVED,
+            HostDeploymentStatus.NOT_INSTALLED,
+        }
 
     @property
-    def wrong(self) -> bool:
+    def needs_attention(self) -> bool:
         """Whether an operator should investigate."""
-        return self.old or self is HostUse.NOT_SERVED
+        return self.is_outdated or self is HostDeploymentStatus.NOT_SERVED
 
 
-def advice_on(uses: Collection[HostUse]) -> str:
+def get_deployment_advice(statuses: Collection[HostDeploymentStatus]) -> str:
     """Return the runbook advice for hosts with these deployment statuses."""
-    return " ".join(runbook()[status].advice for status in HostUse if status.wrong and status in uses)
+    return " ".join(
+        load_runbook_entries()[status].advice
+        for status in HostDeploymentStatus
+        if status.needs_attention and status in statuses
+    )

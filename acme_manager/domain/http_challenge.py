@@ -13,11 +13,11 @@ CHALLENGE_LABELS = {f"http: {STORED_BUILTIN}": f"http: {BUILTIN}"}
 """Labels for the certificate list's `challenge` values, which stay the same in filter URLs and CSV files."""
 
 
-def stored_name(http_challenge: str) -> str:
+def to_stored_challenge_name(http_challenge: str) -> str:
     """Return an `http_challenge` value as it is stored, compared and sent to other programs."""
     return STORED_BUILTIN if http_challenge == BUILTIN else http_challenge
 
 
-def display_name(http_challenge: str) -> str:
+def to_display_challenge_name(http_challenge: str) -> str:
     """Return an `http_challenge` value as pages and messages show it."""
     return BUILTIN if http_challenge == STORED_BUILTIN else http_challenge

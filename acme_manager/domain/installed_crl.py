@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 
 import attrs
 
-NOTICE = timedelta(days=4)
+CRL_EXPIRY_NOTICE = timedelta(days=4)
 """How long before its expiry a CRL causes a warning: three days, plus one for the warning to reach an operator."""
 _OVERDUE_SHARE = 0.3  # of the lifetime left; servers of earlier releases replace a CRL when a third is left
 
@@ -38,12 +38,12 @@ class InstalledCrl:
         lifetime = max(self.expires_at - datetime.fromisoformat(self.this_update), timedelta())
         return self.expires_at - lifetime * _OVERDUE_SHARE
 
-    def warning_at(self, *, agent_stopped: bool = False) -> datetime:
+    def compute_warning_time(self, *, agent_stopped: bool = False) -> datetime:
         """Return the time from which the expiry causes a warning.
 
         A short-lived CRL gets less than the full notice, unless it is known that no agent will replace it.
         """
-        full_notice = self.expires_at - NOTICE
+        full_notice = self.expires_at - CRL_EXPIRY_NOTICE
         if agent_stopped:
             return full_notice
         return max(full_notice, self.overdue_at)

@@ -18,8 +18,8 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from acme_manager.errors import InvalidRequest
 
-_LENGTH = 15
-_ALIKE = str.maketrans("018", "olb")  # digits that no code has, mapped to the letters that they resemble
+_CODE_BYTES = 15
+_CONFUSABLE_DIGITS = str.maketrans("018", "olb")  # digits that no code has, mapped to the letters that they resemble
 _NONCE = bytes(12)  # each key encrypts one text
 
 
@@ -29,15 +29,15 @@ class InvitationCode(msgspec.Struct, frozen=True):
     text: str
 
     @classmethod
-    def new(cls) -> InvitationCode:
+    def generate(cls) -> InvitationCode:
         """Return a random code."""
-        letters = base64.b32encode(secrets.token_bytes(_LENGTH)).decode().lower()
+        letters = base64.b32encode(secrets.token_bytes(_CODE_BYTES)).decode().lower()
         return cls("-".join(re.findall("....", letters)))
 
     @classmethod
-    def read(cls, text: str) -> InvitationCode:
+    def parse(cls, text: str) -> InvitationCode:
         """Parse a code that a user has typed. Raises InvalidRequest."""
-        letters = re.sub(r"[\s-]", "", text).lower().translate(_ALIKE)
+        letters = re.sub(r"[\s-]", "", text).lower().translate(_CONFUSABLE_DIGITS)
         if not re.fullmatch(r"[a-z2-7]{24}", letters):
             raise InvalidRequest(
                 "the code must have 24 letters and digits, in groups of four. Copy the complete code again: from the "
@@ -50,21 +50,21 @@ class InvitationCode(msgspec.Struct, frozen=True):
     @property
     def id(self) -> str:
         """The ID under which the server stores a node's invitation. It does not reveal the code."""
-        return self._derive("id")[:16].hex()
+        return self._derive_key("id")[:16].hex()
 
     @property
     def host_id(self) -> str:
         """The ID of a host's enrollment token. It differs from `id`, so that no node can use the code."""
-        return self._derive("host id")[:16].hex()
+        return self._derive_key("host id")[:16].hex()
 
-    def seal(self, content: bytes) -> str:
+    def encrypt(self, content: bytes) -> str:
         """Encrypt and authenticate the content, and return it in base64."""
-        return base64.b64encode(AESGCM(self._derive("key")).encrypt(_NONCE, content, None)).decode()
+        return base64.b64encode(AESGCM(self._derive_key("key")).encrypt(_NONCE, content, None)).decode()
 
-    def open(self, sealed: str) -> bytes:
+    def decrypt(self, ciphertext: str) -> bytes:
         """Decrypt the result of `encrypt`. Raises InvalidRequest if the ciphertext was altered."""
         try:
-            return AESGCM(self._derive("key")).decrypt(_NONCE, base64.b64decode(sealed), None)
+            return AESGCM(self._derive_key("key")).decrypt(_NONCE, base64.b64decode(ciphertext), None)
         except (InvalidTag, ValueError):
             raise InvalidRequest(
                 "the response of the other node can't be decrypted with this code, and may have been altered in "
@@ -73,6 +73,6 @@ class InvitationCode(msgspec.Struct, frozen=True):
                 "code",
             ) from None
 
-    def _derive(self, purpose: str) -> bytes:
+    def _derive_key(self, purpose: str) -> bytes:
         info = f"acme-manager invitation {purpose}".encode()
         return HKDF(hashes.SHA256(), 32, salt=None, info=info).derive(self.text.encode())

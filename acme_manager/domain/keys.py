@@ -28,18 +28,18 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPublicKeyTypes, PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from acme_manager.domain.clock_skew import SKEW
-from acme_manager.domain.encoding import b64
-from acme_manager.domain.names import SPIFFE, Identifier, IdentifierType, as_stored, parse_identifier
-from acme_manager.domain.sizes import shortened
+from acme_manager.domain.clock_skew import TOLERATED_CLOCK_SKEW_SECONDS
+from acme_manager.domain.encoding import encode_base64url
+from acme_manager.domain.names import SPIFFE_SCHEME, Identifier, IdentifierType, normalize_name, parse_identifier
+from acme_manager.domain.sizes import truncate_text
 from acme_manager.errors import InvalidRequest
-from acme_manager.util.pki_files import Kind, PkiFile
+from acme_manager.util.pki_files import PkiFile, PkiObjectKind
 
 E = TypeVar("E", bound=x509.ExtensionType)
 PrivateKey = rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey
 
-PIN = "sha256//"  # of a public key pin
-SIGNS_CERTIFICATES = x509.KeyUsage(
+PIN_PREFIX = "sha256//"  # of a public key pin
+CA_KEY_USAGE = x509.KeyUsage(
     digital_signature=False,
     content_commitment=False,
     key_encipherment=False,
@@ -59,20 +59,20 @@ UNREADABLE_X509 = (
     x509.UnsupportedGeneralNameType,
 )
 """The errors that the cryptography library raises for a malformed CSR or certificate."""
-_RSA_MINIMUM = 2048
+_MIN_RSA_BITS = 2048
 _WINDOWS_PRINCIPAL_NAME = x509.ObjectIdentifier("1.3.6.1.4.1.311.20.2.3")
-_CURVES = (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
-_SMALL = 4096  # shorter CSRs use the larger cache
-_BACKDATED = timedelta(days=3)  # of notBefore by CAs
-_LONGEST_COMMON_NAME = 64  # RFC 5280, appendix A.1: ub-common-name
+_ACCEPTED_CURVES = (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
+_SMALL_CSR_CHARACTERS = 4096  # shorter CSRs use the larger cache
+_MAX_BACKDATING = timedelta(days=3)  # of notBefore by CAs
+_MAX_COMMON_NAME_CHARACTERS = 64  # RFC 5280, appendix A.1: ub-common-name
 _EXTENSION_REQUESTS = (  # the attributes of a CSR that list extensions: of PKCS #9, and of Microsoft
     x509.ObjectIdentifier("1.2.840.113549.1.9.14"),
     x509.ObjectIdentifier("1.3.6.1.4.1.311.2.1.14"),
 )
 _SAN_OID_DER = bytes.fromhex("0603551d11")  # subjectAltName
-_HEADER = rb"0(?:[\0-\x7f]|\x81.|\x82..|\x83...)"
-_VERSION = re.compile(rb"\A(%b%b\x02\x01)(.)" % (_HEADER, _HEADER), re.DOTALL)
-_FIRST_BLOCK = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----\n?", re.DOTALL)
+_DER_SEQUENCE_HEADER = rb"0(?:[\0-\x7f]|\x81.|\x82..|\x83...)"
+_CSR_VERSION_FIELD = re.compile(rb"\A(%b%b\x02\x01)(.)" % (_DER_SEQUENCE_HEADER, _DER_SEQUENCE_HEADER), re.DOTALL)
+_CERTIFICATE_BLOCK = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----\n?", re.DOTALL)
 
 
 class KeyType(enum.StrEnum):
@@ -85,7 +85,7 @@ class KeyType(enum.StrEnum):
     EC384 = "EC384"
 
     @property
-    def slow(self) -> bool:
+    def is_slow(self) -> bool:
         """Whether generating such a key takes long enough to block the event loop."""
         return self.startswith("RSA")
 
@@ -105,9 +105,9 @@ def parse_key_type(text: str) -> KeyType:
         raise InvalidRequest(f"invalid 'key_type' parameter: '{text}' is not one of {choices}", "key_type") from None
 
 
-def make_key(key_type: KeyType) -> PrivateKey:
+def generate_private_key(key_type: KeyType) -> PrivateKey:
     """Generate a private key; see `KeyType.is_slow`."""
-    if key_type.slow:
+    if key_type.is_slow:
         return rsa.generate_private_key(65537, int(key_type.removeprefix("RSA")))
     return ec.generate_private_key(ec.SECP256R1() if key_type is KeyType.EC256 else ec.SECP384R1())
 
@@ -127,18 +127,18 @@ def read_private_key(pem: str) -> PrivateKeyTypes:
         raise ValueError(str(error)) from error
 
 
-def make_csr(key: PrivateKey, identifiers: Sequence[Identifier]) -> bytes:
+def create_csr(key: PrivateKey, identifiers: Sequence[Identifier]) -> bytes:
     """Create a CSR in DER for these names. The common name is the first DNS name that is short enough."""
     subject_name = next(
         (
             identifier.value
             for identifier in identifiers
-            if identifier.type is IdentifierType.DNS and len(identifier.value) <= _LONGEST_COMMON_NAME
+            if identifier.type is IdentifierType.DNS and len(identifier.value) <= _MAX_COMMON_NAME_CHARACTERS
         ),
         None,
     )
-    subject = common_name(subject_name) if subject_name else x509.Name([])
-    names = x509.SubjectAlternativeName([general_name(identifier) for identifier in identifiers])
+    subject = build_x509_name(subject_name) if subject_name else x509.Name([])
+    names = x509.SubjectAlternativeName([identifier_to_general_name(identifier) for identifier in identifiers])
     needs_sha384 = isinstance(key, ec.EllipticCurvePrivateKey) and key.key_size > 256
     builder = x509.CertificateSigningRequestBuilder(subject).add_extension(names, critical=not subject_name)
     return builder.sign(key, hashes.SHA384() if needs_sha384 else hashes.SHA256()).public_bytes(
@@ -146,7 +146,7 @@ def make_csr(key: PrivateKey, identifiers: Sequence[Identifier]) -> bytes:
     )
 
 
-def general_name(identifier: Identifier) -> x509.GeneralName:
+def identifier_to_general_name(identifier: Identifier) -> x509.GeneralName:
     """Convert an identifier to a subject alternative name."""
     if identifier.type is IdentifierType.IP:
         return x509.IPAddress(ipaddress.ip_address(identifier.value))
@@ -155,12 +155,12 @@ def general_name(identifier: Identifier) -> x509.GeneralName:
     return x509.DNSName(identifier.value)
 
 
-def common_name(text: str) -> x509.Name:
+def build_x509_name(name: str) -> x509.Name:
     """Return a distinguished name that consists only of this common name."""
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
 
 
-def for_tls(
+def add_tls_extensions(
     builder: x509.CertificateBuilder, names: Iterable[x509.GeneralName], signer: CertificateIssuerPublicKeyTypes
 ) -> x509.CertificateBuilder:
     """Add the extensions of a TLS server and client certificate for these names. `signer` is the CA's public key."""
@@ -174,7 +174,7 @@ def for_tls(
 
 
 @attrs.frozen(kw_only=True)
-class Csr:
+class ParsedCsr:
     """A caller's CSR, with a valid signature and a strong key.
 
     `names` has the common name first, then the alternative names in their order, without duplicates. `non_ascii_name`
@@ -186,7 +186,7 @@ class Csr:
     key: str
     common_name: str
     names: tuple[Identifier, ...]
-    not_ascii: str
+    non_ascii_name: str
 
     @property
     def has_address_as_common_name(self) -> bool:
@@ -194,18 +194,18 @@ class Csr:
         return bool(self.common_name) and self.names[0].type is IdentifierType.IP
 
 
-def parse_csr(text: str) -> Csr:
+def parse_csr(text: str) -> ParsedCsr:
     """Parse a base64-encoded PEM CSR. Raises InvalidRequest, with the Go original's wording where it had one.
 
     Results are cached: a CSR with many names takes 20 ms, and is parsed when it arrives and again when its order is
     placed, after hundreds of other CSRs.
     """
-    if len(text) < _SMALL:
-        return _parse_small(text)
-    return _parse_large(text)
+    if len(text) < _SMALL_CSR_CHARACTERS:
+        return _parse_small_csr(text)
+    return _parse_large_csr(text)
 
 
-def read_csr(der: bytes) -> x509.CertificateSigningRequest:
+def load_der_csr(der: bytes) -> x509.CertificateSigningRequest:
     """Load a DER CSR, whatever its version. Raises ValueError.
 
     certbot wrote a wrong version before release 1.29, which CAs ignore. The version is corrected here, which
@@ -214,29 +214,29 @@ def read_csr(der: bytes) -> x509.CertificateSigningRequest:
     try:
         return x509.load_der_x509_csr(der)
     except x509.InvalidVersion:
-        return x509.load_der_x509_csr(_VERSION.sub(b"\\1\0", der))
+        return x509.load_der_x509_csr(_CSR_VERSION_FIELD.sub(b"\\1\0", der))
 
 
-def _der_of(pem: bytes) -> bytes:
+def _csr_pem_to_der(pem: bytes) -> bytes:
     try:
         return x509.load_pem_x509_csr(pem).public_bytes(serialization.Encoding.DER)
     except x509.InvalidVersion:
         return base64.b64decode(b"".join(pem.split(b"-----")[2].split()))
 
 
-def _parse_csr(text: str) -> Csr:
+def _parse_and_validate_csr(text: str) -> ParsedCsr:
     try:
         pem = base64.b64decode(re.sub(r"[\r\n]", "", text), validate=True)
     except (binascii.Error, ValueError) as error:
         raise InvalidRequest(f"invalid 'csr' parameter, bad format: {error}", "csr") from error
     try:
-        der = _der_of(pem)
-        request = read_csr(der)
+        der = _csr_pem_to_der(pem)
+        request = load_der_csr(der)
         key = request.public_key()
         signed = request.is_signature_valid or has_wrong_version(der)
-        subject_name, spellings = _names_in(request)
+        subject_name, spellings = _extract_csr_names(request)
     except UNREADABLE_X509 as error:
-        raise InvalidRequest(f"invalid 'csr' parameter: {_why_unreadable(pem, error)}", "csr") from error
+        raise InvalidRequest(f"invalid 'csr' parameter: {_explain_csr_parse_error(pem, error)}", "csr") from error
     if not signed:
         has_weak_hash = isinstance(request.signature_hash_algorithm, hashes.SHA1 | hashes.MD5)
         reason = (
@@ -245,7 +245,7 @@ def _parse_csr(text: str) -> Csr:
             else "the CSR's signature does not match its public key: create the CSR again"
         )
         raise InvalidRequest(f"invalid 'csr' parameter: {reason}", "csr")
-    weakness = _weakness(key)
+    weakness = _describe_key_weakness(key)
     if weakness:
         raise InvalidRequest(f"invalid 'csr' parameter: {weakness}", "csr")
     if not spellings:
@@ -255,15 +255,17 @@ def _parse_csr(text: str) -> Csr:
             "csr",
         )
     non_ascii_name = next((text for text in spellings.values() if not text.isascii()), "")
-    key_algorithm = encryption(key).removesuffix("-0")
-    return Csr(der=der, key=key_algorithm, common_name=subject_name, names=tuple(spellings), not_ascii=non_ascii_name)
+    key_algorithm = describe_public_key(key).removesuffix("-0")
+    return ParsedCsr(
+        der=der, key=key_algorithm, common_name=subject_name, names=tuple(spellings), non_ascii_name=non_ascii_name
+    )
 
 
-def _why_unreadable(content: bytes, error: Exception) -> str:
+def _explain_csr_parse_error(content: bytes, error: Exception) -> str:
     """Explain in plain words why the library could not parse a CSR."""
     file = PkiFile(content, decrypt=False)
     if b"-BEGIN " in content and not file.csrs:
-        return f"the text {file.why_missing(Kind.CSR)}"
+        return f"the text {file.explain_missing(PkiObjectKind.CSR)}"
     if str(error).startswith("Unable to load PEM"):
         return "PEM decode did not yield a valid block. Is the certificate in the right format?"  # as the Go original
     if str(error).startswith("error parsing"):
@@ -271,67 +273,68 @@ def _why_unreadable(content: bytes, error: Exception) -> str:
     return str(error)
 
 
-_parse_small = functools.lru_cache(1024)(_parse_csr)
-_parse_large = functools.lru_cache(16)(_parse_csr)
+_parse_small_csr = functools.lru_cache(1024)(_parse_and_validate_csr)
+_parse_large_csr = functools.lru_cache(16)(_parse_and_validate_csr)
 
 
 def has_wrong_version(csr: bytes) -> bool:
     """Return True if a DER CSR has an undefined version; see `load_der_csr`."""
-    match = _VERSION.match(csr)
+    match = _CSR_VERSION_FIELD.match(csr)
     return match is not None and match[2] != b"\0"
 
 
-def csr_content(csr: str) -> str:
+def extract_csr_signed_content(csr: str) -> str:
     """Return the signed content of a CSR in hex, for comparison: ECDSA signatures differ even for equal content."""
-    return read_csr(parse_csr(csr).der).tbs_certrequest_bytes.hex() if csr else ""
+    return load_der_csr(parse_csr(csr).der).tbs_certrequest_bytes.hex() if csr else ""
 
 
-def asks_for_client_auth(csr: bytes) -> bool:
+def requests_client_auth(csr: bytes) -> bool:
     """Return whether a CSR (DER) asks for a certificate that can identify a client."""
     with suppress(ValueError):
-        return ExtendedKeyUsageOID.CLIENT_AUTH in (extension_of(read_csr(csr), x509.ExtendedKeyUsage) or ())
+        return ExtendedKeyUsageOID.CLIENT_AUTH in (find_x509_extension(load_der_csr(csr), x509.ExtendedKeyUsage) or ())
     return False
 
 
-def check_csr(csr: Csr, identifiers: Sequence[Identifier]) -> None:
+def validate_csr_names(csr: ParsedCsr, identifiers: Sequence[Identifier]) -> None:
     """Raise InvalidRequest unless the CSR is for exactly these names; its common name must be the first."""
     domain = identifiers[0]
     san = identifiers[1:]
-    if csr.common_name and as_stored(csr.common_name) != domain.value:
+    if csr.common_name and normalize_name(csr.common_name) != domain.value:
         raise InvalidRequest(
             f"CSR Common Name should match 'domain' parameter. Domain '{domain}' - Common Name '{csr.common_name}'",
             "csr",
         )
-    check_no_hidden_names(csr.der, identifiers)
+    reject_hidden_csr_names(csr.der, identifiers)
     if set(csr.names) != set(identifiers):
         csr_san = [identifier for identifier in csr.names if identifier != domain]
         raise InvalidRequest(
-            f"CSR Domains should match 'SAN' parameter. SAN: {_listed(san)} - CSR domains: {_listed(csr_san)}. "
-            + _describe_name_mismatch(csr.names, identifiers),
+            f"CSR Domains should match 'SAN' parameter. SAN: {_format_names_as_go_list(san)} - CSR domains: "
+            f"{_format_names_as_go_list(csr_san)}. " + _describe_name_mismatch(csr.names, identifiers),
             "csr",
         )
-    if csr.not_ascii:
+    if csr.non_ascii_name:
         message = (
-            f"CAs accept only ASCII names. Create the CSR with '{parse_identifier(csr.not_ascii)}' instead of "
-            f"'{csr.not_ascii}'"
+            f"CAs accept only ASCII names. Create the CSR with '{parse_identifier(csr.non_ascii_name)}' instead of "
+            f"'{csr.non_ascii_name}'"
         )
         raise InvalidRequest(f"invalid 'csr' parameter: {message}", "csr")
 
 
-def check_no_hidden_names(csr: bytes, identifiers: Sequence[Identifier]) -> None:
+def reject_hidden_csr_names(csr: bytes, identifiers: Sequence[Identifier]) -> None:
     """Raise InvalidRequest if a CA could read a name from a CSR (DER) that is not one of `identifiers`.
 
     `parse_csr` reads the first common name and the first list of extensions. The PKI engine of Vault and OpenBao signs
     the last common name, and the names of all lists. `parse_csr` must accept such CSRs, because stored records have
     them, so this check runs when a request arrives and again before each order.
     """
-    request = read_csr(csr)
+    request = load_der_csr(csr)
     requested = {identifier.value for identifier in identifiers}
-    for name in common_names(request):
-        if as_stored(name) not in requested:
+    for name in list_common_names(request):
+        if normalize_name(name) not in requested:
             raise InvalidRequest(
-                f"invalid 'csr' parameter: its subject has the common name {shortened(name, _LONGEST_COMMON_NAME)!r}, "
-                "which is not a requested name. Create a CSR whose only common name is one of the requested names",
+                "invalid 'csr' parameter: its subject has the common name "
+                f"{truncate_text(name, _MAX_COMMON_NAME_CHARACTERS)!r}, which is not a requested name. Create a CSR "
+                "whose only common name is one of the requested names",
                 "csr",
             )
     if _has_second_list_of_names(request):
@@ -342,10 +345,10 @@ def check_no_hidden_names(csr: bytes, identifiers: Sequence[Identifier]) -> None
         )
 
 
-def common_names(of: x509.CertificateSigningRequest | x509.Certificate) -> Sequence[str]:
+def list_common_names(document: x509.CertificateSigningRequest | x509.Certificate) -> Sequence[str]:
     """Return all common names in the subject of a CSR or certificate, except blank ones. Raises ValueError."""
     with warnings.catch_warnings(action="ignore"):  # about empty or overlong common names
-        attributes = of.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+        attributes = document.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     return [str(attribute.value) for attribute in attributes if attribute.value.strip()]
 
 
@@ -354,7 +357,7 @@ def _has_second_list_of_names(request: x509.CertificateSigningRequest) -> bool:
     try:
         lists = [attribute.value for attribute in request.attributes if attribute.oid in _EXTENSION_REQUESTS]
     except ValueError:  # an attribute with several values, as Windows writes some: fall back to the raw bytes
-        visible = 1 if alternative_names(request) else 0
+        visible = 1 if list_subject_alternative_names(request) else 0
         return request.tbs_certrequest_bytes.count(_SAN_OID_DER) > visible
     return any(_SAN_OID_DER in extensions and extensions != lists[0] for extensions in lists[1:])
 
@@ -372,43 +375,47 @@ def _describe_name_mismatch(csr_names: Sequence[Identifier], requested: Sequence
     return ". ".join(sentences)
 
 
-def _listed(names: Iterable[Identifier]) -> str:
+def _format_names_as_go_list(names: Iterable[Identifier]) -> str:
     return f"[{' '.join(map(str, names))}]"
 
 
-def extension_of(one: x509.CertificateSigningRequest | x509.Certificate, kind: type[E]) -> E | None:
+def find_x509_extension(
+    document: x509.CertificateSigningRequest | x509.Certificate, extension_type: type[E]
+) -> E | None:
     """Return an extension of a CSR or a certificate; None if it has none of that type. Raises ValueError."""
     try:
-        return one.extensions.get_extension_for_class(kind).value
+        return document.extensions.get_extension_for_class(extension_type).value
     except x509.ExtensionNotFound:
         return None
 
 
-def alternative_names(of: x509.CertificateSigningRequest | x509.Certificate) -> Sequence[x509.GeneralName]:
+def list_subject_alternative_names(
+    document: x509.CertificateSigningRequest | x509.Certificate,
+) -> Sequence[x509.GeneralName]:
     """Return the subject alternative names of a CSR or a certificate. Raises ValueError."""
     try:
-        return list(extension_of(of, x509.SubjectAlternativeName) or ())
+        return list(find_x509_extension(document, x509.SubjectAlternativeName) or ())
     except ValueError as error:
         if "GeneralName::DNSName" not in str(error):
             raise
         raise ValueError("it contains a non-ASCII domain: write the domain in Punycode ('xn--…')") from error
 
 
-def _names_in(request: x509.CertificateSigningRequest) -> tuple[str, dict[Identifier, str]]:
+def _extract_csr_names(request: x509.CertificateSigningRequest) -> tuple[str, dict[Identifier, str]]:
     """Return the first common name, and each identifier's spelling. The spelling of an alternative name wins."""
-    subject_name = next(iter(common_names(request)), "")  # some clients send an empty one instead of none
+    subject_name = next(iter(list_common_names(request)), "")  # some clients send an empty one instead of none
     texts = [subject_name] if subject_name else []
-    for name in alternative_names(request):
-        if not _is_certified(name):
+    for name in list_subject_alternative_names(request):
+        if not _is_supported_san(name):
             raise ValueError(
-                f"it contains a name that is neither a domain nor an IP address: {_describe_name(name)}."
+                f"it contains a name that is neither a domain nor an IP address: {_describe_general_name(name)}."
                 " Create the CSR without that name"
             )
         texts.append(str(name.value))
     return subject_name, {parse_identifier(text, "csr"): text for text in texts}
 
 
-def _describe_name(name: x509.GeneralName) -> str:
+def _describe_general_name(name: x509.GeneralName) -> str:
     """Return a subject alternative name of any type as text for a message."""
     if isinstance(name, x509.OtherName):
         if name.type_id == _WINDOWS_PRINCIPAL_NAME:
@@ -421,29 +428,29 @@ def _describe_name(name: x509.GeneralName) -> str:
     return str(name.value)
 
 
-def _is_certified(name: x509.GeneralName) -> bool:
+def _is_supported_san(name: x509.GeneralName) -> bool:
     """Return True for DNS names, IP addresses and SPIFFE IDs. Other URIs and addresses serve other purposes."""
-    spiffe = isinstance(name, x509.UniformResourceIdentifier) and name.value.startswith(SPIFFE)
+    spiffe = isinstance(name, x509.UniformResourceIdentifier) and name.value.startswith(SPIFFE_SCHEME)
     return spiffe or isinstance(name, x509.DNSName | x509.IPAddress)
 
 
-def _weakness(key: object) -> str:
+def _describe_key_weakness(key: object) -> str:
     """Return why a public key is not acceptable; empty if it is acceptable."""
     match key:
         case rsa.RSAPublicKey():
-            is_long_enough = key.key_size >= _RSA_MINIMUM
+            is_long_enough = key.key_size >= _MIN_RSA_BITS
             return (
-                "" if is_long_enough else f"its RSA key has {key.key_size} bits; at least {_RSA_MINIMUM} are required"
+                "" if is_long_enough else f"its RSA key has {key.key_size} bits; at least {_MIN_RSA_BITS} are required"
             )
         case ec.EllipticCurvePublicKey():
-            is_accepted = isinstance(key.curve, _CURVES)
+            is_accepted = isinstance(key.curve, _ACCEPTED_CURVES)
             return "" if is_accepted else f"its curve {key.curve.name} is not one of P-256, P-384 and P-521"
         case ed25519.Ed25519PublicKey():
             return ""
     return "its key type is not one of RSA, ECDSA and Ed25519"
 
 
-class LeafFacts(msgspec.Struct, frozen=True, kw_only=True):
+class LeafCertificateInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The contents of a leaf certificate. `encryption` is like `ECDSA-256` or `RSA-2048`, `serial` lower-case hex."""
 
     encryption: str
@@ -453,27 +460,31 @@ class LeafFacts(msgspec.Struct, frozen=True, kw_only=True):
     not_after: datetime
     names: tuple[Identifier, ...]
 
-    def issued_at(self, now: datetime) -> datetime:
+    def estimate_issue_time(self, now: datetime) -> datetime:
         """Return when a new certificate was issued: `now`, or its notBefore if the local clock is implausible."""
-        earliest = self.not_before - timedelta(seconds=SKEW)
-        return now if earliest <= now <= self.not_before + _BACKDATED else self.not_before
+        earliest = self.not_before - timedelta(seconds=TOLERATED_CLOCK_SKEW_SECONDS)
+        return now if earliest <= now <= self.not_before + _MAX_BACKDATING else self.not_before
 
 
 @functools.lru_cache(maxsize=16)  # a new certificate is parsed for validation, and again for storage
-def describe(pem: str) -> LeafFacts:
+def parse_leaf_certificate(pem: str) -> LeafCertificateInfo:
     """Parse the first certificate in a PEM text. Raises ValueError."""
     leaf = x509.load_pem_x509_certificate(pem.encode())
-    return LeafFacts(
-        encryption=encryption(leaf.public_key()),
+    return LeafCertificateInfo(
+        encryption=describe_public_key(leaf.public_key()),
         serial=f"{leaf.serial_number:x}",
         sha256=leaf.fingerprint(hashes.SHA256()).hex(),
         not_before=leaf.not_valid_before_utc,
         not_after=leaf.not_valid_after_utc,
-        names=tuple(parse_identifier(str(name.value)) for name in alternative_names(leaf) if _is_certified(name)),
+        names=tuple(
+            parse_identifier(str(name.value))
+            for name in list_subject_alternative_names(leaf)
+            if _is_supported_san(name)
+        ),
     )
 
 
-def encryption(key: object) -> str:
+def describe_public_key(key: object) -> str:
     """Return a public key's type and size: `ECDSA-256`, `RSA-2048`, `unknown-0`."""
     match key:
         case rsa.RSAPublicKey():
@@ -485,25 +496,29 @@ def encryption(key: object) -> str:
     return "unknown-0"
 
 
-def fingerprint(pem: str) -> str:
+def hash_pem_text(pem: str) -> str:
     """Return the SHA-256 of the PEM text as stored, in hex, so that clients can compare it with their file."""
     return hashlib.sha256(pem.encode()).hexdigest()
 
 
-def key_type_for(encryption: str) -> str:
+def encryption_to_key_type(encryption: str) -> str:
     """Convert a key description such as `ECDSA-256` to the key type of requests, such as `ec256`."""
     return encryption.replace("ECDSA-", "ec").replace("RSA-", "rsa").lower()
 
 
-def certificate_id(pem: str) -> str:
+def compute_ari_certificate_id(pem: str) -> str:
     """Return the ARI ID of a PEM leaf (RFC 9773 section 4.1); empty without an authority key ID. Raises ValueError."""
     leaf = x509.load_pem_x509_certificate(pem.encode())
-    authority = extension_of(leaf, x509.AuthorityKeyIdentifier)
+    authority = find_x509_extension(leaf, x509.AuthorityKeyIdentifier)
     issuer_key = authority.key_identifier if authority else None
-    return f"{b64(issuer_key)}.{b64(der_integer(leaf.serial_number))}" if issuer_key else ""
+    return (
+        f"{encode_base64url(issuer_key)}.{encode_base64url(encode_der_integer(leaf.serial_number))}"
+        if issuer_key
+        else ""
+    )
 
 
-def der_integer(number: int) -> bytes:
+def encode_der_integer(number: int) -> bytes:
     """Return the content of a DER INTEGER: as short as possible, with a leading zero if it would look negative."""
     size = (number if number >= 0 else ~number).bit_length() // 8 + 1
     return number.to_bytes(size, "big", signed=True)
@@ -511,63 +526,67 @@ def der_integer(number: int) -> bytes:
 
 def split_chain(chain: str) -> tuple[str, str]:
     """Split a chain into the leaf and the rest; joined, they are the chain again. Raises ValueError."""
-    match = _FIRST_BLOCK.match(chain)
+    match = _CERTIFICATE_BLOCK.match(chain)
     if match is None:
         raise ValueError("this is not a PEM certificate")
     return match.group(), chain[match.end() :]
 
 
-def usable_until(chain: str, now: datetime) -> datetime:
+def compute_effective_expiry(chain: str, now: datetime) -> datetime:
     """Return when the leaf of a PEM chain expires, or when its issuer does, if that is earlier.
 
     Certificates above the issuer may expire, because clients have newer ones. An issuer that has already expired is
     ignored: a renewal would bring the same issuer. Raises ValueError.
     """
-    leaf_expiry, issuer_expiry = _ends(chain)
+    leaf_expiry, issuer_expiry = _read_leaf_and_issuer_expiry(chain)
     return min(leaf_expiry, issuer_expiry) if issuer_expiry is not None and issuer_expiry > now else leaf_expiry
 
 
-def cut_short(chain: str) -> datetime | None:
+def find_limiting_issuer_expiry(chain: str) -> datetime | None:
     """Return when the issuer of a PEM chain's leaf expires, if that is not later than the leaf's expiry; else None.
 
     Most private CAs let no certificate outlive their own. Raises ValueError.
     """
-    leaf_expiry, issuer_expiry = _ends(chain)
+    leaf_expiry, issuer_expiry = _read_leaf_and_issuer_expiry(chain)
     return issuer_expiry if issuer_expiry is not None and issuer_expiry <= leaf_expiry else None
 
 
 @functools.lru_cache(maxsize=16)  # both callers run for each new certificate
-def _ends(chain: str) -> tuple[datetime, datetime | None]:
+def _read_leaf_and_issuer_expiry(chain: str) -> tuple[datetime, datetime | None]:
     """Return when a chain's leaf expires, and when its issuer does, if that is in the chain."""
     leaf, *others = x509.load_pem_x509_certificates(chain.encode())
     issuer_expiries = [certificate.not_valid_after_utc for certificate in others if certificate.subject == leaf.issuer]
     return leaf.not_valid_after_utc, max(issuer_expiries, default=None)
 
 
-def belong_together(chain: str, csr: bytes) -> bool:
+def leaf_matches_csr_key(chain: str, csr: bytes) -> bool:
     """Return whether the leaf of a PEM chain has the key of a CSR in DER. Raises ValueError."""
-    return spki(x509.load_pem_x509_certificate(chain.encode())) == spki(read_csr(csr))
+    return encode_public_key_info(x509.load_pem_x509_certificate(chain.encode())) == encode_public_key_info(
+        load_der_csr(csr)
+    )
 
 
-def same_key(csr: str, other: str) -> bool:
+def csrs_have_same_key(csr: str, other_csr: str) -> bool:
     """Return whether two CSRs, as callers send them, are for the same key. Raises InvalidRequest."""
-    first, second = (read_csr(parse_csr(text).der) for text in (csr, other))
-    return spki(first) == spki(second)
+    first, second = (load_der_csr(parse_csr(text).der) for text in (csr, other_csr))
+    return encode_public_key_info(first) == encode_public_key_info(second)
 
 
-def public_key_of(csr: bytes) -> bytes:
+def extract_csr_public_key(csr: bytes) -> bytes:
     """Return the DER public key of a PEM CSR. Raises ValueError."""
     try:
-        return spki(read_csr(_der_of(csr)))
+        return encode_public_key_info(load_der_csr(_csr_pem_to_der(csr)))
     except UnsupportedAlgorithm as error:
         raise ValueError(str(error)) from error
 
 
-def spki(of: x509.Certificate | x509.CertificateSigningRequest | PrivateKeyTypes) -> bytes:
+def encode_public_key_info(key_holder: x509.Certificate | x509.CertificateSigningRequest | PrivateKeyTypes) -> bytes:
     """Return the SubjectPublicKeyInfo in DER, which is equal for a key and all of its CSRs and certificates."""
-    return of.public_key().public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
+    return key_holder.public_key().public_bytes(
+        serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
+    )
 
 
-def pin_of(public_key: bytes) -> str:
+def compute_public_key_pin(public_key: bytes) -> str:
     """Return the hash of a SubjectPublicKeyInfo in DER, as `curl --pinnedpubkey` takes it."""
-    return PIN + base64.b64encode(hashlib.sha256(public_key).digest()).decode()
+    return PIN_PREFIX + base64.b64encode(hashlib.sha256(public_key).digest()).decode()

@@ -9,31 +9,31 @@ from acme_manager.errors import InvalidRequest
 
 _LABEL_NAME = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
 
-WantedLabels = tuple[tuple[str, str | None], ...]
+LabelFilter = tuple[tuple[str, str | None], ...]
 """Label names, each with the required value, or None for any value."""
 
 
 def split_labels(text: str) -> dict[str, str]:
     """Parse `k=v,k2=v2`. Elements without exactly one `=` are ignored (as in Go); names are not checked."""
-    return dict(_named(text))
+    return dict(_iter_label_pairs(text))
 
 
-def _named(text: str) -> Iterator[tuple[str, str]]:
+def _iter_label_pairs(text: str) -> Iterator[tuple[str, str]]:
     for part in text.split(","):
         name, _, value = part.partition("=")
         if part.count("=") == 1:
             yield name.strip(), value.strip()
 
 
-def wanted_labels(texts: Iterable[str]) -> WantedLabels:
+def parse_label_filter(texts: Iterable[str]) -> LabelFilter:
     """Parse filter terms: `name=value`, or `name` for any value."""
     parts = (text.partition("=") for text in texts if text.strip())
     return tuple((name.strip(), value.strip() if equals else None) for name, equals, value in parts)
 
 
-def has_labels(there: Mapping[str, str], wanted: WantedLabels) -> bool:
+def matches_label_filter(labels: Mapping[str, str], label_filter: LabelFilter) -> bool:
     """Return True if the labels satisfy every term of the filter."""
-    return all(name in there and value in {None, there[name]} for name, value in wanted)
+    return all(name in labels and value in {None, labels[name]} for name, value in label_filter)
 
 
 def parse_labels(text: str) -> dict[str, str]:
@@ -55,7 +55,7 @@ def parse_labels(text: str) -> dict[str, str]:
     return labels
 
 
-def relabelled(text: str, add: Collection[str], remove: Collection[str]) -> str:
+def apply_label_changes(text: str, add: Collection[str], remove: Collection[str]) -> str:
     """Return the labels after a change. `add` has `name=value` pairs, which overwrite labels; `remove` has names."""
     added = split_labels(",".join(add))
     current = split_labels(text)
@@ -68,7 +68,7 @@ def relabelled(text: str, add: Collection[str], remove: Collection[str]) -> str:
     return ",".join([*unchanged, *(f"{name}={value}" for name, value in added.items())])
 
 
-def check_labels(text: str) -> None:
+def validate_labels(text: str) -> None:
     """Check the labels of a new request. Raises InvalidRequest, also for parts that would have no effect."""
     parse_labels(text)
     if not text.isprintable():
@@ -78,7 +78,7 @@ def check_labels(text: str) -> None:
             raise InvalidRequest(
                 f"'labels' must be like team=web,env=prod: '{part.strip()}' is not a key=value pair", "labels"
             )
-    pairs = set(_named(text))
+    pairs = set(_iter_label_pairs(text))
     duplicate = next((name for name, value in pairs if split_labels(text)[name] != value), None)
     if duplicate:
         raise InvalidRequest(f"'labels' must not repeat a label name: '{duplicate}' has several values", "labels")

@@ -22,38 +22,38 @@ import attrs
 import idna
 from publicsuffixlist import PublicSuffixList
 
-from acme_manager.domain.sizes import NAMES, NAMES_TEXT, shortened
+from acme_manager.domain.sizes import MAX_NAMES_BYTES, MAX_NAMES_PER_CERTIFICATE, truncate_text
 from acme_manager.errors import InvalidRequest
 
 # Host names can't have underscores, but private CAs issue for them and the Go original accepted them.
 _LABEL = re.compile(r"[a-z0-9_](?:[a-z0-9_-]*[a-z0-9_])?", re.IGNORECASE)
 # The fast path for most names: the last label starts with a letter, so the name is not an IP address.
-_PLAIN = re.compile(
+_PLAIN_DOMAIN = re.compile(
     r"(?:\*\.)?(?:[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?\.)*[a-z](?:[a-z0-9_-]{0,61}[a-z0-9_])?",
     re.ASCII | re.IGNORECASE,
 )
 _A_LABEL = re.compile(r"\bxn--[a-z0-9-]+")
-_BETWEEN = re.compile(r"[\s,;\u3001\uff0c\uff1b]+")  # the last three are Chinese and Japanese commas and semicolons
-_AROUND = (
+_SEPARATORS = re.compile(r"[\s,;\u3001\uff0c\uff1b]+")  # the last three are Chinese and Japanese commas and semicolons
+_SURROUNDING_CHARACTERS = (
     "\"'`<>\u00ab\u00b4\u00bb\u2018\u2019\u201a\u201b\u201c\u201d\u201e\u201f\u2039\u203a\u200b\u200e\u200f\u2060\ufeff"
 )
 """Quotes of all kinds, and invisible characters."""
-_KIND = re.compile(
+_SAN_TYPE_PREFIX = re.compile(
     r"(?<![^\s,;])(?:(?:DNS|IP)(?:[ -][^\W\d_]+)?[:=]|[^\W\d_]+ (?:DNS|IP)=)(?!\d+(?![\w.:]))\s*", re.IGNORECASE
 )
 """The prefix that OpenSSL and Windows (localized) print before each name of a certificate."""
-_POINT = re.compile(r"^[^\S\n]*(?:\d{1,4}[.)]|[*\u2022\u2013-])[^\S\n]+(?=\S)", re.MULTILINE)
+_LIST_BULLET = re.compile(r"^[^\S\n]*(?:\d{1,4}[.)]|[*\u2022\u2013-])[^\S\n]+(?=\S)", re.MULTILINE)
 """The bullet or number at the start of a list item."""
 _URL = re.compile(
     r"[a-z][a-z0-9+.-]*://(?:[^/?#@]*@)?(\[[^]/?#]*\]|[^:/?#]*)(?::\d*)?(?:[/?#].*)?", re.IGNORECASE | re.DOTALL
 )
-SPIFFE = "spiffe://"
-_SPIFFE_ID = re.compile(rf"{SPIFFE}[a-z0-9._-]{{1,255}}(?:/(?!\.\.?(?:/|\Z))[A-Za-z0-9._-]+)+")
+SPIFFE_SCHEME = "spiffe://"
+_SPIFFE_ID = re.compile(rf"{SPIFFE_SCHEME}[a-z0-9._-]{{1,255}}(?:/(?!\.\.?(?:/|\Z))[A-Za-z0-9._-]+)+")
 _DOTS = (".", "\u3002", "\uff0e", "\uff61")  # the others are what Chinese and Japanese keyboards type
 _PORT_OR_PATH = re.compile(r":\d+(?:/.*)?\Z|/.*\Z", re.DOTALL)
-_LONGEST = 253
-_LONGEST_URI = 2048
-_LONGEST_TYPED = 4 * _LONGEST  # before normalization, which can shorten a name
+_MAX_NAME_CHARACTERS = 253
+_MAX_URI_CHARACTERS = 2048
+_MAX_INPUT_CHARACTERS = 4 * _MAX_NAME_CHARACTERS  # before normalization, which can shorten a name
 
 
 class IdentifierType(enum.StrEnum):
@@ -85,15 +85,15 @@ class Identifier:
         return self.value
 
 
-def bare_name(text: str) -> str:
+def clean_pasted_name(text: str) -> str:
     """Strip whitespace, quotes, a final dot and URL parts from a name that a user has typed or pasted.
 
     A name that `parse_identifier` accepts is returned unchanged.
     """
-    if is_plain(text) or len(text) > NAMES_TEXT:
+    if is_plain_ascii_domain(text) or len(text) > MAX_NAMES_BYTES:
         return text
-    text = _KIND.sub("", text.strip().strip(_AROUND).strip())
-    if text.startswith(SPIFFE):
+    text = _SAN_TYPE_PREFIX.sub("", text.strip().strip(_SURROUNDING_CHARACTERS).strip())
+    if text.startswith(SPIFFE_SCHEME):
         return text
     if url := _URL.fullmatch(text):
         text = url[1]
@@ -102,35 +102,35 @@ def bare_name(text: str) -> str:
     return text[:-1] if text.endswith(_DOTS) and not text[:-1].endswith(("*", *_DOTS)) else text
 
 
-def bare_names(text: str) -> str:
+def clean_pasted_names(text: str) -> str:
     """Convert a list of names with any separators to a comma-separated list, cleaning each name."""
-    if len(text) > NAMES_TEXT:  # validation will refuse the text
+    if len(text) > MAX_NAMES_BYTES:  # validation will refuse the text
         return text
-    parts = [part for part in _BETWEEN.split(_KIND.sub(" ", _POINT.sub("", text))) if part]
-    if len(parts) > NAMES:  # validation will refuse this many names
+    parts = [part for part in _SEPARATORS.split(_SAN_TYPE_PREFIX.sub(" ", _LIST_BULLET.sub("", text))) if part]
+    if len(parts) > MAX_NAMES_PER_CERTIFICATE:  # validation will refuse this many names
         return ",".join(parts)
-    return ",".join(filter(None, map(bare_name, parts)))
+    return ",".join(filter(None, map(clean_pasted_name, parts)))
 
 
-def bare_patterns(texts: Iterable[str]) -> tuple[str, ...]:
+def clean_pasted_patterns(texts: Iterable[str]) -> tuple[str, ...]:
     """Apply `clean_pasted_name` to each name or name pattern."""
-    return tuple(map(bare_name, texts))
+    return tuple(map(clean_pasted_name, texts))
 
 
-def parse_identifier(text: str, where: str = "domain") -> Identifier:
+def parse_identifier(text: str, field: str = "domain") -> Identifier:
     """Parse a name: ASCII, Unicode, with a leading `*.`, or an IP address.
 
     Raises InvalidRequest; `field` is the request field that the text came from.
     """
-    if is_plain(text):
+    if is_plain_ascii_domain(text):
         return Identifier(IdentifierType.DNS, text.lower())
     try:
-        return _parse_other(text)
+        return _parse_non_plain_identifier(text)
     except ValueError as error:
-        raise InvalidRequest(f"invalid '{where}' parameter: {error}", where) from error
+        raise InvalidRequest(f"invalid '{field}' parameter: {error}", field) from error
 
 
-def as_stored(name: str) -> str:
+def normalize_name(name: str) -> str:
     """Return a name in the spelling of stored records. An invalid name is returned unchanged."""
     try:
         return parse_identifier(name).value
@@ -138,24 +138,25 @@ def as_stored(name: str) -> str:
         return name
 
 
-def is_plain(text: str) -> bool:
+def is_plain_ascii_domain(text: str) -> bool:
     """Return True if a text is certainly a valid ASCII domain name, as most names are."""
-    return len(text) <= _LONGEST and _PLAIN.fullmatch(text) is not None
+    return len(text) <= _MAX_NAME_CHARACTERS and _PLAIN_DOMAIN.fullmatch(text) is not None
 
 
 @functools.lru_cache(maxsize=8192)
-def _parse_other(text: str) -> Identifier:
+def _parse_non_plain_identifier(text: str) -> Identifier:
     """Parse a name on the slow path. Results are cached, because the names of a request are parsed repeatedly."""
-    if text.startswith(SPIFFE):
-        if len(text) > _LONGEST_URI or not _SPIFFE_ID.fullmatch(text):
+    if text.startswith(SPIFFE_SCHEME):
+        if len(text) > _MAX_URI_CHARACTERS or not _SPIFFE_ID.fullmatch(text):
             raise ValueError(
-                f'"{shortened(text, _LONGEST)}" is not a valid SPIFFE ID, like {SPIFFE}example.com/payments'
+                f'"{truncate_text(text, _MAX_NAME_CHARACTERS)}" is not a valid SPIFFE ID, '
+                f"like {SPIFFE_SCHEME}example.com/payments"
             )
         return Identifier(IdentifierType.URI, text)
-    if len(text) <= _LONGEST_TYPED and "%" not in text:  # `%` names a network interface of one host
+    if len(text) <= _MAX_INPUT_CHARACTERS and "%" not in text:  # `%` names a network interface of one host
         with suppress(ValueError):
             return Identifier(IdentifierType.IP, str(ipaddress.ip_address(text)))
-    return Identifier(IdentifierType.DNS, _ascii(text))
+    return Identifier(IdentifierType.DNS, _domain_to_ascii(text))
 
 
 @functools.lru_cache(maxsize=16)
@@ -167,7 +168,7 @@ def parse_san(text: str) -> tuple[Identifier, ...]:
     return tuple(dict.fromkeys(parse_identifier(part.strip(), "san") for part in text.split(",") if part.strip()))
 
 
-def names_in(san: str) -> frozenset[str]:
+def parse_san_leniently(san: str) -> frozenset[str]:
     """Return the names in a list: normalized if all are valid, otherwise as written."""
     try:
         return frozenset(identifier.value for identifier in parse_san(san))
@@ -175,66 +176,70 @@ def names_in(san: str) -> frozenset[str]:
         return frozenset(part.strip() for part in san.split(",") if part.strip())
 
 
-def names_at_once(domain: str, san: str) -> AbstractSet[str]:
+def collect_certificate_names(domain: str, san: str) -> AbstractSet[str]:
     """Return all names of a certificate as strings, fast enough to search thousands of certificates."""
     text = f"{domain},{san}"
     if not text.isascii():
-        return names_in(text)
+        return parse_san_leniently(text)
     return set(filter(None, map(str.strip, text.lower().split(","))))
 
 
-def _ascii(text: str) -> str:
+def _domain_to_ascii(text: str) -> str:
     """Return the A-labels of a name, in lower case. Raises ValueError."""
     wildcard_prefix = "*." if text.startswith("*.") else ""
     rest = text.removeprefix(wildcard_prefix)
-    if not rest.isascii() and len(text) <= _LONGEST_TYPED:
+    if not rest.isascii() and len(text) <= _MAX_INPUT_CHARACTERS:
         try:
-            rest = _a_labels(rest)
+            rest = _encode_idna_name(rest)
         except (idna.IDNAError, UnicodeError) as error:
-            advice = _advice(text)
+            advice = _suggest_domain_fix(text)
             raise ValueError(f'domain "{text}" is not a valid internationalized name: {advice or error}') from error
-    syntax_error = _what_is_wrong(text, wildcard_prefix, rest)
+    syntax_error = _find_domain_syntax_error(text, wildcard_prefix, rest)
     if syntax_error:
         raise ValueError(syntax_error)
     return (wildcard_prefix + rest).lower()
 
 
-def _a_labels(name: str) -> str:
+def _encode_idna_name(name: str) -> str:
     """Return a name in ASCII. IDNA 2008 has no emoji, but registries sell such names, and browsers open them.
 
     Raises IDNAError.
     """
-    return ".".join(map(_a_label, idna.uts46_remap(name).split(".")))
+    return ".".join(map(_encode_idna_label, idna.uts46_remap(name).split(".")))
 
 
-def _a_label(label: str) -> str:
+def _encode_idna_label(label: str) -> str:
     without_symbols = "".join(character for character in label if unicodedata.category(character) != "So")
     encoded = idna.encode(without_symbols).decode() if without_symbols else ""
     return encoded if without_symbols == label else f"xn--{label.encode('punycode').decode()}"
 
 
-def _what_is_wrong(text: str, star: str, rest: str) -> str:
+def _find_domain_syntax_error(text: str, wildcard_prefix: str, base_name: str) -> str:
     """Return the error in the Go original's wording, since scripts search for it; empty if there is none."""
     if not text:
         return "domain is empty"
-    if len(star + rest) > _LONGEST:
-        return f'domain "{shortened(text, _LONGEST_TYPED)}" exceeds maximum length of {_LONGEST} characters'
-    if "*" in rest:
+    if len(wildcard_prefix + base_name) > _MAX_NAME_CHARACTERS:
+        excerpt = truncate_text(text, _MAX_INPUT_CHARACTERS)
+        return f'domain "{excerpt}" exceeds maximum length of {_MAX_NAME_CHARACTERS} characters'
+    if "*" in base_name:
         return f'domain "{text}" has a wildcard label in a non-leading position'
-    for label in rest.split("."):
+    for label in base_name.split("."):
         if not label:
             return f'domain "{text}" contains an empty label'
         if len(label) > 63:
             return f'domain "{text}" has a label longer than 63 characters'
         if not _LABEL.fullmatch(label):
-            advice = _advice(text) or "only letters, digits, '_' and '-' are allowed, and '-' not at the start or end"
+            advice = (
+                _suggest_domain_fix(text)
+                or "only letters, digits, '_' and '-' are allowed, and '-' not at the start or end"
+            )
             return f'domain "{text}" contains an invalid label "{label}": {advice}'
     return ""
 
 
-def _advice(text: str) -> str:
+def _suggest_domain_fix(text: str) -> str:
     """Return advice for a common mistake in a domain name; empty if the text has no such mistake."""
-    if _BETWEEN.search(text):
+    if _SEPARATORS.search(text):
         return "enter a single domain name"
     if "@" in text:
         return "enter a domain name, not an e-mail address"
@@ -242,32 +247,34 @@ def _advice(text: str) -> str:
     return f'leave out "{suffix[0]}"' if suffix else ""
 
 
-def file_safe(domain: str) -> str:
+def domain_to_file_name(domain: str) -> str:
     """Return the spelling for file names: `*` and `:` are special to shells and file systems."""
     return domain.replace("*", "_").replace(":", "-")
 
 
-def unicode_name(name: str) -> str:
+def domain_to_unicode(name: str) -> str:
     """Return a name in Unicode, `müller.example` for `xn--mller-kva.example`; labels that can't be decoded stay."""
-    return ".".join(map(_decoded, name.split("."))) if "xn--" in name.lower() else name
+    return ".".join(map(_decode_idna_label, name.split("."))) if "xn--" in name.lower() else name
 
 
-def searchable(text: str) -> str:
+def normalize_for_search(text: str) -> str:
     """Return a text for searching: case-folded, and with names both in Unicode and as A-labels."""
     folded = unicodedata.normalize("NFC", text).casefold()
     return (
-        f"{folded}\n{_A_LABEL.sub(lambda match: _decoded(match[0]), folded).casefold()}" if "xn--" in folded else folded
+        f"{folded}\n{_A_LABEL.sub(lambda match: _decode_idna_label(match[0]), folded).casefold()}"
+        if "xn--" in folded
+        else folded
     )
 
 
-def _decoded(label: str) -> str:
+def _decode_idna_label(label: str) -> str:
     try:
         return idna.decode(label)
     except UnicodeError:
         return label
 
 
-def check_one_challenge(identifiers: Iterable[Identifier]) -> None:
+def validate_names_share_challenge_type(identifiers: Iterable[Identifier]) -> None:
     """Raise InvalidRequest for names that no single type of challenge can prove, or none at all."""
     has_wildcard = False
     has_address = False
@@ -288,7 +295,7 @@ def check_one_challenge(identifiers: Iterable[Identifier]) -> None:
 
 
 @functools.lru_cache(maxsize=16384)
-def registered_domain(identifier: Identifier) -> str:
+def get_registered_domain(identifier: Identifier) -> str:
     """Return the registered domain: `example.co.uk` for `*.www.example.co.uk`.
 
     A public suffix stands for itself. Let's Encrypt counts each IPv4 address separately, and all addresses of an IPv6
@@ -297,38 +304,38 @@ def registered_domain(identifier: Identifier) -> str:
     if identifier.type is IdentifierType.IP:
         address = ipaddress.ip_address(identifier.value)
         return str(ipaddress.ip_network((address, 64), strict=False)) if address.version == 6 else str(address)
-    return _public_suffixes().privatesuffix(identifier.base) or identifier.base
+    return _get_public_suffix_list().privatesuffix(identifier.base) or identifier.base
 
 
-def zone_of(domain: str) -> str:
+def guess_dns_zone(domain: str) -> str:
     """Return the zone that a name is probably in: its registered domain."""
     try:
-        return registered_domain(parse_identifier(domain))
+        return get_registered_domain(parse_identifier(domain))
     except InvalidRequest:  # a record that another program wrote
         return domain
 
 
-def missing_domain(name: str, zone: str) -> str:
+def find_unregistered_domain(name: str, zone: str) -> str:
     """Return the registered domain of a name if DNS places the name in the root zone or in a registry's zone.
 
     Such a domain does not exist, or has expired. Return an empty string if the domain may exist. Company zones such as
     `corp`, and zones of services that give names to their users, don't count as registries.
     """
-    if zone and _registries().publicsuffix(zone) != zone:
+    if zone and _get_icann_suffix_list().publicsuffix(zone) != zone:
         return ""
-    return registered_domain(Identifier(IdentifierType.DNS, name))
+    return get_registered_domain(Identifier(IdentifierType.DNS, name))
 
 
 @functools.cache
-def _registries() -> PublicSuffixList:
+def _get_icann_suffix_list() -> PublicSuffixList:
     return PublicSuffixList(accept_unknown=False, only_icann=True)
 
 
 def load_public_suffixes() -> None:
     """Preload the Public Suffix List. Otherwise the first lookup loads it, which takes a tenth of a second."""
-    _public_suffixes()
+    _get_public_suffix_list()
 
 
 @functools.cache
-def _public_suffixes() -> PublicSuffixList:
+def _get_public_suffix_list() -> PublicSuffixList:
     return PublicSuffixList()

@@ -10,11 +10,11 @@ import enum
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.errors import Problem
-from acme_manager.util.backoff import Pauses
+from acme_manager.errors import AcmeProblemDocument
+from acme_manager.util.backoff import Backoff
 
-_FIRST_LOOK = 0.01
-PAUSES = Pauses(0.1, 5.0, growth=1.5)
+_FIRST_POLL_DELAY_SECONDS = 0.01
+POLL_BACKOFF = Backoff(0.1, 5.0, growth_factor=1.5)
 
 
 class AcmeStatus(enum.StrEnum):
@@ -43,83 +43,83 @@ class CaOrder(msgspec.Struct, frozen=True, kw_only=True):
     authorizations: tuple[str, ...] = ()
     finalize: str = ""
     certificate: str = ""
-    problem: Problem | None = None
+    problem: AcmeProblemDocument | None = None
     answered: bool = False  # the CA has been told that the challenges are in place
     finalized: bool = False  # the CSR has been sent
-    looks: int = 0  # in this status
+    poll_count: int = 0  # in this status
     retry_at: float = 0.0  # the CA does not want to be polled before this time
 
     @property
-    def taken(self) -> bool:
+    def is_csr_accepted(self) -> bool:
         """Whether the CA has accepted the CSR: there is, or will be, a certificate."""
         return self.status in {AcmeStatus.PROCESSING, AcmeStatus.VALID}
 
 
-class AnswerChallenges(msgspec.Struct, frozen=True):
+class AnswerChallengesStep(msgspec.Struct, frozen=True):
     """Present the pending challenges and tell the CA."""
 
 
-class WaitUntil(msgspec.Struct, frozen=True):
+class WaitForOrderStep(msgspec.Struct, frozen=True):
     """Poll again at this time."""
 
     at: float
 
 
-class Finalize(msgspec.Struct, frozen=True):
+class FinalizeOrderStep(msgspec.Struct, frozen=True):
     """Send the CSR."""
 
 
-class Download(msgspec.Struct, frozen=True):
+class DownloadCertificateStep(msgspec.Struct, frozen=True):
     """Download the certificate."""
 
 
-class GiveUp(msgspec.Struct, frozen=True):
+class AbandonOrderStep(msgspec.Struct, frozen=True):
     """Abandon the order: it can't succeed."""
 
     reason: str
 
 
-Next = AnswerChallenges | WaitUntil | Finalize | Download | GiveUp
+OrderStep = AnswerChallengesStep | WaitForOrderStep | FinalizeOrderStep | DownloadCertificateStep | AbandonOrderStep
 
 
-def pause(looks: int) -> float:
+def compute_poll_delay(poll_count: int) -> float:
     """Return how many seconds to wait before polling again.
 
     The first poll is almost immediate: many CAs are done by then, and one more request does little harm. After that,
     delays start at a tenth of a second and grow; several CAs throttle or hang if they are shorter.
     """
-    return PAUSES.after(looks - 1) if looks else _FIRST_LOOK
+    return POLL_BACKOFF.get_delay(poll_count - 1) if poll_count else _FIRST_POLL_DELAY_SECONDS
 
 
-def next_step(order: CaOrder, now: float = 0.0) -> Next:
+def choose_next_order_step(order: CaOrder, now: float = 0.0) -> OrderStep:
     """Return the next step for an order. `now` only matters for when to poll.
 
     Every order ends in DownloadCertificateStep or AbandonOrderStep as soon as the CA reports a final status.
     """
-    wait = WaitUntil(max(order.retry_at, now + pause(order.looks)))
+    wait = WaitForOrderStep(max(order.retry_at, now + compute_poll_delay(order.poll_count)))
     match order.status:
         case AcmeStatus.VALID if order.certificate:
-            return Download()
+            return DownloadCertificateStep()
         case AcmeStatus.VALID | AcmeStatus.PROCESSING:
             return wait
         case AcmeStatus.READY:
             # Some CAs still return `ready` for a while after they have accepted the CSR.
-            return wait if order.finalized else Finalize()
+            return wait if order.finalized else FinalizeOrderStep()
         case AcmeStatus.PENDING:
-            return wait if order.answered else AnswerChallenges()
+            return wait if order.answered else AnswerChallengesStep()
         case AcmeStatus.INVALID:
-            return GiveUp("the CA refused the order")
-    return GiveUp(f"the order is {order.status}")
+            return AbandonOrderStep("the CA refused the order")
+    return AbandonOrderStep(f"the order is {order.status}")
 
 
-def seen(before: CaOrder, now: CaOrder) -> CaOrder:
+def merge_order_response(previous: CaOrder, latest: CaOrder) -> CaOrder:
     """Return the CA's latest response with the local state added: the steps taken, and the poll count."""
-    is_same_status = before.status is now.status
+    is_same_status = previous.status is latest.status
     return replace(
-        now,
-        answered=before.answered,
-        finalized=before.finalized,
-        looks=before.looks + 1 if is_same_status else 0,
-        finalize=now.finalize or before.finalize,
-        authorizations=before.authorizations or now.authorizations,  # OpenBao and Vault omit failed ones
+        latest,
+        answered=previous.answered,
+        finalized=previous.finalized,
+        poll_count=previous.poll_count + 1 if is_same_status else 0,
+        finalize=latest.finalize or previous.finalize,
+        authorizations=previous.authorizations or latest.authorizations,  # OpenBao and Vault omit failed ones
     )

@@ -13,13 +13,13 @@ from datetime import datetime, timedelta
 import attrs
 import msgspec
 
-from acme_manager.domain.clock_skew import SKEW
+from acme_manager.domain.clock_skew import TOLERATED_CLOCK_SKEW_SECONDS
 
-_LAG = timedelta(minutes=5)
-_UNITS = {"d": 86400, "h": 3600, "m": 60, "s": 1}
+_MAX_COUNTING_LAG = timedelta(minutes=5)
+_SECONDS_BY_UNIT = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 
 
-class Limit(msgspec.Struct, frozen=True):
+class TokenBucketLimit(msgspec.Struct, frozen=True):
     """A bucket of `count` tokens that refills one token at a time, completely within `period` seconds.
 
     The methods take `full_at`, the time when the bucket is full again. For an unused bucket, that is any past time.
@@ -40,59 +40,61 @@ class Limit(msgspec.Struct, frozen=True):
         The CA counts orders when they arrive, and certificates when they are issued. The lag also covers clock
         differences between nodes.
         """
-        return min(_LAG, self._window / 20)
+        return min(_MAX_COUNTING_LAG, self._window / 20)
 
     @property
     def _window(self) -> timedelta:
         return self.interval * self.count
 
-    def wait(self, full_at: datetime, at: datetime, count: int = 1, *, keep: float = 0) -> timedelta:
+    def compute_wait_for_tokens(
+        self, full_at: datetime, now: datetime, count: int = 1, *, reserve: float = 0
+    ) -> timedelta:
         """Return how long until the last of `count` tokens can be spent, each as soon as possible.
 
         `reserve` is the share of the bucket that is left for other orders.
         """
-        burst = max(timedelta(), (self._window - self.interval) - self._window * keep)
-        return max(timedelta(), self._drained(full_at, at) + self.interval * (count - 1) - burst)
+        burst = max(timedelta(), (self._window - self.interval) - self._window * reserve)
+        return max(timedelta(), self._compute_time_until_full(full_at, now) + self.interval * (count - 1) - burst)
 
-    def spend(self, full_at: datetime, at: datetime) -> datetime:
+    def spend_token(self, full_at: datetime, now: datetime) -> datetime:
         """Return the new `full_at` after spending a token; an empty bucket stays empty."""
-        counted_at = at + self.lag
-        trusted_full_at = full_at if full_at <= self.latest(at) else counted_at
+        counted_at = now + self.lag
+        trusted_full_at = full_at if full_at <= self.compute_latest_plausible_full_time(now) else counted_at
         return min(max(trusted_full_at, counted_at) + self.interval, counted_at + self._window)
 
-    def latest(self, at: datetime) -> datetime:
+    def compute_latest_plausible_full_time(self, now: datetime) -> datetime:
         """Return the latest plausible `full_at`. A later value was recorded by a clock that was ahead."""
-        return at + self._window + self.lag + timedelta(seconds=SKEW)
+        return now + self._window + self.lag + timedelta(seconds=TOLERATED_CLOCK_SKEW_SECONDS)
 
-    def left(self, full_at: datetime, at: datetime) -> int:
+    def count_available_tokens(self, full_at: datetime, now: datetime) -> int:
         """Return the number of available tokens."""
-        return max(0, (self._window - self._drained(full_at, at)) // self.interval)
+        return max(0, (self._window - self._compute_time_until_full(full_at, now)) // self.interval)
 
-    def _drained(self, full_at: datetime, at: datetime) -> timedelta:
-        trusted_full_at = full_at if full_at <= self.latest(at) else at
-        return max(timedelta(), min(trusted_full_at - at, self._window + self.lag))
+    def _compute_time_until_full(self, full_at: datetime, now: datetime) -> timedelta:
+        trusted_full_at = full_at if full_at <= self.compute_latest_plausible_full_time(now) else now
+        return max(timedelta(), min(trusted_full_at - now, self._window + self.lag))
 
     @property
-    def per(self) -> str:
+    def period_text(self) -> str:
         """The period as text, like `3h`."""
-        unit = next((unit for unit, seconds in _UNITS.items() if self.period % seconds == 0), "s")
-        return f"{self.period / _UNITS[unit]:g}{unit}"
+        unit = next((unit for unit, seconds in _SECONDS_BY_UNIT.items() if self.period % seconds == 0), "s")
+        return f"{self.period / _SECONDS_BY_UNIT[unit]:g}{unit}"
 
     def __str__(self) -> str:
-        return f"{self.count}/{self.per}"
+        return f"{self.count}/{self.period_text}"
 
 
-class LimitKind(enum.StrEnum):
+class RateLimitKind(enum.StrEnum):
     """The kinds of rate limits at a CA. The value is the name of the setting."""
 
     ORDERS = "new_orders"
     DOMAIN = "certificates_per_domain"
     SET = "certificates_per_set"
     FAILURES = "failed_authorizations"
-    IN_A_ROW = "consecutive_failures"
+    CONSECUTIVE_FAILURES = "consecutive_failures"
 
 
-class Exempt(enum.StrEnum):
+class RenewalExemption(enum.StrEnum):
     """Which renewals a CA exempts from its rate limits."""
 
     NONE = "none"
@@ -103,108 +105,108 @@ class Exempt(enum.StrEnum):
 
 
 @attrs.frozen(kw_only=True)
-class Limits:
+class CaRateLimits:
     """`issuer.<name>.limits`: a CA's rate limits. `preset` supplies those that are not set individually."""
 
     preset: str
-    new_orders: Limit | None = None  # per account
-    certificates_per_domain: Limit | None = None  # per registered domain, IPv4 address or IPv6 /64
-    certificates_per_set: Limit | None = None  # per exact set of names
-    failed_authorizations: Limit | None = None  # per name
-    consecutive_failures: Limit | None = None  # per name, without a success in between
-    renewals_exempt: Exempt = Exempt.NONE
+    new_orders: TokenBucketLimit | None = None  # per account
+    certificates_per_domain: TokenBucketLimit | None = None  # per registered domain, IPv4 address or IPv6 /64
+    certificates_per_set: TokenBucketLimit | None = None  # per exact set of names
+    failed_authorizations: TokenBucketLimit | None = None  # per name
+    consecutive_failures: TokenBucketLimit | None = None  # per name, without a success in between
+    renewals_exempt: RenewalExemption = RenewalExemption.NONE
 
-    def of(self, kind: LimitKind) -> Limit | None:
+    def get_limit(self, kind: RateLimitKind) -> TokenBucketLimit | None:
         """Return the limit of that kind, None if there is none."""
-        limit: Limit | None = getattr(self, kind.value)
+        limit: TokenBucketLimit | None = getattr(self, kind.value)
         return limit
 
 
 _HOUR = 3600.0
 _DAY = 86400.0
-PRESETS = {
-    "letsencrypt": Limits(
+RATE_LIMIT_PRESETS = {
+    "letsencrypt": CaRateLimits(
         preset="letsencrypt",
-        new_orders=Limit(300, 3 * _HOUR),
-        certificates_per_domain=Limit(50, 7 * _DAY),
-        certificates_per_set=Limit(5, 7 * _DAY),
-        failed_authorizations=Limit(5, _HOUR),
-        consecutive_failures=Limit(1152, 1152 * _DAY),
-        renewals_exempt=Exempt.ALL,
+        new_orders=TokenBucketLimit(300, 3 * _HOUR),
+        certificates_per_domain=TokenBucketLimit(50, 7 * _DAY),
+        certificates_per_set=TokenBucketLimit(5, 7 * _DAY),
+        failed_authorizations=TokenBucketLimit(5, _HOUR),
+        consecutive_failures=TokenBucketLimit(1152, 1152 * _DAY),
+        renewals_exempt=RenewalExemption.ALL,
     ),
-    "letsencrypt-staging": Limits(
+    "letsencrypt-staging": CaRateLimits(
         preset="letsencrypt-staging",
-        new_orders=Limit(1500, 3 * _HOUR),
-        failed_authorizations=Limit(200, _HOUR),
-        renewals_exempt=Exempt.ALL,
+        new_orders=TokenBucketLimit(1500, 3 * _HOUR),
+        failed_authorizations=TokenBucketLimit(200, _HOUR),
+        renewals_exempt=RenewalExemption.ALL,
     ),
-    "none": Limits(preset="none"),
+    "none": CaRateLimits(preset="none"),
 }
 """https://letsencrypt.org/docs/rate-limits/ and https://letsencrypt.org/docs/staging-environment/, August 2026."""
 
-_HOSTS = {
+_PRESET_BY_HOST = {
     "acme-v02.api.letsencrypt.org": "letsencrypt",
     "acme-staging-v02.api.letsencrypt.org": "letsencrypt-staging",
 }
 
 
-def preset_for(host: str) -> Limits:
+def get_rate_limit_preset(host: str) -> CaRateLimits:
     """Return the known limits of the CA whose directory is on that host."""
-    return PRESETS[_HOSTS.get(host.lower(), "none")]
+    return RATE_LIMIT_PRESETS[_PRESET_BY_HOST.get(host.lower(), "none")]
 
 
-FEW_ORDERS = 8
-MOST_ORDERS = 500
+INITIAL_CONCURRENT_ORDERS = 8
+MAX_CONCURRENT_ORDERS = 500
 """The number of concurrent orders that every CA accepts, and the most that this server places."""
 
-_REQUESTS = 7  # for an order with one name
+_REQUESTS_PER_ORDER = 7  # for an order with one name
 
 
-class Speed(msgspec.Struct, frozen=True):
+class CaRequestRates(msgspec.Struct, frozen=True):
     """The requests per second to start with, and the maximum that a CA is known to accept.
 
     `max_by_resource` has the maximum rates of resources with their own limit, by their name in the ACME directory.
     """
 
     start: float
-    most: float
-    apart: Mapping[str, float] = {}
+    max_rate: float
+    max_by_resource: Mapping[str, float] = {}
 
 
-_APART = {"newNonce": 18.0, "revokeCert": 9.0}
-_SPEEDS = {
-    "acme-v02.api.letsencrypt.org": Speed(18, 200, _APART),
-    "acme-staging-v02.api.letsencrypt.org": Speed(18, 18, _APART),
-    "acme.zerossl.com": Speed(6, 6),
+_LETS_ENCRYPT_RESOURCE_RATES = {"newNonce": 18.0, "revokeCert": 9.0}
+_REQUEST_RATES_BY_HOST = {
+    "acme-v02.api.letsencrypt.org": CaRequestRates(18, 200, _LETS_ENCRYPT_RESOURCE_RATES),
+    "acme-staging-v02.api.letsencrypt.org": CaRequestRates(18, 18, _LETS_ENCRYPT_RESOURCE_RATES),
+    "acme.zerossl.com": CaRequestRates(6, 6),
 }
 """Let's Encrypt accepts 250 requests, 20 new nonces and 10 revocations per second; its staging environment 20.
 
 See https://letsencrypt.org/docs/rate-limits/ ("Overall Requests Limit") and /docs/staging-environment/. ZeroSSL accepts
 7 (go-acme/lego, certificate/certificates.go).
 """
-_UNKNOWN = Speed(18, 1000)
+_DEFAULT_REQUEST_RATES = CaRequestRates(18, 1000)
 
 
-def speed_for(host: str) -> Speed:
+def get_ca_request_rates(host: str) -> CaRequestRates:
     """Return the known request rates of the CA whose directory is on that host."""
-    return _SPEEDS.get(host.lower(), _UNKNOWN)
+    return _REQUEST_RATES_BY_HOST.get(host.lower(), _DEFAULT_REQUEST_RATES)
 
 
-def time_for_orders(number: int, each: float, rate: float, at_once: int) -> float:
+def estimate_seconds_for_orders(order_count: int, seconds_per_order: float, rate: float, max_concurrency: int) -> float:
     """Estimate how long a CA needs for many orders, if it keeps up with `rate` requests per second.
 
     If `max_concurrency` is 0, each finished order raises the concurrency by one, as in issuance/rate_limiter.py.
     """
-    initial_concurrency = at_once or FEW_ORDERS
-    final_concurrency = min(initial_concurrency + number, at_once or MOST_ORDERS)
-    in_parallel = each * (
+    initial_concurrency = max_concurrency or INITIAL_CONCURRENT_ORDERS
+    final_concurrency = min(initial_concurrency + order_count, max_concurrency or MAX_CONCURRENT_ORDERS)
+    in_parallel = seconds_per_order * (
         math.log(final_concurrency / initial_concurrency)
-        + (number - (final_concurrency - initial_concurrency)) / final_concurrency
+        + (order_count - (final_concurrency - initial_concurrency)) / final_concurrency
     )
-    return max(each, number * _REQUESTS / rate, in_parallel)
+    return max(seconds_per_order, order_count * _REQUESTS_PER_ORDER / rate, in_parallel)
 
 
-class ProfileLimits(msgspec.Struct, frozen=True, kw_only=True):
+class CertificateProfileLimits(msgspec.Struct, frozen=True, kw_only=True):
     """How many names are allowed, whether IP addresses are, and whether one of the names becomes the common name."""
 
     names: int
@@ -212,7 +214,7 @@ class ProfileLimits(msgspec.Struct, frozen=True, kw_only=True):
     common_name: bool = False
 
 
-class ClientAuth(enum.Enum):
+class ClientAuthSupport(enum.Enum):
     """How a CA handles a CSR that also requests client authentication."""
 
     UNKNOWN = enum.auto()
@@ -221,40 +223,43 @@ class ClientAuth(enum.Enum):
     """The CA refuses the CSR, but only after all challenges."""
 
 
-class KnownCa(msgspec.Struct, frozen=True, kw_only=True):
+class CaCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     """The known capabilities of a CA. The defaults apply to unknown CAs."""
 
-    profiles: Mapping[str, ProfileLimits] = {}  # the default one has the key ""
+    profiles: Mapping[str, CertificateProfileLimits] = {}  # the default one has the key ""
     takes_lifetime: bool | None = None  # whether orders may request a lifetime (`notAfter`)
     keys: frozenset[str] = frozenset()  # kinds of keys that it certifies, as domain/keys.py writes them
-    client_auth: ClientAuth = ClientAuth.UNKNOWN
+    client_auth: ClientAuthSupport = ClientAuthSupport.UNKNOWN
     address_as_common_name: bool = True  # accepts CSRs whose common name is an IP address
     needs_contact: bool = False  # accepts only accounts with a contact
-    remembers: bool = False  # accepts an earlier validation of a name instead of a new one, for some days
+    reuses_authorizations: bool = False  # accepts an earlier validation of a name instead of a new one, for some days
 
 
-_CLASSIC = ProfileLimits(names=100, common_name=True)
-_KNOWN = {
-    "letsencrypt.org": KnownCa(  # https://letsencrypt.org/docs/profiles/ and /docs/integration-guide/
+_CLASSIC = CertificateProfileLimits(names=100, common_name=True)
+_CAPABILITIES_BY_CAA_IDENTITY = {
+    "letsencrypt.org": CaCapabilities(  # https://letsencrypt.org/docs/profiles/ and /docs/integration-guide/
         profiles={
             "": _CLASSIC,
             "classic": _CLASSIC,
-            "tlsserver": ProfileLimits(names=25),
-            "shortlived": ProfileLimits(names=25, addresses=True),
+            "tlsserver": CertificateProfileLimits(names=25),
+            "shortlived": CertificateProfileLimits(names=25, addresses=True),
         },
         takes_lifetime=False,
         keys=frozenset({"RSA-2048", "RSA-3072", "RSA-4096", "ECDSA-256", "ECDSA-384"}),
-        client_auth=ClientAuth.LEFT_OUT,
+        client_auth=ClientAuthSupport.LEFT_OUT,
         address_as_common_name=False,
-        remembers=True,
+        reuses_authorizations=True,
     ),
-    "pki.goog": KnownCa(  # https://pki.goog/updates/may2025-clientauth.html
-        takes_lifetime=True, client_auth=ClientAuth.REFUSED, needs_contact=True
+    "pki.goog": CaCapabilities(  # https://pki.goog/updates/may2025-clientauth.html
+        takes_lifetime=True, client_auth=ClientAuthSupport.REFUSED, needs_contact=True
     ),
-    "ssl.com": KnownCa(needs_contact=True),
+    "ssl.com": CaCapabilities(needs_contact=True),
 }
 
 
-def known_ca(caa_identities: Collection[str]) -> KnownCa:
+def get_ca_capabilities(caa_identities: Collection[str]) -> CaCapabilities:
     """Return the known capabilities of the CA with these CAA identities."""
-    return next((_KNOWN[name] for name in caa_identities if name in _KNOWN), KnownCa())
+    return next(
+        (_CAPABILITIES_BY_CAA_IDENTITY[name] for name in caa_identities if name in _CAPABILITIES_BY_CAA_IDENTITY),
+        CaCapabilities(),
+    )

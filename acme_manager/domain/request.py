@@ -10,20 +10,20 @@ import attrs
 import msgspec
 
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.names import bare_name, bare_patterns
-from acme_manager.domain.sizes import SELECTION_TEXT, SERIALS, texts
+from acme_manager.domain.names import clean_pasted_name, clean_pasted_patterns
+from acme_manager.domain.sizes import MAX_SELECTED_SERIALS, MAX_SELECTION_BYTES, limited_list_field
 from acme_manager.errors import InvalidRequest
 
-MISTAKES = "mistakes"
-_NAMES_SHOWN = 10
+MISTAKEN_NAMES_KEY = "mistakes"
+_MAX_LISTED_NAMES = 10
 
 
-def _limit(default: Any, *mistakes: str) -> Any:
+def _restriction_field(default: Any, *mistaken_names: str) -> Any:
     """Declare a request field that restricts permissions, with the names that users give it by mistake.
 
     Unknown fields are ignored, but a field that resembles this one is refused (api/bodies.py).
     """
-    return attrs.field(default=default, metadata={MISTAKES: mistakes})
+    return attrs.field(default=default, metadata={MISTAKEN_NAMES_KEY: mistaken_names})
 
 
 @attrs.frozen(kw_only=True)
@@ -31,10 +31,10 @@ class RenewParams:
     """The certificate to renew or restore: either `name`, or `issuer` and `domain`."""
 
     issuer: str = ""
-    domain: str = attrs.field(default="", converter=bare_name)
+    domain: str = attrs.field(default="", converter=clean_pasted_name)
     name: str = ""
 
-    def id_for(self, owner: str) -> CertificateId:
+    def to_certificate_id(self, owner: str) -> CertificateId:
         """Return the ID of the owner's certificate that the request names. Raises InvalidRequest if it names none."""
         if not (self.name or (self.issuer and self.domain)):
             field = "domain" if self.issuer else "issuer"
@@ -91,15 +91,17 @@ class TokenParams:
 
     id: str = ""  # PUT only
     username: str = ""
-    scope: tuple[str, ...] = _limit(())
-    duration: str = _limit("", "expires", "expiry", "expiration", "lifetime", "ttl", "valid_for", "valid_until", "days")
-    rate_limit_window: str = _limit("", "window")  # Go duration
-    rate_limit_max_requests: int = _limit(0, "max_requests", "rate_limit")
-    domains: tuple[str, ...] = _limit(
+    scope: tuple[str, ...] = _restriction_field(())
+    duration: str = _restriction_field(
+        "", "expires", "expiry", "expiration", "lifetime", "ttl", "valid_for", "valid_until", "days"
+    )
+    rate_limit_window: str = _restriction_field("", "window")  # Go duration
+    rate_limit_max_requests: int = _restriction_field(0, "max_requests", "rate_limit")
+    domains: tuple[str, ...] = _restriction_field(
         (),
         *("allowed_names", "allowed_domains", "dns_names", "domain_names", "names", "hosts", "fqdns", "san", "sans"),
     )
-    issuers: tuple[str, ...] = _limit((), "allowed_issuers")
+    issuers: tuple[str, ...] = _restriction_field((), "allowed_issuers")
     purpose: str = ""
     renewable_for: str = ""  # like `duration`; empty: only an administrator can replace the token
     keep_secret: bool = False  # PUT only
@@ -164,9 +166,13 @@ class OperationParams:
     all: bool = False  # select everything; otherwise, at least one field up to `issued_before` is required
     issuers: tuple[str, ...] = ()
     owners: tuple[str, ...] = ()
-    names: tuple[str, ...] = attrs.field(default=(), converter=bare_patterns)  # for any of its domains or its name
+    names: tuple[str, ...] = attrs.field(
+        default=(), converter=clean_pasted_patterns
+    )  # for any of its domains or its name
     key_types: tuple[str, ...] = ()  # ec256, rsa2048, ...
-    serials: tuple[str, ...] = texts(2 * SELECTION_TEXT, SERIALS)  # hexadecimal, with or without colons
+    serials: tuple[str, ...] = limited_list_field(
+        2 * MAX_SELECTION_BYTES, MAX_SELECTED_SERIALS
+    )  # hexadecimal, with or without colons
     labels: tuple[str, ...] = ()  # name=value, or name; all must match
     ari: bool = False  # certificates that the CA wants renewed early (RFC 9773)
     issued_before: str = ""  # RFC 3339
@@ -194,12 +200,12 @@ class LabelParams(OperationParams):
     remove: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, selection: OperationParams, **change: tuple[str, ...]) -> LabelParams:
+    def from_selection(cls, selection: OperationParams, **change: tuple[str, ...]) -> LabelParams:
         """Return the parameters of a label change for the selected certificates."""
         return cls(**attrs.asdict(selection), **change)  # type: ignore[arg-type]  # its own fields
 
 
-class Finding(msgspec.Struct, frozen=True, kw_only=True):
+class PreflightResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one check. `ok` is None if the check could not be made.
 
     `remedy` is the advice after a failure. `record` is a DNS record that would fix it, as a line of a zone file.
@@ -212,25 +218,25 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     record: str = ""
 
 
-def merged(findings: Iterable[tuple[str, Finding]]) -> list[Finding]:
+def merge_results_by_name(results: Iterable[tuple[str, PreflightResult]]) -> list[PreflightResult]:
     """Combine equal results for several names into one result, with the names in front of its detail."""
-    names: dict[Finding, list[str]] = {}
-    for name, result in findings:
+    names: dict[PreflightResult, list[str]] = {}
+    for name, result in results:
         names.setdefault(result, []).append(name)
     return [
-        msgspec.structs.replace(result, detail=f"{listed(affected_names)}: {result.detail}")
+        msgspec.structs.replace(result, detail=f"{format_truncated_name_list(affected_names)}: {result.detail}")
         for result, affected_names in names.items()
     ]
 
 
-def listed(names: Iterable[object]) -> str:
+def format_truncated_name_list(names: Iterable[object]) -> str:
     """Return the first names, separated by commas, and the number of further names."""
     texts = list(map(str, names))
-    more = f" and {len(texts) - _NAMES_SHOWN} more" if len(texts) > _NAMES_SHOWN else ""
-    return ", ".join(texts[:_NAMES_SHOWN]) + more
+    more = f" and {len(texts) - _MAX_LISTED_NAMES} more" if len(texts) > _MAX_LISTED_NAMES else ""
+    return ", ".join(texts[:_MAX_LISTED_NAMES]) + more
 
 
-class Reason(enum.IntEnum):
+class RevocationReason(enum.IntEnum):
     """The revocation reasons of RFC 5280, with the RFC's names. CAs accept only some of them from subscribers."""
 
     unspecified = 0
@@ -245,12 +251,14 @@ class Reason(enum.IntEnum):
     aACompromise = 10  # noqa: N815
 
 
-def parse_reason(text: str) -> Reason | None:
+def parse_revocation_reason(text: str) -> RevocationReason | None:
     """Parse a number or a name, ignoring case; None if it is empty. Raises InvalidRequest."""
     if not text:
         return None
-    match = next((reason for reason in Reason if text.lower() in {reason.name.lower(), str(reason.value)}), None)
+    match = next(
+        (reason for reason in RevocationReason if text.lower() in {reason.name.lower(), str(reason.value)}), None
+    )
     if match is None:
-        choices = ", ".join(f"{reason.name} ({reason.value})" for reason in Reason)
+        choices = ", ".join(f"{reason.name} ({reason.value})" for reason in RevocationReason)
         raise InvalidRequest(f"'reason' must be the name or number of a revocation reason: {choices}", "reason")
     return match

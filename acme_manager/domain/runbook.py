@@ -19,7 +19,7 @@ MANUAL_PAGE = "manual/operations/alert-runbooks.html"
 _NAME_PLACEHOLDER = "…"
 
 
-class Entry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class RunbookEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The advice for one kind of alert or failure."""
 
     title: str  # of the alert, with placeholders for names
@@ -30,17 +30,17 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     see: str = ""  # a Markdown link to further reading, for the troubleshooting page
 
     @property
-    def standing(self) -> str:
+    def alert_advice(self) -> str:
         """The advice in an active alert, followed by when the alert clears."""
         return f"{self.advice} {self.clears}".rstrip()
 
     @property
-    def for_everybody(self) -> str:
+    def combined_advice(self) -> str:
         """The advice for a reader who may be a user or an administrator."""
-        return f"{self.user_advice} {self.for_operators}" if self.user_advice else self.advice
+        return f"{self.user_advice} {self.operator_advice}" if self.user_advice else self.advice
 
     @property
-    def for_operators(self) -> str:
+    def operator_advice(self) -> str:
         """The advice for administrators, marked as such because it follows a text for users."""
         return f"For administrators: {self.advice}"
 
@@ -50,54 +50,54 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         heading = self.heading or self.title
         return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
 
-    def about(self, *names: str) -> str:
+    def format_title(self, *names: str) -> str:
         """Return the title, with the names in place of its placeholders. Surplus names are ignored."""
         first, *rest = self.title.split(_NAME_PLACEHOLDER)
         return first + "".join(name + text for name, text in zip(names, rest, strict=False))
 
 
-class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class RunbookSection(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A section of the troubleshooting page, with its entries by key."""
 
     title: str
-    entries: Mapping[str, Entry]
+    entries: Mapping[str, RunbookEntry]
 
 
 class _RunbookFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    sections: Sequence[Section]
+    sections: Sequence[RunbookSection]
 
 
 @cache
-def sections() -> Sequence[Section]:
+def load_runbook_sections() -> Sequence[RunbookSection]:
     """Return the sections in the order of the troubleshooting page."""
     content = files("acme_manager.domain").joinpath("runbook.toml").read_bytes()
     return msgspec.toml.decode(content, type=_RunbookFile).sections
 
 
 @cache
-def runbook() -> Mapping[str, Entry]:
+def load_runbook_entries() -> Mapping[str, RunbookEntry]:
     """Return all entries by key: the cause of a failure (causes.py), a part of `/ready`, or another name."""
-    return {key: entry for section in sections() for key, entry in section.entries.items()}
+    return {key: entry for section in load_runbook_sections() for key, entry in section.entries.items()}
 
 
-def find_entry(key: str) -> Entry | None:
+def find_runbook_entry(key: str) -> RunbookEntry | None:
     """Return the entry for a key, or for a part of `/ready` that contains a name, such as `dns route53`.
 
     Returns None for an unknown key, which may come from a node that runs a later release.
     """
     first_word = key.partition(" ")[0]
-    return runbook().get(key) or runbook().get(f"{first_word} {_NAME_PLACEHOLDER}")
+    return load_runbook_entries().get(key) or load_runbook_entries().get(f"{first_word} {_NAME_PLACEHOLDER}")
 
 
-def entry_of(key: str) -> Entry:
+def get_runbook_entry(key: str) -> RunbookEntry:
     """Return the entry as `find_runbook_entry` does. Raises KeyError if there is none."""
-    entry = find_entry(key)
+    entry = find_runbook_entry(key)
     if entry is None:
         raise KeyError(key)
     return entry
 
 
-def link_to(key: str) -> str:
+def build_runbook_link(key: str) -> str:
     """Return the address of an entry in the manual, relative to `/ui/`; empty if there is no such entry."""
-    entry = find_entry(key)
+    entry = find_runbook_entry(key)
     return f"{MANUAL_PAGE}#{entry.anchor}" if entry else ""

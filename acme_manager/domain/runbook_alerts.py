@@ -4,32 +4,34 @@ from __future__ import annotations
 
 from typing import Any
 
-from acme_manager.domain.alerts import Trouble
-from acme_manager.domain.condition import Tone
-from acme_manager.domain.runbook import entry_of
+from acme_manager.domain.alerts import Alert
+from acme_manager.domain.condition import Severity
+from acme_manager.domain.runbook import get_runbook_entry
 
 
-def known_trouble(
+def build_runbook_alert(
     key: str,
     runbook_key: str,
     *names: str,
-    why: object = "",
-    tone: Tone = Tone.WARN,
+    reason: object = "",
+    severity: Severity = Severity.WARN,
     for_owner: bool = False,
-    **more: Any,
-) -> Trouble:
+    **alert_fields: Any,
+) -> Alert:
     """Return an alert with the title and advice of a runbook entry.
 
     `names` go into the title, and `reason` precedes the advice. With `for_owner`, the entry's advice for users is used,
     if it has any.
     """
-    entry = entry_of(runbook_key)
-    advice = entry.user_advice if for_owner and entry.user_advice else entry.standing
-    detail = f"{as_sentence(why)} {advice}".strip()
-    return Trouble(key=key, tone=tone, title=entry.about(*names), detail=detail, runbook_key=runbook_key, **more)
+    entry = get_runbook_entry(runbook_key)
+    advice = entry.user_advice if for_owner and entry.user_advice else entry.alert_advice
+    detail = f"{format_as_sentence(reason)} {advice}".strip()
+    return Alert(
+        key=key, tone=severity, title=entry.format_title(*names), detail=detail, runbook_key=runbook_key, **alert_fields
+    )
 
 
-def as_sentence(text: object) -> str:
+def format_as_sentence(text: object) -> str:
     """Return a text with a capital first letter and final punctuation; empty text stays empty."""
     sentence = str(text).strip()
     if not sentence:

@@ -8,55 +8,55 @@ from collections.abc import Sequence
 from contextlib import suppress
 from unicodedata import normalize
 
-from acme_manager.domain.bulk_operation import plain_serial
-from acme_manager.domain.names import bare_name
+from acme_manager.domain.bulk_operation import normalize_serial
+from acme_manager.domain.names import clean_pasted_name
 
-_LABEL = re.compile(
+_NUMBER_LABEL = re.compile(
     r"(?<!\w)(?:serial(?:[ _]?number)?|(?:sha-?(?:1|256) )?(?:finger|thumb)print|sha-?(?:1|256))\s*[:=]?\s*"
     r"(?=(?:0x)?[0-9a-f]{2}[: ]?[0-9a-f]{2}|\d+\s*(?:\(0x|$))"
 )
 """The label that OpenSSL, browsers and Windows show before a serial number or fingerprint."""
-_SUBJECT = re.compile(r"(?<!\w)cn\s*=\s*([^\s,/+]+)")
+_SUBJECT_COMMON_NAME = re.compile(r"(?<!\w)cn\s*=\s*([^\s,/+]+)")
 """The common name in a pasted subject. Other attributes are ignored."""
-_IDENTITY = re.compile(r"(?<!\S)[^\s/.:=]+(?:/[^\s/]+){1,2}(?!\S)")  # as in the audit log: owner/issuer/domain
-_IN_PAIRS = re.compile(r"(?<!\w)[0-9a-f]{2}(?:[\s-][0-9a-f]{2}){7,}(?!\w)")
+_CERTIFICATE_KEY = re.compile(r"(?<!\S)[^\s/.:=]+(?:/[^\s/]+){1,2}(?!\S)")  # as in the audit log: owner/issuer/domain
+_SPACED_HEX_PAIRS = re.compile(r"(?<!\w)[0-9a-f]{2}(?:[\s-][0-9a-f]{2}){7,}(?!\w)")
 _HEX = re.compile(r"0x[0-9a-f]+|[0-9a-f]{2}(?::[0-9a-f]{2})+|0[0-9a-f]{15,}")
 _DECIMAL = re.compile(r"\d{30,49}")  # so many digits are hardly hexadecimal; serial numbers have up to 20 bytes
-_SITE = re.compile(r"([^/:]+\.[^/:]+)(?::\d+)?(?:/.*)?")
+_HOST_WITH_PORT_OR_PATH = re.compile(r"([^/:]+\.[^/:]+)(?::\d+)?(?:/.*)?")
 
-Words = Sequence[Sequence[str]]
+SearchTerms = Sequence[Sequence[str]]
 """The alternative spellings of each word that a result must contain."""
 
 
-def words_in(text: str) -> Words:
+def parse_search_terms(text: str) -> SearchTerms:
     """Return the terms to look for in texts that went through `normalize_for_search`."""
-    query = _LABEL.sub("", normalize("NFC", text).casefold())
-    if subject := _SUBJECT.search(query):
+    query = _NUMBER_LABEL.sub("", normalize("NFC", text).casefold())
+    if subject := _SUBJECT_COMMON_NAME.search(query):
         query = subject[1]
-    query = _IDENTITY.sub(lambda match: match[0].replace("/", " "), query)
-    query = _IN_PAIRS.sub(lambda match: re.sub(r"[\s-]", "", match[0]), query)
-    return [_spellings(word) for word in query.split()]
+    query = _CERTIFICATE_KEY.sub(lambda match: match[0].replace("/", " "), query)
+    query = _SPACED_HEX_PAIRS.sub(lambda match: re.sub(r"[\s-]", "", match[0]), query)
+    return [_list_search_spellings(word) for word in query.split()]
 
 
-def typed_serial(text: str) -> str:
+def parse_pasted_serial(text: str) -> str:
     """Convert a pasted serial number in any notation to the stored form."""
-    terms = words_in(text.rpartition("(")[2].strip(" \t[])*-"))  # OpenSSL writes short ones twice: 10 (0xa)
-    return plain_serial(terms[0][-1] if len(terms) == 1 else text)
+    terms = parse_search_terms(text.rpartition("(")[2].strip(" \t[])*-"))  # OpenSSL writes short ones twice: 10 (0xa)
+    return normalize_serial(terms[0][-1] if len(terms) == 1 else text)
 
 
-def fits(words: Words, text: str) -> bool:
+def matches_search_terms(terms: SearchTerms, text: str) -> bool:
     """Return True if a text contains a spelling of every term."""
-    return all(any(spelling in text for spelling in spellings) for spellings in words)
+    return all(any(spelling in text for spelling in spellings) for spellings in terms)
 
 
-def _spellings(word: str) -> Sequence[str]:
-    name = bare_name(word.strip(",;"))
+def _list_search_spellings(word: str) -> Sequence[str]:
+    name = clean_pasted_name(word.strip(",;"))
     spellings = [word]
     if _HEX.fullmatch(name):  # eight pairs could be an IPv6 address, too, which is written without zeros
-        return [*dict.fromkeys((word, plain_serial(name)))]
+        return [*dict.fromkeys((word, normalize_serial(name)))]
     if _DECIMAL.fullmatch(name):
         spellings.append(f"{int(name):x}")
-    elif site := _SITE.fullmatch(name):
+    elif site := _HOST_WITH_PORT_OR_PATH.fullmatch(name):
         spellings.append(site[1])
         if "://" in word:  # a URL also finds the wildcard certificate that may be served there
             spellings.append(f"*.{site[1].partition('.')[2]}")

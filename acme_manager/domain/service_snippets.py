@@ -11,7 +11,7 @@ import yaml
 
 from acme_manager.domain.certificate import AGENT_SETTINGS, Certificate
 
-FOLDER = "/var/lib/acme-manager-client/certificates/"
+AGENT_CERTIFICATE_FOLDER = "/var/lib/acme-manager-client/certificates/"
 CLIENT_CERT_FILE = "/etc/acme-manager/client.crt"
 CLIENT_KEY_FILE = "/etc/acme-manager/client.key"
 """Where instructions expect a host's client certificate, if the server requires one."""
@@ -19,7 +19,7 @@ UPGRADE_SCRIPT_PATH = "/install/agent/upgrade"
 _KEYSTORE_PASSWORD = "changeit"  # noqa: S105 Java's own; the file's mode protects it
 
 
-class ServerKind(msgspec.Struct, frozen=True, kw_only=True):
+class WebServerSnippet(msgspec.Struct, frozen=True, kw_only=True):
     """The configuration with which a server reads the agent's files. `lines` has a placeholder for each of `files`.
 
     `more` has additional settings for the certificate's entry in the agent's configuration, `common` those for its
@@ -36,21 +36,21 @@ class ServerKind(msgspec.Struct, frozen=True, kw_only=True):
     note: str = ""
 
 
-NGINX = ServerKind(
+NGINX = WebServerSnippet(
     name="nginx",
     where="the server block in /etc/nginx",
     lines="listen 443 ssl;\nlisten [::]:443 ssl; # leave this out if the host has no IPv6\n"
     "ssl_certificate {0};\nssl_certificate_key {1};",
     service="nginx",
 )
-APACHE = ServerKind(
+APACHE = WebServerSnippet(
     name="Apache",
     where="the <VirtualHost *:443> in /etc/apache2",
     lines="SSLEngine on\nSSLCertificateFile {0}\nSSLCertificateKeyFile {1}",
     service="apache2",
     note="On Red Hat systems, the configuration directory is /etc/httpd and the service is httpd.",
 )
-HAPROXY = ServerKind(
+HAPROXY = WebServerSnippet(
     name="HAProxy",
     where="the frontend in /etc/haproxy/haproxy.cfg",
     lines="bind :::443 v4v6 ssl crt {0} # if the host has no IPv6, :443 instead of :::443 v4v6",
@@ -58,7 +58,7 @@ HAPROXY = ServerKind(
     service="haproxy",
     more={"formats": ["combined"]},
 )
-CADDY = ServerKind(
+CADDY = WebServerSnippet(
     name="Caddy",
     where="the site in /etc/caddy/Caddyfile",
     lines="tls {0} {1}",
@@ -66,7 +66,7 @@ CADDY = ServerKind(
     more={"formats": ["fullchain"], "owner": "caddy"},
     common={"certificate_dir_perm": "0711"},
 )
-TOMCAT = ServerKind(
+TOMCAT = WebServerSnippet(
     name="Java, Tomcat",
     where="/etc/tomcat10/server.xml",
     lines=f"""\
@@ -84,7 +84,7 @@ TOMCAT = ServerKind(
 )
 
 
-def entry_of(certificate: Certificate) -> dict[str, Any]:
+def build_agent_config_entry(certificate: Certificate) -> dict[str, Any]:
     """Return a certificate's entry in `client-config.yml`.
 
     The entry has all settings that an agent compares, so that an agent that may order does not reorder the certificate.
@@ -93,19 +93,21 @@ def entry_of(certificate: Certificate) -> dict[str, Any]:
     return {name: value for name, value in settings.items() if value}
 
 
-def entry_lines(entry: Mapping[str, Any]) -> str:
+def format_config_entry_as_yaml(entry: Mapping[str, Any]) -> str:
     """Return an entry as YAML, indented as in the manual, so that entries from all sources fit into one file."""
     return indent(yaml.safe_dump([dict(entry)], sort_keys=False, allow_unicode=True), "  ")
 
 
-def identity_in(entry: Mapping[str, Any]) -> str:
+def get_entry_file_stem(entry: Mapping[str, Any]) -> str:
     """Return the base name that the agent gives to the files of an entry."""
     return str(entry.get("name") or f"{entry['issuer']}/{entry['domain']}")
 
 
-def paths_for(server: ServerKind, entry: Mapping[str, Any], folder: str = FOLDER) -> Sequence[str]:
+def list_certificate_file_paths(
+    server: WebServerSnippet, entry: Mapping[str, Any], folder: str = AGENT_CERTIFICATE_FOLDER
+) -> Sequence[str]:
     """Return the files that a server reads."""
-    return [f"{folder}{identity_in(entry)}{extension}" for extension in server.files]
+    return [f"{folder}{get_entry_file_stem(entry)}{extension}" for extension in server.files]
 
 
 class SetupStep(msgspec.Struct, frozen=True):

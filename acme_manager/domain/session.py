@@ -19,8 +19,8 @@ import attrs
 import msgspec
 
 from acme_manager.domain.team import Team
-from acme_manager.domain.times import parse_time
-from acme_manager.domain.token import EVERY_SCOPE, NEVER, Scope, Token
+from acme_manager.domain.times import parse_go_time
+from acme_manager.domain.token import FULL_ACCESS_SCOPES, NEVER_EXPIRES, Scope, Token
 
 
 @attrs.frozen
@@ -37,7 +37,7 @@ class OidcOwner:
         return f"{self.group} acts as {self.owner} ({', '.join(self.scope)}{limits})"
 
 
-class Identity(msgspec.Struct, frozen=True, kw_only=True):
+class OidcIdentity(msgspec.Struct, frozen=True, kw_only=True):
     """A user, as confirmed by the identity provider."""
 
     subject: str  # unique at this provider, and never reassigned
@@ -45,7 +45,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     groups: tuple[str, ...]
 
 
-class LoginRights(msgspec.Struct, frozen=True):
+class LoginPermissions(msgspec.Struct, frozen=True):
     """The permissions of a user. Administrators have no owner, because they are not restricted to one.
 
     An `auditor` sees what administrators see. An auditor who also acts for an owner may change what that owner may.
@@ -59,15 +59,15 @@ class LoginRights(msgspec.Struct, frozen=True):
     groups: tuple[str, ...] = ()  # the user's groups that teams list (domain/team.py)
 
 
-def acting_for(groups: Collection[str], teams: Mapping[str, Team]) -> Mapping[str, OidcOwner]:
+def map_groups_to_team_owners(groups: Collection[str], teams: Mapping[str, Team]) -> Mapping[str, OidcOwner]:
     """Return, by owner, full permissions for each team that lists one of these groups."""
     group_by_owner = {
         owner: next((group for group in team.groups if group in groups), "") for owner, team in sorted(teams.items())
     }
-    return {owner: OidcOwner(group, owner, EVERY_SCOPE) for owner, group in group_by_owner.items() if group}
+    return {owner: OidcOwner(group, owner, FULL_ACCESS_SCOPES) for owner, group in group_by_owner.items() if group}
 
 
-def owner_complaint(owner: str) -> str:
+def describe_invalid_owner_name(owner: str) -> str:
     """Return why a text can't be an owner name, which is part of storage paths; empty if it is valid."""
     is_path_segment = owner.isprintable() and "/" not in owner and not owner.startswith(".")
     if is_path_segment and owner and owner.strip() == owner:
@@ -75,27 +75,27 @@ def owner_complaint(owner: str) -> str:
     return "must be a name without slashes that does not start with a dot, because it is used in storage paths"
 
 
-def granted_by(owners: Sequence[OidcOwner], entries: Iterable[int]) -> Mapping[str, OidcOwner]:
+def merge_owner_grants(owners: Sequence[OidcOwner], indexes: Iterable[int]) -> Mapping[str, OidcOwner]:
     """Return the permissions that the entries of `ui.oidc.owners` at these indexes grant, by owner.
 
     Entries for one owner add up, unless any has names: then only the first counts. Otherwise, a user who may read all
     certificates and change a few could change all.
     """
     granted: dict[str, list[OidcOwner]] = {}
-    for index in entries:
+    for index in indexes:
         granted.setdefault(owners[index].owner, []).append(owners[index])
     return {
-        owner: mappings[0] if any(mapping.names for mapping in mappings) else _sum(mappings)
+        owner: mappings[0] if any(mapping.names for mapping in mappings) else _merge_scopes(mappings)
         for owner, mappings in granted.items()
     }
 
 
-def _sum(found: Sequence[OidcOwner]) -> OidcOwner:
-    scopes = {scope for mapping in found for scope in mapping.scope}
-    return attrs.evolve(found[0], scope=tuple(scope for scope in Scope if scope in scopes))
+def _merge_scopes(mappings: Sequence[OidcOwner]) -> OidcOwner:
+    scopes = {scope for mapping in mappings for scope in mapping.scope}
+    return attrs.evolve(mappings[0], scope=tuple(scope for scope in Scope if scope in scopes))
 
 
-class Proof(enum.StrEnum):
+class LoginMethod(enum.StrEnum):
     """The method with which a user has logged in."""
 
     API_KEY = "api_key"
@@ -103,14 +103,14 @@ class Proof(enum.StrEnum):
     OIDC = "oidc"
 
 
-class Session(msgspec.Struct, frozen=True, kw_only=True):
+class LoginSession(msgspec.Struct, frozen=True, kw_only=True):
     """A login session.
 
     `ground` is a digest of its credential: the hash of the API key or token, or the OIDC settings.
     """
 
     id: str
-    proof: Proof
+    proof: LoginMethod
     ground: str
     name: str  # for display, and for the audit log
     ends: datetime  # aware, whole seconds
@@ -123,30 +123,34 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     groups: tuple[str, ...] = ()  # see LoginPermissions; whether teams still list them is looked up
 
 
-def short_hash(text: str) -> str:
+def compute_truncated_sha256(text: str) -> str:
     """Return half a SHA-256 in hex: enough to detect a change, but the original can't be recovered."""
     return hashlib.sha256(text.encode()).hexdigest()[:32]
 
 
-def end_of(began: datetime, seconds: float, token: Token | None = None) -> datetime:
+def compute_session_expiry(started_at: datetime, lifetime_seconds: float, token: Token | None = None) -> datetime:
     """Return when a session ends: after its lifetime, or with its token. Raises ValueError for an invalid expiry."""
-    end = began.replace(microsecond=0) + timedelta(seconds=seconds)
-    if token is None or token.expires == NEVER:
+    end = started_at.replace(microsecond=0) + timedelta(seconds=lifetime_seconds)
+    if token is None or token.expires == NEVER_EXPIRES:
         return end
-    return min(end, parse_time(token.expires))
+    return min(end, parse_go_time(token.expires))
 
 
-def is_over(session: Session, ground: str | None, now: datetime) -> bool:
+def has_session_ended(session: LoginSession, current_credential: str | None, now: datetime) -> bool:
     """Return True if the session has expired, or its credential has changed or no longer exists (None)."""
-    return now >= session.ends or ground is None or short_hash(ground) != session.ground
+    return (
+        now >= session.ends
+        or current_credential is None
+        or compute_truncated_sha256(current_credential) != session.ground
+    )
 
 
-def session_to_json(session: Session) -> dict[str, Any]:
+def session_to_json(session: LoginSession) -> dict[str, Any]:
     """Return the record to encrypt."""
     record = msgspec.structs.asdict(session) | {"ends": int(session.ends.timestamp())}
     return {name: value for name, value in record.items() if value}
 
 
-def session_from_json(record: Mapping[str, Any]) -> Session:
+def session_from_json(record: Mapping[str, Any]) -> LoginSession:
     """Parse a record, which another version may have written. Raises ValueError."""
-    return msgspec.convert(record, Session, strict=False)  # which reads the time from a number
+    return msgspec.convert(record, LoginSession, strict=False)  # which reads the time from a number

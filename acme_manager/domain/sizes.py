@@ -14,103 +14,112 @@ from typing import Any
 import attrs
 import msgspec
 
-from acme_manager.errors import Complaint, raise_if_any
+from acme_manager.errors import ValidationError, raise_validation_errors
 
 KIB = 1024
 
 # Storage. Vault accepts secrets of 1 MiB with Raft, and of 512 KiB with Consul.
-SECRET = 512 * KIB
+MAX_SECRET_BYTES = 512 * KIB
 
 # An entry of the shared map. The map splits larger values (ring/replica.py), but not keys, which start with a kind of
 # record and often contain the key of a certificate.
-ENTRY = 64 * KIB
-KEY = 512
-CERTIFICATE_KEY = KEY - 64
+MAX_MAP_ENTRY_BYTES = 64 * KIB
+MAX_MAP_KEY_BYTES = 512
+MAX_CERTIFICATE_KEY_BYTES = MAX_MAP_KEY_BYTES - 64
 
 # A request.
-BODY = 1024 * KIB
-CRL_BODY = 16 * 1024 * KIB  # of an agent that sends its CRL: 100,000 entries are 5.3 MB
-TEXT = 1 * KIB  # every text without a limit of its own
-_LONGEST_LINK = 4 * KIB  # in a message; Let's Encrypt puts up to 100 names into one
+MAX_BODY_BYTES = 1024 * KIB
+MAX_CRL_BODY_BYTES = 16 * 1024 * KIB  # of an agent that sends its CRL: 100,000 entries are 5.3 MB
+MAX_TEXT_BYTES = 1 * KIB  # every text without a limit of its own
+_MAX_LINK_CHARACTERS = 4 * KIB  # in a message; Let's Encrypt puts up to 100 names into one
 
 # The names of a certificate are in its record three times: as sent, in the CSR, and in the certificate itself. An order
 # has them in the traces of its challenges too, each with 200 bytes of tokens. Clients of TLS refuse chains of 100 KB
 # (OpenSSL).
-NAMES = 1500
-NAMES_TEXT = 64 * KIB
-CSR = 2 * NAMES_TEXT + 16 * KIB  # base64 of PEM, which is base64 too, with a key of any size
-LABELS = 16 * KIB
+MAX_NAMES_PER_CERTIFICATE = 1500
+MAX_NAMES_BYTES = 64 * KIB
+MAX_CSR_BYTES = 2 * MAX_NAMES_BYTES + 16 * KIB  # base64 of PEM, which is base64 too, with a key of any size
+MAX_LABELS_BYTES = 16 * KIB
 
 # The lists of a token or an operation. An operation may name more certificates by their serials.
-LIST = 5000
-LIST_TEXT = 128 * KIB
-SERIALS = 10_000
-SELECTION_TEXT = 400 * KIB
+MAX_LIST_ELEMENTS = 5000
+MAX_LIST_BYTES = 128 * KIB
+MAX_SELECTED_SERIALS = 10_000
+MAX_SELECTION_BYTES = 400 * KIB
 
 
-class SizeLimit(msgspec.Struct, frozen=True):
+class FieldSizeLimit(msgspec.Struct, frozen=True):
     """The limits of a field: the size of a text, or of all texts of a list together, and the number of elements."""
 
-    size: int = TEXT
+    size: int = MAX_TEXT_BYTES
     elements: int = 0  # of a list, or of a comma-separated text; 0: not a list
 
 
-_MOST = "most"
+_SIZE_LIMIT_KEY = "most"
 
 
-def text(size: int, elements: int = 0, converter: Callable[[str], str] | None = None) -> Any:
+def limited_text_field(max_bytes: int, max_elements: int = 0, converter: Callable[[str], str] | None = None) -> Any:
     """Declare a text field of a request, with its size limits."""
-    return attrs.field(default="", converter=converter, metadata={_MOST: SizeLimit(size, elements)})
+    return attrs.field(
+        default="", converter=converter, metadata={_SIZE_LIMIT_KEY: FieldSizeLimit(max_bytes, max_elements)}
+    )
 
 
-def texts(size: int, elements: int) -> Any:
+def limited_list_field(max_bytes: int, max_elements: int) -> Any:
     """Declare a request field that is a list of texts, with its size limits."""
-    return attrs.field(default=(), metadata={_MOST: SizeLimit(size, elements)})
+    return attrs.field(default=(), metadata={_SIZE_LIMIT_KEY: FieldSizeLimit(max_bytes, max_elements)})
 
 
-def limits_of(shape: type[attrs.AttrsInstance]) -> Mapping[str, SizeLimit]:
+def get_field_size_limits(request_class: type[attrs.AttrsInstance]) -> Mapping[str, FieldSizeLimit]:
     """Return the limits of a request's fields."""
-    default_limits: Mapping[Any, SizeLimit] = {"": SizeLimit(), (): SizeLimit(LIST_TEXT, LIST)}
-    fields = [field for field in attrs.fields(shape) if field.default in ("", ())]
-    return {field.name: field.metadata.get(_MOST, default_limits[field.default]) for field in fields}
+    default_limits: Mapping[Any, FieldSizeLimit] = {
+        "": FieldSizeLimit(),
+        (): FieldSizeLimit(MAX_LIST_BYTES, MAX_LIST_ELEMENTS),
+    }
+    fields = [field for field in attrs.fields(request_class) if field.default in ("", ())]
+    return {field.name: field.metadata.get(_SIZE_LIMIT_KEY, default_limits[field.default]) for field in fields}
 
 
-def check_sizes(request: attrs.AttrsInstance, stored: object = None) -> None:
+def validate_field_sizes(request: attrs.AttrsInstance, stored: object = None) -> None:
     """Raise InvalidRequest if a field is too large. A value that equals the `stored` one is accepted."""
     errors = []
-    for name, limit in limits_of(type(request)).items():
+    for name, limit in get_field_size_limits(type(request)).items():
         value = getattr(request, name)
         if not value or value == getattr(stored, name, None):
             continue
-        violation = _what_is_wrong(value, limit)
+        violation = _describe_size_violation(value, limit)
         if violation:
-            errors.append(Complaint(name, f"'{name}' {violation}"))
-    raise_if_any(errors)
+            errors.append(ValidationError(name, f"'{name}' {violation}"))
+    raise_validation_errors(errors)
 
 
-def _what_is_wrong(value: str | tuple[str, ...], most: SizeLimit) -> str:
-    size = size_of(value) if isinstance(value, str) else sum(map(size_of, value))
-    if size > most.size:
-        return f"has {size} bytes; at most {most.size} are allowed"
+def _describe_size_violation(value: str | tuple[str, ...], limit: FieldSizeLimit) -> str:
+    size = count_utf8_bytes(value) if isinstance(value, str) else sum(map(count_utf8_bytes, value))
+    if size > limit.size:
+        return f"has {size} bytes; at most {limit.size} are allowed"
     elements = [part for part in value.split(",") if part.strip()] if isinstance(value, str) else value
-    if most.elements and len(elements) > most.elements:
-        return f"has {len(elements)} elements; at most {most.elements} are allowed"
+    if limit.elements and len(elements) > limit.elements:
+        return f"has {len(elements)} elements; at most {limit.elements} are allowed"
     return ""
 
 
-def size_of(text: str) -> int:
+def count_utf8_bytes(text: str) -> int:
     """Return the size of a text in UTF-8."""
     return len(text) if text.isascii() else len(text.encode(errors="replace"))
 
 
-def shortened(text: str, most: int) -> str:
+def truncate_text(text: str, max_characters: int) -> str:
     """Truncate a text to the limit, marking the cut with an ellipsis."""
-    return text if len(text) <= most else f"{text[: most - 1]}…"
+    return text if len(text) <= max_characters else f"{text[: max_characters - 1]}…"
 
 
-def shortened_but_links(text: str, most: int) -> str:
+def truncate_keeping_final_link(text: str, max_characters: int) -> str:
     """Truncate a message to the limit, but keep a link at its end whole: half of a link is useless."""
     before, _, last_word = text.rpartition(" ")
-    if len(text) <= most or not last_word.startswith(("https://", "http://")) or len(last_word) > _LONGEST_LINK:
-        return shortened(text, most)
-    return f"{shortened(before, most)} {last_word}"
+    if (
+        len(text) <= max_characters
+        or not last_word.startswith(("https://", "http://"))
+        or len(last_word) > _MAX_LINK_CHARACTERS
+    ):
+        return truncate_text(text, max_characters)
+    return f"{truncate_text(before, max_characters)} {last_word}"

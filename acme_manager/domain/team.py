@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import attrs
 
-from acme_manager.domain.names import bare_patterns
-from acme_manager.domain.patterns import overlaps
+from acme_manager.domain.names import clean_pasted_patterns
+from acme_manager.domain.patterns import name_overlaps_patterns
 
 
 @attrs.frozen(kw_only=True)
@@ -31,11 +31,11 @@ class Team:
         """Return the team with its patterns spelled as those of tokens are."""
         return attrs.evolve(
             self,
-            names=bare_patterns(self.names),
+            names=clean_pasted_patterns(self.names),
             issuers=tuple(pattern.strip() for pattern in self.issuers),
-            guards=bare_patterns(self.guards),
+            guards=clean_pasted_patterns(self.guards),
         )
 
-    def has_a_say(self, name: str) -> bool:
+    def protects_name(self, name: str) -> bool:
         """Return True if the team protects a name, or any name that a wildcard certificate is valid for."""
-        return overlaps(name, self.guards)
+        return name_overlaps_patterns(name, self.guards)

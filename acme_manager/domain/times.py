@@ -25,11 +25,11 @@ _GO_UNITS = {
 _GO_PART = re.compile(r"([0-9]*)(?:\.([0-9]*))?([^0-9.+-]*)")
 
 _PROMETHEUS_UNITS = {"y": 365 * 86400, "w": 7 * 86400, "d": 86400, "h": 3600, "m": 60, "s": 1}
-_PROMETHEUS_SHAPE = re.compile(
+_PROMETHEUS_DURATION = re.compile(
     "".join(rf"(?:([0-9]+){unit}(?!s))?" for unit in "ywdhm") + r"(?:([0-9]+)s)?(?:([0-9]+)ms)?"
 )
-_SHAPE = re.compile(r"(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d)(?:\.\d+)? ([+-]\d\d)(\d\d)(?: \S+)?(?: m=\S+)?")
-_UNITS = (
+_GO_TIME = re.compile(r"(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d)(?:\.\d+)? ([+-]\d\d)(\d\d)(?: \S+)?(?: m=\S+)?")
+_DISPLAY_UNITS = (
     (86400 * 365.25, "year"),
     (86400 * 30.44, "month"),
     (86400, "day"),
@@ -37,7 +37,7 @@ _UNITS = (
     (60, "minute"),
     (1, "second"),
 )
-_NEXT_UNIT_FROM = 2  # "36 hours", not "1 day"; "23 days", not "0 months"
+_MIN_COUNT_PER_UNIT = 2  # "36 hours", not "1 day"; "23 days", not "0 months"
 
 
 def parse_go_duration(text: str) -> float:
@@ -76,14 +76,14 @@ def format_go_duration(seconds: float) -> str:
         return "0s"
     if rest < _GO_UNITS["s"]:
         unit = next(unit for unit in ("ms", "us", "ns") if rest >= _GO_UNITS[unit])
-        return f"{sign}{_decimal(rest, _GO_UNITS[unit])}{unit}"
+        return f"{sign}{_format_exact_decimal(rest, _GO_UNITS[unit])}{unit}"
     hours, rest = divmod(rest, _GO_UNITS["h"])
     minutes, rest = divmod(rest, _GO_UNITS["m"])
-    parts = [(str(hours), "h"), (str(minutes), "m"), (_decimal(rest, _GO_UNITS["s"]), "s")]
+    parts = [(str(hours), "h"), (str(minutes), "m"), (_format_exact_decimal(rest, _GO_UNITS["s"]), "s")]
     return sign + "".join(number + unit for number, unit in parts if number != "0")
 
 
-def _decimal(amount: int, unit: int) -> str:
+def _format_exact_decimal(amount: int, unit: int) -> str:
     """Return `amount / unit` as an exact decimal; `unit` is a power of ten."""
     whole, fraction = divmod(amount, unit)
     digits = str(fraction).zfill(len(str(unit)) - 1).rstrip("0") if fraction else ""
@@ -97,7 +97,7 @@ def parse_prometheus_duration(text: str) -> float:
     """
     if text == "0":
         return 0.0
-    match = _PROMETHEUS_SHAPE.fullmatch(text)
+    match = _PROMETHEUS_DURATION.fullmatch(text)
     if match is None or not text:
         raise ValueError(
             f"'{text}' is not a valid duration: use whole numbers with units from long to short, such as 30d or 1d12h"
@@ -109,19 +109,19 @@ def parse_prometheus_duration(text: str) -> float:
     return total + milliseconds / 1000
 
 
-def format_time(at: datetime) -> str:
+def format_go_time(at: datetime) -> str:
     """Format an aware time in UTC, to the second."""
     return at.astimezone(UTC).strftime("%Y-%m-%d %H:%M:%S +0000 UTC")
 
 
-def rfc3339(at: datetime) -> str:
+def format_rfc3339(at: datetime) -> str:
     """Format an aware time like `2025-02-09T11:09:01Z`."""
     return at.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def parse_time(text: str) -> datetime:
+def parse_go_time(text: str) -> datetime:
     """Parse a time in Go's format; the offset is used, the zone's name is ignored. Raises ValueError."""
-    match = _SHAPE.fullmatch(text)
+    match = _GO_TIME.fullmatch(text)
     if match is None:
         raise ValueError(f"'{text}' is not a time such as '2025-02-09 11:09:01 +0000 UTC'")
     day, clock, hours, minutes = match.groups()
@@ -140,19 +140,19 @@ def parse_http_date(text: str) -> datetime | None:
     return parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)
 
 
-def milliseconds(at: datetime) -> int:
+def to_unix_milliseconds(at: datetime) -> int:
     """Return the Unix time in milliseconds, as in `updated_at`."""
     return int(at.timestamp() * 1000)
 
 
-def from_milliseconds(at: float) -> datetime:
+def from_unix_milliseconds(unix_ms: float) -> datetime:
     """Convert Unix milliseconds to a time in UTC."""
-    return datetime.fromtimestamp(at / 1000, UTC)
+    return datetime.fromtimestamp(unix_ms / 1000, UTC)
 
 
-def span(seconds: float) -> str:
+def format_approximate_duration(seconds: float) -> str:
     """Format a duration in the largest unit of which there are two or more: `36 hours`, `6 days`."""
-    for length, unit in _UNITS:
-        if seconds >= _NEXT_UNIT_FROM * length:
+    for length, unit in _DISPLAY_UNITS:
+        if seconds >= _MIN_COUNT_PER_UNIT * length:
             return f"{round(seconds / length)} {unit}s"
     return f"{max(0, round(seconds))} second{'' if round(seconds) == 1 else 's'}"

@@ -11,7 +11,7 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.domain.keys import spki
+from acme_manager.domain.keys import encode_public_key_info
 from acme_manager.domain.names import Identifier, IdentifierType
 
 SMTP_PORT = 25
@@ -37,7 +37,7 @@ class TlsaRecord(msgspec.Struct, frozen=True):
         return f"{self.usage} {self.selector} {self.matching_type} {self.data.hex()}"
 
     @property
-    def names_ca(self) -> bool:
+    def pins_ca(self) -> bool:
         """Whether the record describes a CA rather than the server's own certificate."""
         return self.usage in {_PKIX_TA, _DANE_TA}
 
@@ -48,7 +48,11 @@ class TlsaRecord(msgspec.Struct, frozen=True):
 
     def matches(self, certificate: x509.Certificate) -> bool:
         """Return True if the record's data describes this certificate."""
-        selected = spki(certificate) if self.selector == _PUBLIC_KEY else certificate.public_bytes(Encoding.DER)
+        selected = (
+            encode_public_key_info(certificate)
+            if self.selector == _PUBLIC_KEY
+            else certificate.public_bytes(Encoding.DER)
+        )
         if self.matching_type == _SHA256:
             return hashlib.sha256(selected).digest() == self.data
         if self.matching_type == _SHA512:
@@ -66,17 +70,17 @@ class TlsaStatus(enum.StrEnum):
     NEXT_CA_MISMATCH = "next_ca_mismatch"  # the records pin the CA, and another CA issues the next certificate
 
 
-def record_to_publish(leaf: x509.Certificate) -> TlsaRecord:
+def build_recommended_tlsa_record(leaf: x509.Certificate) -> TlsaRecord:
     """Return the `3 1 1` record of a certificate, which stays valid for as long as the key is kept."""
-    return TlsaRecord(_DANE_EE, _PUBLIC_KEY, _SHA256, hashlib.sha256(spki(leaf)).digest())
+    return TlsaRecord(_DANE_EE, _PUBLIC_KEY, _SHA256, hashlib.sha256(encode_public_key_info(leaf)).digest())
 
 
-def ports_in_check(check: str) -> set[int]:
+def parse_check_ports(check: str) -> set[int]:
     """Return the ports in an agent's `check` setting, such as `localhost:25/smtp localhost:465`."""
     return {int(port) for port in _CHECK_PORT.findall(check)}
 
 
-def owner_names(identifiers: Iterable[Identifier], ports: Iterable[int]) -> dict[str, int]:
+def list_tlsa_record_names(identifiers: Iterable[Identifier], ports: Iterable[int]) -> dict[str, int]:
     """Return the DNS names of a certificate's TLSA records, each with its port. Wildcards and addresses have none."""
     domains = [name.value for name in identifiers if name.type is IdentifierType.DNS and "*" not in name.value]
     sorted_ports = sorted(ports)
@@ -85,7 +89,7 @@ def owner_names(identifiers: Iterable[Identifier], ports: Iterable[int]) -> dict
     return dict(valid[:MAX_OWNER_NAMES])
 
 
-def evaluate(
+def evaluate_tlsa_records(
     records: Iterable[TlsaRecord], port: int, chain: Sequence[x509.Certificate], *, keeps_key: bool, keeps_ca: bool
 ) -> TlsaStatus | None:
     """Compare the records of one name with a chain, leaf first, and with what the next renewal will produce.
@@ -95,9 +99,9 @@ def evaluate(
     """
     usable = [record for record in records if record.is_usable(port)]
     leaf, *authorities = chain
-    matching = [record for record in usable if any(map(record.matches, authorities if record.names_ca else [leaf]))]
-    pins_key = any(not record.names_ca and record.selector == _PUBLIC_KEY for record in matching)
-    pins_ca = any(record.names_ca for record in matching)
+    matching = [record for record in usable if any(map(record.matches, authorities if record.pins_ca else [leaf]))]
+    pins_key = any(not record.pins_ca and record.selector == _PUBLIC_KEY for record in matching)
+    pins_ca = any(record.pins_ca for record in matching)
     if (pins_key and keeps_key) or (pins_ca and keeps_ca):
         return TlsaStatus.MATCH
     if not usable or any(_may_name_absent_root(record) for record in usable if record not in matching):

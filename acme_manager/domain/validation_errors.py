@@ -5,31 +5,31 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import ParamSpec, TypeVar
 
-from acme_manager.errors import Complaint, InvalidRequest, raise_if_any
+from acme_manager.errors import InvalidRequest, ValidationError, raise_validation_errors
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 
-class Complaints(list[Complaint]):
+class ValidationErrorCollector(list[ValidationError]):
     """Runs checks and collects their validation errors."""
 
-    def add(self, where: str, message: str) -> None:
+    def add_error(self, field: str, message: str) -> None:
         """Add a validation error for a field."""
-        self.append(Complaint(where, message))
+        self.append(ValidationError(field, message))
 
-    def collect(self, check: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R | None:
+    def run_and_collect(self, check: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R | None:
         """Run a check and return its result. If it raises InvalidRequest, collect the errors and return None."""
         try:
             return check(*args, **kwargs)
         except InvalidRequest as error:
-            self.extend(error.complaints)
+            self.extend(error.validation_errors)
             return None
 
-    def about(self, where: str) -> bool:
+    def has_error_for(self, field: str) -> bool:
         """Return True if a field has a validation error."""
-        return any(error.where == where for error in self)
+        return any(error.where == field for error in self)
 
     def raise_if_any(self) -> None:
         """Raise InvalidRequest with all collected errors, if there are any."""
-        raise_if_any(self)
+        raise_validation_errors(self)

@@ -12,7 +12,7 @@ from datetime import datetime
 import msgspec
 
 
-class NameStatus(enum.StrEnum):
+class ServedNameStatus(enum.StrEnum):
     """The status of the certificate that a client gets for a managed name."""
 
     CURRENT = "current"  # the managed certificate
@@ -21,7 +21,7 @@ class NameStatus(enum.StrEnum):
     FOREIGN = "foreign"  # someone else's certificate: for other names, or from another source
 
 
-class CertificateFacts(msgspec.Struct, frozen=True):
+class CertificateProperties(msgspec.Struct, frozen=True):
     """The properties of a certificate that verification depends on."""
 
     fingerprint: bytes
@@ -34,36 +34,38 @@ class CertificateFacts(msgspec.Struct, frozen=True):
     self_signed: bool = False
 
 
-def wildcard_for(name: str) -> str:
+def get_covering_wildcard(name: str) -> str:
     """Return the wildcard that covers a name: `*.example.com` for `www.example.com`."""
     return f"*.{name.partition('.')[2]}"
 
 
-def covers(names: Collection[str], name: str) -> bool:
+def is_name_covered(names: Collection[str], name: str) -> bool:
     """Return True if a certificate with these names is valid for `name`. A wildcard covers one label (RFC 9525)."""
-    return name in names or wildcard_for(name) in names
+    return name in names or get_covering_wildcard(name) in names
 
 
-def judge_name(name: str, served: CertificateFacts, managed: CertificateFacts, now: datetime) -> NameStatus:
+def classify_served_certificate(
+    name: str, served: CertificateProperties, managed: CertificateProperties, now: datetime
+) -> ServedNameStatus:
     """Classify the certificate that is `served` for a name of the `managed` certificate."""
-    if not covers(served.names, name):
-        return NameStatus.FOREIGN
+    if not is_name_covered(served.names, name):
+        return ServedNameStatus.FOREIGN
     if served.ends <= now:
-        return NameStatus.EXPIRED
+        return ServedNameStatus.EXPIRED
     if served.fingerprint == managed.fingerprint:
-        return NameStatus.CURRENT
-    if replaces(managed, served, name):
-        return NameStatus.OUTDATED
-    return NameStatus.FOREIGN
+        return ServedNameStatus.CURRENT
+    if is_successor_for_name(managed, served, name):
+        return ServedNameStatus.OUTDATED
+    return ServedNameStatus.FOREIGN
 
 
-def replaces(managed: CertificateFacts, served: CertificateFacts, name: str) -> bool:
+def is_successor_for_name(managed: CertificateProperties, served: CertificateProperties, name: str) -> bool:
     """Return True if the managed certificate is the successor of the served certificate for a name.
 
     Key types and the other names don't matter. Two kinds of certificates from another CA are not predecessors: a
     self-signed certificate, which is usually a placeholder, and a wildcard certificate that lists no managed name.
     """
-    if not (covers(managed.names, name) and covers(served.names, name)):
+    if not (is_name_covered(managed.names, name) and is_name_covered(served.names, name)):
         return False
     if managed.begins < served.begins:
         return False
@@ -71,15 +73,17 @@ def replaces(managed: CertificateFacts, served: CertificateFacts, name: str) -> 
         return True
     if served.self_signed:
         return False
-    return any(covers(managed.names, served_name) for served_name in served.names)
+    return any(is_name_covered(managed.names, served_name) for served_name in served.names)
 
 
-def shares_name(first: CertificateFacts, second: CertificateFacts) -> bool:
+def shares_name(first: CertificateProperties, second: CertificateProperties) -> bool:
     """Return True if both certificates list the same name. Overlap through a wildcard doesn't count."""
     return not first.names.isdisjoint(second.names)
 
 
-def closest_match(served: CertificateFacts, candidates: Mapping[str, CertificateFacts]) -> str:
+def find_closest_managed_certificate(
+    served: CertificateProperties, candidates: Mapping[str, CertificateProperties]
+) -> str:
     """Return the key of the managed certificate that most likely belongs in the place of the served certificate.
 
     Several managed certificates can cover one name, such as an RSA certificate beside an ECDSA certificate.

@@ -19,18 +19,18 @@ from typing_extensions import override
 
 from acme_manager.config.http_stores import AWS_REGION, S3Config
 from acme_manager.errors import ChallengeFailed
-from acme_manager.http01.store import WELL_KNOWN, Store
-from acme_manager.net.pool import Connections
-from acme_manager.net.tls import FollowedTrust, client_tls
+from acme_manager.http01.store import WELL_KNOWN, Http01ResponseStore
+from acme_manager.net.pool import ProxyAwareHttpTransport
+from acme_manager.net.tls import ReloadingSslContext, create_client_tls_context
 from acme_manager.ports.clock import Clock
-from acme_manager.util.files import read_value
+from acme_manager.util.files import read_single_value_file
 
-_PATIENCE = 10.0  # to connect, and for each read and write
-_LONGEST_ERROR = 300
-_PLACE = ("bucket", "endpoint", "region", "prefix")
+_TIMEOUT_SECONDS = 10.0  # to connect, and for each read and write
+_MAX_ERROR_LENGTH = 300
+_LOCATION_FIELDS = ("bucket", "endpoint", "region", "prefix")
 _ALGORITHM = "AWS4-HMAC-SHA256"
-_PAUSES = (0.5, 1.0, 2.0)  # AWS asks for retries after 500 and 503 (SlowDown)
-_DOMAINS = {  # AWS partitions
+_BACKOFF_SECONDS = (0.5, 1.0, 2.0)  # AWS asks for retries after 500 and 503 (SlowDown)
+_DOMAINS_BY_REGION_PREFIX = {  # AWS partitions
     "cn-": "amazonaws.com.cn",
     "eusc-": "amazonaws.eu",
     "us-iso-": "c2s.ic.gov",
@@ -41,7 +41,7 @@ _DOMAINS = {  # AWS partitions
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class S3(Store):
+class S3ChallengeStore(Http01ResponseStore):
     """A store in one S3 bucket. `config` must come from `apply_s3_defaults`.
 
     Credentials are read for each request, so changes apply immediately.
@@ -52,100 +52,112 @@ class S3(Store):
     clock: Clock
 
     @classmethod
-    def at(cls, place: Mapping[str, str], environ: Mapping[str, str], clock: Clock) -> S3:
+    def from_location(cls, location: Mapping[str, str], environ: Mapping[str, str], clock: Clock) -> S3ChallengeStore:
         """Recreate the store from the result of `describe_location`. Raises ChallengeFailed."""
         try:
-            fields = {name: place[name] for name in _PLACE}
+            fields = {name: location[name] for name in _LOCATION_FIELDS}
         except KeyError as error:
             raise ChallengeFailed(
                 f"can't clean up an http-01 response in S3: the stored cleanup record lacks the field {error}. The "
                 "leftover object is harmless; no action is needed"
             ) from None
-        path_style = place.get("path_style") == "true"
-        bundle = place.get("ca_bundle", "")
+        path_style = location.get("path_style") == "true"
+        bundle = location.get("ca_bundle", "")
         config = S3Config(**fields, path_style=path_style, ca_bundle=Path(bundle) if bundle else None)
         return cls(config=config, environ=environ, clock=clock)
 
     @override
-    def place(self) -> Mapping[str, str]:
+    def describe_location(self) -> Mapping[str, str]:
         path_style = "true" if self.config.path_style else "false"
         bundle = str(self.config.ca_bundle or "")
-        return {**{name: getattr(self.config, name) for name in _PLACE}, "path_style": path_style, "ca_bundle": bundle}
+        return {
+            **{name: getattr(self.config, name) for name in _LOCATION_FIELDS},
+            "path_style": path_style,
+            "ca_bundle": bundle,
+        }
 
     @override
-    async def put(self, token: str, answer: str) -> None:
+    async def put_response(self, token: str, key_authorization: str) -> None:
         headers = {"x-amz-acl": self.config.acl} if self.config.acl else {}
         headers |= {
             "content-type": "text/plain",
             "cache-control": "no-store",
         }  # no cache on the way to the CA may keep it
-        await self._send("PUT", token, headers, answer.encode())
+        await self._send_with_retries("PUT", token, headers, key_authorization.encode())
 
     @override
-    async def remove(self, token: str) -> None:
-        await self._send("DELETE", token, {}, b"")
+    async def remove_response(self, token: str) -> None:
+        await self._send_with_retries("DELETE", token, {}, b"")
 
-    async def _send(self, method: str, token: str, headers: Mapping[str, str], body: bytes) -> None:
-        for backoff_seconds in (*_PAUSES, None):
-            response = await self._send_once(method, token, headers, body)
+    async def _send_with_retries(self, method: str, token: str, headers: Mapping[str, str], body: bytes) -> None:
+        for backoff_seconds in (*_BACKOFF_SECONDS, None):
+            response = await self._send_signed_request(method, token, headers, body)
             if response.is_success or (method == "DELETE" and response.status_code == httpx.codes.NOT_FOUND):
                 return
             if backoff_seconds is None or not (
                 response.is_server_error or response.status_code == httpx.codes.TOO_MANY_REQUESTS
             ):
-                status = f"{response.status_code} {_reason(response.text)}"
+                status = f"{response.status_code} {_extract_s3_error(response.text)}"
                 raise ChallengeFailed(
-                    f"{self._where(method)} failed with status {status} (check the S3 endpoint, the credentials and "
-                    "the bucket's permissions)"
+                    f"{self._describe_request(method)} failed with status {status} (check the S3 endpoint, the "
+                    "credentials and the bucket's permissions)"
                 )
             await trio.sleep(backoff_seconds)
 
-    async def _send_once(self, method: str, token: str, headers: Mapping[str, str], body: bytes) -> httpx.Response:
+    async def _send_signed_request(
+        self, method: str, token: str, headers: Mapping[str, str], body: bytes
+    ) -> httpx.Response:
         config = self.config
-        origin, path = object_url(config, token)
-        signed_headers = signed(
+        origin, path = build_challenge_object_url(config, token)
+        signed_headers = sign_s3_request(
             method,
             urlsplit(origin).netloc,
             path,
             headers,
             body,
             region=config.region,
-            credentials=read_credentials(self.environ),
+            credentials=read_s3_credentials(self.environ),
             at=self.clock.now(),
         )
         try:
-            transport = Connections(_trust(config.ca_bundle), self.environ, most=1, idle=0)
-            async with httpx.AsyncClient(transport=transport, timeout=_PATIENCE) as client:
+            transport = ProxyAwareHttpTransport(
+                _get_tls_context(config.ca_bundle), self.environ, max_connections=1, idle_timeout=0
+            )
+            async with httpx.AsyncClient(transport=transport, timeout=_TIMEOUT_SECONDS) as client:
                 return await client.request(method, origin + path, headers=signed_headers, content=body)
         except (httpx.HTTPError, OSError) as error:
-            raise ChallengeFailed(f"{self._where(method)} failed: {str(error) or type(error).__name__}") from error
+            raise ChallengeFailed(
+                f"{self._describe_request(method)} failed: {str(error) or type(error).__name__}"
+            ) from error
 
-    def _where(self, method: str) -> str:
+    def _describe_request(self, method: str) -> str:
         return f"bucket '{self.config.bucket}' at {self.config.endpoint}: {method}"
 
 
-def settled(config: S3Config, environ: Mapping[str, str]) -> S3Config:
+def apply_s3_defaults(config: S3Config, environ: Mapping[str, str]) -> S3Config:
     """Fill in missing settings from the AWS environment variables or from defaults."""
     region = config.region or environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION") or AWS_REGION
     path_style = bool(config.endpoint) if config.path_style is None else config.path_style
-    domain = next((domain for prefix, domain in _DOMAINS.items() if region.startswith(prefix)), "amazonaws.com")
+    domain = next(
+        (domain for prefix, domain in _DOMAINS_BY_REGION_PREFIX.items() if region.startswith(prefix)), "amazonaws.com"
+    )
     endpoint = config.endpoint or f"https://s3.{region}.{domain}"
     return attrs.evolve(config, region=region, path_style=path_style, endpoint=endpoint)
 
 
-def object_url(config: S3Config, token: str) -> tuple[str, str]:
+def build_challenge_object_url(config: S3Config, token: str) -> tuple[str, str]:
     """Return the URL of a token's object in two parts: scheme with authority, and path."""
     key = "/".join(part for part in (config.prefix, WELL_KNOWN, token) if part)
     scheme, authority = urlsplit(config.endpoint)[:2]
     if config.path_style:
-        return f"{scheme}://{authority}", escaped(f"/{config.bucket}/{key}")
-    return f"{scheme}://{config.bucket}.{authority}", escaped(f"/{key}")
+        return f"{scheme}://{authority}", escape_s3_path(f"/{config.bucket}/{key}")
+    return f"{scheme}://{config.bucket}.{authority}", escape_s3_path(f"/{key}")
 
 
-def read_credentials(environ: Mapping[str, str]) -> S3Credentials:
+def read_s3_credentials(environ: Mapping[str, str]) -> S3Credentials:
     """Read AWS's own variables, or the files specified by `AWS_…_FILE`. Raises ChallengeFailed."""
-    access_key = _in_header(environ, "AWS_ACCESS_KEY_ID")
-    secret_key = _variable(environ, "AWS_SECRET_ACCESS_KEY")
+    access_key = _read_header_safe_variable(environ, "AWS_ACCESS_KEY_ID")
+    secret_key = _read_variable_or_file(environ, "AWS_SECRET_ACCESS_KEY")
     if not access_key or not secret_key:
         message = (
             "the S3 bucket's credentials are missing: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (or their "
@@ -154,21 +166,21 @@ def read_credentials(environ: Mapping[str, str]) -> S3Credentials:
         raise ChallengeFailed(
             f"{message} in the .env file next to config.yml on all nodes; the .env file is reloaded within 30 s"
         )
-    return S3Credentials(access_key, secret_key, _in_header(environ, "AWS_SESSION_TOKEN"))
+    return S3Credentials(access_key, secret_key, _read_header_safe_variable(environ, "AWS_SESSION_TOKEN"))
 
 
-def _in_header(environ: Mapping[str, str], name: str) -> str:
+def _read_header_safe_variable(environ: Mapping[str, str], name: str) -> str:
     """Return a value that is sent in a header, without the line breaks of a file. Raises ChallengeFailed."""
-    value = "".join(_variable(environ, name).split())
+    value = "".join(_read_variable_or_file(environ, name).split())
     if not (value.isascii() and value.isprintable()):
         raise ChallengeFailed(f"{name} contains characters that are not allowed in an HTTP header; correct its value")
     return value
 
 
-def _variable(environ: Mapping[str, str], name: str) -> str:
+def _read_variable_or_file(environ: Mapping[str, str], name: str) -> str:
     path = environ.get(f"{name}_FILE", "")
     try:
-        return (environ.get(name) or (read_value(path) if path else "")).strip()
+        return (environ.get(name) or (read_single_value_file(path) if path else "")).strip()
     except ValueError as error:
         raise ChallengeFailed(
             f"the file in {name}_FILE can't be read: {error}; check the path in that variable"
@@ -176,14 +188,14 @@ def _variable(environ: Mapping[str, str], name: str) -> str:
 
 
 @lru_cache(maxsize=8)
-def _trust(bundle: Path | None) -> ssl.SSLContext:
-    return FollowedTrust(partial(client_tls, bundle), *filter(None, [bundle]))
+def _get_tls_context(ca_bundle: Path | None) -> ssl.SSLContext:
+    return ReloadingSslContext(partial(create_client_tls_context, ca_bundle), *filter(None, [ca_bundle]))
 
 
-def _reason(document: str) -> str:
+def _extract_s3_error(xml_body: str) -> str:
     """Return S3's error code and message. They reveal nothing of the request except the access key ID."""
-    parts = re.findall(r"<(?:Code|Message)>([^<]*)</", document)
-    return ": ".join(parts)[:_LONGEST_ERROR]
+    parts = re.findall(r"<(?:Code|Message)>([^<]*)</", xml_body)
+    return ": ".join(parts)[:_MAX_ERROR_LENGTH]
 
 
 @attrs.frozen
@@ -195,7 +207,7 @@ class S3Credentials:
     session_token: str = attrs.field(default="", repr=False)
 
 
-def signed(
+def sign_s3_request(
     method: str,
     host: str,
     path: str,
@@ -233,6 +245,6 @@ def signed(
     return {**all_headers, "authorization": f"{_ALGORITHM} {authorization}"}
 
 
-def escaped(path: str) -> str:
+def escape_s3_path(path: str) -> str:
     """Escape a path as in S3's signatures: everything but unreserved characters and slashes, once."""
     return quote(path, safe="/-_.~")

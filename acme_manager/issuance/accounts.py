@@ -17,187 +17,198 @@ import trio
 from acme import messages
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.encoding import object_in
-from acme_manager.domain.rate_limits import known_ca
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.encoding import parse_json_object_or_none
+from acme_manager.domain.rate_limits import get_ca_capabilities
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import (
-    IN_FILE,
+    IN_CONFIG_FILE_HINT,
     AccountRefused,
+    AcmeProblemDocument,
     IssuanceFailed,
     IssuerRateLimited,
     IssuerUnavailable,
-    Problem,
     StorageDenied,
     StorageUnavailable,
 )
-from acme_manager.issuance.account_store import AccountRecord, AccountStore, Registration, new_key
+from acme_manager.issuance.account_store import (
+    AccountRegistration,
+    CaAccountRecord,
+    CaAccountStore,
+    generate_account_key,
+)
 from acme_manager.issuance.client import AcmeClient
-from acme_manager.issuance.documents import CaBroken, read_identities
-from acme_manager.issuance.jws import Account, AccountKey, bind_external_account
+from acme_manager.issuance.documents import CaInternalError, parse_caa_identities
+from acme_manager.issuance.jws import AccountKey, CaAccount, build_external_account_binding
 from acme_manager.issuance.transport import CaResponse
-from acme_manager.util.concurrency import Turn
+from acme_manager.util.concurrency import FastAcquire
 
 _log = structlog.get_logger(__name__)
 
-_UNKNOWN = "accountDoesNotExist"
-_UNBOUND = "externalAccountRequired"
-_MAY_BE_THE_ACCOUNT = frozenset({_UNKNOWN, "unauthorized", "malformed", "badPublicKey"})
-_NOT_ACCEPTED = frozenset({_UNKNOWN, "unauthorized"})
-_WANTS_MORE = frozenset({_UNBOUND, "malformed", "userActionRequired"})  # the CA requires a full registration
-_CREATED = 201
-_ANOTHER = (
-    f"to register a new account, set 'unregister: true' for the issuer {IN_FILE}, wait for 'account deactivated' in "
-    "the server log, then remove the setting"
+_ACCOUNT_DOES_NOT_EXIST = "accountDoesNotExist"
+_EAB_REQUIRED = "externalAccountRequired"
+_POSSIBLE_ACCOUNT_ERROR_CODES = frozenset({_ACCOUNT_DOES_NOT_EXIST, "unauthorized", "malformed", "badPublicKey"})
+_ACCOUNT_REJECTED_CODES = frozenset({_ACCOUNT_DOES_NOT_EXIST, "unauthorized"})
+_INCOMPLETE_LOOKUP_CODES = frozenset(
+    {_EAB_REQUIRED, "malformed", "userActionRequired"}
+)  # the CA requires a full registration
+_HTTP_CREATED = 201
+_NEW_ACCOUNT_ADVICE = (
+    f"to register a new account, set 'unregister: true' for the issuer {IN_CONFIG_FILE_HINT}, wait for 'account "
+    "deactivated' in the server log, then remove the setting"
 )
-_CONTACT_PATIENCE = 10.0  # orders also work without the update
-_LOOK_UP_PATIENCE = 5.0  # for checking whether the account caused an error
+_CONTACT_UPDATE_TIMEOUT_SECONDS = 10.0  # orders also work without the update
+_LOOKUP_TIMEOUT_SECONDS = 5.0  # for checking whether the account caused an error
 
 
-class Accounts:
+class CaAccountManager:
     """Registers, verifies, recovers and deactivates an issuer's ACME account, and rotates its key.
 
     Methods raise the errors of AcmeClient, StorageUnavailable or StorageDenied if the account has to be read or
     written, and IssuanceFailed if the stored account is unreadable.
     """
 
-    def __init__(self, client: AcmeClient, config: IssuerConfig, store: AccountStore) -> None:
+    def __init__(self, client: AcmeClient, config: IssuerConfig, store: CaAccountStore) -> None:
         self._client = client
         self._config = config
         self.store = store
-        self._account: Account | None = None
-        self._shown = True  # the CA answers POST-as-GET requests for account URLs
+        self._account: CaAccount | None = None
+        self._account_url_readable = True  # the CA answers POST-as-GET requests for account URLs
         self._lock = trio.Lock()
 
-    async def get(self) -> Account:
+    async def get_account(self) -> CaAccount:
         """Return the account, loading or registering it at the first call.
 
         Concurrent callers wait for the first call. Later calls work without storage.
         """
-        async with Turn(self._lock):
+        async with FastAcquire(self._lock):
             if self._account is None:
-                with self._naming_the_account():
-                    self._account = await self._settled(await self.store.load())
+                with self._translate_account_errors():
+                    self._account = await self._ensure_registered(await self.store.load_or_create_account())
             with suppress(StorageUnavailable, StorageDenied, ValueError):
-                await self.store.mark()
+                await self.store.store_origin_if_missing()
             return self._account
 
-    async def read(self) -> None:
+    async def check_stored_account(self) -> None:
         """Check that the stored account, if any, is readable. Sends no request to the CA."""
-        with self._naming_the_account():
-            await self.store.find()
+        with self._translate_account_errors():
+            await self.store.find_account()
 
-    async def earlier(self) -> Sequence[tuple[str, Account]]:
+    async def list_previous_accounts(self) -> Sequence[tuple[str, CaAccount]]:
         """Return (directory URL, account) for each account used with other EAB credentials or at another CA."""
-        with self._naming_the_account():
+        with self._translate_account_errors():
             previous_accounts = []
-            for record in await self.store.others():
-                account = _account_of(record)
+            for record in await self.store.list_other_accounts():
+                account = _account_from_record(record)
                 if account:
                     previous_accounts.append((record.origin.directory, account))
             return previous_accounts
 
-    async def verify(self, account: Account) -> None:
+    async def verify_account_status(self, account: CaAccount) -> None:
         """Raise AccountRefused unless the CA reports the account as valid.
 
         An account may have been deactivated or revoked, which is permanent (section 7.1.6).
         """
         try:
-            status = (await self._describe(account)).get("status") or "valid"
+            status = (await self._fetch_account_details(account)).get("status") or "valid"
         except IssuanceFailed as error:
-            raise AccountRefused(f"{error}; {_ANOTHER}", error.problem) from error
+            raise AccountRefused(f"{error}; {_NEW_ACCOUNT_ADVICE}", error.problem) from error
         if status != "valid":
             message = f"the CA reports that the ACME account {account.url} is {status}"
-            raise AccountRefused(f"issuer '{self._config.name}': {message}; {_ANOTHER}")
+            raise AccountRefused(f"issuer '{self._config.name}': {message}; {_NEW_ACCOUNT_ADVICE}")
 
-    async def _describe(self, account: Account) -> Mapping[str, Any]:
+    async def _fetch_account_details(self, account: CaAccount) -> Mapping[str, Any]:
         """Return the CA's account object, or an empty mapping if the CA provides none (orders may still work).
 
         Several CAs don't serve accounts at their URLs (section 7.1.2), but support a lookup by key. Raises
         IssuanceFailed if the CA rejects the account.
         """
-        if self._shown:
+        if self._account_url_readable:
             try:
-                return _body(await self._client.post("read account", account.url, None, account))
+                return _parse_account_object(await self._client.post_signed("read account", account.url, None, account))
             except (IssuanceFailed, IssuerUnavailable) as error:
-                if _code(error) in _NOT_ACCEPTED:
+                if _get_problem_code(error) in _ACCOUNT_REJECTED_CODES:
                     raise
         try:
-            response = await self._find(account.key)
+            response = await self._look_up_account_by_key(account.key)
         except IssuanceFailed as error:
-            if _code(error) in _NOT_ACCEPTED:
+            if _get_problem_code(error) in _ACCOUNT_REJECTED_CODES:
                 raise
             return {}
         if response is None:
             message = f"issuer '{self._config.name}': the CA does not know the ACME account {account.url}"
-            raise IssuanceFailed(message, Problem(f"urn:ietf:params:acme:error:{_UNKNOWN}"))
-        self._shown = False
-        return _body(response)
+            raise IssuanceFailed(message, AcmeProblemDocument(f"urn:ietf:params:acme:error:{_ACCOUNT_DOES_NOT_EXIST}"))
+        self._account_url_readable = False
+        return _parse_account_object(response)
 
-    async def recover(self, lost: Account, refusal: IssuanceFailed | CaBroken) -> Account | None:
+    async def recover_account(
+        self, rejected_account: CaAccount, error: IssuanceFailed | CaInternalError
+    ) -> CaAccount | None:
         """Return the account to retry with after the CA rejected a request, or None if the account isn't the cause.
 
         Another process may have rotated the key. Or the CA may have lost the account, which is then registered again.
         """
-        code = _code(refusal)
-        is_ambiguous = isinstance(refusal, AccountRefused | CaBroken)
-        if code not in _MAY_BE_THE_ACCOUNT and not is_ambiguous:
+        code = _get_problem_code(error)
+        is_ambiguous = isinstance(error, AccountRefused | CaInternalError)
+        if code not in _POSSIBLE_ACCOUNT_ERROR_CODES and not is_ambiguous:
             return None
-        unknown_to_ca = code == _UNKNOWN or (is_ambiguous and await self._is_lost(lost))
+        unknown_to_ca = code == _ACCOUNT_DOES_NOT_EXIST or (
+            is_ambiguous and await self._is_unknown_to_ca(rejected_account)
+        )
         async with self._lock:
             # Compare by identity: an account that was registered again may have the same URL.
-            if self._account is not None and self._account is not lost:
+            if self._account is not None and self._account is not rejected_account:
                 return self._account
-            with self._naming_the_account():
-                replacement = await self._replacement(lost, unknown=unknown_to_ca)
+            with self._translate_account_errors():
+                replacement = await self._find_replacement_account(rejected_account, unknown_to_ca=unknown_to_ca)
             self._account = replacement or self._account
             return replacement
 
-    async def unregister(self) -> bool:
+    async def deactivate_account(self) -> bool:
         """Deactivate the account (section 7.3.6), and delete it from storage and disk.
 
         Return False if there was no account.
         """
         async with self._lock:
             self._account = None
-            with self._naming_the_account():
-                record = await self.store.find()
+            with self._translate_account_errors():
+                record = await self.store.find_account()
                 if record is None:
                     return False
                 for pem in filter(None, (record.key, record.next_key)):
-                    await self._deactivate(AccountKey.of_pem(pem))
-                if not await self.store.forget():
+                    await self._deactivate_account_by_key(AccountKey.from_pem(pem))
+                if not await self.store.delete_account():
                     return False
         _log.info("account deactivated", issuer=self._config.name)
         return True
 
-    async def roll_over(self) -> None:
+    async def rotate_account_key(self) -> None:
         """Replace the account key with a new key (key rollover, section 7.3.5).
 
         The new key is stored before it is sent to the CA, and replaces the old key afterwards. If the process dies in
         between, both keys are stored, and the next process to use the account asks the CA which key is valid.
         """
-        account = await self.get()
+        account = await self.get_account()
         async with self._lock:
-            with self._naming_the_account():
-                url = await self._client.url_of("keyChange")
-                next_key = (await self.store.change(_with_next_key)).next_key
-                key = AccountKey.of_pem(next_key)
+            with self._translate_account_errors():
+                url = await self._client.require_resource_url("keyChange")
+                next_key = (await self.store.update_account(_ensure_next_key)).next_key
+                key = AccountKey.from_pem(next_key)
                 request = {"account": account.url, "oldKey": account.key.jwk}
-                inner_jws = json.loads(key.sign(url, msgspec.json.encode(request)))
+                inner_jws = json.loads(key.sign_jws(url, msgspec.json.encode(request)))
                 try:
-                    await self._client.post("key change", url, inner_jws, account)
+                    await self._client.post_signed("key change", url, inner_jws, account)
                 except IssuerRateLimited:
                     raise  # the CA may accept the new key later
                 except IssuanceFailed:
                     # If this call is cancelled, the next key stays in storage, as if the process had died.
-                    await self._give_up(next_key)  # noqa: ASYNC120
+                    await self._discard_next_key(next_key)  # noqa: ASYNC120
                     raise
-                await self._adopt(next_key)
-                self._account = Account(key, account.url)
+                await self._promote_next_key(next_key)
+                self._account = CaAccount(key, account.url)
         _log.info("ACME account key rotated", issuer=self._config.name, account=account.url)
 
     @contextmanager
-    def _naming_the_account(self) -> Iterator[None]:
+    def _translate_account_errors(self) -> Iterator[None]:
         """Convert errors in the block to AccountRefused, with advice if possible. Rate limit errors pass unchanged."""
         try:
             yield
@@ -208,146 +219,152 @@ class Accounts:
         except IssuerRateLimited:
             raise
         except IssuanceFailed as error:
-            advice = _advice(self._config, error.problem)
+            advice = _suggest_config_fix(self._config, error.problem)
             raise AccountRefused(f"{error}; {advice}" if advice else str(error), error.problem) from error
 
-    async def _is_lost(self, account: Account) -> bool:
+    async def _is_unknown_to_ca(self, account: CaAccount) -> bool:
         """Return True if a lookup by key shows that the CA does not know the account.
 
         Other requests may fail with the same error for an unknown and for a disabled account.
         """
-        with trio.move_on_after(_LOOK_UP_PATIENCE), suppress(IssuanceFailed, IssuerUnavailable):
-            return await self._find(account.key) is None
+        with trio.move_on_after(_LOOKUP_TIMEOUT_SECONDS), suppress(IssuanceFailed, IssuerUnavailable):
+            return await self._look_up_account_by_key(account.key) is None
         return False
 
-    async def _replacement(self, lost: Account, *, unknown: bool) -> Account | None:
+    async def _find_replacement_account(self, rejected_account: CaAccount, *, unknown_to_ca: bool) -> CaAccount | None:
         """Return a newer account from storage, or register again if the CA lost the account; otherwise None."""
         try:
-            record = await (self.store.load() if unknown else self.store.stored())
+            record = await (self.store.load_or_create_account() if unknown_to_ca else self.store.load_stored_account())
         except (StorageUnavailable, StorageDenied):
-            if unknown:
+            if unknown_to_ca:
                 raise
             return None  # most errors from the CA are unrelated to the account
         if record is None:
             return None
-        stored_account = _account_of(record)
-        if stored_account is not None and stored_account != lost:
+        stored_account = _account_from_record(record)
+        if stored_account is not None and stored_account != rejected_account:
             return stored_account
-        if unknown:
+        if unknown_to_ca:
             _log.warning(
                 "the CA no longer knows the ACME account; registering it again. No action is needed",
                 issuer=self._config.name,
-                account=lost.url,
+                account=rejected_account.url,
             )
-            return await self._settled(attrs.evolve(record, registration=None))
-        account = await self._settled(record) if record.next_key else lost
-        return None if account == lost else account
+            return await self._ensure_registered(attrs.evolve(record, registration=None))
+        account = await self._ensure_registered(record) if record.next_key else rejected_account
+        return None if account == rejected_account else account
 
-    async def _settled(self, record: AccountRecord) -> Account:
+    async def _ensure_registered(self, record: CaAccountRecord) -> CaAccount:
         """Return the record's account, after completing any interrupted key rollover or registration."""
-        if record.next_key and await self._knows(AccountKey.of_pem(record.next_key)):
+        if record.next_key and await self._is_key_registered(AccountKey.from_pem(record.next_key)):
             # If the CA doesn't know the next key, the key stays stored: another process may be about to send it.
-            record = await self._adopt(record.next_key)
-        account = _account_of(record)
+            record = await self._promote_next_key(record.next_key)
+        account = _account_from_record(record)
         if account is None:
-            return await self._find_or_register(AccountKey.of_pem(record.key))
+            return await self._find_or_register_account(AccountKey.from_pem(record.key))
         if record.registration is not None and record.registration.email != self._config.contact:
             return await self._update_contact(account) or account
         return account
 
-    async def _knows(self, key: AccountKey) -> bool:
+    async def _is_key_registered(self, key: AccountKey) -> bool:
         try:
-            return await self._find(key) is not None
+            return await self._look_up_account_by_key(key) is not None
         except IssuanceFailed:
             return False  # if the current key is invalid too, the CA rejects it, and `recover_account` checks again
 
-    async def _adopt(self, next_key: str) -> AccountRecord:
-        return await self.store.change(lambda record: _existing(record).adopted(next_key))
+    async def _promote_next_key(self, next_key: str) -> CaAccountRecord:
+        return await self.store.update_account(lambda record: _require_record(record).with_next_key_promoted(next_key))
 
-    async def _give_up(self, next_key: str) -> None:
+    async def _discard_next_key(self, next_key: str) -> None:
         """Delete a rejected next key, unless the CA accepted it in an earlier attempt or does not respond."""
         with suppress(IssuanceFailed, IssuerUnavailable, StorageUnavailable, StorageDenied):
-            if await self._find(AccountKey.of_pem(next_key)) is None:
-                await self.store.change(lambda record: _existing(record).without(next_key))
+            if await self._look_up_account_by_key(AccountKey.from_pem(next_key)) is None:
+                await self.store.update_account(lambda record: _require_record(record).without_next_key(next_key))
 
-    async def _deactivate(self, key: AccountKey) -> None:
+    async def _deactivate_account_by_key(self, key: AccountKey) -> None:
         try:
-            response = await self._find(key)
+            response = await self._look_up_account_by_key(key)
             if response is not None:
-                url = self._location(response)
-                await self._client.post("deactivate account", url, {"status": "deactivated"}, Account(key, url))
+                url = self._require_account_url(response)
+                await self._client.post_signed(
+                    "deactivate account", url, {"status": "deactivated"}, CaAccount(key, url)
+                )
         except IssuanceFailed as error:
             # CAs answer `unauthorized` for an account that is already deactivated; with some, the lookup still works.
-            if _code(error) != "unauthorized":
+            if _get_problem_code(error) != "unauthorized":
                 raise
 
-    async def _find(self, key: AccountKey, binding: Any = None, *, alone: bool = False) -> CaResponse | None:
+    async def _look_up_account_by_key(
+        self, key: AccountKey, binding: Any = None, *, omit_contact: bool = False
+    ) -> CaResponse | None:
         """Return the CA's response with the account of a key, or None if there is no such account (section 7.3.1).
 
         Some CAs require a contact for a lookup, as for a registration; step-ca rejects every unnecessary field. The
         external account binding is sent only to CAs that ask for it, because others accept each binding only once.
         """
-        contact = {} if alone else self._contact_if_any()
+        contact = {} if omit_contact else self._build_contact_field()
         registration = messages.NewRegistration(only_return_existing=True, external_account_binding=binding, **contact)
         try:
             return await self._post_new_account("find account", registration, key)
         except IssuanceFailed as error:
-            code = _code(error)
-            if code == _UNKNOWN:
+            code = _get_problem_code(error)
+            if code == _ACCOUNT_DOES_NOT_EXIST:
                 return None
-            retry_with_binding = code == _UNBOUND and binding is None and self._config.eab
-            alone = code == "malformed" and bool(contact)
-            if not (retry_with_binding or alone):
+            retry_with_binding = code == _EAB_REQUIRED and binding is None and self._config.eab
+            omit_contact = code == "malformed" and bool(contact)
+            if not (retry_with_binding or omit_contact):
                 raise
         if retry_with_binding:
-            binding = await self._binding(key)
-        return await self._find(key, binding, alone=alone)
+            binding = await self._build_external_account_binding(key)
+        return await self._look_up_account_by_key(key, binding, omit_contact=omit_contact)
 
-    async def _find_or_register(self, key: AccountKey) -> Account:
+    async def _find_or_register_account(self, key: AccountKey) -> CaAccount:
         response = None
         try:
-            response = await self._find(key)
+            response = await self._look_up_account_by_key(key)
         except IssuanceFailed as error:
-            if _code(error) not in _WANTS_MORE or not self._config.contacts:
+            if _get_problem_code(error) not in _INCOMPLETE_LOOKUP_CODES or not self._config.contacts:
                 raise
         if response is None:
             try:
-                return await self._register(key)
+                return await self._register_account(key)
             except IssuanceFailed as error:
                 registration_error = error
             # Another node may have registered first, with a binding that the CA accepts only once.
-            response = await self._find(key) if self._config.eab else None
+            response = await self._look_up_account_by_key(key) if self._config.eab else None
             if response is None:
                 raise registration_error
-        account = Account(key, self._location(response))
+        account = CaAccount(key, self._require_account_url(response))
         updated = await self._update_contact(account) if self._config.contact else None
-        return updated or await self._save(account, response)
+        return updated or await self._save_registration(account, response)
 
-    async def _register(self, key: AccountKey) -> Account:
+    async def _register_account(self, key: AccountKey) -> CaAccount:
         # For a known key, the CA returns the existing account, so a race with another node is harmless.
-        identities = read_identities((await self._client.directory())["meta"].caa_identities)
-        if not self._config.contacts and known_ca(identities).needs_contact:
+        identities = parse_caa_identities((await self._client.get_directory())["meta"].caa_identities)
+        if not self._config.contacts and get_ca_capabilities(identities).needs_contact:
             # Checked in advance, because a rejected registration would use up the EAB credentials.
             raise IssuanceFailed(
                 f"issuer '{self._config.name}': this CA requires a contact email address for the account; set the "
                 "issuer's 'contact' in config.yml"
             )
         registration = messages.NewRegistration(
-            terms_of_service_agreed=True, external_account_binding=await self._binding(key), **self._contact_if_any()
+            terms_of_service_agreed=True,
+            external_account_binding=await self._build_external_account_binding(key),
+            **self._build_contact_field(),
         )
         response = await self._post_new_account("register account", registration, key)
-        account = Account(key, self._location(response))
+        account = CaAccount(key, self._require_account_url(response))
         _log.info("account registered", issuer=self._config.name, account=account.url)
-        return await self._save(account, response)
+        return await self._save_registration(account, response)
 
-    async def _update_contact(self, account: Account) -> Account | None:
+    async def _update_contact(self, account: CaAccount) -> CaAccount | None:
         """Send the configured contact to the CA. Return None if the update fails, which does not affect orders."""
-        update = messages.UpdateRegistration(contact=self._contact())
+        update = messages.UpdateRegistration(contact=self._build_contact_urls())
         try:
-            with trio.fail_after(_CONTACT_PATIENCE):
-                response = await self._client.post("update account", account.url, update.to_json(), account)
+            with trio.fail_after(_CONTACT_UPDATE_TIMEOUT_SECONDS):
+                response = await self._client.post_signed("update account", account.url, update.to_json(), account)
         except (IssuanceFailed, IssuerUnavailable, trio.TooSlowError) as error:
-            reason = str(error) or f"no answer within {_CONTACT_PATIENCE:g} s"
+            reason = str(error) or f"no answer within {_CONTACT_UPDATE_TIMEOUT_SECONDS:g} s"
             _log.error(
                 "can't update the ACME account's contact at the CA; orders still work, but check the issuer's "
                 "'contact' setting",
@@ -356,71 +373,77 @@ class Accounts:
                 error=reason,
             )
             return None
-        return await self._save(account, response)
+        return await self._save_registration(account, response)
 
-    async def _post_new_account(self, doing: str, wanted: messages.NewRegistration, key: AccountKey) -> CaResponse:
-        return await self._client.post(doing, await self._client.url_of("newAccount"), wanted.to_json(), Account(key))
+    async def _post_new_account(
+        self, action: str, registration: messages.NewRegistration, key: AccountKey
+    ) -> CaResponse:
+        return await self._client.post_signed(
+            action, await self._client.require_resource_url("newAccount"), registration.to_json(), CaAccount(key)
+        )
 
-    async def _binding(self, key: AccountKey) -> Any:
+    async def _build_external_account_binding(self, key: AccountKey) -> Any:
         config = self._config
-        directory = await self._client.directory()
+        directory = await self._client.get_directory()
         if config.eab:
-            return bind_external_account(key, await self._client.url_of("newAccount"), config.kid, config.hmac)
+            return build_external_account_binding(
+                key, await self._client.require_resource_url("newAccount"), config.kid, config.hmac
+            )
         if directory["meta"].external_account_required:
             raise IssuanceFailed(
                 f"issuer '{config.name}': the CA requires External Account Binding (EAB)",
-                Problem(f"urn:ietf:params:acme:error:{_UNBOUND}"),
+                AcmeProblemDocument(f"urn:ietf:params:acme:error:{_EAB_REQUIRED}"),
             )
         return None
 
-    def _contact(self) -> tuple[str, ...]:
+    def _build_contact_urls(self) -> tuple[str, ...]:
         return tuple(f"mailto:{address}" for address in self._config.contacts)
 
-    def _contact_if_any(self) -> Mapping[str, Any]:
-        return {"contact": self._contact()} if self._config.contacts else {}
+    def _build_contact_field(self) -> Mapping[str, Any]:
+        return {"contact": self._build_contact_urls()} if self._config.contacts else {}
 
-    def _location(self, answer: CaResponse) -> str:
-        if not answer.location:
+    def _require_account_url(self, response: CaResponse) -> str:
+        if not response.location:
             raise IssuerUnavailable(
                 f"issuer '{self._config.name}': the CA did not return the account's URL (Location header); if "
                 "this persists, contact the CA's operator"
             )
-        return answer.location
+        return response.location
 
-    async def _save(self, account: Account, answer: CaResponse) -> Account:
+    async def _save_registration(self, account: CaAccount, response: CaResponse) -> CaAccount:
         """Store the registration, and return the account to use: another node may have stored a different one."""
-        registration = Registration(self._config.contact, account.url, _body(answer))
+        registration = AccountRegistration(self._config.contact, account.url, _parse_account_object(response))
 
-        def with_registration(record: AccountRecord | None) -> AccountRecord:
-            current = _existing(record)
-            if not current.holds(account.key):
+        def with_registration(record: CaAccountRecord | None) -> CaAccountRecord:
+            current = _require_record(record)
+            if not current.has_key(account.key):
                 return current
-            if answer.status == _CREATED:  # for an existing account, only the configuration shows the binding
-                current = attrs.evolve(current, origin=self.store.origin, created_at=milliseconds(answer.at))
+            if response.status == _HTTP_CREATED:  # for an existing account, only the configuration shows the binding
+                current = attrs.evolve(current, origin=self.store.origin, created_at=to_unix_milliseconds(response.at))
             return attrs.evolve(current, registration=registration)
 
-        return _account_of(await self.store.change(with_registration)) or account
+        return _account_from_record(await self.store.update_account(with_registration)) or account
 
 
-def _code(error: IssuanceFailed | IssuerUnavailable) -> str:
+def _get_problem_code(error: IssuanceFailed | IssuerUnavailable) -> str:
     problem = error.problem if isinstance(error, IssuanceFailed) else None
     return problem.code if problem else ""
 
 
-def _body(answer: CaResponse) -> Mapping[str, Any]:
+def _parse_account_object(response: CaResponse) -> Mapping[str, Any]:
     """Return the account object in a response, or an empty mapping: some CAs send only the account URL."""
-    return object_in(answer.body) or {}
+    return parse_json_object_or_none(response.body) or {}
 
 
-def _advice(config: IssuerConfig, problem: Problem | None) -> str:
+def _suggest_config_fix(config: IssuerConfig, problem: AcmeProblemDocument | None) -> str:
     """Return advice on which issuer setting to change after an account error, or "" if there is none."""
     code = problem.code if problem else ""
     detail = problem.detail.lower() if problem else ""
-    if code == _UNBOUND and not config.eab:
+    if code == _EAB_REQUIRED and not config.eab:
         return "get EAB credentials from the CA, and set the issuer's 'eab', 'kid' and 'hmac' in config.yml"
-    if not config.contacts and (code == _UNBOUND or "contact" in detail or "email" in detail):
+    if not config.contacts and (code == _EAB_REQUIRED or "contact" in detail or "email" in detail):
         return "set the issuer's 'contact' in config.yml"  # without a contact, ZeroSSL reports an EAB error
-    if config.eab and code in {_UNBOUND, "unauthorized"}:
+    if config.eab and code in {_EAB_REQUIRED, "unauthorized"}:
         return (
             "get new EAB credentials ('kid' and 'hmac') from the CA: most CAs accept them only once, and some only "
             "for a few days"
@@ -428,17 +451,17 @@ def _advice(config: IssuerConfig, problem: Problem | None) -> str:
     return ""
 
 
-def _account_of(record: AccountRecord) -> Account | None:
+def _account_from_record(record: CaAccountRecord) -> CaAccount | None:
     registration = record.registration
-    return None if registration is None else Account(AccountKey.of_pem(record.key), registration.url)
+    return None if registration is None else CaAccount(AccountKey.from_pem(record.key), registration.url)
 
 
-def _existing(record: AccountRecord | None) -> AccountRecord:
+def _require_record(record: CaAccountRecord | None) -> CaAccountRecord:
     if record is None:
         raise ValueError("the account was removed from storage during the operation; try again")
     return record
 
 
-def _with_next_key(record: AccountRecord | None) -> AccountRecord:
-    current = _existing(record)
-    return current if current.next_key else attrs.evolve(current, next_key=new_key())
+def _ensure_next_key(record: CaAccountRecord | None) -> CaAccountRecord:
+    current = _require_record(record)
+    return current if current.next_key else attrs.evolve(current, next_key=generate_account_key())

@@ -11,68 +11,76 @@ from typing_extensions import override
 
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.order import CaOrder
-from acme_manager.domain.rate_limits import FEW_ORDERS, MOST_ORDERS
+from acme_manager.domain.rate_limits import INITIAL_CONCURRENT_ORDERS, MAX_CONCURRENT_ORDERS
 from acme_manager.errors import IssuanceFailed, IssuerRateLimited, Unavailable
 from acme_manager.issuance.metrics import IssuanceMetrics
-from acme_manager.issuance.rate_limiter import OrdersAtOnce
-from acme_manager.ports.issuance import Issuer, Trust
+from acme_manager.issuance.rate_limiter import AdaptiveOrderConcurrency
+from acme_manager.ports.issuance import Issuer, TrustBundle
 
 
-class PacedIssuer(Issuer):
+class ConcurrencyLimitedIssuer(Issuer):
     """Base class for issuers with an adaptive limit on concurrent orders; see `ports.Issuer`.
 
     `count_queued_requests` returns how many requests to the CA are waiting for a connection.
     """
 
-    def __init__(self, config: IssuerConfig, metrics: IssuanceMetrics, waiting: Callable[[], int] = lambda: 0) -> None:
+    def __init__(
+        self, config: IssuerConfig, metrics: IssuanceMetrics, count_queued_requests: Callable[[], int] = lambda: 0
+    ) -> None:
         self.config = config
         self._metrics = metrics
-        self._waiting = waiting
+        self._count_queued_requests = count_queued_requests
         limit = config.max_orders
-        self._orders_at_once = OrdersAtOnce(most=limit or MOST_ORDERS, number=limit or FEW_ORDERS)
-        self._slots = trio.CapacityLimiter(self._orders_at_once.number)
-        self._in_use: dict[str, trio.Event] = {}  # orders that still need a CSR, by URL; set on release
-        metrics.begin(config.name)
+        self._concurrency = AdaptiveOrderConcurrency(
+            max_limit=limit or MAX_CONCURRENT_ORDERS, limit=limit or INITIAL_CONCURRENT_ORDERS
+        )
+        self._slots = trio.CapacityLimiter(self._concurrency.limit)
+        self._reserved_orders: dict[str, trio.Event] = {}  # orders that still need a CSR, by URL; set on release
+        metrics.initialize_counters(config.name)
 
     @property
     @override
-    def at_once(self) -> int:
-        return self._orders_at_once.number
+    def max_concurrent_orders(self) -> int:
+        return self._concurrency.limit
 
     @override
     @asynccontextmanager
-    async def slot(self) -> AsyncIterator[None]:
+    async def acquire_order_slot(self) -> AsyncIterator[None]:
         borrower = object()  # not the task, because another task may leave the block
         await self._slots.acquire_on_behalf_of(borrower)
         try:
             started_at = trio.current_time()
             yield
             all_slots_busy = self._slots.available_tokens <= 0
-            self._orders_at_once.done(trio.current_time() - started_at, full=all_slots_busy, waiting=self._waiting())
-            self._slots.total_tokens = self._orders_at_once.number
+            self._concurrency.record_successful_order(
+                trio.current_time() - started_at,
+                all_slots_busy=all_slots_busy,
+                queued_requests=self._count_queued_requests(),
+            )
+            self._slots.total_tokens = self._concurrency.limit
         finally:
             self._slots.release_on_behalf_of(borrower)
 
     @override
     @contextmanager
-    def reserve(self, order: CaOrder) -> Iterator[None]:
+    def reserve_order(self, order: CaOrder) -> Iterator[None]:
         released = trio.Event()
-        self._in_use[order.url] = released
+        self._reserved_orders[order.url] = released
         try:
             yield
         finally:
-            del self._in_use[order.url]
+            del self._reserved_orders[order.url]
             released.set()
 
     @override
-    def is_awaited(self, order: CaOrder) -> bool:
-        return self._in_use[order.url].statistics().tasks_waiting > 0
+    def is_order_awaited(self, order: CaOrder) -> bool:
+        return self._reserved_orders[order.url].statistics().tasks_waiting > 0
 
     @override
-    async def trust(self) -> Trust | None:
+    async def fetch_trust_bundle(self) -> TrustBundle | None:
         return None
 
-    def _leaf(self, certificate: str) -> x509.Certificate:
+    def _parse_leaf_certificate(self, certificate: str) -> x509.Certificate:
         """Parse the first certificate in a PEM text. Raises IssuanceFailed."""
         try:
             return x509.load_pem_x509_certificate(certificate.encode())
@@ -83,7 +91,7 @@ class PacedIssuer(Issuer):
 
     @override
     @contextmanager
-    def counted(self) -> Iterator[None]:
+    def count_order_outcome(self) -> Iterator[None]:
         name = self.config.name
         started_at = trio.current_time()
         outcome = "cancelled"
@@ -97,8 +105,8 @@ class PacedIssuer(Issuer):
                 raise
             except Unavailable:
                 outcome = "unavailable"
-                self._orders_at_once.refused()
-                self._slots.total_tokens = self._orders_at_once.number
+                self._concurrency.record_overload()
+                self._slots.total_tokens = self._concurrency.limit
                 raise
             except Exception:
                 outcome = "failed"

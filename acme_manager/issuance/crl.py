@@ -18,16 +18,25 @@ from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from acme_manager.config.model import IssuerConfig
 from acme_manager.errors import IssuerUnavailable
-from acme_manager.issuance.transport import HEADERS, TIMEOUT, tls_context, unreachable
-from acme_manager.net.pool import Connections, body_of, new_request, parse_url
+from acme_manager.issuance.transport import (
+    CA_HTTP_TIMEOUT,
+    CA_REQUEST_HEADERS,
+    build_unreachable_error,
+    create_ca_tls_context,
+)
+from acme_manager.net.pool import ProxyAwareHttpTransport, build_http_request, parse_url, read_response_body
 
-LARGEST = 64 * 1024 * 1024
-_PATIENCE = 300.0
-_LONG_FORM = 0x80
+MAX_CRL_BYTES = 64 * 1024 * 1024
+_DOWNLOAD_TIMEOUT_SECONDS = 300.0
+_DER_LONG_FORM_FLAG = 0x80
 
 
 async def fetch_crl(
-    url: str, config: IssuerConfig, environ: Mapping[str, str], *, wire: httpx.AsyncBaseTransport | None = None
+    url: str,
+    config: IssuerConfig,
+    environ: Mapping[str, str],
+    *,
+    http_transport: httpx.AsyncBaseTransport | None = None,
 ) -> bytes:
     """Download an issuer's CRL, without following redirects.
 
@@ -46,35 +55,40 @@ async def fetch_crl(
             f"{label}: the CRL address in the certificate must be an http or https URL without a user name. Report "
             "this to the CA's operator"
         )
-    request = new_request("GET", target, HEADERS, b"", {"timeout": TIMEOUT.as_dict()})
-    async with wire or Connections(tls_context(config, environ), environ, most=1, idle=0) as pool:
+    request = build_http_request("GET", target, CA_REQUEST_HEADERS, b"", {"timeout": CA_HTTP_TIMEOUT.as_dict()})
+    async with http_transport or ProxyAwareHttpTransport(
+        create_ca_tls_context(config, environ), environ, max_connections=1, idle_timeout=0
+    ) as pool:
         try:
-            with trio.fail_after(_PATIENCE):
+            with trio.fail_after(_DOWNLOAD_TIMEOUT_SECONDS):
                 response = await pool.handle_async_request(request)
-                body = await body_of(response, LARGEST)
+                body = await read_response_body(response, MAX_CRL_BYTES)
         except httpx.HTTPError as error:
-            raise unreachable(config.name, "GET", url, error) from error
+            raise build_unreachable_error(config.name, "GET", url, error) from error
         except trio.TooSlowError:
             raise IssuerUnavailable(
-                f"{label}: the CRL download took more than {_PATIENCE:g} s; check the network path to that URL"
+                f"{label}: the CRL download took more than {_DOWNLOAD_TIMEOUT_SECONDS:g} s; check the network path to "
+                "that URL"
             ) from None
     if response.status_code != httpx.codes.OK or body is None:
         if body is None:
-            reason = f"the CRL has more than {LARGEST} bytes"
+            reason = f"the CRL has more than {MAX_CRL_BYTES} bytes"
         else:
             reason = f"the CRL download failed with HTTP status {response.status_code}"
         raise IssuerUnavailable(f"{label}: {reason}")
     return body
 
 
-class Revocation(msgspec.Struct, frozen=True):
+class CrlRevocation(msgspec.Struct, frozen=True):
     """A CRL entry: when the certificate was revoked, and whether the reason was key compromise."""
 
     at: datetime  # time of revocation
-    leaked: bool
+    key_compromised: bool
 
 
-def revoked_in(crl: bytes, key: bytes, serials: Collection[int], now: datetime) -> Mapping[int, Revocation]:
+def find_revoked_serials(
+    crl: bytes, ca_public_key: bytes, serials: Collection[int], now: datetime
+) -> Mapping[int, CrlRevocation]:
     """Verify a CRL, and return its entries for the given serial numbers. `ca_public_key` is an SPKI.
 
     Takes a second per million entries, so run it in a thread. Raises ValueError unless the CRL is valid.
@@ -83,50 +97,50 @@ def revoked_in(crl: bytes, key: bytes, serials: Collection[int], now: datetime) 
         if crl.lstrip().startswith(b"-----BEGIN"):  # violates RFC 5280, but OpenSSL writes PEM
             crl = base64.b64decode(crl.split(b"-----")[2])
         parsed_crl = x509.load_der_x509_crl(crl)
-        _check_signature(parsed_crl, _signed_part(crl), key)
+        _verify_crl_signature(parsed_crl, _extract_tbs_cert_list(crl), ca_public_key)
         if parsed_crl.next_update_utc is not None and parsed_crl.next_update_utc <= now:
             raise ValueError(f"the CRL expired on {parsed_crl.next_update_utc:%Y-%m-%d %H:%M} UTC")
-        return {entry.serial_number: _read(entry) for entry in parsed_crl if entry.serial_number in serials}
+        return {entry.serial_number: _parse_crl_entry(entry) for entry in parsed_crl if entry.serial_number in serials}
     except InvalidSignature:
         raise ValueError("the CRL was not signed by the issuer of the certificates") from None
     except (UnsupportedAlgorithm, TypeError) as error:
         raise ValueError(f"the CRL can't be read: {error}") from error
 
 
-def _read(entry: x509.RevokedCertificate) -> Revocation:
+def _parse_crl_entry(entry: x509.RevokedCertificate) -> CrlRevocation:
     reasons = [extension.value.reason for extension in entry.extensions if isinstance(extension.value, x509.CRLReason)]
-    return Revocation(entry.revocation_date_utc, leaked=x509.ReasonFlags.key_compromise in reasons)
+    return CrlRevocation(entry.revocation_date_utc, key_compromised=x509.ReasonFlags.key_compromise in reasons)
 
 
-def _check_signature(crl: x509.CertificateRevocationList, signed: bytes, key: bytes) -> None:
+def _verify_crl_signature(crl: x509.CertificateRevocationList, signed_bytes: bytes, ca_public_key: bytes) -> None:
     """Raise InvalidSignature for a wrong signature, or TypeError for a key of the wrong type.
 
     `crl.is_signature_valid` is avoided: it encodes the whole list again, which blocks all threads for seconds.
     """
     parameters: Any = crl.signature_algorithm_parameters
-    match load_der_public_key(key):
+    match load_der_public_key(ca_public_key):
         case rsa.RSAPublicKey() as public:
-            public.verify(crl.signature, signed, parameters, crl.signature_hash_algorithm or hashes.SHA256())
+            public.verify(crl.signature, signed_bytes, parameters, crl.signature_hash_algorithm or hashes.SHA256())
         case ec.EllipticCurvePublicKey() as public:
-            public.verify(crl.signature, signed, parameters)
+            public.verify(crl.signature, signed_bytes, parameters)
         case ed25519.Ed25519PublicKey() as public:
-            public.verify(crl.signature, signed)
+            public.verify(crl.signature, signed_bytes)
         case other:
             raise TypeError(f"unsupported key type: {type(other).__name__}")
 
 
-def _signed_part(crl: bytes) -> bytes:
+def _extract_tbs_cert_list(crl: bytes) -> bytes:
     """Return the signed part of a DER CRL: the first element inside the outer sequence (RFC 5280 section 5.1)."""
-    start, _ = _content(crl, 0)
-    _, end = _content(crl, start)
+    start, _ = _find_der_content_bounds(crl, 0)
+    _, end = _find_der_content_bounds(crl, start)
     return crl[start:end]
 
 
-def _content(der: bytes, at: int) -> tuple[int, int]:
+def _find_der_content_bounds(der: bytes, offset: int) -> tuple[int, int]:
     """Return the start and end offsets of the content of the DER element at `offset` (X.690 section 8.1.3)."""
-    start = at + 2
-    size = der[at + 1]
-    if size >= _LONG_FORM:
-        start += size - _LONG_FORM
-        size = int.from_bytes(der[at + 2 : start])
+    start = offset + 2
+    size = der[offset + 1]
+    if size >= _DER_LONG_FORM_FLAG:
+        start += size - _DER_LONG_FORM_FLAG
+        size = int.from_bytes(der[offset + 2 : start])
     return start, start + size

@@ -18,26 +18,32 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from acme_manager.domain.encoding import from_json
-from acme_manager.domain.keys import read_csr
+from acme_manager.domain.encoding import parse_json_or_none
+from acme_manager.domain.keys import load_der_csr
 from acme_manager.domain.order import AcmeStatus, CaOrder
-from acme_manager.domain.sizes import shortened_but_links
-from acme_manager.errors import AcmeManagerError, IssuanceFailed, IssuerRateLimited, IssuerUnavailable, Problem
+from acme_manager.domain.sizes import truncate_keeping_final_link
+from acme_manager.errors import (
+    AcmeManagerError,
+    AcmeProblemDocument,
+    IssuanceFailed,
+    IssuerRateLimited,
+    IssuerUnavailable,
+)
 from acme_manager.ports.issuance import RenewalInfo
 
-_DEEPEST = 3
-_MOST = 100
-_LONGEST_TEXT = 2000
-_MAY_BE_THE_LIFETIME = frozenset({"malformed", "unauthorized", "about:blank"})
-_ADVICE = (
+_MAX_SUBPROBLEM_DEPTH = 3
+_MAX_SUBPROBLEMS = 100
+_MAX_TEXT_LENGTH = 2000
+_POSSIBLE_LIFETIME_ERROR_CODES = frozenset({"malformed", "unauthorized", "about:blank"})
+_LIFETIME_ADVICE = (
     "the order requests a lifetime, which this CA may not allow: remove 'days' from the request ('cert_days' in the "
     "agent's configuration)"
 )
 # For a failed authorization without an error, as ZeroSSL often sends it.
-_SILENT = Problem("urn:ietf:params:acme:error:incorrectResponse", "no reason was given")
+_UNEXPLAINED_FAILURE = AcmeProblemDocument("urn:ietf:params:acme:error:incorrectResponse", "no reason was given")
 
 # Explanations of ACME error codes, since "caa" or "dnssec" alone doesn't help a user who needs a certificate.
-_MEANINGS = {
+_ERROR_EXPLANATIONS = {
     "accountDoesNotExist": "the CA does not know the issuer's ACME account",
     "alreadyRevoked": "the certificate is already revoked",
     "badCSR": "the CA does not accept the CSR (a weak key, or names that differ from the order's)",
@@ -64,78 +70,87 @@ _MEANINGS = {
 }
 
 
-class CaBroken(IssuerUnavailable):
+class CaInternalError(IssuerUnavailable):
     """The CA answered with HTTP 500. Some CAs also use this status to reject a request."""
 
     runbook_key = "CA error"
 
 
-def parse_problem(document: Any, status: int | None = None, depth: int = 0) -> Problem | None:
+def parse_problem(document: Any, status: int | None = None, depth: int = 0) -> AcmeProblemDocument | None:
     """Parse a decoded problem document, or return None if the value is none. Never raises, whatever the CA sends."""
     if not isinstance(document, Mapping) or not isinstance(document.get("type") or "", str):
         return None
     if not ({"type", "detail", "title"} & document.keys()):
         return None
     raw_subproblems = document.get("subproblems")
-    limited_subproblems = raw_subproblems[:_MOST] if isinstance(raw_subproblems, list) and depth < _DEEPEST else []
+    limited_subproblems = (
+        raw_subproblems[:_MAX_SUBPROBLEMS]
+        if isinstance(raw_subproblems, list) and depth < _MAX_SUBPROBLEM_DEPTH
+        else []
+    )
     subproblems = [parse_problem(subproblem, depth=depth + 1) for subproblem in limited_subproblems]
     identifier = document.get("identifier")
     document_status = document.get("status")
-    detail_parts = [_worded(document.get("detail")) or _worded(document.get("title"))]
-    if _worded(document.get("type")).endswith(":userActionRequired"):
-        detail_parts.append(_worded(document.get("instance")))  # the page to open (RFC 8555 section 7.3.3)
-    return Problem(
-        type=_worded(document.get("type")) or "about:blank",
+    detail_parts = [_truncate_text_field(document.get("detail")) or _truncate_text_field(document.get("title"))]
+    if _truncate_text_field(document.get("type")).endswith(":userActionRequired"):
+        detail_parts.append(_truncate_text_field(document.get("instance")))  # the page to open (RFC 8555 section 7.3.3)
+    return AcmeProblemDocument(
+        type=_truncate_text_field(document.get("type")) or "about:blank",
         detail=" ".join(filter(None, detail_parts)),
         status=document_status if isinstance(document_status, int) else status,
-        identifier=_worded(identifier.get("value")) if isinstance(identifier, Mapping) else "",
+        identifier=_truncate_text_field(identifier.get("value")) if isinstance(identifier, Mapping) else "",
         subproblems=tuple(subproblem for subproblem in subproblems if subproblem is not None),
     )
 
 
-def _worded(value: Any) -> str:
-    return shortened_but_links(value, _LONGEST_TEXT) if isinstance(value, str) else ""
+def _truncate_text_field(value: Any) -> str:
+    return truncate_keeping_final_link(value, _MAX_TEXT_LENGTH) if isinstance(value, str) else ""
 
 
-def read_problem(body: bytes, status: int) -> Problem | None:
+def parse_error_body(body: bytes, status: int) -> AcmeProblemDocument | None:
     """Parse the body of an error response, or return None if the body is not a problem document."""
-    return parse_problem(from_json(body), status)
+    return parse_problem(parse_json_or_none(body), status)
 
 
-def in_words(problem: Problem, *, validating: bool = False) -> str:
+def format_problem(problem: AcmeProblemDocument, *, validating: bool = False) -> str:
     """Format a problem for users: an explanation of its code, and the CA's detail for each name.
 
     Set `validating` for challenge validation, where most CAs use `unauthorized` for a missing or wrong response.
     """
     code = "incorrectResponse" if validating and problem.code == "unauthorized" else problem.code
-    explanation = _MEANINGS.get(code, "")
+    explanation = _ERROR_EXPLANATIONS.get(code, "")
     prefix = f"{problem.identifier}: " if problem.identifier else ""
     message = ": ".join(part for part in (explanation, problem.detail) if part) or problem.type
-    subproblem_messages = [in_words(subproblem, validating=validating) for subproblem in problem.subproblems]
+    subproblem_messages = [format_problem(subproblem, validating=validating) for subproblem in problem.subproblems]
     return "; ".join([prefix + message, *subproblem_messages])
 
 
-def blame_lifetime(error: IssuanceFailed | IssuerUnavailable, *, requested: bool) -> None:
+def add_lifetime_advice(error: IssuanceFailed | IssuerUnavailable, *, lifetime_requested: bool) -> None:
     """Append advice to the error of a rejected order if the requested lifetime may be the cause.
 
     Many CAs don't let clients choose the lifetime, and report only `malformed` or an internal error.
     """
     problem = error.problem if isinstance(error, IssuanceFailed) else None
-    is_ambiguous = problem.code in _MAY_BE_THE_LIFETIME if problem else isinstance(error, CaBroken)
-    if requested and is_ambiguous:
-        error.args = (f"{error}; {_ADVICE}", *error.args[1:])
+    is_ambiguous = problem.code in _POSSIBLE_LIFETIME_ERROR_CODES if problem else isinstance(error, CaInternalError)
+    if lifetime_requested and is_ambiguous:
+        error.args = (f"{error}; {_LIFETIME_ADVICE}", *error.args[1:])
 
 
-def refused_lifetime(error: CaBroken) -> IssuanceFailed:
+def build_lifetime_rejected_error(error: CaInternalError) -> IssuanceFailed:
     """Return the error for a CA that answers HTTP 500 whenever it should issue with the requested lifetime.
 
     step-ca and Caddy give no other reason, and fail only after all names are validated.
     """
-    return IssuanceFailed(f"{error}; {_ADVICE}", Problem("about:blank", str(error), 500))
+    return IssuanceFailed(f"{error}; {_LIFETIME_ADVICE}", AcmeProblemDocument("about:blank", str(error), 500))
 
 
-def error_for(
-    issuer: str, doing: str, status: int, problem: Problem | None, retry_after: float | None, page: str = ""
+def build_ca_error(
+    issuer: str,
+    action: str,
+    status: int,
+    problem: AcmeProblemDocument | None,
+    retry_after: float | None,
+    page_description: str = "",
 ) -> AcmeManagerError:
     """Return the error to raise for an unsuccessful response.
 
@@ -143,165 +158,168 @@ def error_for(
     a problem document, usually from a proxy.
     """
     if problem is None:
-        message = f"issuer '{issuer}': {doing}: the CA answered {status}{f' with {page}' if page else ''}"
+        message = (
+            f"issuer '{issuer}': {action}: the CA answered "
+            f"{status}{f' with {page_description}' if page_description else ''}"
+        )
         if status == 429:
             return IssuerRateLimited(message, None, retry_after)
-        return _unavailable(message, status, retry_after) if status >= 500 else IssuanceFailed(message)
-    message = f"issuer '{issuer}': {doing}: {in_words(problem)}"
+        return _build_unavailable_error(message, status, retry_after) if status >= 500 else IssuanceFailed(message)
+    message = f"issuer '{issuer}': {action}: {format_problem(problem)}"
     # Let's Encrypt sends `rateLimited` with 503 when it is overloaded, regardless of the account.
     if status != 503 and (problem.code == "rateLimited" or status == 429):
         return IssuerRateLimited(message, problem, retry_after)
     if status >= 500 and problem.code in {"serverInternal", "about:blank", "rateLimited"}:
-        return _unavailable(message, status, retry_after)
+        return _build_unavailable_error(message, status, retry_after)
     return IssuanceFailed(message, problem)
 
 
-def _unavailable(told: str, status: int, retry_after: float | None) -> IssuerUnavailable:
-    error_class = CaBroken if status == 500 else IssuerUnavailable
-    return error_class(told, retry_after or 5.0)
+def _build_unavailable_error(message: str, status: int, retry_after: float | None) -> IssuerUnavailable:
+    error_class = CaInternalError if status == 500 else IssuerUnavailable
+    return error_class(message, retry_after or 5.0)
 
 
 Document = Mapping[str, Any]
 T = TypeVar("T")
-_LONGEST = 20
-_LONGEST_URL = 2000
-_LINK = re.compile(r'<([^>]*)>\s*;[^,]*?\brel="?(alternate|next)\b"?', re.IGNORECASE)
-SHORTEST_PAUSE = 60.0  # RFC 9773 section 4.3.2 gives both bounds as an example
-LONGEST_PAUSE = 86400.0
-USUAL_PAUSE = 6 * 3600.0  # if the CA sends no Retry-After with renewal information
+_MAX_CHAIN_CERTIFICATES = 20
+_MAX_URL_LENGTH = 2000
+_LINK_HEADER_PATTERN = re.compile(r'<([^>]*)>\s*;[^,]*?\brel="?(alternate|next)\b"?', re.IGNORECASE)
+MIN_ARI_POLL_SECONDS = 60.0  # RFC 9773 section 4.3.2 gives both bounds as an example
+MAX_ARI_POLL_SECONDS = 86400.0
+DEFAULT_ARI_POLL_SECONDS = 6 * 3600.0  # if the CA sends no Retry-After with renewal information
 
 
 class UnreadableResponse(ValueError):
     """A response lacks a field that the RFC requires, or the field has the wrong type."""
 
 
-class Offer(msgspec.Struct, frozen=True, kw_only=True):
+class OfferedChallenge(msgspec.Struct, frozen=True, kw_only=True):
     """A challenge that a CA offers in an authorization."""
 
     type: str
     url: str
     token: str
     status: AcmeStatus
-    problem: Problem | None = None
+    problem: AcmeProblemDocument | None = None
     issuers: tuple[str, ...] = ()  # the CA's issuer domain names (dns-persist-01)
 
 
-class Authorization(msgspec.Struct, frozen=True, kw_only=True):
+class CaAuthorization(msgspec.Struct, frozen=True, kw_only=True):
     """An ACME authorization, as received from a CA. `name` has no `*.` prefix."""
 
     url: str
     status: AcmeStatus
     name: str
     type: str
-    offers: tuple[Offer, ...]
+    offered_challenges: tuple[OfferedChallenge, ...]
 
     @property
-    def problem(self) -> Problem | None:
+    def problem(self) -> AcmeProblemDocument | None:
         """The CA's error for the failed challenge, or None if the authorization has not failed."""
-        fallback = _SILENT if self.status is AcmeStatus.INVALID else None
-        return next((offer.problem for offer in self.offers if offer.problem is not None), fallback)
+        fallback = _UNEXPLAINED_FAILURE if self.status is AcmeStatus.INVALID else None
+        return next((offer.problem for offer in self.offered_challenges if offer.problem is not None), fallback)
 
 
-def read_order(document: Document, url: str, retry_at: float = 0.0) -> CaOrder:
+def parse_order(document: Document, url: str, retry_at: float = 0.0) -> CaOrder:
     """Parse an ACME order object. Raises UnreadableResponse."""
     return CaOrder(
         url=url,
-        status=AcmeStatus(_text(document, "status")),
-        authorizations=tuple(_list(document, "authorizations", str)),
-        finalize=_text(document, "finalize", default=""),
-        certificate=_text(document, "certificate", default=""),
+        status=AcmeStatus(_get_string_field(document, "status")),
+        authorizations=tuple(_get_list_field(document, "authorizations", str)),
+        finalize=_get_string_field(document, "finalize", default=""),
+        certificate=_get_string_field(document, "certificate", default=""),
         problem=parse_problem(document.get("error")),
         retry_at=retry_at,
     )
 
 
-def read_orders_url(document: Document) -> str:
+def parse_orders_url(document: Document) -> str:
     """Return the URL of an account's order list. Raises UnreadableResponse if the account object has none."""
-    return _text(document, "orders")
+    return _get_string_field(document, "orders")
 
 
-def read_orders(body: bytes) -> Sequence[str]:
+def parse_order_urls(body: bytes) -> Sequence[str]:
     """Return the order URLs on one page of an account's order list. Raises UnreadableResponse."""
-    document = from_json(body)
+    document = parse_json_or_none(body)
     if isinstance(document, list):  # step-ca and Caddy
         document = {"orders": document}
     if not isinstance(document, dict):
         raise UnreadableResponse("the response is not a list of orders")
-    return _list(document, "orders", str)
+    return _get_list_field(document, "orders", str)
 
 
-def read_names(document: Document) -> frozenset[tuple[str, str]]:
+def parse_order_identifiers(document: Document) -> frozenset[tuple[str, str]]:
     """Return the types and values of an order's identifiers. Raises UnreadableResponse."""
     return frozenset(
-        (_text(identifier, "type"), _text(identifier, "value").lower())
-        for identifier in _list(document, "identifiers", dict)
+        (_get_string_field(identifier, "type"), _get_string_field(identifier, "value").lower())
+        for identifier in _get_list_field(document, "identifiers", dict)
     )
 
 
-def read_authorization(document: Document, url: str) -> Authorization:
+def parse_authorization(document: Document, url: str) -> CaAuthorization:
     """Parse an ACME authorization object. Raises UnreadableResponse."""
     identifier = document.get("identifier")
     if not isinstance(identifier, Mapping):
         raise UnreadableResponse("'identifier' is missing")
-    return Authorization(
+    return CaAuthorization(
         url=url,
-        status=AcmeStatus(_text(document, "status")),
-        name=_text(identifier, "value").removeprefix("*."),
-        type=_text(identifier, "type"),
-        offers=tuple(map(read_offer, _list(document, "challenges", dict))),
+        status=AcmeStatus(_get_string_field(document, "status")),
+        name=_get_string_field(identifier, "value").removeprefix("*."),
+        type=_get_string_field(identifier, "type"),
+        offered_challenges=tuple(map(parse_offered_challenge, _get_list_field(document, "challenges", dict))),
     )
 
 
-def read_identities(found: Any) -> tuple[str, ...]:
+def parse_caa_identities(value: Any) -> tuple[str, ...]:
     """Parse a directory's `caaIdentities`, ignoring invalid values."""
-    if not isinstance(found, list | tuple):
+    if not isinstance(value, list | tuple):
         return ()
-    return tuple(identity for identity in found if isinstance(identity, str))
+    return tuple(identity for identity in value if isinstance(identity, str))
 
 
-def read_profiles(found: Any) -> dict[str, str]:
+def parse_directory_profiles(value: Any) -> dict[str, str]:
     """Return the descriptions of a directory's `profiles` by name, ignoring invalid values."""
-    items = found.items() if isinstance(found, Mapping) else ()
+    items = value.items() if isinstance(value, Mapping) else ()
     return {name: text if isinstance(text, str) else "" for name, text in items}
 
 
-def read_offer(document: Document) -> Offer:
+def parse_offered_challenge(document: Document) -> OfferedChallenge:
     """Parse an ACME challenge object. Raises UnreadableResponse."""
-    return Offer(
-        type=_text(document, "type"),
-        url=_text(document, "url", default=""),
-        token=_text(document, "token", default=""),
-        status=AcmeStatus(_text(document, "status", default="pending")),
+    return OfferedChallenge(
+        type=_get_string_field(document, "type"),
+        url=_get_string_field(document, "url", default=""),
+        token=_get_string_field(document, "token", default=""),
+        status=AcmeStatus(_get_string_field(document, "status", default="pending")),
         problem=parse_problem(document.get("error")),
         # Later revisions of draft-ietf-acme-dns-persist renamed the member.
-        issuers=read_identities(document.get("issuer-domain-names") or document.get("issuerDomainNames")),
+        issuers=parse_caa_identities(document.get("issuer-domain-names") or document.get("issuerDomainNames")),
     )
 
 
-def _text(document: Document, name: str, default: str | None = None) -> str:
+def _get_string_field(document: Document, name: str, default: str | None = None) -> str:
     value = default if document.get(name) is None else document[name]  # CAs written in Java send missing fields as null
     if not isinstance(value, str):
         raise UnreadableResponse(f"'{name}' is not a string")
     return value
 
 
-def _list(document: Document, name: str, kind: type[T]) -> Sequence[T]:
+def _get_list_field(document: Document, name: str, item_type: type[T]) -> Sequence[T]:
     value = document.get(name) or []  # CAs written in Go send an empty list as null
-    if not isinstance(value, list) or not all(isinstance(item, kind) for item in value):
-        raise UnreadableResponse(f"'{name}' is not a list of {'strings' if kind is str else 'objects'}")
+    if not isinstance(value, list) or not all(isinstance(item, item_type) for item in value):
+        raise UnreadableResponse(f"'{name}' is not a list of {'strings' if item_type is str else 'objects'}")
     return value
 
 
-def read_chain(pem: bytes, csr: bytes) -> str:
+def normalize_chain(pem: bytes, csr: bytes) -> str:
     """Return the chain as sorted PEM, without any text between the blocks. Raises ValueError.
 
     The leaf, which has the key of the CSR, comes first, and each certificate is followed by its issuer, in whatever
     order the CA sent them. Unrelated certificates are kept at the end.
     """
     remaining = x509.load_pem_x509_certificates(pem)
-    if len(remaining) > _LONGEST:
+    if len(remaining) > _MAX_CHAIN_CERTIFICATES:
         raise ValueError(f"a chain of {len(remaining)} certificates is too long")
-    key = read_csr(csr).public_key()
+    key = load_der_csr(csr).public_key()
     current: x509.Certificate | None = next(
         (candidate for candidate in remaining if candidate.public_key() == key), remaining[0]
     )
@@ -314,24 +332,29 @@ def read_chain(pem: bytes, csr: bytes) -> str:
     return "".join(certificate.public_bytes(Encoding.PEM).decode() for certificate in (*ordered, *remaining))
 
 
-def missing_issuer(chain: str) -> x509.Name | None:
+def find_missing_issuer(chain: str) -> x509.Name | None:
     """Return the issuer name of a chain's leaf if the chain lacks the issuer's certificate, otherwise None."""
     leaf, *others = x509.load_pem_x509_certificates(chain.encode())
     return None if leaf.issuer in {certificate.subject for certificate in (leaf, *others)} else leaf.issuer
 
 
-def root_name(chain: str) -> str:
+def get_root_common_name(chain: str) -> str:
     """Return the common name of the issuer of a chain's topmost certificate."""
     top = x509.load_pem_x509_certificates(chain.encode())[-1]
     return "".join(str(part.value) for part in top.issuer.get_attributes_for_oid(NameOID.COMMON_NAME)[:1])
 
 
-def linked(relation: str, links: Iterable[str]) -> Sequence[str]:
+def extract_link_urls(relation: str, link_headers: Iterable[str]) -> Sequence[str]:
     """Return the URLs in Link headers with that relation: `alternate` for other chains, `next` for more orders."""
-    return [url for link in links for url, link_relation in _LINK.findall(link) if link_relation.lower() == relation]
+    return [
+        url
+        for link in link_headers
+        for url, link_relation in _LINK_HEADER_PATTERN.findall(link)
+        if link_relation.lower() == relation
+    ]
 
 
-def read_renewal_info(document: Document, retry_after: float | None) -> RenewalInfo:
+def parse_renewal_info(document: Document, retry_after: float | None) -> RenewalInfo:
     """Parse renewal information (RFC 9773 section 4.2).
 
     `retry_after` is the Retry-After header in seconds, or None if it is missing. Raises UnreadableResponse, also for a
@@ -340,22 +363,22 @@ def read_renewal_info(document: Document, retry_after: float | None) -> RenewalI
     window = document.get("suggestedWindow")
     if not isinstance(window, Mapping):
         raise UnreadableResponse("'suggestedWindow' is not an object")
-    start = _instant(window, "start")
-    end = _instant(window, "end")
+    start = _parse_window_time(window, "start")
+    end = _parse_window_time(window, "end")
     if end <= start:
         raise UnreadableResponse(
             f"'suggestedWindow' ends at {end.isoformat()}, not after its start at {start.isoformat()}"
         )
-    poll_seconds = USUAL_PAUSE if retry_after is None else retry_after
+    poll_seconds = DEFAULT_ARI_POLL_SECONDS if retry_after is None else retry_after
     return RenewalInfo(
         start=start,
         end=end,
-        explanation=_explanation(document.get("explanationURL")),
-        ask_again=min(max(poll_seconds, SHORTEST_PAUSE), LONGEST_PAUSE),
+        explanation=_sanitize_explanation_url(document.get("explanationURL")),
+        ask_again=min(max(poll_seconds, MIN_ARI_POLL_SECONDS), MAX_ARI_POLL_SECONDS),
     )
 
 
-def _instant(window: Document, name: str) -> datetime:
+def _parse_window_time(window: Document, name: str) -> datetime:
     text = window.get(name)
     field_name = f"'suggestedWindow.{name}'"
     if not isinstance(text, str):
@@ -369,6 +392,8 @@ def _instant(window: Document, name: str) -> datetime:
     raise UnreadableResponse(f"{field_name} is '{text[:50]}', without an offset from UTC")
 
 
-def _explanation(url: object) -> str:
+def _sanitize_explanation_url(url: object) -> str:
     """Return the CA's explanation URL, or "". The UI shows it as a link, so only http and https are accepted."""
-    return url if isinstance(url, str) and url.startswith(("https://", "http://")) and len(url) <= _LONGEST_URL else ""
+    return (
+        url if isinstance(url, str) and url.startswith(("https://", "http://")) and len(url) <= _MAX_URL_LENGTH else ""
+    )

@@ -17,26 +17,32 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 from typing_extensions import override
 
-from acme_manager.config.model import Common, Config, IssuerConfig
+from acme_manager.config.model import CommonConfig, Config, IssuerConfig
 from acme_manager.domain.chain import describe_chain
-from acme_manager.domain.encoding import b64
+from acme_manager.domain.encoding import encode_base64url
 from acme_manager.domain.keys import read_private_key, split_chain
 from acme_manager.domain.order import CaOrder
-from acme_manager.domain.runbook import runbook
-from acme_manager.errors import AcmeManagerError, DirectoryUnavailable, IssuanceFailed, OrderLost
-from acme_manager.issuance.account_store import AccountFiles, AccountOrigin, AccountPlace, AccountStore
-from acme_manager.issuance.accounts import Accounts
-from acme_manager.issuance.base import PacedIssuer
-from acme_manager.issuance.client import AcmeClient, RetryRules
-from acme_manager.issuance.documents import CaBroken, missing_issuer, read_identities, read_profiles, read_renewal_info
-from acme_manager.issuance.jws import Account, AccountKey
+from acme_manager.domain.runbook import load_runbook_entries
+from acme_manager.errors import AcmeDirectoryUnavailable, AcmeManagerError, IssuanceFailed, OrderLost
+from acme_manager.issuance.account_store import AccountOrigin, AccountStorageLocation, CaAccountStore, LocalAccountFiles
+from acme_manager.issuance.accounts import CaAccountManager
+from acme_manager.issuance.base import ConcurrencyLimitedIssuer
+from acme_manager.issuance.client import AcmeClient, CaRetryPolicy
+from acme_manager.issuance.documents import (
+    CaInternalError,
+    find_missing_issuer,
+    parse_caa_identities,
+    parse_directory_profiles,
+    parse_renewal_info,
+)
+from acme_manager.issuance.jws import AccountKey, CaAccount
 from acme_manager.issuance.metrics import IssuanceMetrics
-from acme_manager.issuance.steps import OrderSteps
-from acme_manager.issuance.transport import VARIABLES, is_root, open_transport
+from acme_manager.issuance.steps import AcmeOrderSteps
+from acme_manager.issuance.transport import CA_CONNECTION_ENV_VARS, is_trusted_root_name, open_ca_transport
 from acme_manager.ports.challenges import Challenge
 from acme_manager.ports.clock import Clock
-from acme_manager.ports.issuance import IssuedChain, IssuerFacts, OrderRequest, RenewalInfo
-from acme_manager.util.concurrency import together
+from acme_manager.ports.issuance import IssuedChain, IssuerMetadata, OrderRequest, RenewalInfo
+from acme_manager.util.concurrency import map_concurrently
 
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)
@@ -47,70 +53,80 @@ _REVOCATION_HINTS = {
     ),
     "badPublicKey": "a CA that has blocked a compromised key revokes all certificates with that key itself",
 }
-_BAD_REASON = "badRevocationReason"
+_BAD_REVOCATION_REASON = "badRevocationReason"
 
 
-class AcmeIssuer(PacedIssuer):
+class AcmeIssuer(ConcurrencyLimitedIssuer):
     """Issues and revokes certificates at an ACME CA; see `ports.Issuer`. Sends no request before its first use."""
 
     def __init__(
         self,
         config: IssuerConfig,
         client: AcmeClient,
-        accounts: Accounts,
+        accounts: CaAccountManager,
         metrics: IssuanceMetrics,
         clock: Clock,
-        knows: Callable[[x509.Name], bool],
+        is_trusted_root: Callable[[x509.Name], bool],
     ) -> None:
-        super().__init__(config, metrics, lambda: client.transport.waiting)
+        super().__init__(config, metrics, lambda: client.transport.queued_requests)
         self._client = client
         self.accounts = accounts
         self._clock = clock
-        self._is_root = lru_cache(knows)
+        self._is_trusted_root = lru_cache(is_trusted_root)
 
     @override
-    async def place(self, request: OrderRequest, until: float) -> CaOrder:
-        return await self._with_account(lambda steps: steps.place(request), until)
+    async def place_order(self, request: OrderRequest, deadline: float) -> CaOrder:
+        return await self._run_step_with_account(lambda steps: steps.place_order(request), deadline)
 
     @override
-    async def find(self, url: str, request: OrderRequest, until: float) -> CaOrder | None:
-        return await self._with_account(lambda steps: steps.find(url, request), until)
+    async def find_order(self, url: str, request: OrderRequest, deadline: float) -> CaOrder | None:
+        return await self._run_step_with_account(lambda steps: steps.find_resumable_order(url, request), deadline)
 
     @override
-    async def challenges(self, order: CaOrder, request: OrderRequest, type: str, until: float) -> Sequence[Challenge]:
-        return await self._with_account(lambda steps: steps.challenges(order, request, type), until, placed=True)
+    async def get_pending_challenges(
+        self, order: CaOrder, request: OrderRequest, challenge_type: str, deadline: float
+    ) -> Sequence[Challenge]:
+        return await self._run_step_with_account(
+            lambda steps: steps.fetch_pending_challenges(order, request, challenge_type), deadline, order_exists=True
+        )
 
     @override
-    async def answer(self, order: CaOrder, challenges: Sequence[Challenge], until: float) -> CaOrder:
-        await self._with_account(lambda steps: together(steps.answer, challenges), until, placed=True)
-        return order if order.answered else replace(order, answered=True, looks=0)
+    async def answer_challenges(self, order: CaOrder, challenges: Sequence[Challenge], deadline: float) -> CaOrder:
+        await self._run_step_with_account(
+            lambda steps: map_concurrently(steps.answer_challenge, challenges), deadline, order_exists=True
+        )
+        return order if order.answered else replace(order, answered=True, poll_count=0)
 
     @override
-    async def look(self, order: CaOrder, until: float) -> CaOrder:
-        return await self._with_account(lambda steps: steps.look(order), until, placed=True)
+    async def poll_order(self, order: CaOrder, deadline: float) -> CaOrder:
+        return await self._run_step_with_account(lambda steps: steps.poll_order(order), deadline, order_exists=True)
 
     @override
-    async def finalize(self, order: CaOrder, request: OrderRequest, until: float) -> CaOrder:
-        return await self._with_account(lambda steps: steps.finalize(order, request), until, placed=True)
+    async def finalize_order(self, order: CaOrder, request: OrderRequest, deadline: float) -> CaOrder:
+        return await self._run_step_with_account(
+            lambda steps: steps.finalize_order(order, request), deadline, order_exists=True
+        )
 
     @override
-    async def download(self, order: CaOrder, request: OrderRequest, until: float) -> IssuedChain:
-        issued = await self._with_account(lambda steps: steps.download(order, request), until, placed=True)
-        missing = self._missing(issued.chain)
+    async def download_certificate(self, order: CaOrder, request: OrderRequest, deadline: float) -> IssuedChain:
+        issued = await self._run_step_with_account(
+            lambda steps: steps.download_certificate(order, request), deadline, order_exists=True
+        )
+        missing = self._describe_missing_chain_part(issued.chain)
         if missing:
             self._metrics.incomplete.labels(self.config.name).inc()
             _log.error(
                 "the CA sent an incomplete certificate or chain, which most clients will reject",
                 issuer=self.config.name,
                 missing=missing,
-                remedy=runbook()["chain"].advice,
+                remedy=load_runbook_entries()["chain"].advice,
             )
         return issued
 
-    def _missing(self, chain: str) -> str:
+    def _describe_missing_chain_part(self, chain: str) -> str:
         """Name what a chain lacks (the issuer certificate, or the SCTs that browsers require); empty if complete."""
-        issuer_name = missing_issuer(chain)
-        if issuer_name is not None and not self._is_root(issuer_name):
+        issuer_name = find_missing_issuer(chain)
+        if issuer_name is not None and not self._is_trusted_root(issuer_name):
             return issuer_name.rfc4514_string()
         with suppress(ValueError):  # a certificate that can't be parsed here may still be valid
             leaf = describe_chain(split_chain(chain)[0])[0]
@@ -119,44 +135,50 @@ class AcmeIssuer(PacedIssuer):
         return ""
 
     @override
-    async def give_up(self, challenges: Sequence[Challenge]) -> None:
+    async def abandon_challenges(self, challenges: Sequence[Challenge]) -> None:
         urls = [challenge.authorization for challenge in challenges]
-        await self._with_account(lambda steps: together(steps.give_up, urls), placed=True)
+        await self._run_step_with_account(
+            lambda steps: map_concurrently(steps.deactivate_authorization, urls), order_exists=True
+        )
 
-    async def revoke(
-        self, certificate: str, reason: int | None = None, *, private_key: str = "", until: float = math.inf
+    async def revoke_certificate(
+        self, certificate: str, reason: int | None = None, *, private_key: str = "", deadline: float = math.inf
     ) -> bool:
         """Revoke a leaf certificate (PEM), unless it has expired.
 
         If only the local clock says that the certificate has expired, the CA may disagree, so revocation is tried.
         """
-        leaf = self._leaf(certificate)
-        client = self._client.within(until)
-        if leaf.not_valid_after_utc <= self._clock.passed():
+        leaf = self._parse_leaf_certificate(certificate)
+        client = self._client.with_deadline(deadline)
+        if leaf.not_valid_after_utc <= self._clock.certainly_passed_time():
             return False
         try:
             if private_key:
-                return await revoke(client, leaf, reason, self._itself(leaf, private_key))
-            return await self._revoke(client, leaf, reason)
+                return await revoke_certificate(
+                    client, leaf, reason, self._signer_from_certificate_key(leaf, private_key)
+                )
+            return await self._revoke_with_any_account(client, leaf, reason)
         except IssuanceFailed:
             if leaf.not_valid_after_utc > self._clock.now():
                 raise
             return False
 
-    async def _revoke(self, client: AcmeClient, leaf: x509.Certificate, reason: int | None) -> bool:
+    async def _revoke_with_any_account(self, client: AcmeClient, leaf: x509.Certificate, reason: int | None) -> bool:
         """Revoke with the current account, or else with each previous account at its own CA.
 
         CAs let only the account that ordered a certificate revoke it.
         """
         try:
-            return await self._with_account(lambda steps: revoke(client, leaf, reason, steps.account))
+            return await self._run_step_with_account(
+                lambda steps: revoke_certificate(client, leaf, reason, steps.account)
+            )
         except IssuanceFailed as error:
             first_error = error
-        for directory, previous_account in await self.accounts.earlier():
-            previous_client = AcmeClient(copy(client.transport), client.rules)
+        for directory, previous_account in await self.accounts.list_previous_accounts():
+            previous_client = AcmeClient(copy(client.transport), client.retry_policy)
             previous_client.transport.directory_url = httpx.URL(directory)
             try:
-                return await revoke(previous_client, leaf, reason, previous_account)
+                return await revoke_certificate(previous_client, leaf, reason, previous_account)
             except AcmeManagerError as error:  # the previous CA may have shut down
                 _log.info(
                     "can't revoke the certificate with one of this issuer's earlier ACME accounts; any remaining "
@@ -166,58 +188,58 @@ class AcmeIssuer(PacedIssuer):
                 )
         raise first_error
 
-    def _itself(self, leaf: x509.Certificate, private_key: str) -> Account:
+    def _signer_from_certificate_key(self, leaf: x509.Certificate, private_key: str) -> CaAccount:
         """Return a signer that uses the certificate's own key (PEM), for which the CA requires no account."""
         try:
             key = read_private_key(private_key)
             if key.public_key() != leaf.public_key():
                 raise ValueError("the private key does not belong to the certificate")
-            return Account(AccountKey.of(key))
+            return CaAccount(AccountKey.from_private_key(key))
         except ValueError as error:
             raise IssuanceFailed(f"issuer '{self.config.name}': the certificate was not revoked: {error}") from error
 
-    async def renewal_info(self, certificate_id: str, until: float = math.inf) -> RenewalInfo | None:
+    async def fetch_renewal_info(self, certificate_id: str, deadline: float = math.inf) -> RenewalInfo | None:
         """Fetch the CA's suggested renewal window (ARI) for a certificate. No account is required."""
-        client = self._client.within(until)
-        base_url = await client.find_url("renewalInfo")
+        client = self._client.with_deadline(deadline)
+        base_url = await client.find_resource_url("renewalInfo")
         if not base_url:
             return None
-        response = await client.get("renewal info", f"{base_url.rstrip('/')}/{certificate_id}")
+        response = await client.get_unsigned("renewal info", f"{base_url.rstrip('/')}/{certificate_id}")
         return (
             None
             if response is None
-            else self._client.read("renewal info", response, read_renewal_info, response.retry_after)
+            else self._client.parse_json_response("renewal info", response, parse_renewal_info, response.retry_after)
         )
 
-    async def facts(self, until: float = math.inf) -> IssuerFacts:
+    async def fetch_metadata(self, deadline: float = math.inf) -> IssuerMetadata:
         """Return the directory's metadata and the account URL, which is empty with `unregister: true`."""
-        meta = (await self._client.within(until).directory())["meta"]
-        return IssuerFacts(
-            caa_identities=read_identities(meta.caa_identities),
-            profiles=read_profiles(meta.profiles),
-            renewal_info=bool(await self._client.find_url("renewalInfo")),
-            account="" if self.config.unregister else (await self.accounts.get()).url,
+        meta = (await self._client.with_deadline(deadline).get_directory())["meta"]
+        return IssuerMetadata(
+            caa_identities=parse_caa_identities(meta.caa_identities),
+            profiles=parse_directory_profiles(meta.profiles),
+            renewal_info=bool(await self._client.find_resource_url("renewalInfo")),
+            account="" if self.config.unregister else (await self.accounts.get_account()).url,
             new_ca_since=self.accounts.store.new_ca_since,
         )
 
     @override
-    async def check(self, until: float = math.inf) -> None:
+    async def check_account(self, deadline: float = math.inf) -> None:
         """Check the CA's directory and the account. With `unregister: true`, deactivate the account."""
         try:
-            await self._client.within(until).directory(fresh=True)
+            await self._client.with_deadline(deadline).get_directory(refresh=True)
         except AcmeManagerError as error:
-            raise DirectoryUnavailable(str(error), error.retry_after or 5.0) from error
+            raise AcmeDirectoryUnavailable(str(error), error.retry_after or 5.0) from error
         if self.config.unregister:
-            await self.accounts.unregister()
+            await self.accounts.deactivate_account()
         else:
-            await self._with_account(lambda steps: self.accounts.verify(steps.account))
+            await self._run_step_with_account(lambda steps: self.accounts.verify_account_status(steps.account))
 
     @override
-    async def read_account(self) -> None:
-        await self.accounts.read()
+    async def check_stored_account(self) -> None:
+        await self.accounts.check_stored_account()
 
-    async def _with_account(
-        self, take: Callable[[OrderSteps], Awaitable[T]], until: float = math.inf, *, placed: bool = False
+    async def _run_step_with_account(
+        self, step: Callable[[AcmeOrderSteps], Awaitable[T]], deadline: float = math.inf, *, order_exists: bool = False
     ) -> T:
         """Run an order step, and retry once if the CA has lost the account or another process has rotated its key.
 
@@ -228,79 +250,83 @@ class AcmeIssuer(PacedIssuer):
                 f"issuer '{self.config.name}' is disabled: its account is deactivated; use another issuer, or remove "
                 "'unregister: true' from this issuer in config.yml"
             )
-        account = await self.accounts.get()
-        client = self._client.within(until)
-        steps = OrderSteps(config=self.config, client=client, account=account, in_use=self._in_use, clock=self._clock)
+        account = await self.accounts.get_account()
+        client = self._client.with_deadline(deadline)
+        steps = AcmeOrderSteps(
+            config=self.config, client=client, account=account, reserved_orders=self._reserved_orders, clock=self._clock
+        )
         try:
-            return await take(steps)
-        except (IssuanceFailed, CaBroken) as error:
+            return await step(steps)
+        except (IssuanceFailed, CaInternalError) as error:
             step_error = error
-        new_account = await self.accounts.recover(account, step_error)
+        new_account = await self.accounts.recover_account(account, step_error)
         if new_account is None:
             raise step_error
-        if placed and (new_account.url != account.url or new_account.key == account.key):
+        if order_exists and (new_account.url != account.url or new_account.key == account.key):
             raise OrderLost(str(step_error), getattr(step_error, "problem", None))
-        return await take(replace(steps, account=new_account))
+        return await step(replace(steps, account=new_account))
 
 
 @asynccontextmanager
-async def open_issuer(
+async def open_acme_issuer(
     config: IssuerConfig,
-    common: Common,
+    common: CommonConfig,
     environ: Mapping[str, str],
     registry: CollectorRegistry,
     clock: Clock,
-    accounts: AccountPlace,
+    account_location: AccountStorageLocation,
     *,
-    wire: httpx.AsyncBaseTransport | None = None,
+    http_transport: httpx.AsyncBaseTransport | None = None,
 ) -> AsyncIterator[AcmeIssuer]:
     """Open an ACME issuer for the duration of the block. Neither the CA nor storage has to be available.
 
     `http_transport` replaces the network in tests. Raises ConfigInvalid for a URL that is not allowed, and for
     unreadable CA certificates.
     """
-    metrics = IssuanceMetrics.on(registry)
-    async with open_transport(config, common, environ, metrics, clock, wire=wire) as transport:
-        client = AcmeClient(transport, RetryRules.of(common))
-        files = AccountFiles(common.rootpath_account / config.name) if common.rootpath_account else None
+    metrics = IssuanceMetrics.for_registry(registry)
+    async with open_ca_transport(config, common, environ, metrics, clock, http_transport=http_transport) as transport:
+        client = AcmeClient(transport, CaRetryPolicy.from_config(common))
+        files = LocalAccountFiles(common.rootpath_account / config.name) if common.rootpath_account else None
         origin = AccountOrigin(config.ca_dir_url, config.kid if config.eab else "")
-        account_manager = Accounts(client, config, AccountStore(accounts, files, origin))
-        is_trusted = partial(is_root, config=config, environ=environ)
+        account_manager = CaAccountManager(client, config, CaAccountStore(account_location, files, origin))
+        is_trusted = partial(is_trusted_root_name, config=config, environ=environ)
         yield AcmeIssuer(config, client, account_manager, metrics, clock, is_trusted)
 
 
-def ingredients(name: str, whole: Config) -> object:
+def collect_issuer_settings(issuer_name: str, config: Config) -> object:
     """Return all settings that an open issuer depends on. If the result changes, the issuer must be reopened."""
-    common = whole.common
-    environ = whole.environ
+    common = config.common
+    environ = config.environ
     return (
-        whole.issuers.get(name),
+        config.issuers.get(issuer_name),
         common.rootpath_account,
-        RetryRules.of(common),
+        CaRetryPolicy.from_config(common),
         common.http_client_debug,
-        [environ.get(variable) for variable in VARIABLES],
+        [environ.get(variable) for variable in CA_CONNECTION_ENV_VARS],
     )
 
 
-async def revoke(client: AcmeClient, leaf: x509.Certificate, reason: int | None, account: Account) -> bool:
+async def revoke_certificate(
+    client: AcmeClient, leaf: x509.Certificate, reason: int | None, account: CaAccount
+) -> bool:
     """Revoke a certificate, and return False if it was already revoked. Raises the errors of AcmeClient.
 
     If `account` has no URL, its key is the certificate's own key, which requires no account.
     """
-    payload: dict[str, Any] = {"certificate": b64(leaf.public_bytes(Encoding.DER))}
+    payload: dict[str, Any] = {"certificate": encode_base64url(leaf.public_bytes(Encoding.DER))}
     if reason is not None:
         payload["reason"] = reason
     error_code = ""
     try:
-        await client.post("revoke", await client.url_of("revokeCert"), payload, account)
+        await client.post_signed("revoke", await client.require_resource_url("revokeCert"), payload, account)
     except IssuanceFailed as error:
         error_code = error.problem.code if error.problem else ""
         hint = _REVOCATION_HINTS.get(error_code, "")
         if hint and (error_code == "malformed" or not account.url):
             raise IssuanceFailed(f"{error}; {hint}", error.problem) from error
-        if error_code != "alreadyRevoked" and not (error_code == _BAD_REASON and reason is not None):
+        if error_code != "alreadyRevoked" and not (error_code == _BAD_REVOCATION_REASON and reason is not None):
             raise
-    if error_code == _BAD_REASON:
+    if error_code == _BAD_REVOCATION_REASON:
         # Some CAs accept no reason codes at all; revoking without a reason is better than not revoking.
-        return await revoke(client, leaf, None, account)
+        return await revoke_certificate(client, leaf, None, account)
     return not error_code

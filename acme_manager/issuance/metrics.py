@@ -7,7 +7,7 @@ from weakref import WeakKeyDictionary
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-from acme_manager.observability.metrics import from_zero
+from acme_manager.observability.metrics import initialize_counter_labels
 
 _OUTCOMES = ("issued", "failed", "rate_limited", "unavailable", "cancelled")
 
@@ -47,23 +47,23 @@ class IssuanceMetrics:
         self.incomplete = counter("acme_manager_issuer_incomplete_chains", help_text, labels)
 
     @classmethod
-    def on(cls, registry: CollectorRegistry) -> IssuanceMetrics:
+    def for_registry(cls, registry: CollectorRegistry) -> IssuanceMetrics:
         """Return the metrics of a registry, creating them at the first call."""
-        if registry not in _made:
-            _made[registry] = cls(registry)
-        return _made[registry]
+        if registry not in _metrics_by_registry:
+            _metrics_by_registry[registry] = cls(registry)
+        return _metrics_by_registry[registry]
 
-    def begin(self, issuer: str) -> None:
+    def initialize_counters(self, issuer: str) -> None:
         """Export an issuer's counters with the value 0."""
-        from_zero(self.incomplete, [issuer])
-        from_zero(self.orders, [issuer], _OUTCOMES)
+        initialize_counter_labels(self.incomplete, [issuer])
+        initialize_counter_labels(self.orders, [issuer], _OUTCOMES)
 
-    def forget(self, issuer: str) -> None:
+    def remove_issuer_metrics(self, issuer: str) -> None:
         """Remove the metrics of an issuer that is no longer configured."""
         for metric in (self.requests, self.orders, self.in_flight, self.duration, self.incomplete):
             metric.remove_by_labels({"issuer": issuer})
 
-    def seconds_per_order(self, issuer: str) -> float | None:
+    def get_mean_order_seconds(self, issuer: str) -> float | None:
         """Return the mean duration of successful orders, or None before the first."""
         samples = (sample for metric in self.duration.collect() for sample in metric.samples)
         sums = {
@@ -72,4 +72,4 @@ class IssuanceMetrics:
         return sums["sum"] / sums["count"] if sums.get("count") else None
 
 
-_made: WeakKeyDictionary[CollectorRegistry, IssuanceMetrics] = WeakKeyDictionary()
+_metrics_by_registry: WeakKeyDictionary[CollectorRegistry, IssuanceMetrics] = WeakKeyDictionary()

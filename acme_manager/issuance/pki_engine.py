@@ -7,13 +7,13 @@ from typing import Any, Protocol
 
 from cryptography import x509
 
-from acme_manager.ports.issuance import Trust
+from acme_manager.ports.issuance import TrustBundle
 
 
-class Engine(Protocol):
+class PkiEngineApi(Protocol):
     """A mounted PKI engine. storage/pki.py implements it."""
 
-    async def ask(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
+    async def send_request(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
         """Send a request to the engine, and return the response's data, with its `lease_id` if there is one.
 
         Raises StorageUnavailable, and IssuanceFailed with the engine's reason: AccountRefused for a missing permission,
@@ -24,16 +24,16 @@ class Engine(Protocol):
         """Return the data at a path, or an empty mapping if the policy denies access. Raises like `send_request`."""
 
 
-class PrivateCa(Protocol):
+class PrivateCaApi(Protocol):
     """Revokes an engine's certificates and provides its trust bundle. See services/private_ca/engine_ca.py."""
 
-    async def revoke(self, certificate: x509.Certificate) -> bool:
+    async def revoke_certificate(self, certificate: x509.Certificate) -> bool:
         """Revoke a certificate, and wait until the published CRL lists it. Return False if it was no longer valid."""
 
-    async def trust(self) -> Trust:
+    async def fetch_trust_bundle(self) -> TrustBundle:
         """Return the roots and CRLs."""
 
 
-def format_serial(number: int) -> str:
+def format_serial_number(number: int) -> str:
     """Return a serial number as the engine writes it, such as `1f:a0:03`."""
     return number.to_bytes((number.bit_length() + 7) // 8).hex(":")

@@ -15,12 +15,12 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.chain import describe_chain
-from acme_manager.domain.keys import asks_for_client_auth, read_csr
-from acme_manager.domain.private_ca import is_root
+from acme_manager.domain.keys import load_der_csr, requests_client_auth
+from acme_manager.domain.private_ca import is_root_ca
 from acme_manager.domain.renewal_plan import MAX_LIFETIME_DAYS
-from acme_manager.domain.validation import check_csr_for_private_ca, validate_certificate
+from acme_manager.domain.validation import check_csr_for_private_ca, validate_issued_certificate
 from acme_manager.errors import AccountRefused, CertificateRejected, IssuanceFailed, PrivateCaFault, PrivateCaRefused
-from acme_manager.issuance.pki_engine import Engine
+from acme_manager.issuance.pki_engine import PkiEngineApi
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.issuance import OrderRequest
 
@@ -32,9 +32,9 @@ SET_UP_POLL_SECONDS = 0.25
 MIN_LIFETIME_SECONDS = 60
 
 # The engine reports its errors only as text.
-_CA_EXPIRES = re.compile(r"beyond the expiration of the CA certificate at ([\dT:-]+Z)")
-_NOT_SET_UP = re.compile(r"no handler for route|unsupported path|unknown role|no default issuer")
-_CSR_MISSING = '"csr"'
+_CA_EXPIRY_ERROR = re.compile(r"beyond the expiration of the CA certificate at ([\dT:-]+Z)")
+_NOT_SET_UP_ERROR = re.compile(r"no handler for route|unsupported path|unknown role|no default issuer")
+_CSR_MISSING_ERROR = '"csr"'
 
 
 class PkiSigner:
@@ -43,70 +43,72 @@ class PkiSigner:
     `built_in` is true if this server sets up the engine itself, which may still be in progress at its first start.
     """
 
-    def __init__(self, config: IssuerConfig, engine: Engine, clock: Clock, *, built_in: bool) -> None:
+    def __init__(self, config: IssuerConfig, engine: PkiEngineApi, clock: Clock, *, built_in: bool) -> None:
         self._config = config
         self._engine = engine
         self._clock = clock
         self._set_up_deadline = math.inf if built_in else -math.inf
 
-    async def sign(self, request: OrderRequest, until: float) -> str:
+    async def sign_csr(self, request: OrderRequest, deadline: float) -> str:
         """Return the validated chain in PEM, without the root if there is an intermediate.
 
         Raises InvalidRequest for a CSR with other identities, PrivateCaFault, CertificateRejected, IssuanceFailed if
         the role does not allow the request, and StorageUnavailable.
         """
         check_csr_for_private_ca(request.csr, request.identifiers)
-        signed = await self._once_set_up(lambda: self._request_signature(request), until)
+        signed = await self._retry_until_engine_is_set_up(lambda: self._request_signature(request), deadline)
         leaf = signed["certificate"]
         authorities = signed.get("ca_chain") or [signed["issuing_ca"]]
-        self._validate(_joined(leaf, *authorities), request)
-        self._check_not_expired(_expiry_of(authorities[0]))  # an issuer can be configured to sign past its expiry
+        self._validate_issued_chain(_join_pem_certificates(leaf, *authorities), request)
+        self._check_ca_not_expired(
+            _parse_certificate_expiry(authorities[0])
+        )  # an issuer can be configured to sign past its expiry
         if signed.get("lease_id"):  # the engine revokes this certificate itself, when the lease ends
-            raise self._lease_fault()
-        if asks_for_client_auth(request.csr) and "client auth" not in describe_chain(leaf)[0].usages:
+            raise self._build_generate_lease_error()
+        if requests_client_auth(request.csr) and "client auth" not in describe_chain(leaf)[0].usages:
             _log.warning(
                 "the certificate was issued without the requested clientAuth usage; for client certificates, use a "
                 "PKI role with client_flag=true",
                 issuer=self._config.name,
             )
-        if len(authorities) > 1 and is_root(authorities[-1]):
+        if len(authorities) > 1 and is_root_ca(authorities[-1]):
             authorities = authorities[:-1]
-        return _joined(leaf, *authorities)
+        return _join_pem_certificates(leaf, *authorities)
 
-    async def check(self, until: float) -> None:
+    async def check_role_can_sign(self, deadline: float) -> None:
         """Check that the role can sign, without signing anything. Raises PrivateCaFault, StorageUnavailable.
 
         Without permission to read the role, this assumes that the role creates no leases and uses the default issuer.
         """
-        await self._once_set_up(self._probe, until)
+        await self._retry_until_engine_is_set_up(self._probe_sign_endpoint, deadline)
         role = await self._engine.read_if_allowed(f"roles/{self._config.role}")
         if role.get("generate_lease"):
-            raise self._lease_fault()
+            raise self._build_generate_lease_error()
         try:
-            authority = await self._engine.ask("GET", f"issuer/{role.get('issuer_ref') or 'default'}/json")
+            authority = await self._engine.send_request("GET", f"issuer/{role.get('issuer_ref') or 'default'}/json")
         except IssuanceFailed:  # there is no default issuer: the probe has shown that the role uses another issuer
             return
-        self._check_not_expired(_expiry_of(authority["certificate"]))
+        self._check_ca_not_expired(_parse_certificate_expiry(authority["certificate"]))
 
-    async def _probe(self) -> None:
+    async def _probe_sign_endpoint(self) -> None:
         """Send a request without a CSR. The engine reports the missing CSR only after finding role, CA and key."""
         try:
-            await self._ask_to_sign({})
+            await self._post_sign_request({})
         except PrivateCaFault:
             raise
         except IssuanceFailed as error:
-            if _CSR_MISSING not in str(error):
-                raise self._fault(str(error)) from error
+            if _CSR_MISSING_ERROR not in str(error):
+                raise self._build_ca_fault(str(error)) from error
 
-    async def _once_set_up(self, action: Callable[[], Awaitable[T]], until: float) -> T:
+    async def _retry_until_engine_is_set_up(self, action: Callable[[], Awaitable[T]], deadline: float) -> T:
         """Run an action, and retry for a while if the built-in CA has never worked and is still being set up."""
         self._set_up_deadline = min(self._set_up_deadline, trio.current_time() + SET_UP_TIMEOUT_SECONDS)
         while True:
             try:
                 result = await action()
             except PrivateCaFault as fault:
-                out_of_time = trio.current_time() + 2 * SET_UP_POLL_SECONDS >= min(self._set_up_deadline, until)
-                if out_of_time or not _NOT_SET_UP.search(str(fault)):
+                out_of_time = trio.current_time() + 2 * SET_UP_POLL_SECONDS >= min(self._set_up_deadline, deadline)
+                if out_of_time or not _NOT_SET_UP_ERROR.search(str(fault)):
                     raise
                 await trio.sleep(SET_UP_POLL_SECONDS)
             else:
@@ -114,18 +116,18 @@ class PkiSigner:
                 return result
 
     async def _request_signature(self, request: OrderRequest) -> Mapping[str, Any]:
-        csr = read_csr(request.csr).public_bytes(Encoding.PEM).decode()
+        csr = load_der_csr(request.csr).public_bytes(Encoding.PEM).decode()
         try:
-            return await self._ask_to_sign({"csr": csr, **self._lifetime(request)})
+            return await self._post_sign_request({"csr": csr, **self._build_ttl_parameter(request)})
         except IssuanceFailed as error:
             # By default, an engine refuses a lifetime beyond that of its CA instead of shortening it.
-            ca_expiry = _CA_EXPIRES.search(str(error))
+            ca_expiry = _CA_EXPIRY_ERROR.search(str(error))
             if ca_expiry is None:
                 raise
-            self._check_not_expired(datetime.fromisoformat(ca_expiry[1]))
-            return await self._ask_to_sign({"csr": csr, "not_after": ca_expiry[1]})
+            self._check_ca_not_expired(datetime.fromisoformat(ca_expiry[1]))
+            return await self._post_sign_request({"csr": csr, "not_after": ca_expiry[1]})
 
-    def _lifetime(self, request: OrderRequest) -> Mapping[str, str]:
+    def _build_ttl_parameter(self, request: OrderRequest) -> Mapping[str, str]:
         """Return the parameter for the lifetime. Vault limits `ttl` to the role's maximum, but not `not_after`."""
         if request.not_after is not None:
             seconds = math.ceil((request.not_after - self._clock.now()).total_seconds())
@@ -133,22 +135,22 @@ class PkiSigner:
             return {"ttl": f"{max(seconds, MIN_LIFETIME_SECONDS)}s"}
         return {"ttl": f"{24 * request.days}h"} if request.days else {}
 
-    async def _ask_to_sign(self, body: Mapping[str, Any]) -> Mapping[str, Any]:
+    async def _post_sign_request(self, body: Mapping[str, Any]) -> Mapping[str, Any]:
         try:
-            return await self._engine.ask("POST", f"sign/{self._config.role}", body)
+            return await self._engine.send_request("POST", f"sign/{self._config.role}", body)
         except IssuanceFailed as error:
-            if isinstance(error, PrivateCaFault | AccountRefused) or _NOT_SET_UP.search(str(error)):
-                raise self._fault(str(error)) from error
+            if isinstance(error, PrivateCaFault | AccountRefused) or _NOT_SET_UP_ERROR.search(str(error)):
+                raise self._build_ca_fault(str(error)) from error
             raise PrivateCaRefused(f"issuer '{self._config.name}': {error}") from error
 
-    def _validate(self, chain: str, request: OrderRequest) -> None:
+    def _validate_issued_chain(self, chain: str, request: OrderRequest) -> None:
         name = self._config.name
         try:
-            tolerated_defects = validate_certificate(
+            tolerated_defects = validate_issued_certificate(
                 chain, request.csr, request.identifiers, replaces=request.replaces, private_ca=True
             )
         except CertificateRejected as rejection:
-            raise rejection.of_issuer(name) from rejection
+            raise rejection.with_issuer_name(name) from rejection
         if tolerated_defects:
             _log.warning(
                 "the CA issued a certificate that clients may reject; it was accepted so that the renewal does not "
@@ -157,26 +159,28 @@ class PkiSigner:
                 reason=tolerated_defects[0],
             )
 
-    def _check_not_expired(self, ca_expiry: datetime) -> None:
+    def _check_ca_not_expired(self, ca_expiry: datetime) -> None:
         if ca_expiry <= self._clock.now():
             engine = self._config.engine
-            raise self._fault(f"the CA certificate of the engine '{engine}' expired on {ca_expiry:%Y-%m-%d %H:%M} UTC")
+            raise self._build_ca_fault(
+                f"the CA certificate of the engine '{engine}' expired on {ca_expiry:%Y-%m-%d %H:%M} UTC"
+            )
 
-    def _lease_fault(self) -> PrivateCaFault:
+    def _build_generate_lease_error(self) -> PrivateCaFault:
         role = f"{self._config.engine}/roles/{self._config.role}"
-        return self._fault(
+        return self._build_ca_fault(
             "the role has generate_lease=true, so the engine would revoke its certificates whenever this server's "
             f"Vault token expires or is revoked, for example at each restart. Run: vault patch {role} "
             "generate_lease=false"
         )
 
-    def _fault(self, reason: str) -> PrivateCaFault:
+    def _build_ca_fault(self, reason: str) -> PrivateCaFault:
         return PrivateCaFault(f"issuer '{self._config.name}': {reason}")
 
 
-def _joined(*certificates: str) -> str:
+def _join_pem_certificates(*certificates: str) -> str:
     return "".join(f"{certificate.strip()}\n" for certificate in certificates)
 
 
-def _expiry_of(certificate: str) -> datetime:
+def _parse_certificate_expiry(certificate: str) -> datetime:
     return x509.load_pem_x509_certificate(certificate.encode()).not_valid_after_utc

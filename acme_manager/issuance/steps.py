@@ -18,73 +18,79 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.encoding import b64
-from acme_manager.domain.keys import asks_for_client_auth, certificate_id
+from acme_manager.domain.encoding import encode_base64url
+from acme_manager.domain.keys import compute_ari_certificate_id, requests_client_auth
 from acme_manager.domain.names import Identifier, IdentifierType
-from acme_manager.domain.order import AcmeStatus, CaOrder, GiveUp, next_step, seen
-from acme_manager.domain.rate_limits import ClientAuth, known_ca
-from acme_manager.domain.times import rfc3339
-from acme_manager.domain.validation import validate_certificate
+from acme_manager.domain.order import (
+    AbandonOrderStep,
+    AcmeStatus,
+    CaOrder,
+    choose_next_order_step,
+    merge_order_response,
+)
+from acme_manager.domain.rate_limits import ClientAuthSupport, get_ca_capabilities
+from acme_manager.domain.times import format_rfc3339
+from acme_manager.domain.validation import validate_issued_certificate
 from acme_manager.errors import (
     AccountRefused,
     AcmeManagerError,
+    AcmeProblemDocument,
     CertificateRejected,
     IssuanceFailed,
     IssuerRateLimited,
     IssuerUnavailable,
     OrderLost,
-    Problem,
 )
-from acme_manager.issuance.client import AcmeClient, VagueRefusal, will_pass
+from acme_manager.issuance.client import AcmeClient, AmbiguousCaError, to_transient_error
 from acme_manager.issuance.documents import (
-    Authorization,
-    CaBroken,
-    Offer,
+    CaAuthorization,
+    CaInternalError,
+    OfferedChallenge,
     UnreadableResponse,
-    blame_lifetime,
-    in_words,
-    linked,
-    read_authorization,
-    read_chain,
-    read_identities,
-    read_names,
-    read_offer,
-    read_order,
-    read_orders,
-    read_orders_url,
-    refused_lifetime,
-    root_name,
+    add_lifetime_advice,
+    build_lifetime_rejected_error,
+    extract_link_urls,
+    format_problem,
+    get_root_common_name,
+    normalize_chain,
+    parse_authorization,
+    parse_caa_identities,
+    parse_offered_challenge,
+    parse_order,
+    parse_order_identifiers,
+    parse_order_urls,
+    parse_orders_url,
 )
-from acme_manager.issuance.jws import Account
+from acme_manager.issuance.jws import CaAccount
 from acme_manager.issuance.transport import CaResponse
 from acme_manager.ports.challenges import Challenge
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.issuance import IssuedChain, OrderRequest
-from acme_manager.util.concurrency import together
+from acme_manager.util.concurrency import map_concurrently
 
 _log = structlog.get_logger(__name__)
 
-_PEM_CHAIN = "application/pem-certificate-chain"
-_GONE = frozenset({"malformed", "unauthorized"})  # with 4xx: the account has no such order
+_PEM_CHAIN_MEDIA_TYPE = "application/pem-certificate-chain"
+_UNKNOWN_ORDER_CODES = frozenset({"malformed", "unauthorized"})  # with 4xx: the account has no such order
 # Limits for searching an account's order list.
-_MOST_PAGES = 5
-_MOST_LISTED = 20
-_LAG = 3  # for an order that the CA does not find: its replicas may lag behind
-_WITHOUT_TOKEN = "dns-persist-01"  # noqa: S105 a challenge type
-_CLEAN_UP = 10.0
-_REASONS = 5.0  # for asking the CA why an order failed
-_AGAIN = (2.0, 4.0, 8.0, 16.0, 30.0)  # before a challenge is answered again: resolvers cache misses
-_AGAIN_HTTP = _AGAIN[:2]  # fewer, since no resolver caches these responses
-_ALTERNATES = 15.0  # for finding the preferred chain
+_MAX_ORDER_LIST_PAGES = 5
+_MAX_ORDERS_INSPECTED = 20
+_MAX_REPLICA_LAG_RETRIES = 3  # for an order that the CA does not find: its replicas may lag behind
+_TOKENLESS_CHALLENGE_TYPE = "dns-persist-01"
+_CLEANUP_TIMEOUT_SECONDS = 10.0
+_FAILURE_LOOKUP_TIMEOUT_SECONDS = 5.0  # for asking the CA why an order failed
+_DNS_RETRY_DELAYS_SECONDS = (2.0, 4.0, 8.0, 16.0, 30.0)  # before a challenge is answered again: resolvers cache misses
+_HTTP_RETRY_DELAYS_SECONDS = _DNS_RETRY_DELAYS_SECONDS[:2]  # fewer, since no resolver caches these responses
+_ALTERNATE_CHAINS_TIMEOUT_SECONDS = 15.0  # for finding the preferred chain
 
 # Error codes with which CAs reject `replaces`: the certificate has already been replaced, is unknown (RFC 9773 section
 # 5), or belongs to another account. Some CAs give no useful code.
-_PERHAPS_REPLACES = frozenset(
+_POSSIBLE_REPLACES_ERROR_CODES = frozenset(
     {"about:blank", "alreadyReplaced", "conflict", "malformed", "serverInternal", "unauthorized"}
 )
 
 
-class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
+class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
     """Performs order steps with one account. Raises IssuanceFailed, IssuerRateLimited and IssuerUnavailable.
 
     Once an order exists, IssuanceFailed is reserved for errors about that order. All other errors are
@@ -93,45 +99,49 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
 
     config: IssuerConfig
     client: AcmeClient
-    account: Account
-    in_use: Mapping[str, trio.Event]  # the orders that still need a CSR, by URL
+    account: CaAccount
+    reserved_orders: Mapping[str, trio.Event]  # the orders that still need a CSR, by URL
     clock: Clock
 
-    async def place(self, request: OrderRequest) -> CaOrder:
+    async def place_order(self, request: OrderRequest) -> CaOrder:
         """Place an order that no other task is using.
 
         Let's Encrypt returns an existing pending order for the same names, even if another task has reserved it.
         """
         while True:
-            order = await self._place_any(request)
-            if order.url not in self.in_use:
-                return await self._hopeful(order)
+            order = await self._request_order(request)
+            if order.url not in self.reserved_orders:
+                return await self._raise_if_order_failed(order)
             _log.info(
                 "waiting for another order for the same names to finish", issuer=self.config.name, order=order.url
             )
-            await self.in_use[order.url].wait()
+            await self.reserved_orders[order.url].wait()
 
-    async def _place_any(self, request: OrderRequest) -> CaOrder:
+    async def _request_order(self, request: OrderRequest) -> CaOrder:
         """Request an order, first with the ARI `replaces` field if possible. The CA may return an existing order."""
         payload: dict[str, Any] = {
             "identifiers": [
                 {"type": identifier.type.value, "value": identifier.value} for identifier in request.identifiers
             ]
         }
-        await self._check_usage(request.csr)
+        await self._check_client_auth_support(request.csr)
         if request.profile:
-            await self._check_profile(request.profile)
+            await self._check_profile_is_offered(request.profile)
             payload["profile"] = request.profile
         if request.days:
-            payload["notAfter"] = rfc3339(self.clock.now() + timedelta(days=request.days))
-        replaced_id = await self._replaced(request)
+            payload["notAfter"] = format_rfc3339(self.clock.now() + timedelta(days=request.days))
+        replaced_id = await self._get_replaced_certificate_id(request)
         if replaced_id:
             try:
-                return await self._new_order({**payload, "replaces": replaced_id})
+                return await self._post_new_order({**payload, "replaces": replaced_id})
             except IssuerRateLimited:
                 raise
-            except (IssuanceFailed, CaBroken) as error:
-                if isinstance(error, IssuanceFailed) and error.problem and error.problem.code not in _PERHAPS_REPLACES:
+            except (IssuanceFailed, CaInternalError) as error:
+                if (
+                    isinstance(error, IssuanceFailed)
+                    and error.problem
+                    and error.problem.code not in _POSSIBLE_REPLACES_ERROR_CODES
+                ):
                     raise
                 # If the error has another cause, the CA also rejects the order without `replaces`.
                 _log.info(
@@ -140,14 +150,14 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                     issuer=self.config.name,
                     reason=str(error),
                 )
-        return await self._new_order(payload)
+        return await self._post_new_order(payload)
 
-    async def _replaced(self, request: OrderRequest) -> str:
+    async def _get_replaced_certificate_id(self, request: OrderRequest) -> str:
         """Return the ARI ID of the certificate to replace (RFC 9773 section 5), or "" if it can't be used."""
-        if not request.replaces or not await self.client.find_url("renewalInfo"):
+        if not request.replaces or not await self.client.find_resource_url("renewalInfo"):
             return ""
         try:
-            return certificate_id(request.replaces)
+            return compute_ari_certificate_id(request.replaces)
         except ValueError as error:
             _log.warning(
                 "the previous certificate can't be read; ordering without marking the order as an ARI replacement. "
@@ -157,42 +167,44 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             )
             return ""
 
-    async def _check_usage(self, csr: bytes) -> None:
+    async def _check_client_auth_support(self, csr: bytes) -> None:
         """Reject a clientAuth CSR early if the CA is known to reject it only after all challenges."""
-        if not asks_for_client_auth(csr):
+        if not requests_client_auth(csr):
             return
-        directory = await self.client.directory()
-        client_auth = known_ca(read_identities(directory["meta"].caa_identities)).client_auth
-        if client_auth is ClientAuth.REFUSED:
+        directory = await self.client.get_directory()
+        client_auth = get_ca_capabilities(parse_caa_identities(directory["meta"].caa_identities)).client_auth
+        if client_auth is ClientAuthSupport.REFUSED:
             message = (
                 "the CSR requests clientAuth, but the CA issues no client certificates; create the CSR without "
                 "clientAuth, or use a private CA"
             )
-            raise self._failed(message, "badCSR")
-        if client_auth is ClientAuth.LEFT_OUT:
+            raise self._build_issuance_error(message, "badCSR")
+        if client_auth is ClientAuthSupport.LEFT_OUT:
             _log.info(
                 "the CA will issue the certificate without the clientAuth usage that the CSR requests"
                 ". No action is needed unless the certificate is used for TLS client authentication",
                 issuer=self.config.name,
             )
 
-    async def _check_profile(self, profile: str) -> None:
-        offered = (await self.client.directory())["meta"].profiles
+    async def _check_profile_is_offered(self, profile: str) -> None:
+        offered = (await self.client.get_directory())["meta"].profiles
         if offered and profile not in offered:
             message = f"the CA does not offer the profile '{profile}'; choose one of: {', '.join(sorted(offered))}"
-            raise self._failed(message, "invalidProfile")
+            raise self._build_issuance_error(message, "invalidProfile")
 
-    async def find(self, url: str, request: OrderRequest) -> CaOrder | None:
+    async def find_resumable_order(self, url: str, request: OrderRequest) -> CaOrder | None:
         """Return an order that an earlier process placed, if it can still succeed and no other task is using it."""
         names = frozenset((identifier.type.value, identifier.value) for identifier in request.identifiers)
-        order = await self._resumed(url, names)
-        if order is None or url in self.in_use or isinstance(next_step(order), GiveUp):
+        order = await self._fetch_existing_order(url, names)
+        if order is None or url in self.reserved_orders or isinstance(choose_next_order_step(order), AbandonOrderStep):
             return None
         return order
 
-    async def challenges(self, order: CaOrder, request: OrderRequest, type: str) -> Sequence[Challenge]:
+    async def fetch_pending_challenges(
+        self, order: CaOrder, request: OrderRequest, challenge_type: str
+    ) -> Sequence[Challenge]:
         """Return a challenge of the given type for each pending authorization of the order."""
-        authorizations = await together(self._authorization, order.authorizations)
+        authorizations = await map_concurrently(self._fetch_authorization, order.authorizations)
         failed = [
             authorization
             for authorization in authorizations
@@ -205,39 +217,46 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
         pending = [authorization for authorization in authorizations if authorization.status is AcmeStatus.PENDING]
         try:
             return [
-                self._challenge(authorization, self._choose(authorization, type), request) for authorization in pending
+                self._build_challenge(
+                    authorization, self._select_offered_challenge(authorization, challenge_type), request
+                )
+                for authorization in pending
             ]
         except IssuanceFailed:
-            with trio.move_on_after(_CLEAN_UP, shield=True):
-                await together(self.give_up, [authorization.url for authorization in pending])
+            with trio.move_on_after(_CLEANUP_TIMEOUT_SECONDS, shield=True):
+                await map_concurrently(self.deactivate_authorization, [authorization.url for authorization in pending])
             raise
 
-    def _choose(self, authorization: Authorization, type: str) -> Offer:
-        for offered_challenge in authorization.offers:
+    def _select_offered_challenge(self, authorization: CaAuthorization, challenge_type: str) -> OfferedChallenge:
+        for offered_challenge in authorization.offered_challenges:
             if (
-                offered_challenge.type == type
+                offered_challenge.type == challenge_type
                 and offered_challenge.url
-                and (offered_challenge.token or offered_challenge.type == _WITHOUT_TOKEN)
+                and (offered_challenge.token or offered_challenge.type == _TOKENLESS_CHALLENGE_TYPE)
             ):
                 return offered_challenge
-        offered = ", ".join(offered_challenge.type for offered_challenge in authorization.offers) or "nothing"
-        raise self._failed(
-            f"the CA offers {offered} for {authorization.name}, but {type} is configured; choose a challenge type "
-            "that the CA offers"
+        offered = (
+            ", ".join(offered_challenge.type for offered_challenge in authorization.offered_challenges) or "nothing"
+        )
+        raise self._build_issuance_error(
+            f"the CA offers {offered} for {authorization.name}, but {challenge_type} is configured; choose a "
+            "challenge type that the CA offers"
         )
 
-    def _challenge(self, authorization: Authorization, offer: Offer, request: OrderRequest) -> Challenge:
+    def _build_challenge(
+        self, authorization: CaAuthorization, offer: OfferedChallenge, request: OrderRequest
+    ) -> Challenge:
         try:
             identifier = Identifier(IdentifierType(authorization.type), authorization.name)
         except ValueError:
-            raise self._failed(
+            raise self._build_issuance_error(
                 f"the CA requires validation of an identifier of type '{authorization.type}', which is not supported"
             ) from None
         return Challenge(
             identifier,
             offer.type,
             offer.token,
-            self.account.key.key_authorization(offer.token),
+            self.account.key.compute_key_authorization(offer.token),
             account=self.account.url,
             wildcard=any(
                 requested.wildcard and requested.base == identifier.value for requested in request.identifiers
@@ -249,7 +268,7 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             problem=offer.problem,
         )
 
-    async def answer(self, challenge: Challenge) -> None:
+    async def answer_challenge(self, challenge: Challenge) -> None:
         """Ask the CA to validate a challenge, and retry while the CA reports a failed attempt.
 
         step-ca validates only on request, and reports in the challenge what was missing (RFC 8555 section 8.2). Its
@@ -257,14 +276,14 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
         """
         if challenge.answered:
             return  # by an earlier process
-        retry_delays = _AGAIN if challenge.type.startswith("dns") else _AGAIN_HTTP
+        retry_delays = _DNS_RETRY_DELAYS_SECONDS if challenge.type.startswith("dns") else _HTTP_RETRY_DELAYS_SECONDS
         for wait_seconds in (*retry_delays, math.inf):
-            validation_problem = await self._tell(challenge)
+            validation_problem = await self._request_validation(challenge)
             if validation_problem is None:
                 return
             problem = replace(validation_problem, identifier=challenge.identifier.value)
-            message = f"issuer '{self.config.name}': {in_words(problem, validating=True)}"
-            if not self.client.rules.allow(wait_seconds):
+            message = f"issuer '{self.config.name}': {format_problem(problem, validating=True)}"
+            if not self.client.retry_policy.can_wait(wait_seconds):
                 raise IssuanceFailed(message, problem)
             _log.info(
                 "the CA has not validated the name yet; retrying",
@@ -274,11 +293,11 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             )
             await trio.sleep(wait_seconds)
 
-    async def look(self, order: CaOrder) -> CaOrder:
+    async def poll_order(self, order: CaOrder) -> CaOrder:
         """Return the order's current state. Raises the CA's reasons if the order has failed."""
-        return await self._hopeful(await self._poll(order))
+        return await self._raise_if_order_failed(await self._refresh_order(order))
 
-    async def finalize(self, order: CaOrder, request: OrderRequest) -> CaOrder:
+    async def finalize_order(self, order: CaOrder, request: OrderRequest) -> CaOrder:
         """Send the CSR, and send it again only if the CA has evidently not accepted it."""
         failures = 0
         while True:
@@ -287,52 +306,54 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                 break
             except (IssuanceFailed, IssuerUnavailable) as error:
                 finalize_error = error
-            current_order = await self._poll(order)
-            if not current_order.taken and isinstance(finalize_error, IssuerUnavailable):
+            current_order = await self._refresh_order(order)
+            if not current_order.is_csr_accepted and isinstance(finalize_error, IssuerUnavailable):
                 failures += 1
-                if failures > 1 and request.days and isinstance(finalize_error, CaBroken):
-                    raise refused_lifetime(finalize_error)
+                if failures > 1 and request.days and isinstance(finalize_error, CaInternalError):
+                    raise build_lifetime_rejected_error(finalize_error)
                 wait_seconds = max(finalize_error.retry_after, 2.0**failures)
-                if self.client.rules.allow(wait_seconds):
+                if self.client.retry_policy.can_wait(wait_seconds):
                     await trio.sleep(wait_seconds)  # the CA may be issuing, despite the error or lost response
-                    current_order = await self._poll(order)
+                    current_order = await self._refresh_order(order)
                     if current_order.status is AcmeStatus.READY:
                         continue
-            if not current_order.taken:
+            if not current_order.is_csr_accepted:
                 raise finalize_error
             break
-        return await self._hopeful(replace(current_order, finalized=True))
+        return await self._raise_if_order_failed(replace(current_order, finalized=True))
 
-    async def download(self, order: CaOrder, request: OrderRequest) -> IssuedChain:
+    async def download_certificate(self, order: CaOrder, request: OrderRequest) -> IssuedChain:
         """Fetch the certificate, with the preferred chain if the CA has it."""
         chain, alternate_urls = await self._fetch_chain(order.certificate, request.csr)
         try:
-            _validate(chain, request)
+            _validate_issued_chain(chain, request)
         except CertificateRejected as rejection:
             if rejection.__cause__ is not None:  # the certificate is unreadable: a new order would not help
-                raise self._failed(str(rejection)) from rejection
+                raise self._build_issuance_error(str(rejection)) from rejection
             raise OrderLost(f"issuer '{self.config.name}': {rejection}") from rejection
         preferred = self.config.preferred_chain
         if not preferred:
             return IssuedChain(chain, order.certificate)
-        root = root_name(chain)
+        root = get_root_common_name(chain)
         if root == preferred:
             return IssuedChain(chain, order.certificate)
-        return await self._preferred(root, alternate_urls, request) or IssuedChain(chain, order.certificate)
+        return await self._find_preferred_chain(root, alternate_urls, request) or IssuedChain(chain, order.certificate)
 
-    async def _preferred(self, usual: str, urls: Sequence[str], request: OrderRequest) -> IssuedChain | None:
+    async def _find_preferred_chain(
+        self, default_root: str, alternate_urls: Sequence[str], request: OrderRequest
+    ) -> IssuedChain | None:
         """Return the certificate with the preferred chain, or None if the CA doesn't offer it. Raises no errors."""
         name = self.config.name
         preferred = self.config.preferred_chain
-        offered = [usual]
-        remaining_seconds = self.client.rules.until - trio.current_time()
-        with trio.move_on_after(min(_ALTERNATES, max(0.0, remaining_seconds / 2))):
-            for url in urls:
+        offered = [default_root]
+        remaining_seconds = self.client.retry_policy.deadline - trio.current_time()
+        with trio.move_on_after(min(_ALTERNATE_CHAINS_TIMEOUT_SECONDS, max(0.0, remaining_seconds / 2))):
+            for url in alternate_urls:
                 try:
                     chain, _ = await self._fetch_chain(url, request.csr, retries=1)
-                    offered.append(root_name(chain))
+                    offered.append(get_root_common_name(chain))
                     if offered[-1] == preferred:
-                        _validate(chain, request)
+                        _validate_issued_chain(chain, request)
                         return IssuedChain(chain, url)
                 except (ValueError, AcmeManagerError) as error:
                     _log.info(
@@ -350,25 +371,27 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
         )
         return None
 
-    async def give_up(self, authorization: str) -> None:
+    async def deactivate_authorization(self, authorization_url: str) -> None:
         """Deactivate an authorization, as pending authorizations count towards the CA's limits.
 
         Errors are ignored: a failed authorization can't be deactivated, and need not be.
         """
         try:
-            await self.client.post("deactivate authorization", authorization, {"status": "deactivated"}, self.account)
+            await self.client.post_signed(
+                "deactivate authorization", authorization_url, {"status": "deactivated"}, self.account
+            )
         except AcmeManagerError as error:
             _log.debug("can't deactivate an unused authorization at the CA", issuer=self.config.name, error=str(error))
 
-    async def _hopeful(self, order: CaOrder) -> CaOrder:
+    async def _raise_if_order_failed(self, order: CaOrder) -> CaOrder:
         """Return the order if it can still succeed. Otherwise raise the errors from its authorizations."""
-        step = next_step(order)
-        if not isinstance(step, GiveUp):
+        step = choose_next_order_step(order)
+        if not isinstance(step, AbandonOrderStep):
             return order
-        problems: list[Problem] = []
-        with trio.move_on_after(_REASONS):
+        problems: list[AcmeProblemDocument] = []
+        with trio.move_on_after(_FAILURE_LOOKUP_TIMEOUT_SECONDS):
             try:
-                authorizations = await together(self._authorization, order.authorizations)
+                authorizations = await map_concurrently(self._fetch_authorization, order.authorizations)
             except AcmeManagerError:
                 authorizations = []
             problems = [
@@ -377,38 +400,42 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                 if authorization.problem
             ]
         if len(problems) > 1:
-            problem = Problem("urn:ietf:params:acme:error:compound", step.reason, subproblems=tuple(problems))
+            problem = AcmeProblemDocument(
+                "urn:ietf:params:acme:error:compound", step.reason, subproblems=tuple(problems)
+            )
         elif problems:
             problem = problems[0]
         else:
-            problem = order.problem or Problem("about:blank", step.reason)
-        message = f"issuer '{self.config.name}': {in_words(problem, validating=True)}"
+            problem = order.problem or AcmeProblemDocument("about:blank", step.reason)
+        message = f"issuer '{self.config.name}': {format_problem(problem, validating=True)}"
         causes = problem.subproblems or (problem,)
         if all(cause.code == "rateLimited" for cause in causes):
             wait_seconds = order.retry_at - trio.current_time()
             raise IssuerRateLimited(message, problem, wait_seconds if wait_seconds > 0 else None)
         raise IssuanceFailed(message, problem)
 
-    def _failed(self, what: str, code: str = "") -> IssuanceFailed:
-        problem = Problem(f"urn:ietf:params:acme:error:{code}", what) if code else None
-        return IssuanceFailed(f"issuer '{self.config.name}': {what}", problem)
+    def _build_issuance_error(self, message: str, code: str = "") -> IssuanceFailed:
+        problem = AcmeProblemDocument(f"urn:ietf:params:acme:error:{code}", message) if code else None
+        return IssuanceFailed(f"issuer '{self.config.name}': {message}", problem)
 
     # --- requests (RFC 8555 sections 7.4 and 7.5) ----------------------------------------------------------------
 
-    async def _new_order(self, wanted: Mapping[str, Any]) -> CaOrder:
+    async def _post_new_order(self, payload: Mapping[str, Any]) -> CaOrder:
         """Send a newOrder request. If the response is lost, search for the order before placing another."""
         recovered_response: CaResponse | None = None
 
         async def find_lost_response() -> CaResponse | None:
             nonlocal recovered_response
-            recovered_response = await self._find_lost(wanted)
+            recovered_response = await self._find_order_after_lost_response(payload)
             return recovered_response
 
-        url = await self.client.url_of("newOrder")
+        url = await self.client.require_resource_url("newOrder")
         try:
-            response = await self.client.post("new order", url, wanted, self.account, done=find_lost_response)
+            response = await self.client.post_signed(
+                "new order", url, payload, self.account, find_lost_response=find_lost_response
+            )
         except (IssuanceFailed, IssuerUnavailable) as error:
-            blame_lifetime(error, requested="notAfter" in wanted)
+            add_lifetime_advice(error, lifetime_requested="notAfter" in payload)
             if isinstance(error, IssuanceFailed) and error.problem and error.problem.code == "unauthorized":
                 raise AccountRefused(str(error), error.problem) from error  # no challenge has failed yet
             raise
@@ -418,20 +445,22 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                 f"issuer '{self.client.issuer}': new order: the CA did not return the order's URL (Location "
                 "header); if this persists, contact the CA's operator"
             )
-        return self._order(response, url)
+        return self._parse_order_response(response, url)
 
-    async def _find_lost(self, wanted: Mapping[str, Any]) -> CaResponse | None:
+    async def _find_order_after_lost_response(self, payload: Mapping[str, Any]) -> CaResponse | None:
         """Return an unreserved order that matches `payload`, if the CA lists account orders (section 7.1.2.1).
 
         Let's Encrypt needs no list: it returns the existing pending order for the same names.
         """
         try:
-            account = await self.client.post("read account", self.account.url, None, self.account, most=0)
-            order_urls = await self._listed(self.client.read("read account", account, read_orders_url))
-            unreserved_urls = [order_url for order_url in reversed(order_urls) if order_url not in self.in_use]
-            for url in unreserved_urls[:_MOST_LISTED]:
-                response = await self.client.post("lost order", url, None, self.account, most=0)
-                if self.client.read("lost order", response, _is_like, wanted):
+            account = await self.client.post_signed("read account", self.account.url, None, self.account, max_retries=0)
+            order_urls = await self._list_order_urls(
+                self.client.parse_json_response("read account", account, parse_orders_url)
+            )
+            unreserved_urls = [order_url for order_url in reversed(order_urls) if order_url not in self.reserved_orders]
+            for url in unreserved_urls[:_MAX_ORDERS_INSPECTED]:
+                response = await self.client.post_signed("lost order", url, None, self.account, max_retries=0)
+                if self.client.parse_json_response("lost order", response, _is_matching_open_order, payload):
                     return response
         except (IssuanceFailed, IssuerUnavailable, UnreadableResponse) as error:
             _log.info(
@@ -442,65 +471,71 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             )
         return None
 
-    async def _listed(self, url: str) -> Sequence[str]:
+    async def _list_order_urls(self, url: str) -> Sequence[str]:
         """Return the order URLs on the first few pages of the account's order list."""
         order_urls: list[str] = []
-        for _ in range(_MOST_PAGES):
-            response = await self.client.post("list orders", url, None, self.account, most=0)
-            order_urls += read_orders(response.body)
-            next_links = linked("next", response.headers.get_list("link"))
-            url = response.resolve(next_links[0] if next_links else "")
+        for _ in range(_MAX_ORDER_LIST_PAGES):
+            response = await self.client.post_signed("list orders", url, None, self.account, max_retries=0)
+            order_urls += parse_order_urls(response.body)
+            next_links = extract_link_urls("next", response.headers.get_list("link"))
+            url = response.resolve_url(next_links[0] if next_links else "")
             if not url:
                 break
         return order_urls
 
-    async def _resumed(self, url: str, names: frozenset[tuple[str, str]]) -> CaOrder | None:
+    async def _fetch_existing_order(self, url: str, names: frozenset[tuple[str, str]]) -> CaOrder | None:
         """Return an order that an earlier process placed, or None if it no longer exists or is for other names.
 
         The order may belong to a CA that the issuer used before. That CA is not contacted.
         """
-        ca_hosts = {urlsplit(ca_url).netloc for ca_url in (await self.client.url_of("newOrder"), self.account.url)}
+        ca_hosts = {
+            urlsplit(ca_url).netloc for ca_url in (await self.client.require_resource_url("newOrder"), self.account.url)
+        }
         if urlsplit(url).netloc not in ca_hosts:
             return None
         try:
-            max_retries = min(self.client.rules.most, _LAG)
-            response = await self.client.post("resume order", url, None, self.account, most=max_retries, lagging=True)
+            max_retries = min(self.client.retry_policy.max_retries, _MAX_REPLICA_LAG_RETRIES)
+            response = await self.client.post_signed(
+                "resume order", url, None, self.account, max_retries=max_retries, expect_replica_lag=True
+            )
         except IssuerUnavailable as error:
-            if isinstance(error.__cause__, VagueRefusal):  # no replica has the order
+            if isinstance(error.__cause__, AmbiguousCaError):  # no replica has the order
                 return None
             raise
         except IssuanceFailed as error:
-            if error.problem is not None and error.problem.code in _GONE:
+            if error.problem is not None and error.problem.code in _UNKNOWN_ORDER_CODES:
                 return None
             raise
-        has_same_names = self.client.read("resume order", response, read_names) == names
-        return self._order(response, url) if has_same_names else None
+        has_same_names = self.client.parse_json_response("resume order", response, parse_order_identifiers) == names
+        return self._parse_order_response(response, url) if has_same_names else None
 
-    async def _poll(self, order: CaOrder) -> CaOrder:
+    async def _refresh_order(self, order: CaOrder) -> CaOrder:
         """Fetch the order from the CA, and return it with its current state."""
-        response = await self.client.post("poll order", order.url, None, self.account, lagging=True)
-        return seen(order, self._order(response, order.url))
+        response = await self.client.post_signed("poll order", order.url, None, self.account, expect_replica_lag=True)
+        return merge_order_response(order, self._parse_order_response(response, order.url))
 
-    async def _authorization(self, url: str) -> Authorization:
-        response = await self.client.post("authorization", url, None, self.account, lagging=True)
-        return self.client.read("authorization", response, read_authorization, url)
+    async def _fetch_authorization(self, url: str) -> CaAuthorization:
+        response = await self.client.post_signed("authorization", url, None, self.account, expect_replica_lag=True)
+        return self.client.parse_json_response("authorization", response, parse_authorization, url)
 
-    async def _tell(self, challenge: Challenge) -> Problem | None:
+    async def _request_validation(self, challenge: Challenge) -> AcmeProblemDocument | None:
         """Ask the CA to validate a challenge. Return the CA's error if an attempt failed and may be repeated."""
         try:
-            response = await self.client.post("answer challenge", challenge.url, {}, self.account, lagging=True)
+            response = await self.client.post_signed(
+                "answer challenge", challenge.url, {}, self.account, expect_replica_lag=True
+            )
         except IssuanceFailed as error:
             request_error = error
         else:
             with suppress(IssuerUnavailable):  # some CAs send a web page or nothing: the order shows the result
-                offer = self.client.read("answer challenge", response, read_offer)
+                offer = self.client.parse_json_response("answer challenge", response, parse_offered_challenge)
                 return offer.problem if offer.status is AcmeStatus.PENDING else None
             return None
         # The CA rejects a retry if the first request did arrive, so check whether validation has started.
-        authorization = await self._authorization(challenge.authorization)
+        authorization = await self._fetch_authorization(challenge.authorization)
         started_offers = [
             candidate
-            for candidate in authorization.offers
+            for candidate in authorization.offered_challenges
             if candidate.url == challenge.url and candidate.status is not AcmeStatus.PENDING
         ]
         if authorization.status is AcmeStatus.PENDING and not started_offers:
@@ -510,41 +545,53 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
     async def _send_csr(self, order: CaOrder, csr: bytes) -> CaOrder:
         """Send the CSR without retries: if the response is lost, the CA may still have accepted the CSR."""
         try:
-            payload = {"csr": b64(csr)}
-            response = await self.client.post("finalize", order.finalize, payload, self.account, most=0, lagging=True)
+            payload = {"csr": encode_base64url(csr)}
+            response = await self.client.post_signed(
+                "finalize", order.finalize, payload, self.account, max_retries=0, expect_replica_lag=True
+            )
         except IssuanceFailed as error:
             if error.problem is None or error.problem.code != "orderNotReady":
                 raise
-            raise will_pass(error) from error  # the order was ready: a replica lags behind
-        return seen(order, self._order(response, order.url))
+            raise to_transient_error(error) from error  # the order was ready: a replica lags behind
+        return merge_order_response(order, self._parse_order_response(response, order.url))
 
     async def _fetch_chain(self, url: str, csr: bytes, *, retries: int | None = None) -> tuple[str, Sequence[str]]:
         """Return a chain for the key of a CSR, and the URLs of its alternatives."""
-        response = await self.client.post(
-            "certificate", url, None, self.account, accept=_PEM_CHAIN, most=retries, lagging=True
+        response = await self.client.post_signed(
+            "certificate",
+            url,
+            None,
+            self.account,
+            accept=_PEM_CHAIN_MEDIA_TYPE,
+            max_retries=retries,
+            expect_replica_lag=True,
         )
         try:
-            chain = read_chain(response.body, csr)
-            alternate_links = linked("alternate", response.headers.get_list("link"))
-            return chain, [response.resolve(link) for link in alternate_links]
+            chain = normalize_chain(response.body, csr)
+            alternate_links = extract_link_urls("alternate", response.headers.get_list("link"))
+            return chain, [response.resolve_url(link) for link in alternate_links]
         except ValueError as error:
             raise IssuerUnavailable(
                 f"issuer '{self.client.issuer}': the certificate from the CA can't be read: {error}"
                 "; if this persists, contact the CA's operator"
             ) from error
 
-    def _order(self, answer: CaResponse, url: str) -> CaOrder:
-        retry_at = trio.current_time() + answer.retry_after if answer.retry_after else 0.0
-        return self.client.read("order", answer, read_order, url, retry_at)
+    def _parse_order_response(self, response: CaResponse, url: str) -> CaOrder:
+        retry_at = trio.current_time() + response.retry_after if response.retry_after else 0.0
+        return self.client.parse_json_response("order", response, parse_order, url, retry_at)
 
 
-def _is_like(order: Mapping[str, Any], wanted: Mapping[str, Any]) -> bool:
+def _is_matching_open_order(order: Mapping[str, Any], payload: Mapping[str, Any]) -> bool:
     """Return whether an order is pending or ready, and has the names, profile and lifetime of a newOrder payload."""
     has_same_options = all(
-        order.get(name, wanted[name]) == wanted[name] for name in ("notAfter", "profile") if name in wanted
+        order.get(name, payload[name]) == payload[name] for name in ("notAfter", "profile") if name in payload
     )
-    return has_same_options and order.get("status") in {"pending", "ready"} and read_names(order) == read_names(wanted)
+    return (
+        has_same_options
+        and order.get("status") in {"pending", "ready"}
+        and parse_order_identifiers(order) == parse_order_identifiers(payload)
+    )
 
 
-def _validate(chain: str, request: OrderRequest) -> None:
-    validate_certificate(chain, request.csr, request.identifiers, replaces=request.replaces, private_ca=False)
+def _validate_issued_chain(chain: str, request: OrderRequest) -> None:
+    validate_issued_certificate(chain, request.csr, request.identifiers, replaces=request.replaces, private_ca=False)

@@ -20,33 +20,38 @@ from cryptography import x509
 
 from acme_manager import __version__
 from acme_manager.config import readers
-from acme_manager.config.model import Common, IssuerConfig
-from acme_manager.domain.rate_limits import Speed, speed_for
+from acme_manager.config.model import CommonConfig, IssuerConfig
+from acme_manager.domain.rate_limits import CaRequestRates, get_ca_request_rates
 from acme_manager.domain.times import parse_http_date
-from acme_manager.errors import IN_FILE, Complaint, ConfigInvalid, IssuanceFailed, IssuerUnavailable
+from acme_manager.errors import IN_CONFIG_FILE_HINT, ConfigInvalid, IssuanceFailed, IssuerUnavailable, ValidationError
 from acme_manager.issuance.metrics import IssuanceMetrics
-from acme_manager.issuance.rate_limiter import MOST_CONNECTIONS, Pace, connections
+from acme_manager.issuance.rate_limiter import MAX_CA_CONNECTIONS, AdaptiveRateLimiter, compute_connection_limit
 from acme_manager.net import proxy_config
-from acme_manager.net.errors import causes, distrust, page_in, remedy_for
-from acme_manager.net.pool import Connections, body_of, new_request, parse_url
+from acme_manager.net.errors import (
+    choose_untrusted_certificate_advice,
+    describe_html_page,
+    find_certificate_verification_error,
+    iter_error_chain,
+)
+from acme_manager.net.pool import ProxyAwareHttpTransport, build_http_request, parse_url, read_response_body
 from acme_manager.net.proxy_config import ProxyUnusable, is_loopback
-from acme_manager.net.tls import FollowedTrust, alike, client_tls
+from acme_manager.net.tls import ReloadingSslContext, create_client_tls_context, normalize_verify_flags
 from acme_manager.net.tls_files import UnusableTlsFile, load_ca_file
 from acme_manager.ports.clock import Clock
-from acme_manager.util.concurrency import Turn
+from acme_manager.util.concurrency import FastAcquire
 
 _log = structlog.get_logger(__name__)
 
-_LARGEST = 1024 * 1024
-_IDLE = 30.0  # a connection that was idle for longer is not reused
-TIMEOUT = httpx.Timeout(connect=10, read=30, write=30, pool=60)
-HEADERS = {
+_MAX_RESPONSE_BYTES = 1024 * 1024
+_IDLE_TIMEOUT_SECONDS = 30.0  # a connection that was idle for longer is not reused
+CA_HTTP_TIMEOUT = httpx.Timeout(connect=10, read=30, write=30, pool=60)
+CA_REQUEST_HEADERS = {
     "User-Agent": f"acme-manager/{__version__}",
     "Accept": "*/*",
     "Accept-Encoding": "identity",  # uncompressed, so that a small response can't expand to a huge size
     "Accept-Language": "en",
 }
-_SECRET = frozenset({"token", "keyAuthorization", "externalAccountBinding", "hmac", "secret_id", "signature"})
+_SECRET_FIELDS = frozenset({"token", "keyAuthorization", "externalAccountBinding", "hmac", "secret_id", "signature"})
 
 
 @attrs.frozen
@@ -65,16 +70,16 @@ class CaResponse:
         return 200 <= self.status < 300
 
     @property
-    def page(self) -> str:
+    def page_description(self) -> str:
         """A description of the web page that arrived instead of JSON, usually from a proxy; otherwise empty."""
-        return page_in(self.headers.get("content-type", ""), self.body.decode(errors="replace"))
+        return describe_html_page(self.headers.get("content-type", ""), self.body.decode(errors="replace"))
 
     @property
     def location(self) -> str:
         """The absolute URL from the `Location` header, which may be relative; empty if the header is missing."""
-        return self.resolve(self.headers.get("location", ""))
+        return self.resolve_url(self.headers.get("location", ""))
 
-    def resolve(self, reference: str) -> str:
+    def resolve_url(self, reference: str) -> str:
         """Resolve a URL from this response's headers against the request URL (RFC 9110 section 10.2.2)."""
         try:
             return str(self.url.join(reference)) if reference else ""
@@ -101,35 +106,37 @@ class CaUnreachable(IssuerUnavailable):
     a retry would not help. `maybe_sent`: the CA may have received the request.
     """
 
-    def __init__(self, message: str, *, stale: bool = False, hopeless: bool = False, sent: bool = True) -> None:
+    def __init__(
+        self, message: str, *, stale_connection: bool = False, permanent: bool = False, maybe_sent: bool = True
+    ) -> None:
         super().__init__(message)
-        self.stale = stale
-        self.hopeless = hopeless
-        self.sent = sent
+        self.stale_connection = stale_connection
+        self.permanent = permanent
+        self.maybe_sent = maybe_sent
 
 
-class Lane:
+class RateLimitGroup:
     """Throttles a group of requests that a CA counts against the same rate limit.
 
     Only the first request sleeps, and the others queue behind it, because the rate may change meanwhile.
     """
 
-    def __init__(self, rate: float, most: float) -> None:
-        self.pace = Pace(rate=rate, most=most)
-        self._turn = trio.Lock()
+    def __init__(self, rate: float, max_rate: float) -> None:
+        self.limiter = AdaptiveRateLimiter(rate=rate, max_rate=max_rate)
+        self._lock = trio.Lock()
 
-    async def wait(self) -> None:
+    async def acquire_request_slot(self) -> None:
         """Wait until the rate limit allows the next request, and count that request."""
-        async with Turn(self._turn):
-            while wait_seconds := self.pace.take(trio.current_time()):  # noqa: ASYNC110 waits for time to pass
+        async with FastAcquire(self._lock):
+            while wait_seconds := self.limiter.try_acquire(trio.current_time()):  # noqa: ASYNC110 waits for time to pass
                 await trio.sleep(wait_seconds)
 
-    def learn(self, answer: CaResponse) -> None:
+    def adapt_rate(self, response: CaResponse) -> None:
         """Adapt the request rate to a response. A 429 with `rateLimited` limits orders, not requests."""
-        if answer.status == 503 or (answer.status == 429 and b"rateLimited" not in answer.body):
-            self.pace.refused(trio.current_time(), answer.retry_after or 0.0)
+        if response.status == 503 or (response.status == 429 and b"rateLimited" not in response.body):
+            self.limiter.record_overload(trio.current_time(), response.retry_after or 0.0)
         else:
-            self.pace.answered(trio.current_time(), others_wait=self._turn.locked())
+            self.limiter.record_success(trio.current_time(), requests_queued=self._lock.locked())
 
 
 class CaTransport:
@@ -143,7 +150,7 @@ class CaTransport:
 
     def __init__(
         self,
-        wire: httpx.AsyncBaseTransport,
+        http_transport: httpx.AsyncBaseTransport,
         config: IssuerConfig,
         metrics: IssuanceMetrics,
         clock: Clock,
@@ -151,145 +158,165 @@ class CaTransport:
         debug: bool = False,
     ) -> None:
         self.issuer = config.name
-        self.directory_url = check_url(config.name, config.ca_dir_url)
-        self._wire = wire
+        self.directory_url = validate_ca_url(config.name, config.ca_dir_url)
+        self._http_transport = http_transport
         self._metrics = metrics
         self._clock = clock
         self._debug = debug
-        self._extensions: dict[str, Any] = {"timeout": TIMEOUT.as_dict()}
+        self._extensions: dict[str, Any] = {"timeout": CA_HTTP_TIMEOUT.as_dict()}
         limit = config.overall_request_limit
-        ca_limits = speed_for(self.directory_url.host)
-        overall_limits = Speed(limit, limit) if limit else ca_limits
-        self._all = Lane(overall_limits.start, overall_limits.most)
-        self._start = overall_limits.start
+        ca_limits = get_ca_request_rates(self.directory_url.host)
+        overall_limits = CaRequestRates(limit, limit) if limit else ca_limits
+        self._overall_group = RateLimitGroup(overall_limits.start, overall_limits.max_rate)
+        self._initial_rate = overall_limits.start
         # ARI requests can wait: a CA that throttles them may still accept orders.
-        max_rate_by_resource = {"renewalInfo": overall_limits.most, **ca_limits.apart}
-        self._apart = {resource: Lane(max_rate, max_rate) for resource, max_rate in max_rate_by_resource.items()}
-        self._lanes: Mapping[str, Lane] = {}  # the same groups, by URL prefix
-        self._lines = trio.CapacityLimiter(connections(overall_limits.start, overall_limits.start))
+        max_rate_by_resource = {"renewalInfo": overall_limits.max_rate, **ca_limits.max_by_resource}
+        self._groups_by_resource = {
+            resource: RateLimitGroup(max_rate, max_rate) for resource, max_rate in max_rate_by_resource.items()
+        }
+        self._groups_by_url: Mapping[str, RateLimitGroup] = {}  # the same groups, by URL prefix
+        self._connection_limiter = trio.CapacityLimiter(
+            compute_connection_limit(overall_limits.start, overall_limits.start)
+        )
 
-    def know(self, directory: Mapping[str, Any]) -> None:
+    def register_directory(self, directory: Mapping[str, Any]) -> None:
         """Map the URLs in the CA's directory to the rate limit groups of their resources."""
-        self._lanes = {str(directory[name]): group for name, group in self._apart.items() if name in directory}
+        self._groups_by_url = {
+            str(directory[name]): group for name, group in self._groups_by_resource.items() if name in directory
+        }
 
-    async def send(
+    async def send_request(
         self, method: str, url: str, body: bytes | None = None, *, accept: str = "", payload: Any = None
     ) -> CaResponse:
         """Send one request; redirects are not followed. `payload` is the decoded content of `body`, for the log.
 
         Raises CaUnreachable, and IssuanceFailed for a URL that is not allowed.
         """
-        target = check_url(self.issuer, url, self.directory_url)
-        headers = dict(HEADERS)
+        target = validate_ca_url(self.issuer, url, self.directory_url)
+        headers = dict(CA_REQUEST_HEADERS)
         if body is not None:
             headers["Content-Type"] = "application/jose+json"
         if accept:
             headers["Accept"] = accept
-        request = new_request(method, target, headers, body or b"", self._extensions)
-        group = next((candidate for prefix, candidate in self._lanes.items() if url.startswith(prefix)), None)
+        request = build_http_request(method, target, headers, body or b"", self._extensions)
+        group = next((candidate for prefix, candidate in self._groups_by_url.items() if url.startswith(prefix)), None)
         if group is not None:
-            await group.wait()
+            await group.acquire_request_slot()
         try:
-            async with Turn(self._lines):
-                await self._all.wait()
-                http_response = await self._wire.handle_async_request(request)
-                response_body = await body_of(http_response, _LARGEST)
+            async with FastAcquire(self._connection_limiter):
+                await self._overall_group.acquire_request_slot()
+                http_response = await self._http_transport.handle_async_request(request)
+                response_body = await read_response_body(http_response, _MAX_RESPONSE_BYTES)
             if response_body is None:
                 raise httpx.DecodingError(
-                    f"the response has more than {_LARGEST} bytes and was discarded; check the issuer's ca_dir_url",
+                    f"the response has more than {_MAX_RESPONSE_BYTES} bytes and was discarded; check the issuer's "
+                    "ca_dir_url",
                     request=request,
                 )
         except httpx.HTTPError as error:
             if isinstance(error, httpx.TimeoutException):
-                self._all.pace.refused(trio.current_time())
+                self._overall_group.limiter.record_overload(trio.current_time())
             self._metrics.requests.labels(self.issuer, "error").inc()
-            raise unreachable(self.issuer, method, url, error) from error
+            raise build_unreachable_error(self.issuer, method, url, error) from error
         response = CaResponse(
             http_response.status_code, http_response.headers, response_body, self._clock.now(), request.url
         )
         self._metrics.requests.labels(self.issuer, str(response.status)).inc()
-        (group or self._all).learn(response)
-        self._lines.total_tokens = connections(self._all.pace.rate, self._start)
+        (group or self._overall_group).adapt_rate(response)
+        self._connection_limiter.total_tokens = compute_connection_limit(
+            self._overall_group.limiter.rate, self._initial_rate
+        )
         if self._debug:
             self._log_exchange(method, url, payload, response)
         return response
 
     @property
-    def waiting(self) -> int:
+    def queued_requests(self) -> int:
         """The number of requests that are waiting for a connection."""
-        return self._lines.statistics().tasks_waiting
+        return self._connection_limiter.statistics().tasks_waiting
 
-    def _log_exchange(self, method: str, url: str, payload: Any, answer: CaResponse) -> None:
+    def _log_exchange(self, method: str, url: str, payload: Any, response: CaResponse) -> None:
         try:
-            logged_body = _masked(json.loads(answer.body)) if answer.body else ""
+            logged_body = _mask_secrets(json.loads(response.body)) if response.body else ""
         except ValueError:
-            logged_body = f"{len(answer.body)} bytes of {answer.headers.get('content-type', 'no type')}"
+            logged_body = f"{len(response.body)} bytes of {response.headers.get('content-type', 'no type')}"
         logged_headers = {
-            name: answer.headers[name] for name in ("location", "link", "retry-after") if name in answer.headers
+            name: response.headers[name] for name in ("location", "link", "retry-after") if name in response.headers
         }
         _log.info(
             "ACME request and response",
             issuer=self.issuer,
             method=method,
             url=url,
-            sent=_masked(payload),
-            status=answer.status,
+            sent=_mask_secrets(payload),
+            status=response.status,
             headers=logged_headers,
             received=logged_body,
         )
 
 
-def _masked(document: Any) -> Any:
+def _mask_secrets(document: Any) -> Any:
     if isinstance(document, Mapping):
-        return {name: "***" if name in _SECRET else _masked(value) for name, value in document.items()}
-    return [_masked(item) for item in document] if isinstance(document, list) else document
+        return {name: "***" if name in _SECRET_FIELDS else _mask_secrets(value) for name, value in document.items()}
+    return [_mask_secrets(item) for item in document] if isinstance(document, list) else document
 
 
-def unreachable(issuer: str, method: str, url: str, error: httpx.HTTPError) -> CaUnreachable:
+def build_unreachable_error(issuer: str, method: str, url: str, error: httpx.HTTPError) -> CaUnreachable:
     """Convert an httpx error to CaUnreachable, with the reason why the request got no response."""
-    cause_chain = list(causes(error))
+    cause_chain = list(iter_error_chain(error))
     reason = next((text for text in map(str, cause_chain) if text), type(error).__name__)
     if isinstance(error, httpx.TimeoutException):
         reason = f"the request timed out ({type(error).__name__})"
-    verification_error = distrust(error)
+    verification_error = find_certificate_verification_error(error)
     if verification_error is not None:
         private_ca_advice = (
-            f"; for a private CA or a TLS proxy, set ca_bundle to a file with its root certificate {IN_FILE}"
+            "; for a private CA or a TLS proxy, set ca_bundle to a file with its root certificate "
+            f"{IN_CONFIG_FILE_HINT}"
         )
-        remedy = remedy_for(verification_error, private_ca_advice)
+        remedy = choose_untrusted_certificate_advice(verification_error, private_ca_advice)
         reason = f"the CA's TLS certificate is not trusted ({verification_error.verify_message}){remedy}"
     return CaUnreachable(
         f"issuer '{issuer}': {method} {url}: {reason}",
-        stale=isinstance(error, httpx.RemoteProtocolError | httpx.ReadError | httpx.WriteError),
-        hopeless=verification_error is not None or isinstance(error, httpx.DecodingError | ProxyUnusable),
-        sent=not isinstance(error, httpx.ConnectError | httpx.ConnectTimeout | httpx.ProxyError),
+        stale_connection=isinstance(error, httpx.RemoteProtocolError | httpx.ReadError | httpx.WriteError),
+        permanent=verification_error is not None or isinstance(error, httpx.DecodingError | ProxyUnusable),
+        maybe_sent=not isinstance(error, httpx.ConnectError | httpx.ConnectTimeout | httpx.ProxyError),
     )
 
 
 @asynccontextmanager
-async def open_transport(
+async def open_ca_transport(
     config: IssuerConfig,
-    common: Common,
+    common: CommonConfig,
     environ: Mapping[str, str],
     metrics: IssuanceMetrics,
     clock: Clock,
     *,
-    wire: httpx.AsyncBaseTransport | None = None,
+    http_transport: httpx.AsyncBaseTransport | None = None,
 ) -> AsyncIterator[CaTransport]:
     """Open the connection pool for a CA. `http_transport` replaces the network in tests. Raises ConfigInvalid."""
     try:
-        check_url(config.name, config.ca_dir_url)
+        validate_ca_url(config.name, config.ca_dir_url)
     except IssuanceFailed as error:
-        raise ConfigInvalid("config", [Complaint(f"issuer.{config.name}.ca_dir_url", str(error))]) from error
-    async with wire or Connections(tls_context(config, environ), environ, most=MOST_CONNECTIONS, idle=_IDLE) as pool:
+        raise ConfigInvalid("config", [ValidationError(f"issuer.{config.name}.ca_dir_url", str(error))]) from error
+    async with http_transport or ProxyAwareHttpTransport(
+        create_ca_tls_context(config, environ),
+        environ,
+        max_connections=MAX_CA_CONNECTIONS,
+        idle_timeout=_IDLE_TIMEOUT_SECONDS,
+    ) as pool:
         yield CaTransport(pool, config, metrics, clock, debug=common.http_client_debug)
 
 
-VARIABLES = ("LEGO_CA_CERTIFICATES", "LEGO_CA_SYSTEM_CERT_POOL", "LEGO_CA_SERVER_NAME", *proxy_config.VARIABLES)
+CA_CONNECTION_ENV_VARS = (
+    "LEGO_CA_CERTIFICATES",
+    "LEGO_CA_SYSTEM_CERT_POOL",
+    "LEGO_CA_SERVER_NAME",
+    *proxy_config.PROXY_VARIABLES,
+)
 """All environment variables that affect a connection to a CA."""
 
 
-def check_url(issuer: str, url: str, directory: httpx.URL | None = None) -> httpx.URL:
+def validate_ca_url(issuer: str, url: str, directory: httpx.URL | None = None) -> httpx.URL:
     """Parse and validate a request URL: the directory URL, or a URL that the CA has returned.
 
     Plain http is allowed only for loopback addresses, and never if the directory uses https. Raises IssuanceFailed.
@@ -317,41 +344,47 @@ def check_url(issuer: str, url: str, directory: httpx.URL | None = None) -> http
     return parsed
 
 
-def tls_context(config: IssuerConfig, environ: Mapping[str, str]) -> ssl.SSLContext:
+def create_ca_tls_context(config: IssuerConfig, environ: Mapping[str, str]) -> ssl.SSLContext:
     """Return a TLS context that reloads the trusted roots when their files change. Raises ConfigInvalid."""
-    files = [*_listed(environ), *filter(None, [config.ca_bundle])]
-    return FollowedTrust(partial(_read, config, environ), *files, server_name=environ.get("LEGO_CA_SERVER_NAME", ""))
+    files = [*_list_lego_ca_files(environ), *filter(None, [config.ca_bundle])]
+    return ReloadingSslContext(
+        partial(_load_trusted_roots, config, environ), *files, server_name=environ.get("LEGO_CA_SERVER_NAME", "")
+    )
 
 
-def is_root(name: x509.Name, config: IssuerConfig, environ: Mapping[str, str]) -> bool:
+def is_trusted_root_name(name: x509.Name, config: IssuerConfig, environ: Mapping[str, str]) -> bool:
     """Return True if a trusted root certificate has this subject name, or if the roots can't be read now."""
     try:
-        roots = _read(config, environ).get_ca_certs(binary_form=True)
+        roots = _load_trusted_roots(config, environ).get_ca_certs(binary_form=True)
     except (OSError, ConfigInvalid):
         return True
     subject = name.public_bytes()  # some roots are too old for a strict parser
     return any(subject in root for root in roots)
 
 
-def _listed(environ: Mapping[str, str]) -> list[Path]:
+def _list_lego_ca_files(environ: Mapping[str, str]) -> list[Path]:
     return [Path(path) for path in environ.get("LEGO_CA_CERTIFICATES", "").split(os.pathsep) if path]
 
 
-def _read(config: IssuerConfig, environ: Mapping[str, str]) -> ssl.SSLContext:
+def _load_trusted_roots(config: IssuerConfig, environ: Mapping[str, str]) -> ssl.SSLContext:
     """Return a TLS context with the system's roots, the roots in `ca_bundle` and in LEGO_CA_CERTIFICATES.
 
     The Go program's ACME library reads the same variables. LEGO_CA_CERTIFICATES lists files; if it is set, the system's
     roots are used only if LEGO_CA_SYSTEM_CERT_POOL is true. Raises ConfigInvalid if a file can't be read.
     """
-    files = _listed(environ)
+    files = _list_lego_ca_files(environ)
     use_system_roots = not files or readers.is_true(environ.get("LEGO_CA_SYSTEM_CERT_POOL", ""))
-    context = client_tls() if use_system_roots else alike(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    context = (
+        create_client_tls_context()
+        if use_system_roots
+        else normalize_verify_flags(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    )
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     for file in [*files, *([config.ca_bundle] if config.ca_bundle else [])]:
         setting = "LEGO_CA_CERTIFICATES" if file in files else "ca_bundle"
         try:
             load_ca_file(context, file)
         except UnusableTlsFile as error:
-            validation_error = Complaint(f"issuer.{config.name}", f"{setting} {file} {error.reason}")
+            validation_error = ValidationError(f"issuer.{config.name}", f"{setting} {file} {error.reason}")
             raise ConfigInvalid("config", [validation_error]) from error
     return context

@@ -14,28 +14,28 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.keys import read_private_key, spki
+from acme_manager.domain.keys import encode_public_key_info, read_private_key
 from acme_manager.domain.order import AcmeStatus, CaOrder
-from acme_manager.errors import DirectoryUnavailable, IssuanceFailed, StorageUnavailable
-from acme_manager.issuance.base import PacedIssuer
+from acme_manager.errors import AcmeDirectoryUnavailable, IssuanceFailed, StorageUnavailable
+from acme_manager.issuance.base import ConcurrencyLimitedIssuer
 from acme_manager.issuance.metrics import IssuanceMetrics
-from acme_manager.issuance.pki_engine import Engine, PrivateCa, format_serial
+from acme_manager.issuance.pki_engine import PkiEngineApi, PrivateCaApi, format_serial_number
 from acme_manager.issuance.pki_signing import PkiSigner
 from acme_manager.ports.challenges import Challenge
 from acme_manager.ports.clock import Clock
-from acme_manager.ports.issuance import IssuedChain, IssuerFacts, OrderRequest, RenewalInfo, Trust
+from acme_manager.ports.issuance import IssuedChain, IssuerMetadata, OrderRequest, RenewalInfo, TrustBundle
 
 
-class PkiIssuer(PacedIssuer):
+class PkiIssuer(ConcurrencyLimitedIssuer):
     """Issues and revokes certificates with a role of a Vault or OpenBao PKI engine; see `ports.Issuer`."""
 
     def __init__(
         self,
         config: IssuerConfig,
-        engine: Engine,
+        engine: PkiEngineApi,
         metrics: IssuanceMetrics,
         clock: Clock,
-        ca: PrivateCa,
+        ca: PrivateCaApi,
         *,
         built_in: bool = False,
     ) -> None:
@@ -45,76 +45,78 @@ class PkiIssuer(PacedIssuer):
         self.ca = ca
 
     @override
-    async def place(self, request: OrderRequest, until: float) -> CaOrder:
+    async def place_order(self, request: OrderRequest, deadline: float) -> CaOrder:
         return CaOrder(url=f"{self.config.ca_dir_url}#{token_hex(8)}", status=AcmeStatus.READY)
 
     @override
-    async def find(self, url: str, request: OrderRequest, until: float) -> CaOrder | None:
+    async def find_order(self, url: str, request: OrderRequest, deadline: float) -> CaOrder | None:
         return None
 
     @override
-    async def challenges(self, order: CaOrder, request: OrderRequest, type: str, until: float) -> Sequence[Challenge]:
+    async def get_pending_challenges(
+        self, order: CaOrder, request: OrderRequest, challenge_type: str, deadline: float
+    ) -> Sequence[Challenge]:
         return ()
 
     @override
-    async def answer(self, order: CaOrder, challenges: Sequence[Challenge], until: float) -> CaOrder:
+    async def answer_challenges(self, order: CaOrder, challenges: Sequence[Challenge], deadline: float) -> CaOrder:
         return order
 
     @override
-    async def look(self, order: CaOrder, until: float) -> CaOrder:
+    async def poll_order(self, order: CaOrder, deadline: float) -> CaOrder:
         return order
 
     @override
-    async def finalize(self, order: CaOrder, request: OrderRequest, until: float) -> CaOrder:
-        return replace(order, status=AcmeStatus.VALID, certificate=await self._signer.sign(request, until))
+    async def finalize_order(self, order: CaOrder, request: OrderRequest, deadline: float) -> CaOrder:
+        return replace(order, status=AcmeStatus.VALID, certificate=await self._signer.sign_csr(request, deadline))
 
     @override
-    async def download(self, order: CaOrder, request: OrderRequest, until: float) -> IssuedChain:
-        serial = format_serial(self._leaf(order.certificate).serial_number)
+    async def download_certificate(self, order: CaOrder, request: OrderRequest, deadline: float) -> IssuedChain:
+        serial = format_serial_number(self._parse_leaf_certificate(order.certificate).serial_number)
         return IssuedChain(order.certificate, f"{self.config.ca_dir_url}/{serial}")
 
     @override
-    async def give_up(self, challenges: Sequence[Challenge]) -> None:
+    async def abandon_challenges(self, challenges: Sequence[Challenge]) -> None:
         """Do nothing: a PKI engine has no authorizations to deactivate."""
 
     @override
-    async def check(self, until: float = math.inf) -> None:
+    async def check_account(self, deadline: float = math.inf) -> None:
         try:
-            await self._signer.check(until)
+            await self._signer.check_role_can_sign(deadline)
         except StorageUnavailable as error:
-            raise DirectoryUnavailable(str(error), error.retry_after or 5.0) from error
+            raise AcmeDirectoryUnavailable(str(error), error.retry_after or 5.0) from error
 
     @override
-    async def read_account(self) -> None:
+    async def check_stored_account(self) -> None:
         """Do nothing: there is no ACME account, since the engine uses the storage's credentials."""
 
     @override
-    async def revoke(
-        self, certificate: str, reason: int | None = None, *, private_key: str = "", until: float = math.inf
+    async def revoke_certificate(
+        self, certificate: str, reason: int | None = None, *, private_key: str = "", deadline: float = math.inf
     ) -> bool:
-        leaf = self._leaf(certificate)
-        if private_key and not _is_key_of(leaf, private_key):
+        leaf = self._parse_leaf_certificate(certificate)
+        if private_key and not _private_key_matches_certificate(leaf, private_key):
             raise IssuanceFailed(
                 f"issuer '{self.config.name}': the private key does not belong to the certificate, "
                 "so the certificate was not revoked; provide the matching key"
             )
-        return await self.ca.revoke(leaf)
+        return await self.ca.revoke_certificate(leaf)
 
     @override
-    async def renewal_info(self, certificate_id: str, until: float = math.inf) -> RenewalInfo | None:
+    async def fetch_renewal_info(self, certificate_id: str, deadline: float = math.inf) -> RenewalInfo | None:
         return None
 
     @override
-    async def facts(self, until: float = math.inf) -> IssuerFacts:
-        return IssuerFacts(account=self.config.ca_dir_url, private_ca=True)
+    async def fetch_metadata(self, deadline: float = math.inf) -> IssuerMetadata:
+        return IssuerMetadata(account=self.config.ca_dir_url, private_ca=True)
 
     @override
-    async def trust(self) -> Trust:
-        return await self.ca.trust()
+    async def fetch_trust_bundle(self) -> TrustBundle:
+        return await self.ca.fetch_trust_bundle()
 
 
-def _is_key_of(leaf: x509.Certificate, private_key: str) -> bool:
+def _private_key_matches_certificate(leaf: x509.Certificate, private_key: str) -> bool:
     try:
-        return spki(read_private_key(private_key)) == spki(leaf)
+        return encode_public_key_info(read_private_key(private_key)) == encode_public_key_info(leaf)
     except ValueError:
         return False

@@ -8,27 +8,27 @@ import re
 import ssl
 from collections.abc import Iterator
 
-NEEDS_CERTIFICATE = "it requires a client certificate from a CA that it accepts"
-_LACKS_CERTIFICATE = frozenset({"TLSV13_ALERT_CERTIFICATE_REQUIRED", "TLSV1_ALERT_UNKNOWN_CA"})
-_REFUSED_CERTIFICATE = {
+CLIENT_CERTIFICATE_REQUIRED_MESSAGE = "it requires a client certificate from a CA that it accepts"
+_CERTIFICATE_REQUIRED_ALERTS = frozenset({"TLSV13_ALERT_CERTIFICATE_REQUIRED", "TLSV1_ALERT_UNKNOWN_CA"})
+_CERTIFICATE_REJECTED_ALERTS = {
     "SSLV3_ALERT_CERTIFICATE_EXPIRED": "has expired",
     "SSLV3_ALERT_CERTIFICATE_REVOKED": "was revoked",
     "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE": "is not for clients (clientAuth)",
 }
 # OpenSSL's certificate verification codes (X509_STORE_CTX_get_error(3)).
-BY_DATE = frozenset({9, 10})  # not yet valid, expired
-_OTHER_NAMES = frozenset({62, 64})
-BY_SYSTEM = "; add its issuer's certificate to this system's (update-ca-certificates, or update-ca-trust)"
+VALIDITY_PERIOD_VERIFY_CODES = frozenset({9, 10})  # not yet valid, expired
+_NAME_MISMATCH_VERIFY_CODES = frozenset({62, 64})
+SYSTEM_TRUST_ADVICE = "; add its issuer's certificate to this system's (update-ca-certificates, or update-ca-trust)"
 
 
-def causes(error: BaseException | None) -> Iterator[BaseException]:
+def iter_error_chain(error: BaseException | None) -> Iterator[BaseException]:
     """Yield an error and its chain of causes. Libraries that wrap an error keep neither its text nor its type."""
     while error is not None:
         yield error
         error = error.__cause__ or error.__context__
 
 
-def reason(error: BaseException) -> str:
+def describe_connection_error(error: BaseException) -> str:
     """Return why a connection failed, from the system or TLS error that Trio wraps in its own error."""
     cause = error.__cause__
     while isinstance(cause, BaseExceptionGroup):
@@ -37,9 +37,9 @@ def reason(error: BaseException) -> str:
     if isinstance(root_error, ssl.SSLCertVerificationError):
         return f"its TLS certificate is not trusted ({root_error.verify_message})"
     if isinstance(root_error, ssl.SSLError):
-        if root_error.reason in _LACKS_CERTIFICATE:
-            return NEEDS_CERTIFICATE
-        rejection = _REFUSED_CERTIFICATE.get(root_error.reason)
+        if root_error.reason in _CERTIFICATE_REQUIRED_ALERTS:
+            return CLIENT_CERTIFICATE_REQUIRED_MESSAGE
+        rejection = _CERTIFICATE_REJECTED_ALERTS.get(root_error.reason)
         if rejection:
             return f"it refuses the client certificate, which {rejection}"
         is_plaintext = root_error.reason == "WRONG_VERSION_NUMBER"  # OpenSSL's error for a plain HTTP response
@@ -49,31 +49,35 @@ def reason(error: BaseException) -> str:
     return str(root_error) or "the connection was closed"
 
 
-def distrust(error: BaseException) -> ssl.SSLCertVerificationError | None:
+def find_certificate_verification_error(error: BaseException) -> ssl.SSLCertVerificationError | None:
     """Return the failed verification of the peer's certificate among an error's causes, or None."""
-    return next((cause for cause in causes(error) if isinstance(cause, ssl.SSLCertVerificationError)), None)
+    return next((cause for cause in iter_error_chain(error) if isinstance(cause, ssl.SSLCertVerificationError)), None)
 
 
-def remedy_for(untrusted: ssl.SSLCertVerificationError, roots: str, names: str = "") -> str:
+def choose_untrusted_certificate_advice(
+    error: ssl.SSLCertVerificationError, unknown_ca_advice: str, name_mismatch_advice: str = ""
+) -> str:
     """Return the advice that fits the reason why a certificate is not trusted."""
-    if untrusted.verify_code in BY_DATE:
+    if error.verify_code in VALIDITY_PERIOD_VERIFY_CODES:
         return "; the certificate must be replaced, unless this host's clock is wrong"
-    return names if untrusted.verify_code in _OTHER_NAMES else roots
+    return name_mismatch_advice if error.verify_code in _NAME_MISMATCH_VERIFY_CODES else unknown_ca_advice
 
 
-def reason_by_system(error: OSError) -> str:
+def describe_error_with_system_trust_advice(error: OSError) -> str:
     """Return why a connection that trusts only the system's roots failed, with advice if a certificate is untrusted."""
-    verification_error = distrust(error)
-    return reason(error) + (remedy_for(verification_error, BY_SYSTEM) if verification_error else "")
+    verification_error = find_certificate_verification_error(error)
+    return describe_connection_error(error) + (
+        choose_untrusted_certificate_advice(verification_error, SYSTEM_TRUST_ADVICE) if verification_error else ""
+    )
 
 
-_LONGEST = 80
+_MAX_TITLE_CHARS = 80
 
 
-def page_in(content_type: str, text: str) -> str:
+def describe_html_page(content_type: str, body: str) -> str:
     """Return a description of an HTML response for messages, with its title if it has one. Empty for other content."""
     if "html" not in content_type:
         return ""
-    title_match = re.search(r"<title[^>]*>([^<]*)<", text, re.IGNORECASE)
-    title = " ".join(html.unescape(title_match[1]).split())[:_LONGEST] if title_match else ""
+    title_match = re.search(r"<title[^>]*>([^<]*)<", body, re.IGNORECASE)
+    title = " ".join(html.unescape(title_match[1]).split())[:_MAX_TITLE_CHARS] if title_match else ""
     return f"the web page '{title}'" if title else "a web page"

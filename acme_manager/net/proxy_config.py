@@ -12,23 +12,23 @@ from urllib.parse import urlsplit
 
 import httpx
 
-Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
-_KINDS = ("http_proxy", "https_proxy", "all_proxy", "no_proxy")
-VARIABLES = (*_KINDS, *map(str.upper, _KINDS))
-_WITH_PORT = re.compile(r"(\[[^]]+\]|[^:]+):(\d+)")  # IPv6 addresses need brackets
-_QUOTES = "\"'\u201c\u201d\u201e\u2018\u2019"  # some programs keep them as part of a value
+_LOWERCASE_VARIABLES = ("http_proxy", "https_proxy", "all_proxy", "no_proxy")
+PROXY_VARIABLES = (*_LOWERCASE_VARIABLES, *map(str.upper, _LOWERCASE_VARIABLES))
+_HOST_AND_PORT_PATTERN = re.compile(r"(\[[^]]+\]|[^:]+):(\d+)")  # IPv6 addresses need brackets
+_QUOTE_CHARACTERS = "\"'\u201c\u201d\u201e\u2018\u2019"  # some programs keep them as part of a value
 
 
-class Proxy(NamedTuple):
+class ProxySetting(NamedTuple):
     """A proxy's URL, the variable that specifies it, and the variable that lists the hosts that bypass it."""
 
     url: str
     variable: str
-    exceptions: str
+    no_proxy_variable: str
 
     @property
-    def place(self) -> str:
+    def host_and_port(self) -> str:
         """The proxy's host and port, without any credentials in the URL."""
         return urlsplit(self.url).netloc.rpartition("@")[2]
 
@@ -41,13 +41,13 @@ class Proxy(NamedTuple):
 class ProxyUnusable(httpx.ProxyError):
     """A variable specifies a proxy that can't be used. The message omits the value, which may contain a password."""
 
-    def __init__(self, variable: str, why: str) -> None:
-        super().__init__(f"{variable} {why}")
+    def __init__(self, variable: str, reason: str) -> None:
+        super().__init__(f"{variable} {reason}")
         self.variable = variable
-        self.why = why
+        self.reason = reason
 
 
-def proxy_for(url: str, environ: Mapping[str, str]) -> Proxy | None:
+def select_proxy_for_url(url: str, environ: Mapping[str, str]) -> ProxySetting | None:
     """Return the proxy for a request, or None if it goes directly to the server.
 
     The variables mean what they mean to curl: `https_proxy` or `http_proxy`, else `all_proxy`, except for the hosts in
@@ -63,43 +63,47 @@ def proxy_for(url: str, environ: Mapping[str, str]) -> Proxy | None:
     port = parts.port or (443 if scheme == "https" else 80)
     no_proxy_variable = "no_proxy" if environ.get("no_proxy") else "NO_PROXY"
     no_proxy_entries = re.split(r"[\s,]+", environ.get(no_proxy_variable, ""))
-    if _is_here(host) or any(_covers(entry, host, port) for entry in no_proxy_entries):
+    if _is_local_host(host) or any(_matches_no_proxy_entry(entry, host, port) for entry in no_proxy_entries):
         return None
     remedy = f"specify an HTTP proxy, or list {host} in {no_proxy_variable}"
-    return Proxy(_checked(variable, environ[variable].strip().strip(_QUOTES), remedy), variable, no_proxy_variable)
+    return ProxySetting(
+        _validate_proxy_url(variable, environ[variable].strip().strip(_QUOTE_CHARACTERS), remedy),
+        variable,
+        no_proxy_variable,
+    )
 
 
-def variables_in(environ: Mapping[str, str]) -> dict[str, str]:
+def get_proxy_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the proxy variables that are set. A service does not inherit the variables of a shell."""
-    return {name: environ[name] for name in VARIABLES if environ.get(name)}
+    return {name: environ[name] for name in PROXY_VARIABLES if environ.get(name)}
 
 
 def is_loopback(host: str) -> bool:
     """Return whether a URL's host is a loopback address, or `localhost`."""
-    address = _address(host)
+    address = _parse_ip_address(host)
     return host == "localhost" if address is None else address.is_loopback
 
 
-def _is_here(host: str) -> bool:
+def _is_local_host(host: str) -> bool:
     """Return whether a connection to a host stays on this machine. `0.0.0.0` and `*.localhost` do, too."""
-    address = _address(host)
+    address = _parse_ip_address(host)
     if address is None:
         return f".{host}".endswith(".localhost")
     return address.is_loopback or address.is_unspecified
 
 
-def _covers(entry: str, host: str, port: int) -> bool:
+def _matches_no_proxy_entry(entry: str, host: str, port: int) -> bool:
     """Return whether a `no_proxy` entry matches a host.
 
     An entry is a domain with its subdomains, an address, a network, or `*`.
     """
     entry = entry.rpartition("://")[2].rstrip("/").lower()
-    match = _WITH_PORT.fullmatch(entry)
+    match = _HOST_AND_PORT_PATTERN.fullmatch(entry)
     if match:
         entry = match[1]
         if int(match[2]) != port:
             return False
-    address = _address(host)
+    address = _parse_ip_address(host)
     if entry == "*":
         return True
     if address is None:
@@ -111,7 +115,7 @@ def _covers(entry: str, host: str, port: int) -> bool:
         return False
 
 
-def _address(host: str) -> Address | None:
+def _parse_ip_address(host: str) -> IpAddress | None:
     """Parse a URL's host as an IP address, also in a short form such as `127.1`. Return None for a host name."""
     try:
         address = ipaddress.ip_address(host)
@@ -123,7 +127,7 @@ def _address(host: str) -> Address | None:
     return getattr(address, "ipv4_mapped", None) or address
 
 
-def _checked(variable: str, value: str, remedy: str) -> str:
+def _validate_proxy_url(variable: str, value: str, socks_advice: str) -> str:
     """Return the URL of a proxy, with `http://` added if the value has no scheme. Raises ProxyUnusable."""
     url = value if "://" in value else f"http://{value}"
     try:
@@ -137,7 +141,7 @@ def _checked(variable: str, value: str, remedy: str) -> str:
     except ValueError:
         scheme = ""
     if scheme in {"socks5", "socks5h"} and find_spec("socksio") is None:
-        raise ProxyUnusable(variable, f"specifies a SOCKS proxy, which is not supported: {remedy}")
+        raise ProxyUnusable(variable, f"specifies a SOCKS proxy, which is not supported: {socks_advice}")
     if scheme not in {"http", "https", "socks5", "socks5h"}:
         raise ProxyUnusable(
             variable,

@@ -12,22 +12,22 @@ from typing_extensions import override
 
 from acme_manager.errors import ConfigInvalid
 from acme_manager.net.tls_files import load_ca_file
-from acme_manager.util.files import state_of_files
+from acme_manager.util.files import get_file_fingerprints
 
 
-def client_tls(roots: str | Path | None = None) -> ssl.SSLContext:
+def create_client_tls_context(ca_file: str | Path | None = None) -> ssl.SSLContext:
     """Return a context for connections to servers, which trusts the roots in a file, or the system's without one.
 
     Raises UnusableTlsFile, which is an OSError.
     """
-    if not roots:
-        return alike(ssl.create_default_context())
-    context = alike(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
-    load_ca_file(context, roots)
+    if not ca_file:
+        return normalize_verify_flags(ssl.create_default_context())
+    context = normalize_verify_flags(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    load_ca_file(context, ca_file)
     return context
 
 
-def any_server() -> ssl.SSLContext:
+def create_unverified_tls_context() -> ssl.SSLContext:
     """Return a client context that does not verify the server's certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -35,12 +35,12 @@ def any_server() -> ssl.SSLContext:
     return context
 
 
-def server_tls() -> ssl.SSLContext:
+def create_server_tls_context() -> ssl.SSLContext:
     """Return a server context without a certificate."""
-    return alike(ssl.create_default_context(ssl.Purpose.CLIENT_AUTH))
+    return normalize_verify_flags(ssl.create_default_context(ssl.Purpose.CLIENT_AUTH))
 
 
-def alike(context: ssl.SSLContext) -> ssl.SSLContext:
+def normalize_verify_flags(context: ssl.SSLContext) -> ssl.SSLContext:
     """Make a context trust every certificate in its CA bundles on all Python versions, and return the context.
 
     By default, Python 3.13 and later reject the certificates of many older private CAs, which lack an authority key
@@ -50,61 +50,61 @@ def alike(context: ssl.SSLContext) -> ssl.SSLContext:
     return context
 
 
-def state_of_trust(*names: str | Path | None) -> tuple[object, ...]:
+def get_trust_store_fingerprint(*paths: str | Path | None) -> tuple[object, ...]:
     """Return a value that changes when the system's trusted CAs or any of the given files change."""
     system_paths = ssl.get_default_verify_paths()
-    return state_of_files(system_paths.cafile, system_paths.capath, *names)
+    return get_file_fingerprints(system_paths.cafile, system_paths.capath, *paths)
 
 
-class FollowedTrust(ssl.SSLContext):
+class ReloadingSslContext(ssl.SSLContext):
     """A client context that is rebuilt for the next connection when a CA bundle has changed.
 
     `create_context` builds the context. If it raises OSError or ConfigInvalid, the previous context stays in use, which
     initially trusts no CA. `server_name` is the name in the servers' certificates, if that differs from the URL's host.
     """
 
-    def __new__(cls, _make: Callable[[], ssl.SSLContext], *_files: str | Path, **_named: str) -> FollowedTrust:
+    def __new__(cls, _make: Callable[[], ssl.SSLContext], *_files: str | Path, **_named: str) -> ReloadingSslContext:
         """Return an empty context. Connections use the context that `create_context` builds."""
         return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
 
-    def __init__(self, make: Callable[[], ssl.SSLContext], *files: str | Path, server_name: str = "") -> None:
-        self._make = make
+    def __init__(self, create_context: Callable[[], ssl.SSLContext], *files: str | Path, server_name: str = "") -> None:
+        self._create_context = create_context
         self.files = files
-        self._named = {"server_hostname": server_name} if server_name else {}
-        self._protocols: Sequence[str] = ()
-        self._state: tuple[object, ...] = ()
-        self._made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self._follow()
+        self._wrap_overrides = {"server_hostname": server_name} if server_name else {}
+        self._alpn_protocols: Sequence[str] = ()
+        self._fingerprint: tuple[object, ...] = ()
+        self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self._reload_if_changed()
 
     @override
     def set_alpn_protocols(self, alpn_protocols: Any) -> None:
-        self._protocols = alpn_protocols
-        self._made.set_alpn_protocols(alpn_protocols)
+        self._alpn_protocols = alpn_protocols
+        self._context.set_alpn_protocols(alpn_protocols)
 
     @override
     def wrap_bio(self, *args: Any, **named: Any) -> ssl.SSLObject:
-        self._follow()
-        self._latest = self._made.wrap_bio(*args, **{**named, **self._named})
-        return self._latest
+        self._reload_if_changed()
+        self._latest_connection = self._context.wrap_bio(*args, **{**named, **self._wrap_overrides})
+        return self._latest_connection
 
-    def shown(self) -> bytes:
+    def get_latest_peer_certificate(self) -> bytes:
         """Return the server certificate (PEM) of the newest connection. Empty until that connection is established."""
         with suppress(AttributeError, ValueError):
-            return ssl.DER_cert_to_PEM_cert(self._latest.getpeercert(binary_form=True) or b"").encode()
+            return ssl.DER_cert_to_PEM_cert(self._latest_connection.getpeercert(binary_form=True) or b"").encode()
         return b""
 
     @override
     def get_ca_certs(self, binary_form: bool = False) -> Any:
-        self._follow()
-        return self._made.get_ca_certs(binary_form)
+        self._reload_if_changed()
+        return self._context.get_ca_certs(binary_form)
 
-    def _follow(self) -> None:
-        fingerprint = state_of_trust(*self.files)
-        if fingerprint == self._state:
+    def _reload_if_changed(self) -> None:
+        fingerprint = get_trust_store_fingerprint(*self.files)
+        if fingerprint == self._fingerprint:
             return
-        self._state = fingerprint
+        self._fingerprint = fingerprint
         try:
-            context = self._make()
+            context = self._create_context()
         except (OSError, ConfigInvalid) as error:
             import structlog  # noqa: PLC0415 imported late, because `-health` loads this module every few seconds
 
@@ -115,6 +115,6 @@ class FollowedTrust(ssl.SSLContext):
                 error=str(error),
             )
             return
-        if self._protocols:
-            context.set_alpn_protocols(self._protocols)
-        self._made = context
+        if self._alpn_protocols:
+            context.set_alpn_protocols(self._alpn_protocols)
+        self._context = context

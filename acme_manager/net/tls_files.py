@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from acme_manager.util.files import MemoryFiles, unreadable
+from acme_manager.util.files import MemoryFiles, describe_read_error
 
 
 class UnusableTlsFile(OSError):
@@ -31,11 +31,11 @@ def load_ca_file(context: ssl.SSLContext, path: str | Path) -> None:
         return
     from acme_manager.util.pki_files import PkiFile, to_pem  # noqa: PLC0415 see the module's docstring
 
-    with _blaming(path):
+    with _convert_tls_file_errors(path):
         context.load_verify_locations(cadata=to_pem(PkiFile.read(path).require_certificates()))
 
 
-def ca_file_problem(path: str | Path) -> str:
+def check_ca_file(path: str | Path) -> str:
     """Return why a file can't be used as a CA bundle, or an empty string if it can."""
     try:
         load_ca_file(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), path)
@@ -49,27 +49,27 @@ def load_certificate_and_key(context: ssl.SSLContext, certificate_path: str | Pa
     with suppress(OSError):
         context.load_cert_chain(certificate_path, key_path, password="")  # never prompt on the terminal
         return
-    from acme_manager.util.pki_files import PkiFile, leaf_first, to_pem  # noqa: PLC0415 see the module's docstring
+    from acme_manager.util.pki_files import PkiFile, sort_chain_leaf_first, to_pem  # noqa: PLC0415 see the module's docstring
 
-    with _blaming(certificate_path):
-        chain = leaf_first(PkiFile.read(certificate_path).require_certificates())
+    with _convert_tls_file_errors(certificate_path):
+        chain = sort_chain_leaf_first(PkiFile.read(certificate_path).require_certificates())
         public_key = chain[0].public_key()
-    with _blaming(key_path):
+    with _convert_tls_file_errors(key_path):
         entry = PkiFile.read(key_path).require_private_key()
     if entry.key.public_key() != public_key:
         raise UnusableTlsFile(key_path, f"is not the private key of the certificate in '{certificate_path}'")
-    with _blaming(certificate_path):
-        load_pem(context, to_pem(chain), entry.pem)
+    with _convert_tls_file_errors(certificate_path):
+        load_certificate_and_key_from_pem(context, to_pem(chain), entry.pem)
 
 
-def load_pem(context: ssl.SSLContext, *texts: str) -> None:
+def load_certificate_and_key_from_pem(context: ssl.SSLContext, *pem_texts: str) -> None:
     """Make a context present a certificate chain and its key from PEM texts, without writing the key to disk."""
     with MemoryFiles() as files:
-        context.load_cert_chain(files.add("\n".join(texts).encode()))
+        context.load_cert_chain(files.create_file("\n".join(pem_texts).encode()))
 
 
 @contextmanager
-def _blaming(path: str | Path) -> Iterator[None]:
+def _convert_tls_file_errors(path: str | Path) -> Iterator[None]:
     """Turn the errors of reading a file into UnusableTlsFile."""
     from cryptography.exceptions import UnsupportedAlgorithm  # noqa: PLC0415 see the module's docstring
 
@@ -82,4 +82,4 @@ def _blaming(path: str | Path) -> Iterator[None]:
     except (ssl.SSLError, ValueError, UnsupportedAlgorithm) as error:
         raise UnusableTlsFile(path, f"can't be used for TLS: {error}") from error
     except OSError as error:
-        raise UnusableTlsFile(path, unreadable(error)) from error
+        raise UnusableTlsFile(path, describe_read_error(error)) from error

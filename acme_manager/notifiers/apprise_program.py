@@ -32,51 +32,53 @@ from urllib.parse import parse_qsl
 
 import requests
 
-from acme_manager.net.errors import causes, reason_by_system
+from acme_manager.net.errors import describe_error_with_system_trust_advice, iter_error_chain
 from acme_manager.net.proxy_config import is_loopback
-from acme_manager.net.tls import alike, client_tls
+from acme_manager.net.tls import create_client_tls_context, normalize_verify_flags
 from acme_manager.shipped_plugin import hurried
 
-_MARKDOWN = frozenset({"Discord", "Fluxer", "Guilded", "Mattermost"})  # Apprise does not escape for them
-_ACTIVE = re.compile(r"(?<!\w)@(?=[\w*&!{])|<(?=[^\s\d])|](?=\()")
-_SIGNS = re.compile(r"(?P<url>https?://[^\s|<>]+)|[\\`*_~|\[\]]|^[#>+-]", re.MULTILINE)
-_ADDRESS = re.compile(r"(?P<page>https?://[^\s|<>()?]*[^\s|<>()?.,;:!])(\?[^\s|<>()]*[^\s|<>().,;:!?])?")
-_TEAMS = "workflows"
-_CARD = 10_000  # else Apprise sends a new card after every 1,000 characters
+_IMPLICIT_MARKDOWN_SERVICES = frozenset(
+    {"Discord", "Fluxer", "Guilded", "Mattermost"}
+)  # Apprise does not escape for them
+_MENTION_TAG_OR_LINK_START = re.compile(r"(?<!\w)@(?=[\w*&!{])|<(?=[^\s\d])|](?=\()")
+_URL_OR_MARKDOWN_CHARACTER = re.compile(r"(?P<url>https?://[^\s|<>]+)|[\\`*_~|\[\]]|^[#>+-]", re.MULTILINE)
+_URL = re.compile(r"(?P<page>https?://[^\s|<>()?]*[^\s|<>()?.,;:!])(\?[^\s|<>()]*[^\s|<>().,;:!?])?")
+_TEAMS_SCHEME = "workflows"
+_MAX_TEAMS_CARD_LENGTH = 10_000  # else Apprise sends a new card after every 1,000 characters
 # Services with a limit this short charge per message part, so they get about three parts.
-_SHORT = 500
-_PARTS = 3
-SECONDS = 30.0  # for each response; no further target is started after this time
-_STATUS = re.compile(r"\berror=(\d{3})\b")
-_LEFT_OUT = re.compile(r"(?:Dropp|Ignor)(?:ed|ing) .*?\(([^()]+)\)")
-_ANSWER = re.compile(r"Response Details:\s+b['\"]([^<].*)['\"]")  # except HTML pages
-_REFUSED = frozenset({400, 413, 414, 415, 422})  # caused by the message, not by the URL
-_REDIRECTS = "The service responded with a redirect. If it requires TLS, use the URL scheme that ends in s."
-_ALL = object()
-_SLOW = "Skipped, because the service was too slow for the earlier recipients."
+_SHORT_MESSAGE_LENGTH = 500
+_MAX_SHORT_MESSAGE_PARTS = 3
+SERVICE_TIMEOUT_SECONDS = 30.0  # for each response; no further target is started after this time
+_LOGGED_HTTP_STATUS = re.compile(r"\berror=(\d{3})\b")
+_LOGGED_DROPPED_TARGET = re.compile(r"(?:Dropp|Ignor)(?:ed|ing) .*?\(([^()]+)\)")
+_LOGGED_RESPONSE_BODY = re.compile(r"Response Details:\s+b['\"]([^<].*)['\"]")  # except HTML pages
+_MESSAGE_REJECTED_STATUSES = frozenset({400, 413, 414, 415, 422})  # caused by the message, not by the URL
+_REDIRECT_ADVICE = "The service responded with a redirect. If it requires TLS, use the URL scheme that ends in s."
+_NO_CURRENT_TARGET = object()
+_SKIPPED_REASON = "Skipped, because the service was too slow for the earlier recipients."
 
 
-class Targets(logging.Handler):
+class AppriseDeliveryTracker(logging.Handler):
     """Tracks which targets of one Apprise URL have received the notification, and why the others have not.
 
     Apprise calls a service's `is_delivered` before it sends to a target, and `mark_delivered` once the target has
     accepted the notification; its own retries rely on this. Anything that Apprise logs in between concerns that target.
     """
 
-    def __init__(self, only: str, but: list[str]) -> None:
+    def __init__(self, only_target: str, skipped_targets: list[str]) -> None:
         super().__init__(logging.DEBUG)
         self.reached = False
         self.in_clear = False  # a password has crossed the network without TLS
         self.failed: dict[str, dict[str, Any]] = {}  # by target ID; the empty ID stands for the whole URL
-        self._only = only
-        self._but = but
-        self._ends = time.monotonic() + SECONDS
-        self._key: Any = _ALL  # Apprise's key for the current target
-        self._turn = ""
-        self._turns = False  # stays False for services without separate targets
+        self._only_target = only_target
+        self._skipped_targets = skipped_targets
+        self._deadline = time.monotonic() + SERVICE_TIMEOUT_SECONDS
+        self._current_key: Any = _NO_CURRENT_TARGET  # Apprise's key for the current target
+        self._current_target_id = ""
+        self._has_started_target = False  # stays False for services without separate targets
         self._host = ""
 
-    def follow(self, service: Any) -> None:
+    def attach_to_service(self, service: Any) -> None:
         """Replace a service's delivery callbacks with those of this tracker."""
         self._host = getattr(service, "smtp_host", "") or service.host
         service.is_delivered = self.is_delivered
@@ -84,80 +86,95 @@ class Targets(logging.Handler):
 
     def is_delivered(self, key: Any, per_message: bool = False) -> bool:
         """Return whether Apprise should skip a target. If not, that target becomes the current one."""
-        is_part_of_current_target = isinstance(key, tuple) and self._key in key
+        is_part_of_current_target = isinstance(key, tuple) and self._current_key in key
         if per_message or is_part_of_current_target or type(key) is object:  # a bare object stands for all targets
             return False
         target_id = hashlib.sha256(str(key).encode()).hexdigest()[:16]
-        if self.failed.get(target_id, {}).get("why") or target_id in self._but or self._only not in {"", target_id}:
+        if (
+            self.failed.get(target_id, {}).get("why")
+            or target_id in self._skipped_targets
+            or self._only_target not in {"", target_id}
+        ):
             return True
-        self._key = key
-        self._turn = target_id
-        self._turns = True
-        is_late = time.monotonic() > self._ends
+        self._current_key = key
+        self._current_target_id = target_id
+        self._has_started_target = True
+        is_late = time.monotonic() > self._deadline
         names = [element for element in (key if isinstance(key, tuple) else (key,)) if isinstance(element, str)]
-        self.failed[target_id] = _lack(names[-1] if names else str(key), _SLOW if is_late else "")
+        self.failed[target_id] = _make_failure_record(
+            names[-1] if names else str(key), _SKIPPED_REASON if is_late else ""
+        )
         return is_late
 
     def mark_delivered(self, key: Any, per_message: bool = False) -> None:
         """Record that a target has accepted the notification."""
-        if not per_message and self._turn and key == self._key:
+        if not per_message and self._current_target_id and key == self._current_key:
             self.reached = True
-            self.failed.pop(self._turn, None)
-            self._key = _ALL
-            self._turn = ""
+            self.failed.pop(self._current_target_id, None)
+            self._current_key = _NO_CURRENT_TARGET
+            self._current_target_id = ""
 
     def emit(self, record: logging.LogRecord) -> None:
         """Record the reason for a failed delivery, which Apprise logs while it handles the error."""
         error = sys.exc_info()[1]
         text = record.getMessage()
         if isinstance(error, OSError):
-            self._explain(error)
+            self._record_network_error(error)
             return
-        dropped_target = _LEFT_OUT.search(text)
-        response_body = _ANSWER.match(text)
-        current_failure = self.failed.get(self._turn)
+        dropped_target = _LOGGED_DROPPED_TARGET.search(text)
+        response_body = _LOGGED_RESPONSE_BODY.match(text)
+        current_failure = self.failed.get(self._current_target_id)
         if dropped_target:
-            self.fail("This is not a valid address.", name=dropped_target[1], refused=True)
+            self.record_failure("This is not a valid address.", name=dropped_target[1], permanent=True)
         elif response_body and current_failure:
             current_failure["why"] += f" {response_body[1]}"
         elif record.levelno >= logging.WARNING and not text.startswith(("Unparseable", "Unsupported")):  # see `main`
-            status_match = _STATUS.search(text)
+            status_match = _LOGGED_HTTP_STATUS.search(text)
             status = int(status_match[1]) if status_match else 0
-            self.fail(f"{text} {_REDIRECTS}" if 300 <= status < 400 else text, refused=status in _REFUSED)
+            self.record_failure(
+                f"{text} {_REDIRECT_ADVICE}" if 300 <= status < 400 else text,
+                permanent=status in _MESSAGE_REJECTED_STATUSES,
+            )
 
-    def _explain(self, error: OSError) -> None:
+    def _record_network_error(self, error: OSError) -> None:
         if isinstance(error, smtplib.SMTPRecipientsRefused):
             error = smtplib.SMTPResponseException(*next(iter(error.recipients.values())))
         if isinstance(error, smtplib.SMTPResponseException):
             smtp_message = (
                 error.smtp_error.decode(errors="replace") if isinstance(error.smtp_error, bytes) else error.smtp_error
             )
-            self.fail(f"{error.smtp_code} {smtp_message}", refused=bool(self._turn) and error.smtp_code >= 500)
+            self.record_failure(
+                f"{error.smtp_code} {smtp_message}", permanent=bool(self._current_target_id) and error.smtp_code >= 500
+            )
             return
-        error_chain = [*causes(error)]
+        error_chain = [*iter_error_chain(error)]
         root_cause = error_chain[-1]
-        was_sent = isinstance(error, requests.RequestException) or bool(self._turn)
+        was_sent = isinstance(error, requests.RequestException) or bool(self._current_target_id)
         connection_lost = isinstance(root_cause, TimeoutError | ConnectionResetError | smtplib.SMTPServerDisconnected)
         os_error = next((cause for cause in reversed(error_chain) if isinstance(cause, OSError)), error)
         reason = (
-            f"no answer within {SECONDS:g} s" if isinstance(root_cause, TimeoutError) else reason_by_system(os_error)
+            f"no answer within {SERVICE_TIMEOUT_SECONDS:g} s"
+            if isinstance(root_cause, TimeoutError)
+            else describe_error_with_system_trust_advice(os_error)
         )
-        self.fail(
+        self.record_failure(
             f"{self._host}: {reason}",
-            unsure=was_sent and connection_lost and not isinstance(error, requests.ConnectTimeout),
+            maybe_delivered=was_sent and connection_lost and not isinstance(error, requests.ConnectTimeout),
         )
 
-    def fail(self, why: str, *, name: str = "", refused: bool = False, unsure: bool = False) -> None:
+    def record_failure(
+        self, reason: str, *, name: str = "", permanent: bool = False, maybe_delivered: bool = False
+    ) -> None:
         """Record why a target did not get the notification. The first reason for a target is kept."""
-        failure = self.failed.setdefault(name or self._turn, _lack(name))
-        failure["why"] = failure["why"] or why
-        failure["refused"] = failure["refused"] or refused
-        failure["unsure"] = failure["unsure"] or unsure
+        failure = self.failed.setdefault(name or self._current_target_id, _make_failure_record(name))
+        failure["why"] = failure["why"] or reason
+        failure["refused"] = failure["refused"] or permanent
+        failure["unsure"] = failure["unsure"] or maybe_delivered
 
-    def report(self, *, accepted: bool) -> dict[str, Any]:
+    def build_delivery_report(self, *, accepted: bool) -> dict[str, Any]:
         """Return the delivery report. `accepted` is the service's overall result."""
-        url_failure = self.failed.pop("", _lack("", "The service did not accept the notification."))
-        if accepted and not self._turns:
+        url_failure = self.failed.pop("", _make_failure_record("", "The service did not accept the notification."))
+        if accepted and not self._has_started_target:
             self.reached = True
         elif not accepted and not self.failed:  # the failure can't be attributed to a target
             url_failure["unsure"] = url_failure["unsure"] or self.reached
@@ -166,14 +183,14 @@ class Targets(logging.Handler):
         return {"reached": self.reached, "failed": self.failed, "in_clear": self.in_clear}
 
 
-def _lack(name: str, why: str = "") -> dict[str, Any]:
-    return {"name": name, "why": why, "refused": False, "unsure": False}
+def _make_failure_record(name: str, reason: str = "") -> dict[str, Any]:
+    return {"name": name, "why": reason, "refused": False, "unsure": False}
 
 
 # Email is sent with smtplib. These classes add the features that it lacks.
 
 
-class _Text(str):
+class _Utf8Credential(str):
     """A user name or password. smtplib allows only ASCII there; RFC 4616 wants UTF-8."""
 
     __slots__ = ()
@@ -183,12 +200,12 @@ class _Text(str):
         return super().encode("utf-8")
 
 
-class _Client(smtplib.SMTP):
-    targets: ClassVar[Targets]
+class _SmtpClient(smtplib.SMTP):
+    tracker: ClassVar[AppriseDeliveryTracker]
     name: ClassVar[str]
 
     def __init__(self, host: str, port: int, _name: None, **options: Any) -> None:
-        self._place = host, port
+        self._server_address = host, port
         super().__init__(host, port, self.name, **options)
 
     def login(self, user: str, password: str, *, initial_response_ok: bool = True) -> tuple[int, bytes]:
@@ -202,17 +219,17 @@ class _Client(smtplib.SMTP):
                 self.starttls(context=context)
             except OSError:  # the server's TLS is too old or broken: use plain text, as the URL says
                 self.close()
-                self.connect(*self._place)
+                self.connect(*self._server_address)
                 self.ehlo()
-        self.targets.in_clear = not isinstance(self.sock, ssl.SSLSocket) and not is_loopback(self._place[0])
-        return super().login(_Text(user), _Text(password), initial_response_ok=initial_response_ok)
+        self.tracker.in_clear = not isinstance(self.sock, ssl.SSLSocket) and not is_loopback(self._server_address[0])
+        return super().login(_Utf8Credential(user), _Utf8Credential(password), initial_response_ok=initial_response_ok)
 
     def auth(self, mechanism: str, authobject: Any, *, initial_response_ok: bool = True) -> tuple[int, bytes]:
         """Answer the server's challenges."""
 
         def respond_to_auth_challenge(challenge: bytes | None = None) -> Any:
             response = authobject(challenge)
-            return None if response is None else _Text(response)
+            return None if response is None else _Utf8Credential(response)
 
         return super().auth(mechanism, respond_to_auth_challenge, initial_response_ok=initial_response_ok)
 
@@ -221,83 +238,87 @@ class _Client(smtplib.SMTP):
         refused = super().sendmail(from_addr, to_addrs, *text)
         for address in refused.keys() - {to_addrs[0]}:
             code, reason = refused[address]
-            self.targets.fail(f"{code} {reason.decode(errors='replace')}", name=address, refused=True)
+            self.tracker.record_failure(f"{code} {reason.decode(errors='replace')}", name=address, permanent=True)
         return {address: reason for address, reason in refused.items() if address == to_addrs[0]}
 
 
-class _TlsClient(_Client, smtplib.SMTP_SSL):
+class _SmtpsClient(_SmtpClient, smtplib.SMTP_SSL):
     pass
 
 
-def prepare_mail(service: Any, targets: Targets, to: str, greeting: str, *, again: bool) -> None:
+def configure_email_service(
+    service: Any, tracker: AppriseDeliveryTracker, recipients: str, helo_name: str, *, is_retry: bool
+) -> None:
     """Add the URL's recipients to an email service, and make Apprise use this module's SMTP clients.
 
     A retry omits the CC and BCC recipients, who already have the email.
     """
     accepted_addresses = {address for _, address in service.targets}
-    for address in re.findall(r"""[^\s,;<>"]+@[^\s,;<>"]+""", to):
+    for address in re.findall(r"""[^\s,;<>"]+@[^\s,;<>"]+""", recipients):
         if address not in accepted_addresses:  # Apprise requires a dot in the domain, but the server decides
             service.targets.append((False, address))
-            targets.failed.pop(address, None)
+            tracker.failed.pop(address, None)
     service.headers.setdefault("Auto-Submitted", "auto-generated")  # RFC 3834: suppresses automatic replies
-    if again:
+    if is_retry:
         service.cc, service.bcc = set(), set()
     fqdn = socket.getfqdn()
     if "." in fqdn:
-        _Client.name = fqdn
+        _SmtpClient.name = fqdn
     else:
-        _Client.name = greeting or service.from_addr[1].rpartition("@")[2]
-    _Client.targets = targets
+        _SmtpClient.name = helo_name or service.from_addr[1].rpartition("@")[2]
+    _SmtpClient.tracker = tracker
     smtp_module: Any = import_module("apprise.plugins.email.smtp")
-    smtp_module.smtplib = SimpleNamespace(SMTP=_Client, SMTP_SSL=_TlsClient)
-    smtp_module.ssl = SimpleNamespace(create_default_context=client_tls, CERT_NONE=ssl.CERT_NONE)
+    smtp_module.smtplib = SimpleNamespace(SMTP=_SmtpClient, SMTP_SSL=_SmtpsClient)
+    smtp_module.ssl = SimpleNamespace(create_default_context=create_client_tls_context, CERT_NONE=ssl.CERT_NONE)
 
 
-def inert(text: str) -> str:
+def neutralize_mentions_and_links(text: str) -> str:
     """Insert zero-width spaces so that the text looks the same, but contains no link, mention or tag."""
-    return _ACTIVE.sub("\\g<0>\u200b", text)
+    return _MENTION_TAG_OR_LINK_START.sub("\\g<0>\u200b", text)
 
 
-def escaped(text: str) -> str:
+def escape_markdown(text: str) -> str:
     """Escape text for Markdown. URLs stay unchanged, so that services can turn them into links."""
-    return _SIGNS.sub(lambda match: match[0] if match["url"] else f"\\{match[0]}", text)
+    return _URL_OR_MARKDOWN_CHARACTER.sub(lambda match: match[0] if match["url"] else f"\\{match[0]}", text)
 
 
-def worded(service: Any, title: str, text: str) -> tuple[str, str, str]:
+def format_notification_for_service(service: Any, title: str, text: str) -> tuple[str, str, str]:
     """Return the title, text and body format that a service needs."""
-    title = inert(title)
-    text = inert(text)
+    title = neutralize_mentions_and_links(title)
+    text = neutralize_mentions_and_links(text)
     body_format = service.resolve_format("text").value
-    if _TEAMS in _names(service.secure_protocol):
+    if _TEAMS_SCHEME in _to_scheme_set(service.secure_protocol):
         # Teams cards support only paragraphs and Markdown links, and would cut a title to one line.
-        text = _ADDRESS.sub(lambda match: f"[{match['page']}]({match[0]})", escaped(text))
-        return "", f"**{escaped(title)}**\n\n" + re.sub(r"\n+", "\n\n", text), body_format
+        text = _URL.sub(lambda match: f"[{match['page']}]({match[0]})", escape_markdown(text))
+        return "", f"**{escape_markdown(title)}**\n\n" + re.sub(r"\n+", "\n\n", text), body_format
     if body_format == "markdown":  # Apprise would escape URLs too, which breaks them
-        text = _ADDRESS.sub(lambda match: match[0].replace("_", "%5F"), text)  # Apprise escapes _ in long messages
-        return title if service.title_maxlen > 0 else escaped(title), escaped(text), body_format
-    if body_format == "text" and str(service.service_name) in _MARKDOWN:
-        return escaped(title), escaped(text), body_format
+        text = _URL.sub(lambda match: match[0].replace("_", "%5F"), text)  # Apprise escapes _ in long messages
+        return title if service.title_maxlen > 0 else escape_markdown(title), escape_markdown(text), body_format
+    if body_format == "text" and str(service.service_name) in _IMPLICIT_MARKDOWN_SERVICES:
+        return escape_markdown(title), escape_markdown(text), body_format
     return title, text, "text"  # Apprise escapes what it turns into HTML
 
 
-def prepare(service: Any, asked: dict[str, Any], targets: Targets) -> None:
+def configure_apprise_service(service: Any, request: dict[str, Any], tracker: AppriseDeliveryTracker) -> None:
     """Configure a service's overflow mode, timeouts and incident ID. Options in the URL take precedence."""
-    options = asked["url"].partition("?")[2]
+    options = request["url"].partition("?")[2]
     if "overflow=" not in options:
-        service.overflow_mode = "truncate" if asked["incident_key"] else "split"
+        service.overflow_mode = "truncate" if request["incident_key"] else "split"
     for attribute, option in (("socket_read_timeout", "rto="), ("socket_connect_timeout", "cto=")):
         if option not in options:
-            setattr(service, attribute, SECONDS)
+            setattr(service, attribute, SERVICE_TIMEOUT_SECONDS)
     if service.service_name == "E-Mail":
         recipients = ",".join(value for name, value in parse_qsl(options) if name == "to")
-        prepare_mail(service, targets, recipients, asked["greeting"], again=bool(asked["only"]))
-    elif service.password and service.schema in _names(service.protocol) - _names(service.secure_protocol):
-        targets.in_clear = not is_loopback(service.host)
-    incident_attribute = asked["incident_key"]
+        configure_email_service(service, tracker, recipients, request["greeting"], is_retry=bool(request["only"]))
+    elif service.password and service.schema in _to_scheme_set(service.protocol) - _to_scheme_set(
+        service.secure_protocol
+    ):
+        tracker.in_clear = not is_loopback(service.host)
+    incident_attribute = request["incident_key"]
     splunk_default_id = f"ACME Manager/{getattr(service, 'routing_key', '')}"
     if not incident_attribute or getattr(service, incident_attribute) not in {None, "", splunk_default_id}:
         return
-    setattr(service, incident_attribute, asked["incident"])
+    setattr(service, incident_attribute, request["incident"])
     if "action=" not in options:
         service.action = "map"
     if incident_attribute == "alias":  # Opsgenie: Apprise closes only what it has opened in the same process
@@ -308,15 +329,16 @@ def prepare(service: Any, asked: dict[str, Any], targets: Targets) -> None:
         service._fetch = lambda *arguments: fetch(*arguments[:3], *by_alias[: len(arguments) - 3])  # noqa: SLF001
 
 
-def present(service: Any, title: str) -> None:
+def apply_teams_and_slack_fixes(service: Any, title: str) -> None:
     """Make Teams show a long notification as one card, and Slack show its title on phones."""
-    if _TEAMS in _names(service.secure_protocol):
-        service.body_maxlen = _CARD
+    if _TEAMS_SCHEME in _to_scheme_set(service.secure_protocol):
+        service.body_maxlen = _MAX_TEAMS_CARD_LENGTH
     elif service.service_name == "Slack":
-        service._send = previewed(service._send, escape(inert(title), quote=False))  # noqa: SLF001 there is no public way
+        preview = escape(neutralize_mentions_and_links(title), quote=False)
+        service._send = wrap_slack_send_with_preview(service._send, preview)  # noqa: SLF001 there is no public way
 
 
-def previewed(send: Callable[..., Any], title: str) -> Callable[..., Any]:
+def wrap_slack_send_with_preview(send: Callable[..., Any], title: str) -> Callable[..., Any]:
     """Wrap Slack's send function to add the title as fallback text. Phones would otherwise show no preview."""
 
     def send_with_title(url: str, payload: dict[str, Any], *arguments: Any, **options: Any) -> Any:
@@ -327,7 +349,7 @@ def previewed(send: Callable[..., Any], title: str) -> Callable[..., Any]:
     return send_with_title
 
 
-def _names(schemes: object) -> set[str]:
+def _to_scheme_set(schemes: object) -> set[str]:
     if isinstance(schemes, str):
         return {schemes}
     if isinstance(schemes, tuple | list):
@@ -335,7 +357,7 @@ def _names(schemes: object) -> set[str]:
     return set()
 
 
-def _prepare_http() -> None:
+def _patch_http_libraries() -> None:
     """Make urllib3 and requests trust the same CAs as the server, and follow only redirects that keep the body."""
     connection: Any = import_module("urllib3.connection")
     connection.connection.create_connection = hurried(connection.connection.create_connection)
@@ -344,7 +366,7 @@ def _prepare_http() -> None:
     system_bundle = verify_paths.cafile or verify_paths.capath
     if system_bundle:
         os.environ.setdefault("REQUESTS_CA_BUNDLE", system_bundle)
-    connection.create_urllib3_context = lambda **options: alike(create_context(**options))
+    connection.create_urllib3_context = lambda **options: normalize_verify_flags(create_context(**options))
     get_redirect_target = requests.Session.get_redirect_target
     requests.Session.get_redirect_target = lambda session, response: (  # type: ignore[assignment,method-assign]
         get_redirect_target(session, response) if response.status_code in {307, 308} else None
@@ -354,11 +376,11 @@ def _prepare_http() -> None:
 def main() -> None:
     """Read the request from standard input, send the notification, and print the report."""
     socket.create_connection = hurried(socket.create_connection)  # for SMTP
-    _prepare_http()
+    _patch_http_libraries()
     import apprise  # noqa: PLC0415 takes long
 
     request = json.load(sys.stdin)
-    tracker = Targets(request["only"], request["but"])
+    tracker = AppriseDeliveryTracker(request["only"], request["but"])
     log = logging.getLogger("apprise")
     log.addHandler(tracker)
     log.setLevel(logging.DEBUG)
@@ -367,18 +389,18 @@ def main() -> None:
     service = apprise.Apprise.instantiate(request["url"], asset=asset)
     accepted = False
     if service is None:
-        tracker.fail(
+        tracker.record_failure(
             "The URL in 'to' is not a valid Apprise URL. To post to your own service, also set signing_secret."
         )
     else:
-        prepare(service, request, tracker)
-        present(service, request["title"])
-        tracker.follow(service)
-        title, text, body_format = worded(service, request["title"], request["text"])
-        if service.body_maxlen <= _SHORT:
-            text = text[: _PARTS * service.body_maxlen - len(title) - _PARTS]
+        configure_apprise_service(service, request, tracker)
+        apply_teams_and_slack_fixes(service, request["title"])
+        tracker.attach_to_service(service)
+        title, text, body_format = format_notification_for_service(service, request["title"], request["text"])
+        if service.body_maxlen <= _SHORT_MESSAGE_LENGTH:
+            text = text[: _MAX_SHORT_MESSAGE_PARTS * service.body_maxlen - len(title) - _MAX_SHORT_MESSAGE_PARTS]
         accepted = service.notify(body=text, title=title, notify_type=request["type"], body_format=body_format)
-    print(json.dumps(tracker.report(accepted=accepted)))  # noqa: T201
+    print(json.dumps(tracker.build_delivery_report(accepted=accepted)))  # noqa: T201
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ from structlog.typing import FilteringBoundLogger
 
 
 @attrs.define(eq=False, repr=False)
-class Told:
+class DeduplicatingErrorLogger:
     """Logs a failure whenever its reason changes, and logs the recovery once."""
 
     _log: FilteringBoundLogger
@@ -17,15 +17,15 @@ class Told:
     _level: int = logging.WARNING
     reason: str = attrs.field(default="", init=False)
 
-    def say(self, error: Exception, **facts: object) -> None:
+    def log_failure(self, error: Exception, **fields: object) -> None:
         """Log an error, unless its message is the same as the previous one."""
         reason = str(error)
         if self.reason != reason:
             self.reason = reason
-            self._log.log(self._level, self._event, error=error, **facts)
+            self._log.log(self._level, self._event, error=error, **fields)
 
-    def over(self) -> None:
+    def log_recovery(self) -> None:
         """Log the recovery, if a failure was logged before."""
         if self.reason:
-            self._log.info("recovered from an earlier failure", after=self._event, over=True)
+            self._log.info("recovered from an earlier failure", after=self._event, resolved=True)
             self.reason = ""

@@ -7,9 +7,10 @@ This is a safety net, not a licence to log secrets.
 Warnings and errors are also remembered, so that operators are alerted to those that no other alert covers
 (observability/recent_warnings.py). Three keywords control this, and are never written to the log:
 
-- `told="storage"`: another alert, with this runbook key, covers the line. An Unavailable error has the same effect.
-- `row`: the runbook key of the advice for the line. It has no other effect.
-- `over=True`: clears the earlier warnings of the calling module.
+- `alerted_as="storage"`: another alert, with this runbook key, covers the line. An Unavailable error has the same
+  effect.
+- `runbook`: the runbook key of the advice for the line. It has no other effect.
+- `resolved=True`: clears the earlier warnings of the calling module.
 """
 
 from __future__ import annotations
@@ -29,14 +30,14 @@ import structlog
 from structlog.typing import FilteringBoundLogger, Processor
 
 from acme_manager.errors import ConfigInvalid, Unavailable
-from acme_manager.observability.recent_warnings import memory
+from acme_manager.observability.recent_warnings import recent_warnings
 
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warn": logging.WARNING, "error": logging.ERROR}
-_NAMES = {"warning": "warn", "critical": "error", "exception": "error"}
-_PRIORITIES = {"debug": "<7>", "info": "<6>", "warn": "<4>", "error": "<3>"}  # sd-daemon(3)
+_LEVEL_ALIASES = {"warning": "warn", "critical": "error", "exception": "error"}
+_JOURNAL_PRIORITIES = {"debug": "<7>", "info": "<6>", "warn": "<4>", "error": "<3>"}  # sd-daemon(3)
 _SENTENCE_PREFIXES = {"warn": "Warning: ", "error": "Error: "}
-_CHATTY = ("httpx", "httpcore", "urllib3", "hvac", "hypercorn.access", "quart.serving")
-_SECRETS = frozenset(
+_VERBOSE_LOGGERS = ("httpx", "httpcore", "urllib3", "hvac", "hypercorn.access", "quart.serving")
+_SECRET_KEYS = frozenset(
     {
         "api_key", "authorization", "bearer", "client_token", "hmac", "key_authorization", "passphrase", "password",
         "private_key", "role_id", "secret", "secret_id", "token", "token_hash", "tsig_secret", "x_api_key",
@@ -44,16 +45,16 @@ _SECRETS = frozenset(
 )  # fmt: skip
 _MASK = "***"
 # Matches the errors of h11, http.client and requests about a header that they can't send or read.
-_HEADER = re.compile(r"""(header (?:value|line):? )(?:bytearray\()?b?(['"])(?:\\.|(?!\2)[^\\])*\2""")
-_FIRST = ("ts", "caller", "level", "msg")
-_UNTOLD = frozenset({*_FIRST, "request_id", "retry_in"})
+_HEADER_ERROR_PATTERN = re.compile(r"""(header (?:value|line):? )(?:bytearray\()?b?(['"])(?:\\.|(?!\2)[^\\])*\2""")
+_LEADING_KEYS = ("ts", "caller", "level", "msg")
+_KEYS_OMITTED_FROM_DETAILS = frozenset({*_LEADING_KEYS, "request_id", "retry_in"})
 _NEEDS_QUOTES = re.compile(r'[\s="\\]|[^\x20-\x7e\xa1-\ud7ff\uf900-\ufffd\U00010000-\U0010fffd]')
-_NOT_IN_KEY = re.compile(r'[\s="]|[^\x21-\x7e]')
+_INVALID_KEY_CHARACTER = re.compile(r'[\s="]|[^\x21-\x7e]')
 
-Fields = MutableMapping[str, Any]
+LogFields = MutableMapping[str, Any]
 
 
-def configure(level: str, format: str, stream: BinaryIO | None = None, *, sentences: bool = False) -> None:
+def configure_logging(level: str, format: str, stream: BinaryIO | None = None, *, sentences: bool = False) -> None:
     """Send all log output to a stream, by default standard output.
 
     `level` is debug, info, warn or error; anything else means info. `format` json means JSON; anything else means
@@ -63,29 +64,29 @@ def configure(level: str, format: str, stream: BinaryIO | None = None, *, senten
     threshold = _LEVELS.get(level.lower(), logging.INFO)
     capture_level = min(threshold, logging.INFO)  # `recent_warnings` also needs lines that aren't written
     target = stream or sys.stdout.buffer
-    record_format = _json if format == "json" else _logfmt
-    render = _sentence if sentences else record_format
-    priorities = _PRIORITIES if _is_journal(target) else {}
+    record_format = _format_json if format == "json" else _format_logfmt_line
+    render = _format_terminal_line if sentences else record_format
+    priorities = _JOURNAL_PRIORITIES if _is_journal_stream(target) else {}
 
-    def record_and_render_line(_: Any, __: str, fields: Fields) -> bytes:
-        is_alerted_elsewhere = fields.pop("told", "") or any(
+    def record_and_render_line(_: Any, __: str, fields: LogFields) -> bytes:
+        is_alerted_elsewhere = fields.pop("alerted_as", "") or any(
             isinstance(value, Unavailable) for value in fields.values()
         )
-        is_resolved = fields.pop("over", False)
-        runbook_key = fields.pop("row", "log")
-        ordered = _ordered(fields)
+        is_resolved = fields.pop("resolved", False)
+        runbook_key = fields.pop("runbook", "log")
+        ordered = _normalize_log_fields(fields)
         timestamp, caller, level, text, *_others = ordered.values()
         if is_resolved:
-            memory.forget(caller)
+            recent_warnings.clear(caller)
         if _LEVELS.get(level, 0) >= logging.WARNING:
-            memory.note(
+            recent_warnings.record_warning(
                 datetime.fromisoformat(timestamp),
                 caller,
                 level,
                 str(text),
-                _about(ordered),
-                known=bool(is_alerted_elsewhere),
-                row=runbook_key,
+                _format_log_details(ordered),
+                is_alerted_elsewhere=bool(is_alerted_elsewhere),
+                runbook_key=runbook_key,
             )
         if _LEVELS.get(level, threshold) < threshold:
             return b""
@@ -95,34 +96,36 @@ def configure(level: str, format: str, stream: BinaryIO | None = None, *, senten
         structlog.contextvars.merge_contextvars,
         structlog.processors.TimeStamper(fmt="iso", utc=True, key="ts"),
         structlog.processors.format_exc_info,
-        _mask,
+        _mask_secret_fields,
         record_and_render_line,
     ]
     structlog.configure(
         processors=[
             structlog.processors.add_log_level,
-            _add_caller,
+            _add_caller_field,
             *shared_processors,
         ],
         wrapper_class=structlog.make_filtering_bound_logger(capture_level),
-        logger_factory=lambda name="", *_: _Output(target, name),
+        logger_factory=lambda name="", *_: _LogLineWriter(target, name),
         cache_logger_on_first_use=True,
     )
     root = logging.getLogger()
-    root.handlers = [_Records(shared_processors, _Output(target).write)]
+    root.handlers = [_LibraryLogHandler(shared_processors, _LogLineWriter(target).write)]
     root.setLevel(min(threshold, logging.WARNING))
-    for name in _CHATTY:
+    for name in _VERBOSE_LOGGERS:
         logging.getLogger(name).setLevel(max(threshold, logging.WARNING))
 
 
-def log_complaints(log: FilteringBoundLogger, error: ConfigInvalid) -> None:
+def log_config_errors(log: FilteringBoundLogger, error: ConfigInvalid) -> None:
     """Log each validation error of an invalid configuration on its own line."""
-    source = error.source if error.in_file or "FLAGS" not in os.environ else f"{error.source} (FLAGS in /etc/default)"
-    for validation_error in error.complaints:
+    source = (
+        error.source if error.is_in_file or "FLAGS" not in os.environ else f"{error.source} (FLAGS in /etc/default)"
+    )
+    for validation_error in error.validation_errors:
         log.error("invalid configuration", source=source, where=validation_error.where, err=validation_error.message)
 
 
-def _is_journal(stream: BinaryIO) -> bool:
+def _is_journal_stream(stream: BinaryIO) -> bool:
     """Return whether systemd's journal reads a stream (`JOURNAL_STREAM` in systemd.exec(5))."""
     journal = os.environ.get("JOURNAL_STREAM")
     if not journal:
@@ -131,7 +134,7 @@ def _is_journal(stream: BinaryIO) -> bool:
     return journal == f"{status.st_dev}:{status.st_ino}"
 
 
-class _Output:
+class _LogLineWriter:
     """Writes log lines to a stream. Write errors are ignored, because a server must not stop when its log fails."""
 
     def __init__(self, stream: BinaryIO, name: str = "") -> None:
@@ -146,7 +149,7 @@ class _Output:
     debug = info = warning = error = critical = write
 
 
-class _Records(logging.Handler):
+class _LibraryLogHandler(logging.Handler):
     """Feeds the log records of libraries into the pipeline."""
 
     def __init__(self, processors: list[Processor], write: Callable[[bytes], None]) -> None:
@@ -170,71 +173,83 @@ class _Records(logging.Handler):
             self.handleError(record)
 
 
-def _add_caller(logger: _Output, _: str, fields: Fields) -> Fields:
+def _add_caller_field(logger: _LogLineWriter, _: str, fields: LogFields) -> LogFields:
     """Add the name of the logging module. Finding the line number too would walk the stack, and double the cost."""
     fields["caller"] = logger.caller
     return fields
 
 
-def _ordered(fields: Fields) -> Fields:
+def _normalize_log_fields(fields: LogFields) -> LogFields:
     """Rename structlog's fields to ours, and put the fixed ones first."""
     level = fields.pop("level", "info")
-    leading_values = (fields.pop("ts", ""), fields.pop("caller", ""), _NAMES.get(level, level), fields.pop("event", ""))
-    return {**dict(zip(_FIRST, leading_values, strict=True)), **fields}
+    leading_values = (
+        fields.pop("ts", ""),
+        fields.pop("caller", ""),
+        _LEVEL_ALIASES.get(level, level),
+        fields.pop("event", ""),
+    )
+    return {**dict(zip(_LEADING_KEYS, leading_values, strict=True)), **fields}
 
 
-def _about(fields: Fields) -> str:
+def _format_log_details(fields: LogFields) -> str:
     """Format the non-standard fields for people. A multi-line value, such as a traceback, is cut to its last line."""
-    details = {key: _plain(value).strip().split("\n")[-1] for key, value in fields.items() if key not in _UNTOLD}
+    details = {
+        key: _stringify_log_value(value).strip().split("\n")[-1]
+        for key, value in fields.items()
+        if key not in _KEYS_OMITTED_FROM_DETAILS
+    }
     return "; ".join(f"{key}: {text}" for key, text in details.items() if text)
 
 
-def _mask(_: Any, __: str, fields: Mapping[Any, Any]) -> Fields:
-    return {str(key): _MASK if value and _is_secret(str(key)) else _safe(value) for key, value in fields.items()}
+def _mask_secret_fields(_: Any, __: str, fields: Mapping[Any, Any]) -> LogFields:
+    return {
+        str(key): _MASK if value and _is_secret_key(str(key)) else _mask_secrets_in_value(value)
+        for key, value in fields.items()
+    }
 
 
-def _safe(value: Any) -> Any:
+def _mask_secrets_in_value(value: Any) -> Any:
     if isinstance(value, dict):
-        return _mask(None, "", value)
+        return _mask_secret_fields(None, "", value)
     may_contain_header = isinstance(value, str | Exception) and "header " in str(value)
-    return _HEADER.sub(rf"\1{_MASK}", str(value)) if may_contain_header else value
+    return _HEADER_ERROR_PATTERN.sub(rf"\1{_MASK}", str(value)) if may_contain_header else value
 
 
 @lru_cache(1024)  # there are few keys, but many lines
-def _is_secret(key: str) -> bool:
-    return key.lower().replace("-", "_") in _SECRETS
+def _is_secret_key(key: str) -> bool:
+    return key.lower().replace("-", "_") in _SECRET_KEYS
 
 
-def _plain(value: Any) -> str:
+def _stringify_log_value(value: Any) -> str:
     """Return a value as text; times as in RFC 3339, to the second."""
     return value.isoformat(timespec="seconds") if isinstance(value, datetime) else str(value)
 
 
-def _sentence(fields: Fields) -> str:
+def _format_terminal_line(fields: LogFields) -> str:
     """Format a line for a terminal: the message with its details, without time and caller."""
     prefix = _SENTENCE_PREFIXES.get(fields["level"], "")
-    details = _about(fields)
+    details = _format_log_details(fields)
     line = f"{prefix}{fields['msg']} ({details})" if details else f"{prefix}{fields['msg']}"
     return line if line.isprintable() else repr(line)[1:-1]  # a remote error must not control the terminal
 
 
-def _json(fields: Any) -> str:
-    return json.dumps(fields, default=_plain, skipkeys=True, separators=(",", ":"), ensure_ascii=False)
+def _format_json(fields: Any) -> str:
+    return json.dumps(fields, default=_stringify_log_value, skipkeys=True, separators=(",", ":"), ensure_ascii=False)
 
 
-def _logfmt(fields: Fields) -> str:
+def _format_logfmt_line(fields: LogFields) -> str:
     """Format as `key=value` pairs. Values that aren't plain are quoted as JSON strings, so a line stays a line."""
-    return " ".join([f"{_key(key)}={_text(value)}" for key, value in fields.items()])
+    return " ".join([f"{_sanitize_logfmt_key(key)}={_format_logfmt_value(value)}" for key, value in fields.items()])
 
 
 @lru_cache(1024)
-def _key(key: str) -> str:
-    return _NOT_IN_KEY.sub("_", key)
+def _sanitize_logfmt_key(key: str) -> str:
+    return _INVALID_KEY_CHARACTER.sub("_", key)
 
 
-def _text(value: Any) -> str:
+def _format_logfmt_value(value: Any) -> str:
     if value is None or isinstance(value, bool):
         return json.dumps(value)
-    text = _json(value) if isinstance(value, dict | list | tuple) else _plain(value)
+    text = _format_json(value) if isinstance(value, dict | list | tuple) else _stringify_log_value(value)
     # Escape non-ASCII characters only if the text contains unprintable ones.
     return json.dumps(text, ensure_ascii=not text.isprintable()) if _NEEDS_QUOTES.search(text) else text

@@ -12,15 +12,15 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 from prometheus_client import Counter
 
-_MOST = 50
-_LONGEST = 300
-_LASTING = timedelta(minutes=10)
-_APART = timedelta(hours=2)
-_DAY = timedelta(days=1)
+_MAX_REMEMBERED_WARNINGS = 50
+_MAX_TEXT_CHARS = 300
+_MIN_RECURRING_DURATION = timedelta(minutes=10)
+_RESET_AFTER_SILENCE = timedelta(hours=2)
+_ERROR_ALERT_DURATION = timedelta(days=1)
 _NEVER = datetime.min.replace(tzinfo=UTC)
 
 
-class Warned(msgspec.Struct, kw_only=True):
+class LoggedWarning(msgspec.Struct, kw_only=True):
     """A logged warning or error, with the number of its occurrences.
 
     `about` has the fields of the latest occurrence as text. `pause` is the longest interval between two occurrences, in
@@ -39,63 +39,71 @@ class Warned(msgspec.Struct, kw_only=True):
     row: str = "log"
 
     @property
-    def goes_on(self) -> bool:
+    def is_recurring(self) -> bool:
         """Whether the warning recurs regularly, so that its absence shows that the problem is resolved."""
-        return self.times > 2 and self.last - self.first >= _LASTING
+        return self.times > 2 and self.last - self.first >= _MIN_RECURRING_DURATION
 
     @property
     def until(self) -> datetime:
         """The time at which the alert for this warning ends, unless the warning recurs."""
-        if self.known or not (self.goes_on or self.level == "error"):
+        if self.known or not (self.is_recurring or self.level == "error"):
             return _NEVER
-        if self.goes_on:
-            return self.last + max(_LASTING, timedelta(seconds=3 * self.pause))
-        return self.last + _DAY
+        if self.is_recurring:
+            return self.last + max(_MIN_RECURRING_DURATION, timedelta(seconds=3 * self.pause))
+        return self.last + _ERROR_ALERT_DURATION
 
 
-class Memory:
+class RecentLogWarnings:
     """The recent warnings and errors of this process. Threads may log too, so methods iterate only over copies."""
 
     def __init__(self) -> None:
         help_text = "Warnings and errors in the log that no other alert covers, by level and source"
-        self.lines = Counter("acme_manager_log_warnings", help_text, ["level", "caller"], registry=None)
-        self._known: dict[tuple[str, str], Warned] = {}
+        self.warning_counter = Counter("acme_manager_log_warnings", help_text, ["level", "caller"], registry=None)
+        self._warnings: dict[tuple[str, str], LoggedWarning] = {}
 
-    def latest(self) -> Sequence[Warned]:
+    def list_newest_first(self) -> Sequence[LoggedWarning]:
         """Return the remembered warnings, newest first."""
-        return tuple(self._known.values())[::-1]
+        return tuple(self._warnings.values())[::-1]
 
-    def forget(self, caller: str = "") -> None:
+    def clear(self, caller: str = "") -> None:
         """Forget all warnings, or those of one caller. A problem that persists will be logged again."""
-        for key in list(self._known):
+        for key in list(self._warnings):
             if caller in {"", key[0]}:
-                self._known.pop(key, None)
+                self._warnings.pop(key, None)
 
-    def note(
-        self, at: datetime, caller: str, level: str, text: str, about: str, *, known: bool, row: str = "log"
+    def record_warning(
+        self,
+        logged_at: datetime,
+        caller: str,
+        level: str,
+        text: str,
+        details: str,
+        *,
+        is_alerted_elsewhere: bool,
+        runbook_key: str = "log",
     ) -> None:
         """Record a log line. After two hours without an occurrence, its count restarts."""
-        key = caller, _brief(text)
-        warning = self._known.pop(key, None)
-        if warning is None or at - warning.last > _APART:
-            warning = Warned(caller=caller, level=level, text=key[1], first=at, last=at)
-        warning.pause = max(warning.pause, (at - warning.last).total_seconds())
-        warning.last = at
+        key = caller, _truncate_and_sanitize(text)
+        warning = self._warnings.pop(key, None)
+        if warning is None or logged_at - warning.last > _RESET_AFTER_SILENCE:
+            warning = LoggedWarning(caller=caller, level=level, text=key[1], first=logged_at, last=logged_at)
+        warning.pause = max(warning.pause, (logged_at - warning.last).total_seconds())
+        warning.last = logged_at
         warning.times += 1
-        warning.about = _brief(about)
-        warning.known = known
-        warning.row = row
-        self._known[key] = warning  # inserted last, as the newest
-        if not known:
-            self.lines.labels(level, caller).inc()
-        for oldest in list(self._known)[:-_MOST]:
-            self._known.pop(oldest, None)
+        warning.about = _truncate_and_sanitize(details)
+        warning.known = is_alerted_elsewhere
+        warning.row = runbook_key
+        self._warnings[key] = warning  # inserted last, as the newest
+        if not is_alerted_elsewhere:
+            self.warning_counter.labels(level, caller).inc()
+        for oldest in list(self._warnings)[:-_MAX_REMEMBERED_WARNINGS]:
+            self._warnings.pop(oldest, None)
 
 
-def _brief(text: str) -> str:
+def _truncate_and_sanitize(text: str) -> str:
     """Truncate a text, and replace characters that can't be sent to other nodes, such as raw bytes of a file name."""
-    truncated = text if len(text) <= _LONGEST else f"{text[: _LONGEST - 1]}…"
+    truncated = text if len(text) <= _MAX_TEXT_CHARS else f"{text[: _MAX_TEXT_CHARS - 1]}…"
     return "".join(character if character.isprintable() else "?" for character in truncated)
 
 
-memory = Memory()
+recent_warnings = RecentLogWarnings()

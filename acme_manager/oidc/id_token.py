@@ -19,8 +19,8 @@ from joserfc.jwk import JWKRegistry, KeySet, RSAKey
 from joserfc.jws import JWSRegistry
 
 from acme_manager.config.ui import OidcConfig
-from acme_manager.domain.session import Identity
-from acme_manager.errors import LoginFailed, ProviderUnavailable
+from acme_manager.domain.session import OidcIdentity
+from acme_manager.errors import IdentityProviderUnavailable, LoginFailed
 from acme_manager.net.proxy_config import is_loopback
 
 ALGORITHMS = frozenset(
@@ -28,44 +28,44 @@ ALGORITHMS = frozenset(
 )
 """Only asymmetric algorithms: neither `none`, nor a MAC, which could be forged with a public key."""
 
-LEEWAY = 60.0
-_SMALLEST_RSA = 2048
+MAX_CLOCK_SKEW_SECONDS = 60.0
+_MIN_RSA_BITS = 2048
 _KEY_TYPES = ("RSA", "EC", "OKP")
-_LAST_INSTANT = 253402300799  # the latest Unix time that fits into a datetime
-_UNREADABLE = (JoseError, ValueError, TypeError, KeyError, RecursionError)  # what joserfc raises for malformed input
-_LONGEST = 255
+_MAX_UNIX_TIME = 253402300799  # the latest Unix time that fits into a datetime
+_PARSE_ERRORS = (JoseError, ValueError, TypeError, KeyError, RecursionError)  # what joserfc raises for malformed input
+_MAX_USERNAME_LENGTH = 255
 _DOTS_IF_ENCRYPTED = 4  # RFC 7516 section 3.1; a signed token has two
 
 
-class UnknownKey(Exception):
+class UnknownSigningKey(Exception):
     """The token is signed with a key that is not in the set: the provider may have rotated its keys."""
 
 
-class _Registry(JWSRegistry):
+class _IdTokenJwsRegistry(JWSRegistry):
     max_header_length = 8192  # some providers put their certificate chain into the header
 
     def __init__(self) -> None:
         super().__init__(algorithms=ALGORITHMS, strict_check_header=False)
 
 
-def read_keys(document: Mapping[str, Any]) -> KeySet:
+def parse_signing_keys(jwks: Mapping[str, Any]) -> KeySet:
     """Return the signing keys in a JWK set (RFC 7517 section 5), except unreadable ones and short RSA keys."""
-    entries = document.get("keys")
+    entries = jwks.get("keys")
     keys = []
-    with _without_warnings():
+    with _suppress_jose_warnings():
         for entry in entries if isinstance(entries, list) else ():
             if not isinstance(entry, dict) or entry.get("kty") not in _KEY_TYPES or entry.get("use", "sig") != "sig":
                 continue
             try:
                 key = JWKRegistry.import_key(entry)
-            except _UNREADABLE:
+            except _PARSE_ERRORS:
                 continue
-            if not isinstance(key, RSAKey) or key.raw_value.key_size >= _SMALLEST_RSA:
+            if not isinstance(key, RSAKey) or key.raw_value.key_size >= _MIN_RSA_BITS:
                 keys.append(key)
         return KeySet(keys)
 
 
-def signed_claims(token: str, keys: KeySet) -> dict[str, Any]:
+def verify_and_decode_jwt(token: str, keys: KeySet) -> dict[str, Any]:
     """Return a token's claims if one of the keys has signed it. Raises UnknownSigningKey and LoginFailed."""
     if token.count(".") == _DOTS_IF_ENCRYPTED:
         raise LoginFailed(
@@ -73,17 +73,19 @@ def signed_claims(token: str, keys: KeySet) -> dict[str, Any]:
             "this client without encrypting them"
         )
     try:
-        with _without_warnings():
-            return jwt.decode(token, keys, registry=_Registry()).claims
+        with _suppress_jose_warnings():
+            return jwt.decode(token, keys, registry=_IdTokenJwsRegistry()).claims
     except InvalidKeyIdError:
-        raise UnknownKey from None
-    except _UNREADABLE as error:
+        raise UnknownSigningKey from None
+    except _PARSE_ERRORS as error:
         error_code = error.error if isinstance(error, JoseError) else "unreadable"
-        reason = _WORDS.get(error_code, "it is not a signed JWT; check the identity provider's token signing settings")
+        reason = _JOSE_ERROR_EXPLANATIONS.get(
+            error_code, "it is not a signed JWT; check the identity provider's token signing settings"
+        )
         raise LoginFailed(f"the ID token is not valid: {reason} ({error_code})") from None
 
 
-_WORDS = {
+_JOSE_ERROR_EXPLANATIONS = {
     "bad_signature": "its signature is invalid; check ui.oidc.issuer_url and the identity provider's signing keys",
     "unsupported_algorithm": (
         "it is not signed with a supported algorithm; configure the identity provider to use one of "
@@ -93,7 +95,9 @@ _WORDS = {
 }
 
 
-def check_claims(claims: Mapping[str, Any], *, issuer: str, client_id: str, nonce: str, at: datetime) -> None:
+def validate_id_token_claims(
+    claims: Mapping[str, Any], *, issuer: str, client_id: str, nonce: str, at: datetime
+) -> None:
     """Raise LoginFailed unless the claims are from this issuer, for this client and login, and valid at that time."""
     if claims.get("iss") != issuer:
         raise LoginFailed(
@@ -112,15 +116,15 @@ def check_claims(claims: Mapping[str, Any], *, issuer: str, client_id: str, nonc
     if not hmac.compare_digest(str(claims.get("nonce")).encode(), nonce.encode()):
         raise LoginFailed("the ID token belongs to a different login attempt (wrong nonce): log in again")
     now = at.timestamp()
-    if _instant(claims, "exp") + LEEWAY <= now:
-        seconds_late = now - _instant(claims, "exp")
+    if _get_timestamp_claim(claims, "exp") + MAX_CLOCK_SKEW_SECONDS <= now:
+        seconds_late = now - _get_timestamp_claim(claims, "exp")
         raise LoginFailed(
             f"the ID token expired {seconds_late:.0f} s ago: synchronize the clocks of the identity provider and this "
             "server"
         )
     for name in ("iat", "nbf"):
-        seconds_early = _instant(claims, name) - now if name == "iat" or name in claims else 0.0
-        if seconds_early > LEEWAY:
+        seconds_early = _get_timestamp_claim(claims, name) - now if name == "iat" or name in claims else 0.0
+        if seconds_early > MAX_CLOCK_SKEW_SECONDS:
             raise LoginFailed(
                 f"the ID token is dated {seconds_early:.0f} s in the future (claim '{name}'): synchronize the clocks "
                 "of the identity provider and this server"
@@ -131,21 +135,21 @@ def check_claims(claims: Mapping[str, Any], *, issuer: str, client_id: str, nonc
         )
 
 
-def _instant(claims: Mapping[str, Any], name: str) -> float:
+def _get_timestamp_claim(claims: Mapping[str, Any], name: str) -> float:
     value = claims.get(name)
-    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= _LAST_INSTANT:
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= _MAX_UNIX_TIME:
         raise LoginFailed(
             f"the ID token has no valid time in the claim '{name}': check the identity provider's token settings"
         )
     return float(value)
 
 
-def _without_warnings() -> warnings.catch_warnings[Any]:
+def _suppress_jose_warnings() -> warnings.catch_warnings[Any]:
     """Silence joserfc: it warns about what we then reject anyway, and about the name `EdDSA`, which providers use."""
     return warnings.catch_warnings(action="ignore", category=SecurityWarning)
 
 
-def claim_in(claims: Mapping[str, Any], name: str) -> Any:
+def get_nested_claim(claims: Mapping[str, Any], name: str) -> Any:
     """Return a claim by its name or dotted path, such as Keycloak's `resource_access.CLIENT.roles`, or None.
 
     Claim names may contain dots themselves.
@@ -157,33 +161,33 @@ def claim_in(claims: Mapping[str, Any], name: str) -> Any:
         inner = claims.get(".".join(parts[:end]))
         if not isinstance(inner, Mapping):
             continue
-        value = claim_in(inner, ".".join(parts[end:]))
+        value = get_nested_claim(inner, ".".join(parts[end:]))
         if value is not None:
             return value
     return None
 
 
-def identity_in(claims: Mapping[str, Any], config: OidcConfig) -> Identity:
+def build_identity_from_claims(claims: Mapping[str, Any], config: OidcConfig) -> OidcIdentity:
     """Return the identity in verified claims. Raises LoginFailed if a configured claim is missing or invalid."""
     unverified = str(claims.get("email_verified")).lower() == "false"  # Amazon Cognito sends it as text
     if unverified and "email" in {config.username_claim, config.groups_claim}:
         raise LoginFailed(
             "the identity provider has not verified your email address: verify the address there, then log in again"
         )
-    username = claim_in(claims, config.username_claim)
-    if not isinstance(username, str) or not 0 < len(username) <= _LONGEST:
+    username = get_nested_claim(claims, config.username_claim)
+    if not isinstance(username, str) or not 0 < len(username) <= _MAX_USERNAME_LENGTH:
         raise LoginFailed(
             f"the identity provider sent no user name in the claim '{config.username_claim}'. Ask an administrator to "
             "set this claim for your user, or to correct ui.oidc.username_claim or ui.oidc.scopes"
         )
-    return Identity(
+    return OidcIdentity(
         subject=claims["sub"],
         username=username,
-        groups=_groups(claims, config),
+        groups=_parse_groups_claim(claims, config),
     )
 
 
-def _groups(claims: Mapping[str, Any], config: OidcConfig) -> tuple[str, ...]:
+def _parse_groups_claim(claims: Mapping[str, Any], config: OidcConfig) -> tuple[str, ...]:
     name = config.groups_claim
     distributed_claims = claims.get("_claim_names")
     if (
@@ -193,7 +197,7 @@ def _groups(claims: Mapping[str, Any], config: OidcConfig) -> tuple[str, ...]:
             f"you are in too many groups for the identity provider to send them in the claim '{name}'. Ask an "
             "administrator to configure the provider to send only the groups that are assigned to this application"
         )
-    groups = claim_in(claims, name) or []
+    groups = get_nested_claim(claims, name) or []
     if isinstance(groups, Mapping) and all(isinstance(value, Mapping) for value in groups.values()):
         groups = list(groups)  # Zitadel's roles, each with the organisations that grant it
     if isinstance(groups, str):
@@ -208,11 +212,11 @@ def _groups(claims: Mapping[str, Any], config: OidcConfig) -> tuple[str, ...]:
 
 
 # The discovery document (OpenID Connect Discovery 1.0 sections 3 and 4).
-BASIC = "client_secret_basic"
-POST = "client_secret_post"
+CLIENT_SECRET_BASIC = "client_secret_basic"  # noqa: S105 not a secret
+CLIENT_SECRET_POST = "client_secret_post"  # noqa: S105 not a secret
 
 
-class Metadata(msgspec.Struct, frozen=True, kw_only=True):
+class OidcProviderMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """The parts of the discovery document that we use. For a missing optional list, the standard's default applies."""
 
     issuer: str
@@ -221,21 +225,24 @@ class Metadata(msgspec.Struct, frozen=True, kw_only=True):
     jwks_uri: str
     userinfo_endpoint: str = ""
     end_session_endpoint: str = ""
-    authentication: tuple[str, str] = (BASIC, POST)  # for clients with a secret, in order of preference
+    authentication: tuple[str, str] = (
+        CLIENT_SECRET_BASIC,
+        CLIENT_SECRET_POST,
+    )  # for clients with a secret, in order of preference
     scopes: frozenset[str] | None = None  # None: the document has no list
 
 
-def read_metadata(document: Mapping[str, Any], issuer: str) -> Metadata:
+def parse_discovery_document(document: Mapping[str, Any], issuer: str) -> OidcProviderMetadata:
     """Read an issuer's discovery document. Raises ProviderUnavailable with the problem and its remedy."""
 
-    def make_unusable_provider_error(message: str) -> ProviderUnavailable:
-        return ProviderUnavailable(f"the identity provider {issuer} can't be used: {message}")
+    def make_unusable_provider_error(message: str) -> IdentityProviderUnavailable:
+        return IdentityProviderUnavailable(f"the identity provider {issuer} can't be used: {message}")
 
     def get_endpoint_url(name: str, *, required: bool = False) -> str:
         url = document.get(name)
         if url is None and not required:
             return ""
-        if not isinstance(url, str) or not _usable(url, issuer):
+        if not isinstance(url, str) or not _is_secure_endpoint_url(url, issuer):
             raise make_unusable_provider_error(
                 f"'{name}' in its discovery document is not an https URL; configure the provider to publish https URLs"
             )
@@ -248,7 +255,7 @@ def read_metadata(document: Mapping[str, Any], issuer: str) -> Metadata:
             advice = "set ui.oidc.issuer_url to that URL with your tenant ID in place of the placeholder"
         raise make_unusable_provider_error(f"its discovery document names the issuer {published_issuer}; {advice}")
     methods, challenges, algorithms, scopes = (
-        _texts(document.get(name))
+        _to_string_set(document.get(name))
         for name in (
             "token_endpoint_auth_methods_supported",
             "code_challenge_methods_supported",
@@ -262,23 +269,25 @@ def read_metadata(document: Mapping[str, Any], issuer: str) -> Metadata:
         raise make_unusable_provider_error(
             f"it signs ID tokens with {', '.join(sorted(algorithms))} only; configure it to use RS256 or ES256"
         )
-    return Metadata(
+    return OidcProviderMetadata(
         issuer=issuer,
         authorization_endpoint=get_endpoint_url("authorization_endpoint", required=True),
         token_endpoint=get_endpoint_url("token_endpoint", required=True),
         jwks_uri=get_endpoint_url("jwks_uri", required=True),
         userinfo_endpoint=get_endpoint_url("userinfo_endpoint"),
         end_session_endpoint=get_endpoint_url("end_session_endpoint"),
-        authentication=(POST, BASIC) if methods and BASIC not in methods else (BASIC, POST),
+        authentication=(CLIENT_SECRET_POST, CLIENT_SECRET_BASIC)
+        if methods and CLIENT_SECRET_BASIC not in methods
+        else (CLIENT_SECRET_BASIC, CLIENT_SECRET_POST),
         scopes=scopes,
     )
 
 
-def _texts(value: object) -> frozenset[str] | None:
+def _to_string_set(value: object) -> frozenset[str] | None:
     return frozenset(item for item in value if isinstance(item, str)) if isinstance(value, list) else None
 
 
-def _usable(url: str, issuer: str) -> bool:
+def _is_secure_endpoint_url(url: str, issuer: str) -> bool:
     """Return whether a URL uses TLS, or plain HTTP if the provider runs on this machine."""
     try:
         parts = urlsplit(url)

@@ -11,21 +11,21 @@ from acme_manager.config.ui import OidcConfig
 from acme_manager.ports.clock import Clock
 
 if TYPE_CHECKING:
-    from acme_manager.oidc.provider import OpenIdProvider
+    from acme_manager.oidc.provider import OidcClient
 
 
-class OpenIdProviders:
+class OidcClientCache:
     """Holds the client for the current configuration, so that its cached metadata and keys are reused."""
 
-    def __init__(self, clock: Clock, wire: httpx.AsyncBaseTransport | None = None) -> None:
+    def __init__(self, clock: Clock, http_transport: httpx.AsyncBaseTransport | None = None) -> None:
         self._clock = clock
-        self._wire = wire
-        self._last: tuple[Mapping[str, str], OpenIdProvider] | None = None
+        self._http_transport = http_transport
+        self._cached: tuple[Mapping[str, str], OidcClient] | None = None
 
-    def of(self, config: OidcConfig, environ: Mapping[str, str]) -> OpenIdProvider:
+    def get_client(self, config: OidcConfig, environ: Mapping[str, str]) -> OidcClient:
         """Return the cached client, or a new one if the configuration or environment has changed."""
-        from acme_manager.oidc.provider import OpenIdProvider  # noqa: PLC0415 few need it and its libraries
+        from acme_manager.oidc.provider import OidcClient  # noqa: PLC0415 few need it and its libraries
 
-        if self._last is None or self._last[0] != environ or self._last[1].config != config:
-            self._last = environ, OpenIdProvider(config, environ, self._clock, self._wire)
-        return self._last[1]
+        if self._cached is None or self._cached[0] != environ or self._cached[1].config != config:
+            self._cached = environ, OidcClient(config, environ, self._clock, self._http_transport)
+        return self._cached[1]

@@ -6,14 +6,14 @@ from collections.abc import Collection
 from typing import Protocol
 
 
-class AcmeClients(Protocol):
+class AcmeClientQueries(Protocol):
     """Read-only queries about the accounts and orders of ACME clients."""
 
-    def accounts_of_token(self, token_id: str) -> Collection[str]:
+    def get_account_ids_for_token(self, token_id: str) -> Collection[str]:
         """Return the IDs of the accounts that are bound to a token. The accounts expire with the token."""
 
-    def owner_of_account(self, account_id: str) -> str:
+    def get_account_owner(self, account_id: str) -> str:
         """Return the owner of an account, or an empty string if the account has none."""
 
-    def is_client_lost(self, order_id: str) -> bool:
+    def is_client_disconnected(self, order_id: str) -> bool:
         """Return whether the client of an order is no longer connected to any node. Call this only on the leader."""

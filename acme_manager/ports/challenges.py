@@ -9,7 +9,7 @@ from typing import Protocol
 import attrs
 
 from acme_manager.domain.names import Identifier
-from acme_manager.errors import Problem
+from acme_manager.errors import AcmeProblemDocument
 
 
 @attrs.frozen
@@ -26,31 +26,31 @@ class Challenge:
     url: str = ""  # URL at which the CA is asked to validate the challenge
     authorization: str = ""  # URL of the authorization that the challenge completes
     answered: bool = False  # validation was requested, and is in progress
-    problem: Problem | None = None  # the error of the CA's last failed validation attempt
+    problem: AcmeProblemDocument | None = None  # the error of the CA's last failed validation attempt
 
 
-Trace = Mapping[str, str]
+ChallengeRecord = Mapping[str, str]
 """A storable description of a presented challenge, sufficient to remove the challenge after a crash."""
 
 
-class Solver(Protocol):
+class ChallengeSolver(Protocol):
     """Presents challenges of one type, and removes them again."""
 
     @property
     def type(self) -> str:
         """The challenge type that this solver handles, such as `dns-01` or `http-01`."""
 
-    async def plan(self, challenges: Sequence[Challenge]) -> Sequence[Trace]:
+    async def plan_records(self, challenges: Sequence[Challenge]) -> Sequence[ChallengeRecord]:
         """Return the records that `present` will create, without presenting anything. Raises ChallengeFailed."""
 
-    def presented(self, traces: Sequence[Trace]) -> AbstractAsyncContextManager[Sequence[Trace]]:
+    def present(self, records: Sequence[ChallengeRecord]) -> AbstractAsyncContextManager[Sequence[ChallengeRecord]]:
         """Present challenges and wait until the CA can see them. They are always removed when the block ends.
 
         Yields the records that don't fit yet: present these once the CA has validated the others. Raises
         ChallengeFailed on entry. A failed removal is logged and counted, not raised.
         """
 
-    async def remove(self, traces: Sequence[Trace]) -> None:
+    async def remove_records(self, records: Sequence[ChallengeRecord]) -> None:
         """Remove challenges that an earlier process may have left behind. Raises ChallengeFailed."""
 
 

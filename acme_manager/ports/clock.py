@@ -12,7 +12,7 @@ class Clock(Protocol):
     def now(self) -> datetime:
         """Return the current time, timezone-aware, in UTC. It may be wrong, and corrected a minute later."""
 
-    def passed(self) -> datetime:
+    def certainly_passed_time(self) -> datetime:
         """Return a time, about a day ago, that has certainly passed even if the clock is wrong.
 
         Only data that expired before this time may be destroyed. The result is the start of 1970 until the process has

@@ -33,7 +33,7 @@ class SharedMap(Protocol):
     def remove(self, key: str) -> None:
         """Permanently remove an entry from all nodes. Raises NotLeader or NoQuorum."""
 
-    def watch(self, prefix: str, changed: Callable[[str, bytes | None], None]) -> AbstractContextManager[None]:
+    def watch(self, prefix: str, on_change: Callable[[str, bytes | None], None]) -> AbstractContextManager[None]:
         """Call `on_change(key, value or None)` for every change below a prefix, until the block ends.
 
         The callback is called immediately for existing entries, and before `put` returns for the node's own writes.
@@ -44,25 +44,25 @@ class StorageGuard(Protocol):
     """Checks that this node uses the cluster's storage, and that the storage has not been rolled back."""
 
     @property
-    def trouble(self) -> WrongStorage | None:
+    def error(self) -> WrongStorage | None:
         """The reason why this node must not use its storage, or None if no reason is known."""
 
-    async def require(self) -> None:
+    async def require_usable(self) -> None:
         """Raise `error` if it is set, or StorageUnavailable while the status is unknown. Waits after start-up."""
 
-    def wrote(self, key: str, still: Callable[[], Awaitable[bool]]) -> None:
+    def record_write(self, key: str, is_still_stored: Callable[[], Awaitable[bool]]) -> None:
         """Record a write to storage. `is_still_stored` checks whether storage still has the written data."""
 
-    async def wait_until_behind(self) -> None:
+    async def wait_for_rollback(self) -> None:
         """As the leader, wait until storage is rolled back to an older state, such as a restored snapshot."""
 
-    async def is_behind(self) -> bool:
+    async def is_rolled_back(self) -> bool:
         """Check now whether storage was rolled back. Raises StorageUnavailable."""
 
-    def caught_up(self) -> None:
+    def acknowledge_rollback(self) -> None:
         """As the leader, continue from the rolled-back state, once the cluster's state matches storage again."""
 
-    async def accept(self) -> None:
+    async def adopt_storage(self) -> None:
         """Switch the cluster to this node's storage.
 
         Raises Conflict unless that storage differs from the cluster's, and there is no leader.
@@ -80,40 +80,40 @@ class Cluster(Protocol):
     def name(self) -> str:
         """This node's name."""
 
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Return whether this node is the leader right now, by its own clock."""
 
-    async def confirm(self, *, recent: float = 0.0) -> None:
+    async def confirm_leadership(self, *, max_age: float = 0.0) -> None:
         """Check in storage that no other node has taken over. Raises NotLeader, NoQuorum, StorageUnavailable.
 
         If storage was checked in the last `max_age` seconds, only this node's lease is checked.
         """
 
-    def leader(self) -> str | None:
+    def get_leader_name(self) -> str | None:
         """Return the leader's name; None if no leader has the support of a majority."""
 
-    async def leader_changed(self) -> None:
+    async def wait_for_leader_change(self) -> None:
         """Return when another node becomes the leader, or the cluster loses its leader."""
 
-    def leader_url(self) -> str | None:
+    def get_leader_url(self) -> str | None:
         """Return the URL of the leader's API; None if there is no leader or its URL is not known yet."""
 
-    def why_not(self) -> Unavailable:
+    def explain_why_not_writable(self) -> Unavailable:
         """Return the reason why this node can't write: NotLeader, RingNotReady, NoQuorum or StorageUnavailable."""
 
-    def stamp(self) -> str:
+    def get_latest_stamp(self) -> str:
         """Return the stamp (logical version) of the newest write in this node's copy, as text for an HTTP header."""
 
-    async def wait_for(self, stamp: str) -> None:
+    async def wait_for_stamp(self, stamp: str) -> None:
         """Return once this node's copy has every write up to a stamp. Never times out: the caller must set a limit."""
 
-    async def replicated(self) -> None:
+    async def wait_until_replicated(self) -> None:
         """As the leader, wait until another node has all writes so far.
 
         Also returns if there is no other node. The caller must set a timeout.
         """
 
-    def members(self) -> Sequence[Mapping[str, Any]]:
+    def describe_members(self) -> Sequence[Mapping[str, Any]]:
         """Return the fields that `/ring` shows for each member.
 
         The fields are name, address, state, url, version, heartbeat, tokens, health, voter and trouble (the reason why
@@ -121,30 +121,30 @@ class Cluster(Protocol):
         numbers. Unknown values are omitted.
         """
 
-    def statistics(self) -> Mapping[str, Any]:
+    def get_statistics(self) -> Mapping[str, Any]:
         """Return this node's cluster statistics by name: the size of the map, queue lengths and counters."""
 
-    def format(self) -> int:
+    def get_data_format(self) -> int:
         """Return the format version in which to write stored and shared records (domain/formats.py).
 
         The leader raises the version permanently once every node can read a newer format.
         """
 
-    def put_fact(self, name: str, value: bytes) -> None:
+    def publish_node_attribute(self, name: str, value: bytes) -> None:
         """Publish an attribute of this node. All nodes find it in the shared map as `member/<node name>/<name>`.
 
         Any node may do this at any time, leader or not. The attribute is removed when the node leaves.
         """
 
-    def proven_fact(self, member: str | None, name: str) -> bytes | None:
+    def get_authenticated_node_attribute(self, member: str | None, name: str) -> bytes | None:
         """Return an attribute that a member has published. None if the cluster has no key to authenticate members."""
 
-    def use_tls(self, yes: bool) -> None:
+    def advertise_tls(self, enabled: bool) -> None:
         """Tell the other nodes whether this node's API uses HTTPS, unless the API's URL is configured."""
 
-    def forget(self, name: str) -> None:
+    def forget_member(self, name: str) -> None:
         """Remove a dead member, also as a voter. Raises NotFound, or Conflict if the member is alive."""
 
 
-class RingPort(Cluster, SharedMap, Protocol):
+class ClusterPort(Cluster, SharedMap, Protocol):
     """A node's combined interface to the cluster and to the shared map."""

@@ -14,10 +14,10 @@ import msgspec
 
 from acme_manager.domain.names import Identifier
 from acme_manager.domain.order import CaOrder
-from acme_manager.ports.challenges import Challenge, Trace
+from acme_manager.ports.challenges import Challenge, ChallengeRecord
 
 
-class Step(enum.StrEnum):
+class IssuanceStep(enum.StrEnum):
     """The steps of an issuance that users can follow, and revocation."""
 
     ORDERED = "ordered"
@@ -49,7 +49,7 @@ class PlacedOrder(msgspec.Struct, frozen=True):
     """The stored data that is needed to resume an order, or to clean up after it."""
 
     url: str
-    traces: tuple[Trace, ...] = ()
+    traces: tuple[ChallengeRecord, ...] = ()
 
 
 @attrs.frozen
@@ -72,7 +72,7 @@ class RenewalInfo(msgspec.Struct, frozen=True, kw_only=True):
     ask_again: float  # seconds until the next poll, clamped to sensible limits
 
 
-class IssuerFacts(msgspec.Struct, frozen=True, kw_only=True):
+class IssuerMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """The metadata in a CA's directory (RFC 8555 section 7.1.1), and the URL of our account at the CA."""
 
     caa_identities: tuple[str, ...] = ()
@@ -83,7 +83,7 @@ class IssuerFacts(msgspec.Struct, frozen=True, kw_only=True):
     new_ca_since: int = 0  # when the issuer began to use this CA instead of another, in Unix milliseconds
 
 
-class Trust(msgspec.Struct, frozen=True, kw_only=True):
+class TrustBundle(msgspec.Struct, frozen=True, kw_only=True):
     """The trust bundle of a private CA, in PEM: its root certificates (`roots`) and its CRLs (`revoked`).
 
     The CRLs expire after 14 days, so fetch them daily.
@@ -110,62 +110,64 @@ class Issuer(Protocol):
     """
 
     @property
-    def at_once(self) -> int:
+    def max_concurrent_orders(self) -> int:
         """The current limit of concurrent orders: `max_orders`, or less if the CA accepts fewer."""
 
-    def slot(self) -> AbstractAsyncContextManager[object]:
+    def acquire_order_slot(self) -> AbstractAsyncContextManager[object]:
         """Wait for one of the `max_concurrent_orders` slots. Orders are placed inside this block.
 
         Any task may exit the block.
         """
 
-    def counted(self) -> AbstractContextManager[None]:
+    def count_order_outcome(self) -> AbstractContextManager[None]:
         """Count the order that is carried out in this block, by its outcome."""
 
-    async def place(self, request: OrderRequest, until: float) -> CaOrder:
+    async def place_order(self, request: OrderRequest, deadline: float) -> CaOrder:
         """Place an order that no other certificate uses. CAs return the same pending order for the same names."""
 
-    async def find(self, url: str, request: OrderRequest, until: float) -> CaOrder | None:
+    async def find_order(self, url: str, request: OrderRequest, deadline: float) -> CaOrder | None:
         """Return an order that an earlier process has placed, or None if the order is no longer usable."""
 
-    def reserve(self, order: CaOrder) -> AbstractContextManager[None]:
+    def reserve_order(self, order: CaOrder) -> AbstractContextManager[None]:
         """Reserve an order for one certificate during the block, which lasts until the CA has the CSR."""
 
-    def is_awaited(self, order: CaOrder) -> bool:
+    def is_order_awaited(self, order: CaOrder) -> bool:
         """Return whether another certificate waits for a reserved order."""
 
-    async def challenges(self, order: CaOrder, request: OrderRequest, type: str, until: float) -> Sequence[Challenge]:
+    async def get_pending_challenges(
+        self, order: CaOrder, request: OrderRequest, challenge_type: str, deadline: float
+    ) -> Sequence[Challenge]:
         """Return the order's unsolved challenges of a type. Raises OrderLost if they can't be solved with that type."""
 
-    async def answer(self, order: CaOrder, challenges: Sequence[Challenge], until: float) -> CaOrder:
+    async def answer_challenges(self, order: CaOrder, challenges: Sequence[Challenge], deadline: float) -> CaOrder:
         """Ask the CA to validate the challenges, and ask again while its validation attempts fail."""
 
-    async def look(self, order: CaOrder, until: float) -> CaOrder:
+    async def poll_order(self, order: CaOrder, deadline: float) -> CaOrder:
         """Fetch the current status of an order."""
 
-    async def finalize(self, order: CaOrder, request: OrderRequest, until: float) -> CaOrder:
+    async def finalize_order(self, order: CaOrder, request: OrderRequest, deadline: float) -> CaOrder:
         """Send the CSR. It is sent again only if the CA has evidently not accepted it.
 
         A private CA raises InvalidRequest for a CSR with other identities, and CertificateRejected.
         """
 
-    async def download(self, order: CaOrder, request: OrderRequest, until: float) -> IssuedChain:
+    async def download_certificate(self, order: CaOrder, request: OrderRequest, deadline: float) -> IssuedChain:
         """Fetch the certificate and validate it with domain/validation.py. Raises OrderLost if validation fails."""
 
-    async def give_up(self, challenges: Sequence[Challenge]) -> None:
+    async def abandon_challenges(self, challenges: Sequence[Challenge]) -> None:
         """Tell the CA that the challenges will not be solved. Errors of the CA are ignored."""
 
-    async def check(self, until: float = math.inf) -> None:
+    async def check_account(self, deadline: float = math.inf) -> None:
         """Check that the CA responds and accepts our account. Creates the account if there is none yet.
 
         Raises AcmeDirectoryUnavailable if the check fails before the CA is asked about the account.
         """
 
-    async def read_account(self) -> None:
+    async def check_stored_account(self) -> None:
         """Check that the stored account, if any, can be read. Does not contact the CA."""
 
-    async def revoke(
-        self, certificate: str, reason: int | None = None, *, private_key: str = "", until: float = math.inf
+    async def revoke_certificate(
+        self, certificate: str, reason: int | None = None, *, private_key: str = "", deadline: float = math.inf
     ) -> bool:
         """Revoke a PEM leaf. Return False if the certificate was already revoked or has expired, and True otherwise.
 
@@ -173,14 +175,14 @@ class Issuer(Protocol):
         (RFC 8555 section 7.6). `reason` is a code from RFC 5280 section 5.3.1.
         """
 
-    async def renewal_info(self, certificate_id: str, until: float = math.inf) -> RenewalInfo | None:
+    async def fetch_renewal_info(self, certificate_id: str, deadline: float = math.inf) -> RenewalInfo | None:
         """Ask when to renew the certificate with an identifier as in RFC 9773 section 4.1.
 
         Returns None if the CA offers no renewal information, or none for that certificate.
         """
 
-    async def facts(self, until: float = math.inf) -> IssuerFacts:
+    async def fetch_metadata(self, deadline: float = math.inf) -> IssuerMetadata:
         """Return the CA's directory metadata. Creates the account if there is none yet."""
 
-    async def trust(self) -> Trust | None:
+    async def fetch_trust_bundle(self) -> TrustBundle | None:
         """Return the roots and CRLs that verify the CA's certificates, or None if the CA publishes them elsewhere."""

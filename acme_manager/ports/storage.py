@@ -11,7 +11,7 @@ import msgspec
 
 
 @attrs.frozen
-class Versioned:
+class VersionedValue:
     """The value of a secret, and its version number.
 
     `value` is None if there is nothing to read: never written, deleted or destroyed. The newest `version` is what the
@@ -22,7 +22,7 @@ class Versioned:
     version: int
 
 
-class VersionInfo(msgspec.Struct, frozen=True):
+class SecretVersionInfo(msgspec.Struct, frozen=True):
     """One version in a secret's history."""
 
     version: int
@@ -39,13 +39,13 @@ class Storage(Protocol):
     repeatable.
     """
 
-    async def get(self, key: str, version: int | None = None) -> Versioned:
+    async def get(self, key: str, version: int | None = None) -> VersionedValue:
         """Read the newest version, or the given version. The result has the version that was read.
 
         This process's own writes are always visible. Writes of other nodes may appear with a short delay.
         """
 
-    async def get_current(self, key: str, *, recent: float = 0.0) -> Versioned:
+    async def get_consistent(self, key: str, *, max_age: float = 0.0) -> VersionedValue:
         """Read the newest version, regardless of which node wrote it.
 
         This costs a write, so it also fails if storage only serves reads. Use it before concluding that a key is
@@ -71,10 +71,10 @@ class Storage(Protocol):
         Deleted keys are included, purged ones are not. The folder `skip` is not read at all.
         """
 
-    async def versions(self, key: str) -> Sequence[VersionInfo]:
+    async def list_versions(self, key: str) -> Sequence[SecretVersionInfo]:
         """Return the history of a key, oldest first; empty if the key was never written or has been purged."""
 
-    async def destroy(self, key: str, versions: Sequence[int]) -> None:
+    async def destroy_versions(self, key: str, versions: Sequence[int]) -> None:
         """Permanently remove the values of these versions. Missing versions are not an error."""
 
     async def purge(self, key: str) -> None:

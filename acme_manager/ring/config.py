@@ -13,11 +13,11 @@ import msgspec
 
 from acme_manager.config.flags import Flags
 
-SPOKEN = 2  # the version of memberlist's protocol that every node speaks
-_SERF = 2  # serf's delegate speaks versions 2 to 5
+PROTOCOL_VERSION = 2  # the version of memberlist's protocol that every node speaks
+_MIN_SERF_DELEGATE_VERSION = 2  # serf's delegate speaks versions 2 to 5
 
-_LABEL_HEADER = 2  # type byte and length
-_SEAL = 29  # version, nonce and tag; always reserved, as a key may be added at any time
+_LABEL_HEADER_BYTES = 2  # type byte and length
+_ENCRYPTION_OVERHEAD_BYTES = 29  # version, nonce and tag; always reserved, as a key may be added at any time
 
 
 class RingConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,21 +82,30 @@ class RingConfig(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def vsn(self) -> bytes:
         """This node's six protocol versions: PMin, PMax, PCur, DMin, DMax, DCur."""
-        return bytes((1, 5, SPOKEN, min(self.delegate_version, _SERF), self.delegate_version, self.delegate_version))
+        return bytes(
+            (
+                1,
+                5,
+                PROTOCOL_VERSION,
+                min(self.delegate_version, _MIN_SERF_DELEGATE_VERSION),
+                self.delegate_version,
+                self.delegate_version,
+            )
+        )
 
     @property
     def payload_budget(self) -> int:
         """Bytes of a packet that are left for messages."""
-        label_bytes = _LABEL_HEADER + len(self.label.encode()) if self.label else 0
-        return self.packet_budget - label_bytes - _SEAL
+        label_bytes = _LABEL_HEADER_BYTES + len(self.label.encode()) if self.label else 0
+        return self.packet_budget - label_bytes - _ENCRYPTION_OVERHEAD_BYTES
 
-    def transmits(self, members: int) -> int:
+    def transmit_limit(self, member_count: int) -> int:
         """Return how many times each gossip message is sent in a cluster of `member_count` members."""
-        return max(self.retransmit_floor, self.retransmit_mult * math.ceil(math.log10(members + 1)))
+        return max(self.retransmit_floor, self.retransmit_mult * math.ceil(math.log10(member_count + 1)))
 
-    def push_pull_every(self, members: int) -> float:
+    def scaled_push_pull_interval(self, member_count: int) -> float:
         """Return the seconds between two push/pull exchanges in a cluster of `member_count` members."""
-        scale = 1 if members <= 32 else math.ceil(math.log2(members) - 5) + 1
+        scale = 1 if member_count <= 32 else math.ceil(math.log2(member_count) - 5) + 1
         return self.push_pull_interval * scale
 
     @classmethod
@@ -107,11 +116,11 @@ class RingConfig(msgspec.Struct, frozen=True, kw_only=True):
             label=str(memberlist_flags["cluster-label"]),
             verify_label=not memberlist_flags["cluster-label-verification-disabled"],
             delegate_version=cast("int", memberlist_flags["delegate-version"]),
-            **{field: cast("float", memberlist_flags[name]) for field, name in _FLAGGED.items()},  # type: ignore[arg-type]
+            **{field: cast("float", memberlist_flags[name]) for field, name in _FLAG_NAME_BY_FIELD.items()},  # type: ignore[arg-type]
         )
 
 
-_FLAGGED = {
+_FLAG_NAME_BY_FIELD = {
     "gossip_interval": "gossip-interval",
     "gossip_nodes": "gossip-nodes",
     "retransmit_mult": "retransmit-factor",

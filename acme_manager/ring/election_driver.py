@@ -13,30 +13,30 @@ from msgspec.structs import replace
 
 from acme_manager.domain import formats
 from acme_manager.errors import NotLeader, StorageUnavailable, Unavailable, WrongStorage
-from acme_manager.observability.deduplication import Told
+from acme_manager.observability.deduplication import DeduplicatingErrorLogger
 from acme_manager.ports.clock import Clock
 from acme_manager.ring.election import messages as election_messages
-from acme_manager.ring.election.fence import Candidate, Fence
-from acme_manager.ring.election.leadership import HANDING_OVER, Leadership
+from acme_manager.ring.election.fence import ElectionPeer, FenceRecord
+from acme_manager.ring.election.leadership import HANDING_OVER, ElectionStateMachine
 from acme_manager.ring.election.messages import (
     BecameLeader,
     Effect,
+    FenceWriteOutcome,
     LeaderChanged,
     LostLeadership,
     ReadFence,
-    Send,
+    SendElectionMessage,
     WriteFence,
-    Written,
 )
 from acme_manager.ring.interfaces import ElectionListener, ElectionTransport, GuardedFence
 from acme_manager.ring.shared_map.store import ReplicatedMap
-from acme_manager.util.concurrency import Alarm
+from acme_manager.util.concurrency import DeadlineTimer
 
 _log = structlog.get_logger(__name__)
 T = TypeVar("T")
 
-ELECTED_BY = 10.0  # without a leader for longer, the election is blocked or this node is cut off
-_AGAIN = 0.05
+EXPECTED_ELECTION_SECONDS = 10.0  # without a leader for longer, the election is blocked or this node is cut off
+_VACATE_RETRY_DELAY_SECONDS = 0.05
 
 
 class ElectionDriver:
@@ -49,91 +49,95 @@ class ElectionDriver:
     def __init__(  # noqa: PLR0913 each dependency is explicit
         self,
         name: str,
-        core: Leadership,
+        state_machine: ElectionStateMachine,
         *,
         fences: GuardedFence,
         transport: ElectionTransport,
         shared_map: ReplicatedMap,
         listener: ElectionListener,
-        why_not: Callable[[], Unavailable],
+        explain_why_not_writable: Callable[[], Unavailable],
         clock: Clock,
         nursery: trio.Nursery,
     ) -> None:
         self._name = name
-        self._core = core
+        self._state_machine = state_machine
         self._fences = fences
         self._transport = transport
         self._shared_map = shared_map
         self._listener = listener
-        self._why_not = why_not
+        self._explain_why_not_writable = explain_why_not_writable
         self._clock = clock
         self._nursery = nursery
-        self._alarm = Alarm(core.deadline, self._tick)
-        self.run = self._alarm.run
-        self._scopes: set[trio.CancelScope] = set()
-        self.changed = trio.lowlevel.ParkingLot()  # also woken when the leader is lost
-        self._shown: Fence | None = None
+        self._timer = DeadlineTimer(state_machine.next_deadline, self._tick)
+        self.run = self._timer.run
+        self._leader_scopes: set[trio.CancelScope] = set()
+        self.leader_change_waiters = trio.lowlevel.ParkingLot()  # also woken when the leader is lost
+        self._published_fence: FenceRecord | None = None
         self._leaderless_since = trio.current_time()
-        self.unwritten = Told(
+        self.write_failure_log = DeduplicatingErrorLogger(
             _log,
             "can't confirm that the leader lock (fence record) was written to storage; check that storage is available",
         )  # `reason` holds the last error
-        self._claims = False  # whether this node tries to take over without a majority
-        self._confirming = trio.Lock()
+        self._is_claiming = False  # whether this node tries to take over without a majority
+        self._confirm_lock = trio.Lock()
         # Fence reads by `confirm_leadership`, numbered from 1.
-        self._readings = 0
-        self._confirmed = 0
-        self._confirmed_at = -math.inf  # of the last finished read
-        self.trouble: str | None = None  # why the last read of the fence record failed
+        self._reads_started = 0
+        self._last_finished_read = 0
+        self._last_read_started_at = -math.inf  # of the last finished read
+        self.read_error: str | None = None  # why the last read of the fence record failed
         self.terms_begun = 0
         self.terms_lost = 0
 
     # --- for the layers above
 
-    def term(self) -> int | None:
+    def leader_term(self) -> int | None:
         """Return the term that this node leads right now, or None.
 
         Compares only times, so it never depends on a timer.
         """
-        return self._core.leads(trio.current_time())
+        return self._state_machine.get_leader_term(trio.current_time())
 
-    def leader(self) -> str | None:
+    def get_leader_name(self) -> str | None:
         """Return the leader, as far as this node knows."""
-        return self._core.leader(trio.current_time())
+        return self._state_machine.get_leader_name(trio.current_time())
 
     @property
-    def fence(self) -> Fence | None:
+    def fence(self) -> FenceRecord | None:
         """The fence record as last seen."""
-        return self._core.fence
+        return self._state_machine.fence
 
-    def elsewhere(self) -> str | None:
+    def get_unreachable_leader(self) -> str | None:
         """Return the leader according to storage, if no leader has been reachable for EXPECTED_ELECTION_SECONDS."""
         now = trio.current_time()
-        return self._core.leads_elsewhere(now) if now - self._leaderless_since >= ELECTED_BY else None
+        return (
+            self._state_machine.get_unreachable_leader(now)
+            if now - self._leaderless_since >= EXPECTED_ELECTION_SECONDS
+            else None
+        )
 
-    def outlook(self, *, after: float = 0.0) -> str:
+    def describe_leaderless_status(self, *, min_leaderless_seconds: float = 0.0) -> str:
         """Describe when this node will take over, or why it can't.
 
         Return an empty string if there is nothing to report, or a leader was known within `min_leaderless_seconds`.
         """
         now = trio.current_time()
-        if now - self._leaderless_since < after:
+        if now - self._leaderless_since < min_leaderless_seconds:
             return ""
         if self._transport.has_name_conflict():
             return (
                 f"another node in the cluster already has the name '{self._name}'; give each node a unique "
                 "-ring.instance-id"
             )
-        leader = self._core.leads_elsewhere(now)
+        leader = self._state_machine.get_unreachable_leader(now)
         if leader is not None:
             return (
                 f"'{leader}' is the leader according to storage, but can't be reached from this node; check the "
                 "network between the nodes"
             )
-        return self._countdown(now)
+        return self._describe_takeover_countdown(now)
 
-    def _countdown(self, now: float) -> str:
-        remaining_seconds = self._core.takes_over_in(now)
+    def _describe_takeover_countdown(self, now: float) -> str:
+        remaining_seconds = self._state_machine.seconds_until_takeover(now)
         if remaining_seconds is None:
             return ""
         return (
@@ -142,195 +146,201 @@ class ElectionDriver:
         )
 
     @contextmanager
-    def leading(self) -> Iterator[int]:
+    def leader_scope(self) -> Iterator[int]:
         """Guard a block that only the leader may run, and yield the term. Losing leadership cancels the block.
 
         Raises Unavailable if this node is not the leader at the start, and NotLeader if the block was cancelled.
         """
-        term = self.term()
+        term = self.leader_term()
         if term is None:
-            raise self._why_not()
+            raise self._explain_why_not_writable()
         with trio.CancelScope() as scope:
-            self._scopes.add(scope)
+            self._leader_scopes.add(scope)
             try:
                 yield term
             finally:
-                self._scopes.discard(scope)
+                self._leader_scopes.discard(scope)
         if scope.cancelled_caught:
             raise NotLeader(
                 "leadership was lost during the operation: this node is no longer the cluster's leader. Try again in "
                 "a few seconds",
-                self.leader(),
+                self.get_leader_name(),
             )
 
-    async def whenever_leading(self, work: Callable[[int], Awaitable[object]]) -> None:
+    async def run_in_each_leader_term(self, work: Callable[[int], Awaitable[object]]) -> None:
         """Run `work(term)` once in each term that this node leads, cancelled when the term ends. Never returns."""
         while True:
-            term = await self._until(self.term)
-            with suppress(NotLeader), self.leading():
+            term = await self._wait_for_leader_condition(self.leader_term)
+            with suppress(NotLeader), self.leader_scope():
                 await work(term)
-            await self._until(lambda term=term: self.term() != term)  # type: ignore[misc]
+            await self._wait_for_leader_condition(lambda term=term: self.leader_term() != term)  # type: ignore[misc]
 
-    async def confirm(self, *, recent: float = 0.0) -> None:
+    async def confirm_leadership(self, *, max_age: float = 0.0) -> None:
         """Reread the fence record to check that this node still leads. Raises Unavailable, such as StorageUnavailable.
 
         Callers that arrive during a read share the next read. A successful read that began at most `max_age` seconds
         ago is reused.
         """
-        if self.term() is None:
-            raise self._why_not()
-        reads_before_call = self._readings
-        oldest_accepted_start = trio.current_time() - recent
-        async with self._confirming:
-            last_read_is_unusable = self._confirmed_at <= oldest_accepted_start or self.trouble is not None
-            if self._confirmed <= reads_before_call and last_read_is_unusable:
-                read_number = self._readings + 1
+        if self.leader_term() is None:
+            raise self._explain_why_not_writable()
+        reads_before_call = self._reads_started
+        oldest_accepted_start = trio.current_time() - max_age
+        async with self._confirm_lock:
+            last_read_is_unusable = self._last_read_started_at <= oldest_accepted_start or self.read_error is not None
+            if self._last_finished_read <= reads_before_call and last_read_is_unusable:
+                read_number = self._reads_started + 1
                 started_at = trio.current_time()
-                self._readings = read_number
-                await self._read()
-                self._confirmed = read_number
-                self._confirmed_at = started_at
-        if self.trouble is not None:
+                self._reads_started = read_number
+                await self._read_fence_record()
+                self._last_finished_read = read_number
+                self._last_read_started_at = started_at
+        if self.read_error is not None:
             raise StorageUnavailable(
                 "the leader lock can't be read from storage, so this node may no longer be the leader: "
-                f"{self.trouble}. Try again when storage is available"
+                f"{self.read_error}. Try again when storage is available"
             )
-        if self.term() is None:
-            raise self._why_not()
+        if self.leader_term() is None:
+            raise self._explain_why_not_writable()
 
     # --- events
 
-    def receive_untrusted(self, body: bytes) -> None:
+    def handle_packet_untrusted(self, body: bytes) -> None:
         """Parse and handle an election message. Raises BadPacket."""
-        sender, message = election_messages.parse_untrusted(body)
-        self._perform(self._core.receive(sender, message, trio.current_time()))
+        sender, message = election_messages.parse_election_message_untrusted(body)
+        self._perform_effects(self._state_machine.handle_message(sender, message, trio.current_time()))
 
-    def members_changed(self, peers: Iterable[Candidate]) -> None:
+    def update_members(self, peers: Iterable[ElectionPeer]) -> None:
         """Update the list of all members, including this node."""
-        self._core.may_claim = self._fences.format() >= formats.SIGNS_OF_LIFE
-        self._perform(self._core.members_changed(peers, trio.current_time()))
+        self._state_machine.takeover_enabled = self._fences.get_data_format() >= formats.LEADER_HEARTBEATS
+        self._perform_effects(self._state_machine.update_members(peers, trio.current_time()))
 
-    def forget(self, name: str) -> None:
+    def forget_voter(self, name: str) -> None:
         """Remove a gone voter from the list."""
-        self._perform(self._core.forget(name, trio.current_time()))
+        self._perform_effects(self._state_machine.forget_voter(name, trio.current_time()))
 
     def resign(self) -> bool:
         """Hand over leadership, and return True if this node was the leader. The node still votes, but never leads."""
-        was_leader = self.term() is not None
-        self._perform(self._core.resign(trio.current_time()))
+        was_leader = self.leader_term() is not None
+        self._perform_effects(self._state_machine.resign(trio.current_time()))
         return was_leader
 
-    async def handed_over(self) -> None:
+    async def wait_for_successor(self) -> None:
         """Wait until another node leads. The caller sets a timeout."""
-        await self._until(lambda: self.leader() not in {None, self._name})
+        await self._wait_for_leader_condition(lambda: self.get_leader_name() not in {None, self._name})
 
-    async def vacate(self) -> None:
+    async def mark_fence_vacant(self) -> None:
         """After `resign`, mark the fence record as vacant, so that the next node can start without the others."""
-        while (write := self._core.vacate(*await self._fences.read())) is not None:
-            if await self._fences.write(write.fence, write.expected) is Written.OK:
+        while (write := self._state_machine.build_vacancy_write(*await self._fences.read())) is not None:
+            if await self._fences.write(write.fence, write.expected_version) is FenceWriteOutcome.OK:
                 _log.info(
                     "leadership released; no other node took over as the cluster's leader. The next node that starts "
                     "can become the leader. No action is needed",
                     term=write.fence.term,
                 )
                 return
-            await trio.sleep(_AGAIN)  # a last write of the term was still in flight, or the read was stale
+            await trio.sleep(
+                _VACATE_RETRY_DELAY_SECONDS
+            )  # a last write of the term was still in flight, or the read was stale
 
     # --- internal
 
     def _tick(self) -> None:
-        self._perform(self._core.tick(trio.current_time()))
+        self._perform_effects(self._state_machine.tick(trio.current_time()))
 
-    def _perform(self, effects: Iterable[Effect]) -> None:
+    def _perform_effects(self, effects: Iterable[Effect]) -> None:
         for effect in effects:
             match effect:
-                case Send():
-                    self._transport.send_ballot(effect.to, election_messages.encode(self._name, effect.message))
+                case SendElectionMessage():
+                    self._transport.send_election_message(
+                        effect.to, election_messages.encode_election_message(self._name, effect.message)
+                    )
                 case ReadFence():
-                    self._nursery.start_soon(self._read)
+                    self._nursery.start_soon(self._read_fence_record)
                 case WriteFence():
-                    self._tell_claim(effect.fence)
-                    self._nursery.start_soon(self._write, effect)
+                    self._log_takeover_start(effect.fence)
+                    self._nursery.start_soon(self._write_fence_record, effect)
                 case BecameLeader():
                     self.terms_begun += 1
                     _log.info("leadership gained", term=effect.term)
                 case LostLeadership():
-                    self._lost(effect)
+                    self._handle_leadership_loss(effect)
                 case LeaderChanged():
                     _log.info("leader changed", leader=effect.name or "", term=effect.term)
                     if effect.name:
                         # the new leader has written the record
-                        self.trouble = None
-                        self.unwritten.reason = ""
+                        self.read_error = None
+                        self.write_failure_log.reason = ""
                     else:
                         self._leaderless_since = trio.current_time()
-                    self.changed.unpark_all()
-                    self._listener.led_by(effect.name)
-        self._alarm.moved()
-        if self._core.fence is not self._shown:
-            self._shown = self._core.fence
+                    self.leader_change_waiters.unpark_all()
+                    self._listener.on_leader_changed(effect.name)
+        self._timer.reschedule()
+        if self._state_machine.fence is not self._published_fence:
+            self._published_fence = self._state_machine.fence
             self._listener.publish_fence()
 
-    def _tell_claim(self, fence: Fence) -> None:
+    def _log_takeover_start(self, fence: FenceRecord) -> None:
         """Log when this node begins to take over."""
-        was_claiming = self._claims
-        self._claims = fence.claimant == self._name
-        if self._claims and not was_claiming:
+        was_claiming = self._is_claiming
+        self._is_claiming = fence.claimant == self._name
+        if self._is_claiming and not was_claiming:
             _log.warning(
                 "the cluster has no quorum and no leader: too few nodes are reachable for an election. This node "
                 "will make itself the leader after a delay (the waits field), unless a leader responds first. Start "
                 "the nodes that are down, or restore the network between the nodes",
-                waits=self._countdown(trio.current_time()),
+                waits=self._describe_takeover_countdown(trio.current_time()),
             )
 
-    def _lost(self, lost: LostLeadership) -> None:
+    def _handle_leadership_loss(self, loss: LostLeadership) -> None:
         self.terms_lost += 1
-        for scope in self._scopes:
+        for scope in self._leader_scopes:
             scope.cancel(reason="leadership lost")
-        log = _log.info if lost.reason == HANDING_OVER else _log.warning
-        log("leadership lost", term=lost.term, reason=lost.reason)
-        self.changed.unpark_all()
+        log = _log.info if loss.reason == HANDING_OVER else _log.warning
+        log("leadership lost", term=loss.term, reason=loss.reason)
+        self.leader_change_waiters.unpark_all()
 
-    async def _until(self, found: Callable[[], T | None]) -> T:
+    async def _wait_for_leader_condition(self, condition: Callable[[], T | None]) -> T:
         """Wait until `condition` returns a true value, and return it. Only a leader change triggers a new check."""
-        while not (value := found()):
-            await self.changed.park()
+        while not (value := condition()):
+            await self.leader_change_waiters.park()
         await trio.lowlevel.checkpoint()
         return value
 
-    async def _read(self) -> None:
+    async def _read_fence_record(self) -> None:
         try:
             fence, version = await self._fences.read()
         except (Unavailable, ValueError) as error:
-            if self.trouble != str(error):
-                self.trouble = str(error)
+            if self.read_error != str(error):
+                self.read_error = str(error)
                 if not isinstance(error, WrongStorage):  # WrongStorage has been logged already
                     _log.warning(
                         "can't read the leader lock (fence record); no leader can be elected until storage is "
                         "readable. Check that storage is running and unsealed",
-                        error=self.trouble,
+                        error=self.read_error,
                     )
             now = trio.current_time()
-            if isinstance(error, WrongStorage) and self.term() is not None:  # treat the record as gone: the term ends
-                self._perform(self._core.fence_read(None, 0, now))
+            if (
+                isinstance(error, WrongStorage) and self.leader_term() is not None
+            ):  # treat the record as gone: the term ends
+                self._perform_effects(self._state_machine.on_fence_read(None, 0, now))
             else:
-                self._perform(self._core.fence_unreadable(now))
+                self._perform_effects(self._state_machine.on_fence_read_failed(now))
         else:
-            self.trouble = None
-            self._core.term_written(self._shared_map.highest.term)
-            self._core.may_claim = self._fences.format() >= formats.SIGNS_OF_LIFE
-            if self._fences.view.moving:
-                self._core.storage_replaced()
-            self._perform(self._core.fence_read(fence, version, trio.current_time()))
+            self.read_error = None
+            self._state_machine.record_established_term(self._shared_map.highest_stamp.term)
+            self._state_machine.takeover_enabled = self._fences.get_data_format() >= formats.LEADER_HEARTBEATS
+            if self._fences.view.is_switching_storage:
+                self._state_machine.on_storage_replaced()
+            self._perform_effects(self._state_machine.on_fence_read(fence, version, trio.current_time()))
 
-    async def _write(self, write: WriteFence) -> None:
+    async def _write_fence_record(self, write: WriteFence) -> None:
         if not write.fence.since:
             since = self._clock.now().isoformat(timespec="seconds")
             write = replace(write, fence=replace(write.fence, since=since))
-        outcome = Written.UNKNOWN
+        outcome = FenceWriteOutcome.UNKNOWN
         try:
-            outcome = await self._fences.write(write.fence, write.expected)
-            self.unwritten.over()
+            outcome = await self._fences.write(write.fence, write.expected_version)
+            self.write_failure_log.log_recovery()
         except Unavailable as error:
-            self.unwritten.say(error)
-        self._perform(self._core.fence_written(write, outcome, trio.current_time()))
+            self.write_failure_log.log_failure(error)
+        self._perform_effects(self._state_machine.on_fence_written(write, outcome, trio.current_time()))

@@ -12,10 +12,10 @@ from contextlib import AbstractContextManager
 from typing import Protocol
 
 from acme_manager.errors import NoQuorum, Unavailable
-from acme_manager.ring.election.fence import Fence
-from acme_manager.ring.election.messages import Written
-from acme_manager.ring.shared_map.store import Changed, ReplicatedMap
-from acme_manager.ring.storage_guard.identity import StorageView
+from acme_manager.ring.election.fence import FenceRecord
+from acme_manager.ring.election.messages import FenceWriteOutcome
+from acme_manager.ring.shared_map.store import MapChangeCallback, ReplicatedMap
+from acme_manager.ring.storage_guard.identity import StorageVerificationState
 from acme_manager.ring.types import Address, Member, MemberStatus
 
 # --- implemented by the membership driver
@@ -27,20 +27,20 @@ class MapTransport(Protocol):
     def broadcast(self, key: str, payload: bytes) -> bool:
         """Gossip a payload. Return False if the payload could not be queued."""
 
-    def announce(self, own: bool) -> None:
+    def announce_map_summary(self, is_local_change: bool) -> None:
         """Send the map's summary to some members. `is_local_change` is True if this node made the changes."""
 
-    def any_peer(self) -> Member | None:
+    def pick_random_peer(self) -> Member | None:
         """Return a random live peer, or None if there is no peer."""
 
-    async def ask(self, peer: Member, question: bytes) -> bytes:
+    async def send_request(self, peer: Member, request: bytes) -> bytes:
         """Send a request over TCP and return the reply. Raises OSError or BadPacket."""
 
 
 class ElectionTransport(Protocol):
     """Carries votes and leases to other nodes."""
 
-    def send_ballot(self, name: str, body: bytes) -> None:
+    def send_election_message(self, name: str, body: bytes) -> None:
         """Send an election message to the named member. Delivery is not guaranteed."""
 
     def has_name_conflict(self) -> bool:
@@ -63,12 +63,12 @@ class SeedConnector(Protocol):
 class MapAccess(Protocol):
     """Reads, writes and watches single entries of the shared map."""
 
-    copy: ReplicatedMap
+    local_map: ReplicatedMap
 
     def write(self, key: str, value: bytes | None) -> None:
         """Write an entry as the leader. Raises Unavailable on any other node."""
 
-    def watch(self, prefix: str, changed: Changed) -> AbstractContextManager[None]:
+    def watch(self, prefix: str, on_change: MapChangeCallback) -> AbstractContextManager[None]:
         """Call `on_change` for each existing key with the prefix, then for each change until the block ends."""
 
 
@@ -78,16 +78,16 @@ class MapAccess(Protocol):
 class GuardedFence(Protocol):
     """The fence record, accessible only while this node uses the cluster's storage."""
 
-    view: StorageView
-    tried_fence: bool  # True after the first attempt to read the record
+    view: StorageVerificationState
+    fence_read_attempted: bool  # True after the first attempt to read the record
 
-    def format(self) -> int:
+    def get_data_format(self) -> int:
         """Return the storage format version to write."""
 
-    async def read(self) -> tuple[Fence | None, int]:
+    async def read(self) -> tuple[FenceRecord | None, int]:
         """Return the fence record and its version. Raises Unavailable, or ValueError if the record is damaged."""
 
-    async def write(self, fence: Fence, expected: int) -> Written:
+    async def write(self, fence: FenceRecord, expected: int) -> FenceWriteOutcome:
         """Replace the fence record if its version is `expected`. Raises Unavailable."""
 
 
@@ -97,32 +97,32 @@ class GuardedFence(Protocol):
 class GossipListener(Protocol):
     """Receives membership events and payloads from the membership driver, immediately and in order."""
 
-    def member_changed(self, member: Member) -> None:
+    def on_member_changed(self, member: Member) -> None:
         """Handle a change of a member's status or metadata."""
 
-    def stranger_met(self, stranger: Member) -> None:
+    def on_foreign_node_seen(self, foreign_node: Member) -> None:
         """Handle contact with a node of another cluster."""
 
-    def state_exchange_ended(self, address: Address) -> None:
+    def on_state_exchange_ended(self, address: Address) -> None:
         """Handle the end of a push/pull exchange that this node started, whether or not it succeeded."""
 
-    def ballot_received(self, body: bytes) -> None:
+    def on_election_message(self, body: bytes) -> None:
         """Handle an untrusted election message. Raises BadPacket."""
 
-    def entries_received(self, body: bytes) -> None:
+    def on_map_entries_received(self, body: bytes) -> None:
         """Handle an untrusted packet of shared map entries."""
 
-    def summary_received(self, peer: Member, body: bytes) -> None:
+    def on_map_summary_received(self, peer: Member, body: bytes) -> None:
         """Handle a peer's untrusted summary of the shared map. Raises BadPacket."""
 
-    def sync_requested(self, body: bytes) -> bytes:
+    def handle_sync_request(self, body: bytes) -> bytes:
         """Return the reply to an untrusted sync request. Raises BadPacket."""
 
 
 class ElectionListener(Protocol):
     """Receives the results of elections from the election driver."""
 
-    def led_by(self, name: str | None) -> None:
+    def on_leader_changed(self, name: str | None) -> None:
         """Handle a change of leader. `name` is None if there is no leader."""
 
     def publish_fence(self) -> None:
@@ -132,13 +132,13 @@ class ElectionListener(Protocol):
 class LeaderStatus(Protocol):
     """Reports which node is the leader."""
 
-    def term(self) -> int | None:
+    def leader_term(self) -> int | None:
         """Return the term that this node leads, or None if this node is not the leader."""
 
-    def other_leader(self) -> Member | None:
+    def get_remote_leader(self) -> Member | None:
         """Return the leader, or None if there is no leader or this node is the leader."""
 
-    def why_not(self) -> Unavailable:
+    def explain_why_not_writable(self) -> Unavailable:
         """Return the error that explains why this node can't write."""
 
 
@@ -150,11 +150,11 @@ class QuorumStatus(Protocol):
         """The names of the voting nodes."""
 
     @property
-    def fence(self) -> Fence | None:
+    def fence(self) -> FenceRecord | None:
         """The fence record of the newest known term."""
 
-    def leader(self) -> str | None:
+    def get_leader_name(self) -> str | None:
         """Return the name of the leader, if known."""
 
-    def cut_off(self, *well: MemberStatus) -> NoQuorum | None:
+    def find_quorum_error(self, *accepted_statuses: MemberStatus) -> NoQuorum | None:
         """Return an error unless a majority of the voters is alive or has one of the given statuses."""

@@ -14,17 +14,17 @@ from typing import Any
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from acme_manager.observability.metrics import PREFIX
+from acme_manager.observability.metrics import METRIC_PREFIX
 from acme_manager.ports.cluster import Cluster
 
-_RING = "acme-manager"  # the value of the label `name`
-_LEADER = 1
-_FOLLOWER = 2
-_UNKNOWN = 0
-_STATE_BYTES = "Bytes of replicated cluster state in full gossip state exchanges"
+_RING_NAME = "acme-manager"  # the value of the label `name`
+_ROLE_LEADER = 1
+_ROLE_FOLLOWER = 2
+_ROLE_UNKNOWN = 0
+_STATE_BYTES_HELP = "Bytes of replicated cluster state in full gossip state exchanges"
 
 
-class RingCollector(Collector):
+class RingMetricsCollector(Collector):
     """The Prometheus collector for all cluster and gossip metrics."""
 
     def __init__(self, ring: Cluster) -> None:
@@ -32,43 +32,43 @@ class RingCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current values."""
-        stats = self._ring.statistics()
-        members = self._ring.members()
-        yield from _memberlist(stats)
-        yield from _transport(stats["traffic"], stats["refusals"])
-        yield from _members(members)
-        yield from self._leadership(stats)
-        yield from _own(stats)
+        stats = self._ring.get_statistics()
+        members = self._ring.describe_members()
+        yield from _collect_memberlist_metrics(stats)
+        yield from _collect_transport_metrics(stats["traffic"], stats["refusals"])
+        yield from _collect_member_metrics(members)
+        yield from self._collect_leadership_metrics(stats)
+        yield from _collect_local_node_metrics(stats)
 
-    def _leadership(self, figures: Mapping[str, Any]) -> Iterator[Metric]:
-        if self._ring.leads():
-            role = _LEADER
-        elif self._ring.leader():
-            role = _FOLLOWER
+    def _collect_leadership_metrics(self, stats: Mapping[str, Any]) -> Iterator[Metric]:
+        if self._ring.is_leader():
+            role = _ROLE_LEADER
+        elif self._ring.get_leader_name():
+            role = _ROLE_FOLLOWER
         else:
-            role = _UNKNOWN
-        yield _gauge("node_role", "Role of this node: 1 leader, 2 follower, 0 no leader is known", role)
-        read_only = {_RING: role == _UNKNOWN}
-        yield _gauge(
+            role = _ROLE_UNKNOWN
+        yield _build_gauge("node_role", "Role of this node: 1 leader, 2 follower, 0 no leader is known", role)
+        read_only = {_RING_NAME: role == _ROLE_UNKNOWN}
+        yield _build_gauge(
             "lifecycler_read_only",
             "1 if this node knows no leader and is therefore read-only, otherwise 0",
             read_only,
             "name",
         )
-        yield _counter("ring_terms_begun", "Times that this node became the leader", figures["terms_begun"])
-        yield _counter("ring_terms_lost", "Times that this node lost or gave up leadership", figures["terms_lost"])
-        yield _gauge("ring_voters", "Number of nodes that vote in leader elections", len(figures["voters"]))
+        yield _build_counter("ring_terms_begun", "Times that this node became the leader", stats["terms_begun"])
+        yield _build_counter("ring_terms_lost", "Times that this node lost or gave up leadership", stats["terms_lost"])
+        yield _build_gauge("ring_voters", "Number of nodes that vote in leader elections", len(stats["voters"]))
 
 
-def _memberlist(figures: Mapping[str, Any]) -> Iterator[Metric]:
-    map_stats = figures["map"]
-    exchanges = figures["exchanges"]
-    queue = figures["queue"]
-    member_counts = figures["members"]
+def _collect_memberlist_metrics(stats: Mapping[str, Any]) -> Iterator[Metric]:
+    map_stats = stats["map"]
+    exchanges = stats["exchanges"]
+    queue = stats["queue"]
+    member_counts = stats["members"]
     prefix = "memberlist_client_"
     writes_attempted = map_stats["writes_tried"]
     writes_succeeded = map_stats["writes_done"]
-    dropped = queue["dropped"] + figures["membership"]["user_refused"]
+    dropped = queue["dropped"] + stats["membership"]["user_refused"]
     for name, help_text, value in (
         ("cas_attempt", "Attempted writes to the replicated cluster state", writes_attempted),
         ("cas_success", "Successful writes to the replicated cluster state", writes_succeeded),
@@ -95,11 +95,11 @@ def _memberlist(figures: Mapping[str, Any]) -> Iterator[Metric]:
             map_stats["invalid"],
         ),
         ("state_pushes", "Full gossip state exchanges received from other nodes", exchanges["states_received"]),
-        ("state_pushes_bytes", f"{_STATE_BYTES} received", exchanges["states_received_bytes"]),
+        ("state_pushes_bytes", f"{_STATE_BYTES_HELP} received", exchanges["states_received_bytes"]),
         ("state_pulls", "Full gossip state exchanges sent to other nodes", exchanges["states_sent"]),
-        ("state_pulls_bytes", f"{_STATE_BYTES} sent", exchanges["states_sent_bytes"]),
+        ("state_pulls_bytes", f"{_STATE_BYTES_HELP} sent", exchanges["states_sent_bytes"]),
     ):
-        yield _counter(prefix + name, help_text, value)
+        yield _build_counter(prefix + name, help_text, value)
     for name, help_text, value in (
         (
             "cluster_members_count",
@@ -109,7 +109,7 @@ def _memberlist(figures: Mapping[str, Any]) -> Iterator[Metric]:
         (
             "cluster_node_health_score",
             "Gossip health score of this node; 0 is healthy, higher is worse",
-            figures["health_score"],
+            stats["health_score"],
         ),
         ("kv_store_count", "Keys in the replicated cluster state", sum(map_stats["keys"].values())),
         (
@@ -118,31 +118,31 @@ def _memberlist(figures: Mapping[str, Any]) -> Iterator[Metric]:
             map_stats["waiting"],
         ),
     ):
-        yield _gauge(prefix + name, help_text, value)
+        yield _build_gauge(prefix + name, help_text, value)
     key_counts = Counter(map_stats["keys"]) + Counter(map_stats["tombstones"])
     zero_counts = dict.fromkeys(map_stats["keys"], 0)
     key_count_help = "Keys in the replicated cluster state by key prefix, including tombstones of deleted keys"
-    yield _gauge("kv_keys", key_count_help, key_counts, "type")
+    yield _build_gauge("kv_keys", key_count_help, key_counts, "type")
     tombstones = zero_counts | map_stats["tombstones"]
     purged_tombstones = zero_counts | map_stats["tombstones_removed"]
-    yield _gauge(
+    yield _build_gauge(
         prefix + "kv_store_value_tombstones",
         "Tombstones of deleted keys in the replicated cluster state",
         tombstones,
         "key",
     )
-    yield _counter(
+    yield _build_counter(
         prefix + "kv_store_value_tombstones_removed",
         "Tombstones of deleted keys that were purged from the replicated cluster state",
         purged_tombstones,
         "key",
     )
     queue_metric = prefix + "messages_in_broadcast_queue"
-    yield _gauge(queue_metric, "Messages waiting to be gossiped", {"gossip": queue["length"]}, "queue")
-    yield _gauge(f"{queue_metric}_bytes", "Bytes waiting to be gossiped", {"gossip": queue["bytes"]}, "queue")
+    yield _build_gauge(queue_metric, "Messages waiting to be gossiped", {"gossip": queue["length"]}, "queue")
+    yield _build_gauge(f"{queue_metric}_bytes", "Bytes waiting to be gossiped", {"gossip": queue["bytes"]}, "queue")
 
 
-def _transport(traffic: Mapping[str, int], refusals: Mapping[str, int]) -> Iterator[Metric]:
+def _collect_transport_metrics(traffic: Mapping[str, int], rejections: Mapping[str, int]) -> Iterator[Metric]:
     for name, help_text, value in (
         ("incoming_streams", "Incoming TCP connections", traffic["streams_in"]),
         ("outgoing_streams", "Outgoing TCP connections", traffic["streams_out"]),
@@ -158,7 +158,7 @@ def _transport(traffic: Mapping[str, int], refusals: Mapping[str, int]) -> Itera
         (
             "packets_received_errors",
             "Received UDP packets that could not be read",
-            refusals["bad"] + refusals["unauthenticated"],
+            rejections["bad"] + rejections["unauthenticated"],
         ),
         ("packets_sent", "UDP packets sent", traffic["packets_out"]),
         ("packets_sent_bytes", "Bytes sent in UDP packets", traffic["bytes_out"]),
@@ -170,65 +170,67 @@ def _transport(traffic: Mapping[str, int], refusals: Mapping[str, int]) -> Itera
             traffic["streams_failed"],
         ),
     ):
-        yield _counter(f"memberlist_tcp_transport_{name}", f"{help_text} (cluster gossip)", value)
+        yield _build_counter(f"memberlist_tcp_transport_{name}", f"{help_text} (cluster gossip)", value)
 
 
-def _members(members: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
+def _collect_member_metrics(members: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
     members = list(members)
-    states = Counter((_RING, member["state"]) for member in members)
+    states = Counter((_RING_NAME, member["state"]) for member in members)
     oldest_heartbeats: dict[tuple[str, ...], float] = {}
     for member in members:
         if "heartbeat" in member:
-            key = (_RING, member["state"])
+            key = (_RING_NAME, member["state"])
             timestamp = member["heartbeat"].timestamp()
             oldest_heartbeats[key] = min(timestamp, oldest_heartbeats.get(key, timestamp))
     tokens = sum(len(member["tokens"]) for member in members)
-    yield _gauge("ring_members", "Cluster members by state", states, "name", "state")
-    yield _gauge(
+    yield _build_gauge("ring_members", "Cluster members by state", states, "name", "state")
+    yield _build_gauge(
         "ring_oldest_member_timestamp",
         "Unix time of the oldest heartbeat among the cluster members in each state",
         oldest_heartbeats,
         "name",
         "state",
     )
-    yield _gauge(
-        "ring_tokens_total", "Hash ring tokens of all cluster members (not API tokens)", {_RING: tokens}, "name"
+    yield _build_gauge(
+        "ring_tokens_total", "Hash ring tokens of all cluster members (not API tokens)", {_RING_NAME: tokens}, "name"
     )
 
 
-def _own(figures: Mapping[str, Any]) -> Iterator[Metric]:
-    tokens_owned = {_RING: 1 if figures["term"] is None else 2}
-    yield _gauge(
+def _collect_local_node_metrics(stats: Mapping[str, Any]) -> Iterator[Metric]:
+    tokens_owned = {_RING_NAME: 1 if stats["term"] is None else 2}
+    yield _build_gauge(
         "ring_member_tokens_owned",
         "Hash ring tokens that this node owns: 2 on the leader, otherwise 1",
         tokens_owned,
         "name",
     )
-    yield _gauge(
+    yield _build_gauge(
         "ring_member_tokens_to_own",
         "Hash ring tokens that this node should own: 2 on the leader, otherwise 1",
         tokens_owned,
         "name",
     )
-    yield _counter("ring_member_heartbeats", "Cluster heartbeats of this node", {_RING: figures["heartbeats"]}, "name")
-    rejections = figures["refusals"]
-    map_stats = figures["map"]
-    traffic = figures["traffic"]
-    yield _gauge(
+    yield _build_counter(
+        "ring_member_heartbeats", "Cluster heartbeats of this node", {_RING_NAME: stats["heartbeats"]}, "name"
+    )
+    rejections = stats["refusals"]
+    map_stats = stats["map"]
+    traffic = stats["traffic"]
+    yield _build_gauge(
         "ring_unencrypted",
         "1 if the gossip port accepts unencrypted traffic and other hosts can reach it, otherwise 0",
-        figures["unencrypted_and_reachable"],
+        stats["unencrypted_and_reachable"],
     )
-    yield _gauge(
+    yield _build_gauge(
         "ring_storage_refused",
         "1 if this node must not use its storage, because the storage belongs to another cluster or this node's "
         "version is too old",
-        figures["storage_refused"],
+        stats["storage_refused"],
     )
-    yield _gauge(
+    yield _build_gauge(
         "ring_strangers",
         "Nodes that share this cluster's gossip encryption key but use different storage",
-        len(figures["strangers"]),
+        len(stats["strangers"]),
     )
     for metric, help_text, value in (
         (
@@ -243,11 +245,11 @@ def _own(figures: Mapping[str, Any]) -> Iterator[Metric]:
             "Incoming gossip connections closed because too many were open",
             traffic["streams_refused"],
         ),
-        ("exchanges_failed", "Gossip connections to other nodes that failed", figures["exchanges"]["failed"]),
+        ("exchanges_failed", "Gossip connections to other nodes that failed", stats["exchanges"]["failed"]),
         (
             "exchanges_dropped",
             "Gossip connections to other nodes skipped because too many were in progress",
-            figures["exchanges"]["dropped"],
+            stats["exchanges"]["dropped"],
         ),
         ("syncs", "Successful synchronizations of the replicated cluster state with another node", map_stats["syncs"]),
         (
@@ -263,41 +265,41 @@ def _own(figures: Mapping[str, Any]) -> Iterator[Metric]:
         (
             "probes_failed",
             "Gossip health probes that another node did not answer",
-            figures["membership"]["probes_failed"],
+            stats["membership"]["probes_failed"],
         ),
         (
             "probes_by_tcp",
             "Gossip health probes that another node answered over TCP only, which suggests that UDP is blocked",
-            figures["membership"]["probes_by_tcp"],
+            stats["membership"]["probes_by_tcp"],
         ),
         (
             "suspicions",
             "Times that this node suspected another node of being down",
-            figures["membership"]["suspicions"],
+            stats["membership"]["suspicions"],
         ),
         (
             "refutations",
             "Times that this node refuted another node's suspicion that it is down",
-            figures["membership"]["refutations"],
+            stats["membership"]["refutations"],
         ),
         (
             "pauses",
             "Times that this process was stalled for longer than a gossip health probe",
-            figures["membership"]["pauses"],
+            stats["membership"]["pauses"],
         ),
     ):
-        yield _counter(f"ring_{metric}", help_text, value)
+        yield _build_counter(f"ring_{metric}", help_text, value)
 
 
-def _metric(
-    family: type[GaugeMetricFamily | CounterMetricFamily], name: str, help: str, values: Any, *labels: str
+def _build_metric(
+    family: type[GaugeMetricFamily | CounterMetricFamily], name: str, help_text: str, values: Any, *labels: str
 ) -> Metric:
     """Build a metric from a single value or, if it has labels, from a mapping of label values to values."""
-    metric = family(f"{PREFIX}_{name}", help, labels=labels)
+    metric = family(f"{METRIC_PREFIX}_{name}", help_text, labels=labels)
     for label_values, value in values.items() if labels else [((), values)]:
         metric.add_metric([label_values] if isinstance(label_values, str) else label_values, value)
     return metric
 
 
-_gauge = partial(_metric, GaugeMetricFamily)
-_counter = partial(_metric, CounterMetricFamily)
+_build_gauge = partial(_build_metric, GaugeMetricFamily)
+_build_counter = partial(_build_metric, CounterMetricFamily)

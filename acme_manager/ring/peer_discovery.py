@@ -7,23 +7,23 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 import structlog
 import trio
 
-from acme_manager.ring.cluster_identity import Belonging
+from acme_manager.ring.cluster_identity import ClusterIdentity
 from acme_manager.ring.interfaces import GuardedFence, QuorumStatus, SeedConnector
-from acme_manager.ring.member_registry import Directory
+from acme_manager.ring.member_registry import MemberRegistry
 from acme_manager.ring.seeds import Seed
 from acme_manager.ring.settings import RingSettings
 from acme_manager.ring.types import Address
 
 _log = structlog.get_logger(__name__)
 
-_LOOK_AGAIN = 60.0
-_LOOK_SOON = 5.0
-_MOMENT = 0.05
+_RESOLVE_INTERVAL_SECONDS = 60.0
+_RESOLVE_INTERVAL_WHILE_ALONE_SECONDS = 5.0
+_POLL_INTERVAL_SECONDS = 0.05
 
-Resolve = Callable[[Iterable[Seed]], Awaitable[Sequence[Address]]]
+ResolveSeeds = Callable[[Iterable[Seed]], Awaitable[Sequence[Address]]]
 
 
-class Search:
+class PeerDiscovery:
     """Finds this node's cluster by resolving the seeds and requesting their state.
 
     Discovery continues for as long as the node runs, because members may come back at other addresses.
@@ -34,10 +34,10 @@ class Search:
         settings: RingSettings,
         address: Address,
         *,
-        resolve: Resolve,
+        resolve: ResolveSeeds,
         connector: SeedConnector,
-        directory: Directory,
-        belonging: Belonging,
+        member_registry: MemberRegistry,
+        cluster_identity: ClusterIdentity,
         fences: GuardedFence,
         quorum: QuorumStatus,
         synced: trio.Event,
@@ -46,33 +46,37 @@ class Search:
         self._address = address
         self._resolve = resolve
         self._connector = connector
-        self._directory = directory
-        self._belonging = belonging
+        self._member_registry = member_registry
+        self._cluster_identity = cluster_identity
         self._fences = fences
         self._quorum = quorum
         self._synced = synced  # set after the first sync of the shared map
-        self.tried = set[Address]()  # asked for their state, successfully or not
+        self.contacted_addresses = set[Address]()  # asked for their state, successfully or not
         self._seeds: Sequence[Address] | None = None  # None: not looked up yet
 
     async def run(self) -> None:
         """Resolve the seeds periodically, and pass their addresses to the connector. Never returns."""
         while True:
-            seeds = self._settings.all_seeds(self._quorum.voters)
+            seeds = self._settings.list_seeds(self._quorum.voters)
             self._seeds = addresses = [address for address in await self._resolve(seeds) if address != self._address]
-            self.tried.intersection_update(addresses)
+            self.contacted_addresses.intersection_update(addresses)
             self._connector.set_seeds(addresses)
-            await trio.sleep(_LOOK_AGAIN if self._directory.peers() else _LOOK_SOON)
+            await trio.sleep(
+                _RESOLVE_INTERVAL_SECONDS
+                if self._member_registry.list_live_peers()
+                else _RESOLVE_INTERVAL_WHILE_ALONE_SECONDS
+            )
 
-    async def over(self) -> None:
+    async def wait_for_initial_state(self) -> None:
         """Wait until this node has its cluster's state, there is no state to wait for, or the wait times out."""
-        timeout = self._settings.start_patience
+        timeout = self._settings.startup_sync_timeout
         synced = self._synced
         with trio.move_on_after(timeout) as scope:
-            while not synced.is_set() and not self._is_alone() and not self.must_visit():
-                with trio.move_on_after(_MOMENT):
+            while not synced.is_set() and not self._is_alone() and not self.join_foreign_cluster_if_needed():
+                with trio.move_on_after(_POLL_INTERVAL_SECONDS):
                     await synced.wait()
-            while self.must_visit():  # noqa: ASYNC110 several different events may end the wait
-                await trio.sleep(_MOMENT)
+            while self.join_foreign_cluster_if_needed():  # noqa: ASYNC110 several different events may end the wait
+                await trio.sleep(_POLL_INTERVAL_SECONDS)
         if scope.cancelled_caught:
             _log.warning(
                 "no other node has sent the cluster state in time; starting without it. If other nodes are running, "
@@ -81,25 +85,27 @@ class Search:
                 address=self._address[0],
             )
 
-    def must_visit(self) -> bool:
+    def join_foreign_cluster_if_needed(self) -> bool:
         """Join another cluster provisionally, if it is the only one found after all seeds were contacted.
 
         Return True while such a join is pending or in progress.
         """
-        cluster_identity = self._belonging
-        foreign_node = cluster_identity.host(self._directory.peers(), trio.current_time())
-        if foreign_node is not None and self._has_tried_all():
-            cluster_identity.visit(foreign_node)
+        cluster_identity = self._cluster_identity
+        foreign_node = cluster_identity.find_foreign_node_to_join(
+            self._member_registry.list_live_peers(), trio.current_time()
+        )
+        if foreign_node is not None and self._has_contacted_all_seeds():
+            cluster_identity.join_provisionally(foreign_node)
             self._connector.exchange_state(foreign_node)
-        return foreign_node is not None or cluster_identity.waits
+        return foreign_node is not None or cluster_identity.awaits_watermark
 
     def _is_alone(self) -> bool:
         """Return whether there is no state to wait for: no seed is an ACME Manager node, no other voter is known."""
-        search_finished = self._fences.tried_fence and self._has_tried_all()
+        search_finished = self._fences.fence_read_attempted and self._has_contacted_all_seeds()
         other_voters = (
             set(self._quorum.voters) - {self._settings.name} if not self._settings.force_new_cluster else set()
         )
-        return search_finished and not self._directory.peers() and not other_voters
+        return search_finished and not self._member_registry.list_live_peers() and not other_voters
 
-    def _has_tried_all(self) -> bool:
-        return self._seeds is not None and self.tried >= set(self._seeds)
+    def _has_contacted_all_seeds(self) -> bool:
+        return self._seeds is not None and self.contacted_addresses >= set(self._seeds)

@@ -14,35 +14,51 @@ from acme_manager.errors import InvalidRequest, Unavailable
 from acme_manager.ring.interfaces import LeaderStatus, MapTransport
 from acme_manager.ring.settings import RingSettings
 from acme_manager.ring.shared_map.entries import (
-    ENTRIES,
-    MAX_VALUE,
-    ZERO,
-    Entry,
-    GapDetector,
+    ENTRIES_DECODER,
+    MAX_VALUE_BYTES,
+    ZERO_STAMP,
+    SharedMapEntry,
     Stamp,
-    encode,
-    is_fact,
-    parse_untrusted,
+    StampGapDetector,
+    encode_map_message,
+    is_member_key,
+    parse_map_message_untrusted,
 )
-from acme_manager.ring.shared_map.large_values import KIND, PartAssembler, is_part, join, orphans, parts_of, split
-from acme_manager.ring.shared_map.store import Changed, ReplicatedMap, Watchers
-from acme_manager.ring.shared_map.sync import REPLY, REQUEST, SUMMARY, Request, Sync, answer, summary
+from acme_manager.ring.shared_map.large_values import (
+    PART_KEY_KIND,
+    LargeValueAssembler,
+    find_orphaned_part_keys,
+    is_part_key,
+    join_value_parts,
+    list_part_keys,
+    split_large_value,
+)
+from acme_manager.ring.shared_map.store import MapChangeCallback, PrefixWatchers, ReplicatedMap
+from acme_manager.ring.shared_map.sync import (
+    REPLY_DECODER,
+    REQUEST_DECODER,
+    SUMMARY_DECODER,
+    DeltaSyncInitiator,
+    SyncRequest,
+    answer_sync_request,
+    summarize_map,
+)
 from acme_manager.ring.types import BadPacket, Member, PayloadKind
-from acme_manager.util.backoff import Pauses
-from acme_manager.util.concurrency import Bell
+from acme_manager.util.backoff import Backoff
+from acme_manager.util.concurrency import WakeupEvent
 
 _log = structlog.get_logger(__name__)
 
 
-_SYNC_PATIENCE = 5.0  # for a request and its reply: up to 256 KiB each, over a slow link
-_GOSSIP_PATIENCE = 0.1  # before syncing with the leader
-_ASK_AGAIN = 0.5
-_TIMES = 3  # packets get lost, and a node that is up to date sends no reply
-_PAUSES = Pauses(0.2, 1.0)
-_EXPIRE_EVERY = 60.0
+_SYNC_REQUEST_TIMEOUT_SECONDS = 5.0  # for a request and its reply: up to 256 KiB each, over a slow link
+_GOSSIP_WAIT_SECONDS = 0.1  # before syncing with the leader
+_SYNC_RETRY_DELAY_SECONDS = 0.5
+_ANNOUNCEMENT_REPETITIONS = 3  # packets get lost, and a node that is up to date sends no reply
+_ANNOUNCEMENT_BACKOFF = Backoff(0.2, 1.0)
+_TOMBSTONE_PURGE_INTERVAL_SECONDS = 60.0
 
 
-class Announcements:
+class MapChangeAnnouncer:
     """Announces map changes: first immediately, then with backoff, because each announcement may cost peers a sync.
 
     The argument of `announce` is True if this node made the changes. `run` must be running.
@@ -50,39 +66,39 @@ class Announcements:
 
     def __init__(self, announce: Callable[[bool], None]) -> None:
         self._announce = announce
-        self._left = 0
-        self._own = self._fresh = False
-        self._wanted = trio.Event()
+        self._remaining_repetitions = 0
+        self._is_local_change = self._has_new_changes = False
+        self._pending = trio.Event()
 
-    def soon(self, *, own: bool) -> None:
+    def schedule_announcement(self, *, is_local_change: bool) -> None:
         """Schedule an announcement.
 
         `is_local_change` means that this node made the change, so no other announces it.
         """
-        self._left = _TIMES
-        self._fresh = True
-        self._own = self._own or own
-        self._wanted.set()
+        self._remaining_repetitions = _ANNOUNCEMENT_REPETITIONS
+        self._has_new_changes = True
+        self._is_local_change = self._is_local_change or is_local_change
+        self._pending.set()
 
     async def run(self) -> None:
         """Send the announcements when they are due, forever."""
-        delays = iter(_PAUSES)
+        delays = iter(_ANNOUNCEMENT_BACKOFF)
         while True:
-            await self._wanted.wait()
-            is_local_change = self._own
-            self._fresh = False
-            self._left -= 1
-            if not self._left:
-                self._wanted = trio.Event()
-                self._own = False
+            await self._pending.wait()
+            is_local_change = self._is_local_change
+            self._has_new_changes = False
+            self._remaining_repetitions -= 1
+            if not self._remaining_repetitions:
+                self._pending = trio.Event()
+                self._is_local_change = False
             self._announce(is_local_change)
             await trio.sleep(next(delays))
-            if not self._fresh:
-                delays = iter(_PAUSES)
+            if not self._has_new_changes:
+                delays = iter(_ANNOUNCEMENT_BACKOFF)
 
 
 @attrs.define(kw_only=True, eq=False)
-class Tally:
+class ReplicaCounters:
     """Counters of the shared map's writes, packets and syncs since startup."""
 
     writes_tried: int = 0
@@ -97,12 +113,12 @@ class Tally:
     entries_synced: int = 0  # entries received by sync, whichever side started it
 
 
-def encode_summary(copy: ReplicatedMap) -> bytes:
+def encode_map_summary(local_map: ReplicatedMap) -> bytes:
     """Return a summary that peers can compare with their own copy."""
-    return encode(summary(copy))
+    return encode_map_message(summarize_map(local_map))
 
 
-class Replica:
+class SharedMapReplica:
     """This node's replica of the shared map. All `loops` must be running.
 
     `start_counter` grows with every start of this node; the start time will do. It stamps the node's own attributes.
@@ -111,292 +127,311 @@ class Replica:
     def __init__(
         self,
         settings: RingSettings,
-        copy: ReplicatedMap,
+        local_map: ReplicatedMap,
         *,
         transport: MapTransport,
         add_origin: Callable[[bytes], bytes],
         leadership: LeaderStatus,
-        starts: int,
+        start_counter: int,
     ) -> None:
-        self.copy = copy
-        self.tally = Tally()
+        self.local_map = local_map
+        self.counters = ReplicaCounters()
         self.synced = trio.Event()  # with any member, at least once
         self.tombstones_removed = Counter[str]()  # by kind of key
-        self._facts = f"member/{settings.name}/"
-        self._own: dict[str, bytes] = {}
+        self._attribute_prefix = f"member/{settings.name}/"
+        self._local_attributes: dict[str, bytes] = {}
         self._config = settings.config
         self._transport = transport
         self._add_origin = add_origin
         self._leadership = leadership
-        self._starts = starts
-        self._reconciled: int | None = None
-        self._seen = GapDetector()
-        self._watchers = Watchers()
-        self._arrivals = PartAssembler(self.copy.get)
-        self._changed = trio.lowlevel.ParkingLot()
-        self._arrived, self._waiting = trio.open_memory_channel[bytes](settings.config.handoff_queue)
-        self._due: dict[str, tuple[Member, bytes]] = {}  # by name: the peer, and the root hash that it reported
-        self._announcements = Announcements(transport.announce)
-        self._asked = Bell()
-        self._asking_leader = trio.Lock()
-        self._replicating = trio.Lock()
-        self._replicated = ZERO
-        self.loops = (self._take_in, self._sync_when_due, self._announcements.run, self._forget_deletions)
+        self._start_counter = start_counter
+        self._reconciled_term: int | None = None
+        self._gap_detector = StampGapDetector()
+        self._watchers = PrefixWatchers()
+        self._assembler = LargeValueAssembler(self.local_map.get)
+        self._change_waiters = trio.lowlevel.ParkingLot()
+        self._packet_sender, self._packet_receiver = trio.open_memory_channel[bytes](settings.config.handoff_queue)
+        self._pending_syncs: dict[
+            str, tuple[Member, bytes]
+        ] = {}  # by name: the peer, and the root hash that it reported
+        self._announcer = MapChangeAnnouncer(transport.announce_map_summary)
+        self._sync_requested = WakeupEvent()
+        self._leader_sync_lock = trio.Lock()
+        self._replication_lock = trio.Lock()
+        self._replicated_until = ZERO_STAMP
+        self.loops = (
+            self._merge_queued_packets_forever,
+            self._run_scheduled_syncs_forever,
+            self._announcer.run,
+            self._purge_tombstones_forever,
+        )
 
     # --- for the layers above
 
-    def watch(self, prefix: str, changed: Changed) -> AbstractContextManager[None]:
+    def watch(self, prefix: str, on_change: MapChangeCallback) -> AbstractContextManager[None]:
         """Call `on_change` immediately for all keys with a prefix, and then for each change, while the block runs."""
-        return self._watchers.watch(prefix, changed, self.items(prefix))
+        return self._watchers.watch(prefix, on_change, self.items(prefix))
 
     def get(self, key: str) -> bytes | None:
         """Return a key's value, or None if the key or any part of its value is missing."""
-        raw_value = self.copy.get(key)
-        return None if raw_value is None else join(raw_value, self.copy.get)
+        raw_value = self.local_map.get(key)
+        return None if raw_value is None else join_value_parts(raw_value, self.local_map.get)
 
     def items(self, prefix: str) -> Iterator[tuple[str, bytes]]:
         """Yield the keys with a prefix, and their values. Entries may change meanwhile."""
-        for key, raw_value in self.copy.items(prefix):
-            if not is_part(key) and (value := join(raw_value, self.copy.get)) is not None:
+        for key, raw_value in self.local_map.items(prefix):
+            if not is_part_key(key) and (value := join_value_parts(raw_value, self.local_map.get)) is not None:
                 yield key, value
 
     def put(self, key: str, value: bytes) -> None:
         """Write a value of any size as the leader. Raises the same errors as `write`."""
-        old_part_keys = parts_of(self.copy.get(key))
-        raw_value, parts = split(key, value)
+        old_part_keys = list_part_keys(self.local_map.get(key))
+        raw_value, parts = split_large_value(key, value)
         for part_key, part in parts.items():
             self.write(part_key, part)
         self.write(key, raw_value)
-        self._remove([part_key for part_key in old_part_keys if part_key not in parts])
+        self._delete_keys([part_key for part_key in old_part_keys if part_key not in parts])
 
     def put_all(self, values: Mapping[str, bytes]) -> None:
         """Write the changed values as the leader. Other nodes fetch them by sync. Raises the same errors as `write`."""
-        term = self._term_for(*values)
+        term = self._require_leader_term_for_write(*values)
         changed_values = dict[str, bytes]()
         for key, value in values.items():
-            raw_value = self.copy.get(key)
-            if len(value) > MAX_VALUE or parts_of(raw_value):
+            raw_value = self.local_map.get(key)
+            if len(value) > MAX_VALUE_BYTES or list_part_keys(raw_value):
                 if value != self.get(key):
                     self.put(key, value)
             elif value != raw_value:
                 changed_values[key] = value
-        first_sequence = self.copy.next_stamp(term).sequence
+        first_sequence = self.local_map.next_leader_stamp(term).sequence
         try:
             entries = [
-                Entry(key, Stamp(term, sequence), value)
+                SharedMapEntry(key, Stamp(term, sequence), value)
                 for sequence, (key, value) in enumerate(changed_values.items(), first_sequence)
             ]
         except ValueError as error:
             raise InvalidRequest(str(error)) from error
-        self._news(self.copy.merge(entries, trio.current_time()))
-        self.tally.writes_done += len(values)
-        self._announcements.soon(own=True)
+        self._handle_changed_entries(self.local_map.merge_entries(entries, trio.current_time()))
+        self.counters.writes_done += len(values)
+        self._announcer.schedule_announcement(is_local_change=True)
 
     def remove(self, key: str) -> None:
         """Delete a key as the leader. Raises the same errors as `write`."""
-        old_part_keys = parts_of(self.copy.get(key))
+        old_part_keys = list_part_keys(self.local_map.get(key))
         self.write(key, None)
-        self._remove(old_part_keys)
+        self._delete_keys(old_part_keys)
 
-    def reconciled(self, term: int) -> None:
+    def mark_reconciled(self, term: int) -> None:
         """Record that this copy matches storage in this leader's term, which allows purging old tombstones.
 
         Also deletes orphaned parts of large values.
         """
-        self._reconciled = term
-        if self.copy.sizes[KIND]:
+        self._reconciled_term = term
+        if self.local_map.value_counts[PART_KEY_KIND]:
             with suppress(Unavailable):  # the next leader cleans up instead
-                self._remove(orphans(self.copy.items()))
+                self._delete_keys(find_orphaned_part_keys(self.local_map.items()))
 
-    def _remove(self, keys: Iterable[str]) -> None:
+    def _delete_keys(self, keys: Iterable[str]) -> None:
         for key in keys:
             self.write(key, None)
 
     def write(self, key: str, value: bytes | None) -> None:
         """Write an entry as the leader; None deletes the key. Raises InvalidRequest, or NotLeader, NoQuorum etc."""
-        self._write(key, value, self.copy.next_stamp(self._term_for(key)))
-        self.tally.writes_done += 1
+        self._write_and_gossip_entry(
+            key, value, self.local_map.next_leader_stamp(self._require_leader_term_for_write(key))
+        )
+        self.counters.writes_done += 1
 
-    def put_fact(self, name: str, value: bytes) -> None:
+    def publish_node_attribute(self, name: str, value: bytes) -> None:
         """Publish an attribute of this node as `member/<node name>/<name>`. Other nodes can only read it."""
-        key = self._facts + name
-        self._own[key] = value
-        if self.copy.get(key) != value:
-            self._write(key, value, self.copy.next_fact_stamp(key, self._starts))
+        key = self._attribute_prefix + name
+        self._local_attributes[key] = value
+        if self.local_map.get(key) != value:
+            self._write_and_gossip_entry(key, value, self.local_map.next_member_stamp(key, self._start_counter))
 
-    def remove_facts(self) -> None:
+    def remove_node_attributes(self) -> None:
         """Delete all published attributes of this node."""
-        for key in tuple(self._own):
-            del self._own[key]
-            self._write(key, None, self.copy.next_fact_stamp(key, self._starts))
+        for key in tuple(self._local_attributes):
+            del self._local_attributes[key]
+            self._write_and_gossip_entry(key, None, self.local_map.next_member_stamp(key, self._start_counter))
 
-    async def wait_for(self, stamp: Stamp) -> None:
+    async def wait_for_stamp(self, stamp: Stamp) -> None:
         """Wait until this copy has all writes up to a stamp. If gossip does not bring them, sync with the leader."""
-        with trio.move_on_after(_GOSSIP_PATIENCE):
-            while not self._has(stamp):
-                await self._changed.park()
-        while not self._has(stamp):
-            async with self._asking_leader:  # another task may have synced while this one waited
-                leader = self._leadership.other_leader()
-                if self._has(stamp):
+        with trio.move_on_after(_GOSSIP_WAIT_SECONDS):
+            while not self._has_all_writes_until(stamp):
+                await self._change_waiters.park()
+        while not self._has_all_writes_until(stamp):
+            async with self._leader_sync_lock:  # another task may have synced while this one waited
+                leader = self._leadership.get_remote_leader()
+                if self._has_all_writes_until(stamp):
                     return
-                if leader is not None and await self._sync(leader) and self.copy.highest >= stamp:
-                    self._seen.complete(stamp)
+                if leader is not None and await self._sync_with_peer(leader) and self.local_map.highest_stamp >= stamp:
+                    self._gap_detector.mark_complete_until(stamp)
                 else:
-                    await trio.sleep(_ASK_AGAIN)
+                    await trio.sleep(_SYNC_RETRY_DELAY_SECONDS)
 
-    def _has(self, stamp: Stamp) -> bool:
-        return self._seen.until >= stamp or (self._leadership.term() is not None and self.copy.highest >= stamp)
+    def _has_all_writes_until(self, stamp: Stamp) -> bool:
+        return self._gap_detector.complete_until >= stamp or (
+            self._leadership.leader_term() is not None and self.local_map.highest_stamp >= stamp
+        )
 
-    async def replicated(self) -> None:
+    async def wait_until_replicated(self) -> None:
         """As the leader, sync with a peer until it has all current writes. Return immediately if there is no peer."""
-        stamp = self.copy.highest
-        while self._replicated < stamp:
-            async with self._replicating:  # callers that come meanwhile share the next sync
-                if self._replicated >= stamp:
+        stamp = self.local_map.highest_stamp
+        while self._replicated_until < stamp:
+            async with self._replication_lock:  # callers that come meanwhile share the next sync
+                if self._replicated_until >= stamp:
                     return
-                synced_stamp = self.copy.highest
-                peer = self._transport.any_peer()
+                synced_stamp = self.local_map.highest_stamp
+                peer = self._transport.pick_random_peer()
                 if peer is None:
                     return
-                if await self._sync(peer):
-                    self._replicated = synced_stamp
+                if await self._sync_with_peer(peer):
+                    self._replicated_until = synced_stamp
                 else:
-                    await trio.sleep(_ASK_AGAIN)
+                    await trio.sleep(_SYNC_RETRY_DELAY_SECONDS)
 
     # --- events
 
-    def receive(self, body: bytes) -> None:
+    def enqueue_entries_packet(self, body: bytes) -> None:
         """Queue a packet of entries, or drop it if the queue is full."""
-        self.tally.received += 1
-        self.tally.received_bytes += len(body)
+        self.counters.received += 1
+        self.counters.received_bytes += len(body)
         try:
-            self._arrived.send_nowait(body)
+            self._packet_sender.send_nowait(body)
         except trio.WouldBlock:
-            self.tally.dropped += 1
+            self.counters.dropped += 1
 
     @property
-    def waiting(self) -> int:
+    def queued_packet_count(self) -> int:
         """Number of packets in the queue."""
-        return self._arrived.statistics().current_buffer_used
+        return self._packet_sender.statistics().current_buffer_used
 
-    def met(self, peer: Member, body: bytes) -> None:
+    def compare_peer_summary(self, peer: Member, body: bytes) -> None:
         """Compare a peer's summary with this copy, and sync if they differ. Raises BadPacket."""
-        root = parse_untrusted(SUMMARY, body).root
-        if root != self.copy.root():
-            self.sync_soon(peer, root)
+        root = parse_map_message_untrusted(SUMMARY_DECODER, body).root
+        if root != self.local_map.compute_root_hash():
+            self.schedule_sync(peer, root)
         else:
             self.synced.set()
 
-    def sync_soon(self, peer: Member, root: bytes = b"") -> None:
+    def schedule_sync(self, peer: Member, root_hash: bytes = b"") -> None:
         """Sync with a peer as soon as no other sync is in progress. `root_hash` is the peer's, if known."""
-        self._due[peer.name] = (peer, root)
-        self._asked.ring()
+        self._pending_syncs[peer.name] = (peer, root_hash)
+        self._sync_requested.notify()
 
-    def answer_untrusted(self, body: bytes) -> bytes:
+    def answer_sync_request_untrusted(self, body: bytes) -> bytes:
         """Answer a peer's sync request. Raises BadPacket."""
-        self.tally.syncs_answered += 1
-        reply, changes = answer(self.copy, parse_untrusted(REQUEST, body), trio.current_time())
-        self._take_synced(changes)
-        return encode(reply)
+        self.counters.syncs_answered += 1
+        reply, changes = answer_sync_request(
+            self.local_map, parse_map_message_untrusted(REQUEST_DECODER, body), trio.current_time()
+        )
+        self._handle_synced_changes(changes)
+        return encode_map_message(reply)
 
     # --- internal
 
-    async def _forget_deletions(self) -> None:
+    async def _purge_tombstones_forever(self) -> None:
         while True:
-            await trio.sleep(_EXPIRE_EVERY)
-            counts_before = Counter(self.copy.deleted)
-            term = self._leadership.term()
-            if self.copy.expire(trio.current_time(), leading=term is not None and term == self._reconciled):
-                self.tombstones_removed.update(counts_before - self.copy.deleted)
+            await trio.sleep(_TOMBSTONE_PURGE_INTERVAL_SECONDS)
+            counts_before = Counter(self.local_map.tombstone_counts)
+            term = self._leadership.leader_term()
+            if self.local_map.purge_expired_tombstones(
+                trio.current_time(), is_reconciled_leader=term is not None and term == self._reconciled_term
+            ):
+                self.tombstones_removed.update(counts_before - self.local_map.tombstone_counts)
 
-    def _term_for(self, *keys: str) -> int:
+    def _require_leader_term_for_write(self, *keys: str) -> int:
         """Count the write attempts, and return the leader's term.
 
         Raises Unavailable, or InvalidRequest for a member key.
         """
-        self.tally.writes_tried += len(keys)
-        term = self._leadership.term()
+        self.counters.writes_tried += len(keys)
+        term = self._leadership.leader_term()
         if term is None:
-            raise self._leadership.why_not()
-        if member_key := next(filter(is_fact, keys), None):
+            raise self._leadership.explain_why_not_writable()
+        if member_key := next(filter(is_member_key, keys), None):
             raise InvalidRequest(
                 f"internal error: the leader tried to write the per-node key '{member_key}'; report this as a bug"
             )
         return term
 
-    def _write(self, key: str, value: bytes | None, stamp: Stamp) -> None:
+    def _write_and_gossip_entry(self, key: str, value: bytes | None, stamp: Stamp) -> None:
         try:
-            entry = self.copy.put(key, value, stamp, trio.current_time())
+            entry = self.local_map.put(key, value, stamp, trio.current_time())
         except ValueError as error:
             raise InvalidRequest(str(error)) from error
-        self._news([entry])
-        self._spread([entry], own=True)
+        self._handle_changed_entries([entry])
+        self._gossip_entries([entry], is_local_change=True)
 
-    def _news(self, entries: Iterable[Entry]) -> None:
+    def _handle_changed_entries(self, entries: Iterable[SharedMapEntry]) -> None:
         """Notify watchers and waiters of changed entries, and restore overwritten attributes of this node."""
         entries = list(entries)
         if not entries:
             return
         for entry in entries:
-            if not is_fact(entry.key):
-                self._seen.add(entry.stamp)
-        self._watchers.tell(self._arrivals.take(entries))
-        self._changed.unpark_all()
+            if not is_member_key(entry.key):
+                self._gap_detector.record_arrival(entry.stamp)
+        self._watchers.notify(self._assembler.assemble_changed_values(entries))
+        self._change_waiters.unpark_all()
         for entry in entries:
-            if entry.key in self._own and entry.value != self._own[entry.key]:  # left over from a previous process
-                self.put_fact(entry.key.removeprefix(self._facts), self._own[entry.key])
+            if (
+                entry.key in self._local_attributes and entry.value != self._local_attributes[entry.key]
+            ):  # left over from a previous process
+                self.publish_node_attribute(
+                    entry.key.removeprefix(self._attribute_prefix), self._local_attributes[entry.key]
+                )
 
-    def _spread(self, entries: Iterable[Entry], *, own: bool = False) -> None:
+    def _gossip_entries(self, entries: Iterable[SharedMapEntry], *, is_local_change: bool = False) -> None:
         """Gossip entries to all nodes. If they are too long or too many, announce them so that the peers sync."""
         for entry in entries:
-            payload = bytes([PayloadKind.ENTRIES]) + encode([entry])
+            payload = bytes([PayloadKind.ENTRIES]) + encode_map_message([entry])
             fits_in_packet = len(payload) <= self._config.max_message
             if not (fits_in_packet and self._transport.broadcast(entry.key, self._add_origin(payload))):
-                self._announcements.soon(own=own)
+                self._announcer.schedule_announcement(is_local_change=is_local_change)
 
-    async def _take_in(self) -> None:
-        async for body in self._waiting:
+    async def _merge_queued_packets_forever(self) -> None:
+        async for body in self._packet_receiver:
             try:
-                entries = parse_untrusted(ENTRIES, body)
+                entries = parse_map_message_untrusted(ENTRIES_DECODER, body)
             except BadPacket:
-                self.tally.invalid += 1
+                self.counters.invalid += 1
             else:
-                new_entries = self.copy.merge(entries, trio.current_time())
-                self._news(new_entries)
-                self._spread(new_entries)
+                new_entries = self.local_map.merge_entries(entries, trio.current_time())
+                self._handle_changed_entries(new_entries)
+                self._gossip_entries(new_entries)
 
-    def _take_synced(self, changes: list[Entry]) -> None:
+    def _handle_synced_changes(self, changes: list[SharedMapEntry]) -> None:
         if changes:
-            self.tally.entries_synced += len(changes)
-            self._news(changes)
-            self._announcements.soon(own=False)
+            self.counters.entries_synced += len(changes)
+            self._handle_changed_entries(changes)
+            self._announcer.schedule_announcement(is_local_change=False)
 
-    async def _sync_when_due(self) -> None:
+    async def _run_scheduled_syncs_forever(self) -> None:
         while True:
-            await self._asked.wait()
-            while self._due:
-                _, (peer, root) = self._due.popitem()
-                if root != self.copy.root():  # else another sync has already made them equal
-                    await self._sync(peer)
+            await self._sync_requested.wait()
+            while self._pending_syncs:
+                _, (peer, root) = self._pending_syncs.popitem()
+                if root != self.local_map.compute_root_hash():  # else another sync has already made them equal
+                    await self._sync_with_peer(peer)
 
-    async def _sync(self, peer: Member) -> bool:
+    async def _sync_with_peer(self, peer: Member) -> bool:
         """Sync with a peer. Return True on success: then this copy has every entry that the peer had at the start."""
-        sync = Sync()
-        stamp_at_start = self.copy.highest
-        request: Request | None = sync.start(self.copy)
+        sync = DeltaSyncInitiator()
+        stamp_at_start = self.local_map.highest_stamp
+        request: SyncRequest | None = sync.start(self.local_map)
         try:
             while request is not None:
-                payload = bytes([PayloadKind.SYNC_REQUEST]) + encode(request)
-                with trio.fail_after(_SYNC_PATIENCE):
-                    reply = await self._transport.ask(peer, payload)
+                payload = bytes([PayloadKind.SYNC_REQUEST]) + encode_map_message(request)
+                with trio.fail_after(_SYNC_REQUEST_TIMEOUT_SECONDS):
+                    reply = await self._transport.send_request(peer, payload)
                 if reply[:1] != bytes([PayloadKind.SYNC_REPLY]):
                     raise BadPacket("the answer is not a delta sync reply")
-                parsed = parse_untrusted(REPLY, reply[1:])
-                request, changes = sync.receive(self.copy, parsed, trio.current_time())
-                self._take_synced(changes)
+                parsed = parse_map_message_untrusted(REPLY_DECODER, reply[1:])
+                request, changes = sync.handle_reply(self.local_map, parsed, trio.current_time())
+                self._handle_synced_changes(changes)
         except (OSError, BadPacket, trio.TooSlowError) as error:
-            self.tally.syncs_failed += 1
+            self.counters.syncs_failed += 1
             _log.info(
                 "cluster state synchronization with another node failed; it will be retried. No action is needed "
                 "unless this recurs",
@@ -404,9 +439,9 @@ class Replica:
                 error=str(error) or "timed out",
             )
             return False
-        self.tally.syncs += 1
+        self.counters.syncs += 1
         self.synced.set()
-        leader = self._leadership.other_leader()
+        leader = self._leadership.get_remote_leader()
         if leader is not None and leader.name == peer.name:
-            self._seen.complete(stamp_at_start)
+            self._gap_detector.mark_complete_until(stamp_at_start)
         return True

@@ -15,15 +15,15 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.config.address import split_server
+from acme_manager.config.address import parse_server_address
 from acme_manager.config.flags import Flags
-from acme_manager.errors import COMMAND_LINE, Complaint, ConfigInvalid
+from acme_manager.errors import COMMAND_LINE_SOURCE, ConfigInvalid, ValidationError
 from acme_manager.ring.types import Address
 
 _log = structlog.get_logger(__name__)
 
 DEFAULT_PORT = 7946
-_PATIENCE = 5.0  # for all names together; unresolved names are retried next time
+_RESOLVE_TIMEOUT_SECONDS = 5.0  # for all names together; unresolved names are retried next time
 
 
 class SeedLookup(enum.StrEnum):
@@ -60,7 +60,7 @@ def parse_seed(text: str) -> Seed:
             )
         return Seed(SeedLookup.SERVICE, name, 0)
     try:
-        host, port = split_server(text.removeprefix(SeedLookup.HOST), DEFAULT_PORT)
+        host, port = parse_server_address(text.removeprefix(SeedLookup.HOST), DEFAULT_PORT)
     except ValueError:
         remedy = "write ip:port, [v6]:port, host:port, dns+host:port or dnssrv+_x._tcp.zone"
         raise ValueError(f"'{text}' is not a valid node address; {remedy}") from None
@@ -72,26 +72,26 @@ def parse_seed(text: str) -> Seed:
         return Seed(SeedLookup.HOST, host, port)
 
 
-def seeds_of(flags: Flags) -> tuple[Seed, ...]:
+def parse_seeds_from_flags(flags: Flags) -> tuple[Seed, ...]:
     """Parse `-ring.join-members` and `-ring.memberlist.join`. Raises ConfigInvalid with all errors."""
     texts_by_flag: dict[str, Sequence[str]] = {
         "-ring.join-members": flags.ring_join_members.split(","),
         "-ring.memberlist.join": flags.ring_memberlist["join"],  # type: ignore[dict-item]
     }
     seeds: list[Seed] = []
-    errors: list[Complaint] = []
+    errors: list[ValidationError] = []
     for flag, texts in texts_by_flag.items():
         for text in filter(None, map(str.strip, texts)):
             try:
                 seeds.append(parse_seed(text))
             except ValueError as error:
-                errors.append(Complaint(flag, str(error)))
+                errors.append(ValidationError(flag, str(error)))
     if errors:
-        raise ConfigInvalid(COMMAND_LINE, errors)
+        raise ConfigInvalid(COMMAND_LINE_SOURCE, errors)
     return tuple(dict.fromkeys(seeds))
 
 
-def guesses(names: Iterable[str], port: int) -> tuple[Seed, ...]:
+def guess_seeds_from_node_names(names: Iterable[str], port: int) -> tuple[Seed, ...]:
     """Return seeds made of node names, which work if nodes are named after their hosts."""
     seeds = []
     for name in names:
@@ -104,14 +104,14 @@ def guesses(names: Iterable[str], port: int) -> tuple[Seed, ...]:
     return tuple(seeds)
 
 
-class Resolver:
+class SeedResolver:
     """Resolves seeds to addresses of the same IP version as `local_ip`. Only new failures are logged."""
 
-    def __init__(self, like: str) -> None:
-        self._version = ipaddress.ip_address(like).version
-        self._failing: dict[Seed, str] = {}
+    def __init__(self, local_ip: str) -> None:
+        self._ip_version = ipaddress.ip_address(local_ip).version
+        self._last_errors: dict[Seed, str] = {}
 
-    async def addresses(self, seeds: Iterable[Seed]) -> list[Address]:
+    async def resolve_addresses(self, seeds: Iterable[Seed]) -> list[Address]:
         """Return all addresses that can be found within a bounded time, without duplicates. Never raises."""
         resolved: dict[Address, None] = {}
 
@@ -123,23 +123,25 @@ class Resolver:
                     address_infos = await trio.socket.getaddrinfo(seed.host, seed.port, type=socket.SOCK_STREAM)
                     resolved.update({(str(sockaddr[0]), int(sockaddr[1])): None for *_, sockaddr in address_infos})
                 else:
-                    srv_records = await dns.asyncresolver.resolve(seed.host, dns.rdatatype.SRV, lifetime=_PATIENCE)
+                    srv_records = await dns.asyncresolver.resolve(
+                        seed.host, dns.rdatatype.SRV, lifetime=_RESOLVE_TIMEOUT_SECONDS
+                    )
                     for srv_record in srv_records:  # resolved separately (RFC 2782), because a target may be gone
                         target = Seed(SeedLookup.HOST, srv_record.target.to_text(omit_final_dot=True), srv_record.port)
                         nursery.start_soon(resolve_seed, target)
             except (OSError, UnicodeError, dns.exception.DNSException) as error:
                 message = str(error) or type(error).__name__
-                if seed.expected and self._failing.get(seed) != message:
+                if seed.expected and self._last_errors.get(seed) != message:
                     _log.warning(
                         "can't resolve the address of a node to join; check -ring.join-members and DNS",
                         member=str(seed),
                         error=message,
                     )
-                self._failing[seed] = message
+                self._last_errors[seed] = message
             else:
-                self._failing.pop(seed, None)
+                self._last_errors.pop(seed, None)
 
-        with trio.move_on_after(_PATIENCE) as scope:
+        with trio.move_on_after(_RESOLVE_TIMEOUT_SECONDS) as scope:
             async with trio.open_nursery() as nursery:
                 for seed in seeds:
                     nursery.start_soon(resolve_seed, seed)
@@ -147,6 +149,6 @@ class Resolver:
             _log.warning(
                 "resolving the addresses of the nodes to join timed out; continuing with the addresses found so far. "
                 "Check -ring.join-members and DNS",
-                seconds=_PATIENCE,
+                seconds=_RESOLVE_TIMEOUT_SECONDS,
             )
-        return [address for address in resolved if ipaddress.ip_address(address[0]).version == self._version]
+        return [address for address in resolved if ipaddress.ip_address(address[0]).version == self._ip_version]

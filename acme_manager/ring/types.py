@@ -58,7 +58,7 @@ class SendPacket:
     payload: bytes = attrs.field(repr=False)
 
 
-class PingStream(msgspec.Struct, frozen=True):
+class SendTcpPing(msgspec.Struct, frozen=True):
     """Effect: probe a member over TCP too. The driver calls `handle_tcp_ack(sequence)` if an ack arrives in time."""
 
     to: Address
@@ -67,7 +67,7 @@ class PingStream(msgspec.Struct, frozen=True):
     deadline: float
 
 
-class TellByStream(msgspec.Struct, frozen=True):
+class SendTcpMessage(msgspec.Struct, frozen=True):
     """Effect: send a user message to a member over TCP."""
 
     to: Address
@@ -83,28 +83,28 @@ class StartPushPull(msgspec.Struct, frozen=True):
     join: bool = False
 
 
-class StatusChanged(msgspec.Struct, frozen=True):
+class MemberStatusChanged(msgspec.Struct, frozen=True):
     """A member joined, changed its meta or address, was suspected, died, left or came back."""
 
     member: Member
-    before: MemberStatus | None  # None: the member is new
+    previous_status: MemberStatus | None  # None: the member is new
 
 
 @attrs.frozen
-class Delivered:
+class UserMessageReceived:
     """A user message for the layers above; its first byte is a PayloadKind."""
 
     payload: bytes = attrs.field(repr=False)
     source: Address
 
 
-class StrangerMet(msgspec.Struct, frozen=True):
+class ForeignNodeSeen(msgspec.Struct, frozen=True):
     """Effect: a claim named a node of another cluster. That node does not become a member."""
 
     node: Member
 
 
-class Refused(msgspec.Struct, frozen=True):
+class MemberClaimRejected(msgspec.Struct, frozen=True):
     """Effect: a claim about a member was rejected. Rejections may repeat quickly, so the driver throttles the log."""
 
     name: str
@@ -112,4 +112,13 @@ class Refused(msgspec.Struct, frozen=True):
     source: Address | None  # None: received in a push/pull
 
 
-Effect = SendPacket | PingStream | TellByStream | StartPushPull | StatusChanged | Delivered | StrangerMet | Refused
+Effect = (
+    SendPacket
+    | SendTcpPing
+    | SendTcpMessage
+    | StartPushPull
+    | MemberStatusChanged
+    | UserMessageReceived
+    | ForeignNodeSeen
+    | MemberClaimRejected
+)

@@ -11,61 +11,68 @@ from ipaddress import ip_address
 from typing import Any
 from urllib.parse import quote, quote_plus
 
-from acme_manager.util.files import read_value
+from acme_manager.util.files import read_single_value_file
 
 _MASK = "****"
-_SHORTEST = 4  # masking shorter values would blank out much of the output
-_SECRET = re.compile("TOKEN|SECRET|PASS|KEY|CREDENTIAL|AUTH", re.IGNORECASE)
-_FILE = "_FILE"  # such a variable has the path of a file that contains the value
-_PATH = "_PATH"  # such a variable has only a path: KEY_PATH is not a key
-_NAMES = {"SECRET_NAME", "SECRET_NAMESPACE"}  # they name an object, and are not secret
+_MIN_SECRET_LENGTH = 4  # masking shorter values would blank out much of the output
+_SECRET_VARIABLE_NAME = re.compile("TOKEN|SECRET|PASS|KEY|CREDENTIAL|AUTH", re.IGNORECASE)
+_FILE_SUFFIX = "_FILE"  # such a variable has the path of a file that contains the value
+_PATH_SUFFIX = "_PATH"  # such a variable has only a path: KEY_PATH is not a key
+_KUBERNETES_NAME_VARIABLES = {"SECRET_NAME", "SECRET_NAMESPACE"}  # they name an object, and are not secret
 _PUBLIC_SUFFIXES = ("_PROVIDER", "_REGION")  # variables with identifiers such as route53 or eu-west-1
 _IDENTIFIER = re.compile(r"[a-z][a-z0-9_-]{1,31}")
-_PLAIN = re.compile(r"(https?://)?([a-z0-9_-]+\.)+[a-z]{2,}(:[0-9]+)?/?|(/[\w.-]+)+/?|[0-9]{1,5}[a-z]?|[a-z_]+")
+_HARMLESS_VALUE = re.compile(
+    r"(https?://)?([a-z0-9_-]+\.)+[a-z]{2,}(:[0-9]+)?/?|(/[\w.-]+)+/?|[0-9]{1,5}[a-z]?|[a-z_]+"
+)
 
 # The end of a program's output may begin within a key.
-_KEY = re.compile(
+_PRIVATE_KEY_PEM = re.compile(
     r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|\Z)"
     r"|\A[\w+/=\s\\]+-----END [A-Z ]*PRIVATE KEY-----",
     re.DOTALL,
 )
 
 
-class Mask:
+class SecretMasker:
     """Masks the values of environment variables, except the names, addresses and numbers that explain an error."""
 
     def __init__(self, env: Mapping[str, str]) -> None:
         spellings = {
-            spelling for value in _secrets(env) for line in value.splitlines() for spelling in _spellings(line)
+            spelling
+            for value in _list_possible_secrets(env)
+            for line in value.splitlines()
+            for spelling in _list_encoded_variants(line)
         }
         longest_first = sorted(
-            (spelling for spelling in spellings if len(spelling) >= _SHORTEST), key=len, reverse=True
+            (spelling for spelling in spellings if len(spelling) >= _MIN_SECRET_LENGTH), key=len, reverse=True
         )
-        self._hidden = re.compile("|".join(map(re.escape, longest_first))) if longest_first else None
+        self._secret_pattern = re.compile("|".join(map(re.escape, longest_first))) if longest_first else None
 
-    def text(self, text: str) -> str:
+    def mask_text(self, text: str) -> str:
         """Return a text with the secrets and all private keys masked."""
-        text = _KEY.sub(_MASK, text)
-        return text if self._hidden is None else self._hidden.sub(_MASK, text)
+        text = _PRIVATE_KEY_PEM.sub(_MASK, text)
+        return text if self._secret_pattern is None else self._secret_pattern.sub(_MASK, text)
 
-    def document(self, value: Any) -> Any:
+    def mask_json(self, value: Any) -> Any:
         """Return a JSON document with the secrets masked in all of its strings."""
         if isinstance(value, str):
-            return self.text(value)
+            return self.mask_text(value)
         if isinstance(value, dict):
-            return {name: self.document(member) for name, member in value.items()}
-        return [self.document(item) for item in value] if isinstance(value, list) else value
+            return {name: self.mask_json(member) for name, member in value.items()}
+        return [self.mask_json(item) for item in value] if isinstance(value, list) else value
 
 
-def _secrets(env: Mapping[str, str]) -> Iterator[str]:
+def _list_possible_secrets(env: Mapping[str, str]) -> Iterator[str]:
     """Yield the values that may be secret, also those in files."""
     for name, value in env.items():
-        if name.endswith(_FILE):
+        if name.endswith(_FILE_SUFFIX):
             with suppress(ValueError):  # only the program can read it
-                yield read_value(value)
-        elif name in _NAMES or (name.endswith(_PATH) and value.startswith("/")):
+                yield read_single_value_file(value)
+        elif name in _KUBERNETES_NAME_VARIABLES or (name.endswith(_PATH_SUFFIX) and value.startswith("/")):
             continue
-        elif _SECRET.search(name) or not (_is_plain(value) or _is_public_identifier(name, value)):
+        elif _SECRET_VARIABLE_NAME.search(name) or not (
+            _is_harmless_value(value) or _is_public_identifier(name, value)
+        ):
             yield value
 
 
@@ -74,15 +81,15 @@ def _is_public_identifier(name: str, value: str) -> bool:
     return name.endswith(_PUBLIC_SUFFIXES) and _IDENTIFIER.fullmatch(value) is not None
 
 
-def _is_plain(value: str) -> bool:
-    if _PLAIN.fullmatch(value):
+def _is_harmless_value(value: str) -> bool:
+    if _HARMLESS_VALUE.fullmatch(value):
         return True
     with suppress(ValueError):
         return bool(ip_address(value.strip("[]")))
     return False
 
 
-def _spellings(line: str) -> Iterator[str]:
+def _list_encoded_variants(line: str) -> Iterator[str]:
     """Yield the forms in which programs may print a text: unchanged, JSON-escaped and URL-encoded."""
     yield from (line, line.strip(), json.dumps(line)[1:-1], json.dumps(line, ensure_ascii=False)[1:-1])
     octets = os.fsencode(line)

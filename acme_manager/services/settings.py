@@ -14,7 +14,7 @@ from typing import Protocol
 import attrs
 from typing_extensions import override
 
-from acme_manager.config.key_rotation import Replaced, valid_keys
+from acme_manager.config.key_rotation import ApiKeyReplacements, list_valid_api_keys
 from acme_manager.config.model import ApiKey, Config
 from acme_manager.domain.certificate import Certificate
 
@@ -27,11 +27,11 @@ class Settings:
     """
 
     def __init__(self, config: Config) -> None:
-        self.refused = self.postponed = ""
-        self.replaced_keys: Replaced = {}
-        self.go_by(config)
+        self.reload_error = self.pending_restart = ""
+        self.replaced_keys: ApiKeyReplacements = {}
+        self.apply_config(config)
 
-    def go_by(self, config: Config) -> None:
+    def apply_config(self, config: Config) -> None:
         """Use this configuration from now on."""
         self.config = config
         self.common = config.common
@@ -40,19 +40,19 @@ class Settings:
         self.dns = config.dns
         self.environ = config.environ
 
-    def issuer_for(self, present: Certificate | None) -> str:
+    def default_issuer_for(self, existing: Certificate | None) -> str:
         """Return the default issuer: that of the existing certificate, otherwise the first in the configuration.
 
         Adding an issuer at the top of the file must not move existing certificates to that issuer.
         """
         preferred_issuers: tuple[str, ...] = (
-            (present.issuer, present.next_issuer) if present else ()
+            (existing.issuer, existing.next_issuer) if existing else ()
         )  # a moved one keeps its CA
         return next(issuer for issuer in (*preferred_issuers, *self.issuers) if issuer in self.issuers)
 
-    def administrators(self, at: datetime) -> tuple[ApiKey, ...]:
+    def valid_api_keys(self, at: datetime) -> tuple[ApiKey, ...]:
         """The API keys that are valid at this time."""
-        return valid_keys(self.common.administrators, self.replaced_keys, at)
+        return list_valid_api_keys(self.common.administrators, self.replaced_keys, at)
 
 
 # A change of the configuration applies as a whole or not at all. First every part of the node prepares for the new one
@@ -63,7 +63,7 @@ class Settings:
 class Reconfigurable(Protocol):
     """Something built from the configuration that can be rebuilt while it is in use."""
 
-    def prepared(self, old: Config, new: Config) -> AbstractAsyncContextManager[Callable[[], None]]:
+    def prepare_reconfiguration(self, old: Config, new: Config) -> AbstractAsyncContextManager[Callable[[], None]]:
         """Prepare for `new`, and yield the step that switches to it. Leaving the block without that step undoes all.
 
         While the block is open, other parts prepare: it holds no lock, and storage answers them as ever.
@@ -72,20 +72,20 @@ class Reconfigurable(Protocol):
 
 
 @attrs.frozen(eq=False, repr=False)
-class Follower(Reconfigurable):
+class ConfigSubscriber(Reconfigurable):
     """A part that needs no preparation: it gets the new configuration when all parts switch."""
 
-    go_by: Callable[[Config], None]
+    apply_config: Callable[[Config], None]
 
     @override
     @asynccontextmanager
-    async def prepared(self, _old: Config, new: Config) -> AsyncIterator[Callable[[], None]]:
-        yield partial(self.go_by, new)
+    async def prepare_reconfiguration(self, _old: Config, new: Config) -> AsyncIterator[Callable[[], None]]:
+        yield partial(self.apply_config, new)
 
 
 async def reconfigure(parts: Sequence[Reconfigurable], old: Config, new: Config) -> None:
     """Switch all parts to a new configuration. If a part raises an error, nothing has changed."""
     async with AsyncExitStack() as stack:
-        steps = [await stack.enter_async_context(part.prepared(old, new)) for part in parts]
+        steps = [await stack.enter_async_context(part.prepare_reconfiguration(old, new)) for part in parts]
         for step in steps:
             step()

@@ -7,95 +7,95 @@ from collections.abc import Awaitable, Callable
 import attrs
 from prometheus_client import CollectorRegistry
 
-from acme_manager.build import AgentPackages
-from acme_manager.dns.solver import DnsSolvers
-from acme_manager.domain.throttle import Throttle
-from acme_manager.oidc.providers import OpenIdProviders
-from acme_manager.ports.acme_clients import AcmeClients
+from acme_manager.build import AgentPackageRepository
+from acme_manager.dns.solver import DnsSolverFactory
+from acme_manager.domain.throttle import FailedAuthenticationThrottle
+from acme_manager.oidc.providers import OidcClientCache
+from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.ports.clock import Clock
-from acme_manager.ports.cluster import Cluster, RingPort
+from acme_manager.ports.cluster import Cluster, ClusterPort
 from acme_manager.ports.storage import Storage
 from acme_manager.services.access.approvals import Approvals
-from acme_manager.services.access.authorization import Authorization
-from acme_manager.services.access.enrollment import HostCodes, HostTokens
-from acme_manager.services.access.host_access import HostAccess
-from acme_manager.services.access.invitations import Invitations
-from acme_manager.services.access.owners import Owners
-from acme_manager.services.access.sessions import Sessions
+from acme_manager.services.access.authorization import CertificateAuthorizer
+from acme_manager.services.access.enrollment import HostEnrollment, HostTokenBinder
+from acme_manager.services.access.host_access import HostAccessInspector
+from acme_manager.services.access.invitations import InvitationStore
+from acme_manager.services.access.owners import OwnerDirectory
+from acme_manager.services.access.sessions import WebSessions
 from acme_manager.services.access.team_deletion import TeamDeletion
-from acme_manager.services.access.teams import Teams
+from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.access.tokens import Tokens
-from acme_manager.services.access.wiring import make_access
-from acme_manager.services.activity.attempts import Attempts, IssuanceProgress
-from acme_manager.services.activity.counters import Counters
-from acme_manager.services.activity.fetches import Fetches
-from acme_manager.services.activity.host_reports import HostRecords, Reports
-from acme_manager.services.activity.long_poll import Changes
-from acme_manager.services.activity.node_status import NodeWatch
-from acme_manager.services.activity.plain_http import PlainHttp
-from acme_manager.services.activity.signals import Signals
-from acme_manager.services.activity.wiring import make_activity
-from acme_manager.services.alerts.alerts import Alerts
-from acme_manager.services.alerts.forecasts import Forecasts
-from acme_manager.services.alerts.system import Surroundings
-from acme_manager.services.alerts.wiring import make_problems
-from acme_manager.services.audit.log import Audit
-from acme_manager.services.audit.wiring import make_audit
-from acme_manager.services.backup.backup import LatestBackup
-from acme_manager.services.bulk_operations.actions import Operations, QuickChanges
-from acme_manager.services.bulk_operations.key_compromise import Emergencies
-from acme_manager.services.bulk_operations.wiring import make_operations
-from acme_manager.services.catalogue.catalogue import Catalogue
+from acme_manager.services.access.wiring import build_access_services
+from acme_manager.services.activity.attempts import IssuanceAttemptLog, IssuanceStepPublisher
+from acme_manager.services.activity.counters import CertificateEventCounter
+from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.services.activity.host_reports import HostReportPersister, HostReportRegistry
+from acme_manager.services.activity.long_poll import CertificateLongPoll
+from acme_manager.services.activity.node_status import NodeStatusExchange
+from acme_manager.services.activity.plain_http import PlainHttpMonitor
+from acme_manager.services.activity.signals import UiChangeNotifier
+from acme_manager.services.activity.wiring import make_activity_services
+from acme_manager.services.alerts.alerts import AlertCollector
+from acme_manager.services.alerts.forecasts import OutageForecaster
+from acme_manager.services.alerts.system import SystemAlertContext
+from acme_manager.services.alerts.wiring import make_alert_services
+from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.audit.wiring import make_audit_log
+from acme_manager.services.backup.backup import LastBackupMonitor
+from acme_manager.services.bulk_operations.actions import BulkMetadataChanges, BulkOperations
+from acme_manager.services.bulk_operations.key_compromise import KeyCompromiseActions
+from acme_manager.services.bulk_operations.wiring import build_bulk_operations
+from acme_manager.services.catalogue.catalogue import CertificateCatalogue
 from acme_manager.services.catalogue.certificate_metrics import CertificateMetrics
-from acme_manager.services.catalogue.compliance import Witness
-from acme_manager.services.catalogue.hosts import Hosts
-from acme_manager.services.catalogue.wiring import make_catalogue
-from acme_manager.services.certificate_store.shared_names import SharedNames
-from acme_manager.services.certificates.actions import Certificates, ClientOrders
-from acme_manager.services.certificates.choices import RequestChoices
-from acme_manager.services.certificates.cleanup import Cleanup
-from acme_manager.services.certificates.deletion import Removal
-from acme_manager.services.certificates.pasted_keys import PastedKeys
-from acme_manager.services.certificates.queued_requests import QueuedRequests
-from acme_manager.services.certificates.wiring import make_certificates, make_cleanup
+from acme_manager.services.catalogue.compliance import ComplianceReporter
+from acme_manager.services.catalogue.hosts import HostCatalogue
+from acme_manager.services.catalogue.wiring import build_catalogue_services
+from acme_manager.services.certificate_store.shared_names import SharedNameMonitor
+from acme_manager.services.certificates.actions import AcmeClientOrders, CertificateService
+from acme_manager.services.certificates.choices import RequestChoiceService
+from acme_manager.services.certificates.cleanup import StorageCleanup
+from acme_manager.services.certificates.deletion import DeletionService
+from acme_manager.services.certificates.pasted_keys import PastedKeyRemover
+from acme_manager.services.certificates.queued_requests import ApprovalRequestQueue
+from acme_manager.services.certificates.wiring import build_certificate_services, build_storage_cleanup
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.dane.wiring import make_tlsa_monitor
-from acme_manager.services.discovery.inventory import Sightings
-from acme_manager.services.health.checks import Plugins
-from acme_manager.services.health.wiring import make_health
-from acme_manager.services.issuers.health import IssuerFindings
-from acme_manager.services.issuers.issuers import Issuers
-from acme_manager.services.issuers.solvers import HttpChallenges
-from acme_manager.services.leader.differences import Resync
-from acme_manager.services.leader.wiring import LeaderParts, make_leader_parts
-from acme_manager.services.limits.budgets import Budgets
-from acme_manager.services.limits.rate_limits import RateLimits
-from acme_manager.services.limits.wiring import make_limits
+from acme_manager.services.discovery.inventory import DiscoveryInventory
+from acme_manager.services.health.checks import ConfiguredPlugins
+from acme_manager.services.health.wiring import make_health_services
+from acme_manager.services.issuers.health import IssuerHealthRegistry
+from acme_manager.services.issuers.issuers import IssuerRegistry
+from acme_manager.services.issuers.solvers import BuiltinHttpSolver
+from acme_manager.services.leader.differences import StorageResyncResult
+from acme_manager.services.leader.wiring import LeaderServices, make_leader_services
+from acme_manager.services.limits.budgets import CaRateLimitBudgets
+from acme_manager.services.limits.rate_limits import OrderRateLimiter
+from acme_manager.services.limits.wiring import build_limit_services
 from acme_manager.services.notifications.notifier import Notifier
-from acme_manager.services.notifications.wiring import make_notifications
-from acme_manager.services.orders.wiring import make_issuing
-from acme_manager.services.preflight.check import Preflight
-from acme_manager.services.preflight.wiring import make_preflight
-from acme_manager.services.private_ca.administration import PrivateCas
-from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.renewal.renewals import Renewals
-from acme_manager.services.renewal.wiring import make_renewals
-from acme_manager.services.revocation.wiring import make_revocations
-from acme_manager.services.runtime.background_tasks import Duties, WorkerRuns
-from acme_manager.services.runtime.dependencies import Base, NodeContext
-from acme_manager.services.runtime.jobs import Jobs
+from acme_manager.services.notifications.wiring import make_notifier_and_dispatcher
+from acme_manager.services.orders.wiring import build_issuance_service
+from acme_manager.services.preflight.check import PreflightChecker
+from acme_manager.services.preflight.wiring import build_preflight_checker
+from acme_manager.services.private_ca.administration import PrivateCaService
+from acme_manager.services.renewal.plans import RenewalPlanner
+from acme_manager.services.renewal.renewals import RenewalScheduler
+from acme_manager.services.renewal.wiring import build_renewal_services
+from acme_manager.services.revocation.wiring import build_revocation_service
+from acme_manager.services.runtime.background_tasks import BackgroundTasks, WorkerRunTracker
+from acme_manager.services.runtime.dependencies import NodeContext, NodeDeps
+from acme_manager.services.runtime.jobs import JobRunner
 from acme_manager.services.runtime.readiness import (
-    Check,
-    Dependencies,
-    Health,
+    DependencyHealthTracker,
+    HealthCheck,
     LatestDenial,
+    NodeHealthChecker,
 )
 from acme_manager.services.settings import Settings
-from acme_manager.services.state.dirty_log import ChangeNotes
-from acme_manager.services.state.startup import Start
-from acme_manager.services.state.state import State
+from acme_manager.services.state.dirty_log import DirtyLog
+from acme_manager.services.state.startup import StartupRequestGate
+from acme_manager.services.state.state import ClusterState
 from acme_manager.storage.guarded import GuardedStorage
-from acme_manager.util.concurrency import Bell
+from acme_manager.util.concurrency import WakeupEvent
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False, slots=False)
@@ -103,87 +103,87 @@ class Services:
     """Every service that the API, the web UI and the ACME server may call."""
 
     # access/
-    owners: Owners
+    owners: OwnerDirectory
     approvals: Approvals
-    teams: Teams
+    teams: TeamStore
     team_deletion: TeamDeletion
     tokens: Tokens
-    wrong_api_keys: Throttle
-    sessions: Sessions
-    oidc: OpenIdProviders
-    invitations: Invitations  # of nodes
-    host_codes: HostCodes
-    host_tokens: HostTokens
+    wrong_api_keys: FailedAuthenticationThrottle
+    sessions: WebSessions
+    oidc: OidcClientCache
+    invitations: InvitationStore  # of nodes
+    host_codes: HostEnrollment
+    host_tokens: HostTokenBinder
 
     # activity/
-    progress: IssuanceProgress
-    attempts: Attempts
-    counters: Counters
-    changes: Changes
-    signals: Signals
-    reports: Reports
-    host_records: HostRecords
-    worker_runs: WorkerRuns
-    fetches: Fetches
-    node_watch: NodeWatch
-    plain: PlainHttp
-    sightings: Sightings
+    progress: IssuanceStepPublisher
+    attempts: IssuanceAttemptLog
+    counters: CertificateEventCounter
+    changes: CertificateLongPoll
+    signals: UiChangeNotifier
+    reports: HostReportRegistry
+    host_records: HostReportPersister
+    worker_runs: WorkerRunTracker
+    fetches: CertificateFetchLog
+    node_watch: NodeStatusExchange
+    plain: PlainHttpMonitor
+    discovery: DiscoveryInventory
 
     # catalogue/
-    catalogue: Catalogue
-    hosts: Hosts
+    catalogue: CertificateCatalogue
+    hosts: HostCatalogue
     certificate_metrics: CertificateMetrics
 
     # certificates/
-    authorization: Authorization
-    certificates: Certificates
-    removal: Removal
-    client_orders: ClientOrders
-    request_choices: RequestChoices
-    pasted_keys: PastedKeys
-    queued_requests: QueuedRequests
-    shared_names: SharedNames
+    authorization: CertificateAuthorizer
+    certificates: CertificateService
+    removal: DeletionService
+    client_orders: AcmeClientOrders
+    request_choices: RequestChoiceService
+    pasted_keys: PastedKeyRemover
+    queued_requests: ApprovalRequestQueue
+    shared_names: SharedNameMonitor
 
     # health/
-    health: Health
+    health: NodeHealthChecker
     storage_denial: LatestDenial
-    dependencies: Dependencies
-    plugins: Plugins
-    backup: LatestBackup
+    dependencies: DependencyHealthTracker
+    plugins: ConfiguredPlugins
+    backup: LastBackupMonitor
 
     # limits/
-    budgets: Budgets  # rate limits of the CAs
-    rate_limits: RateLimits  # rate limits of this server
+    budgets: CaRateLimitBudgets  # rate limits of the CAs
+    rate_limits: OrderRateLimiter  # rate limits of this server
 
     # alerts/
-    surroundings: Surroundings
-    alerts: Alerts
-    forecasts: Forecasts
+    surroundings: SystemAlertContext
+    alerts: AlertCollector
+    forecasts: OutageForecaster
 
     # renewal/
-    plans: Plans
-    renewals: Renewals
-    check_crls: Bell  # makes the leader check for revoked certificates now, and renew them
+    plans: RenewalPlanner
+    renewals: RenewalScheduler
+    check_crls: WakeupEvent  # makes the leader check for revoked certificates now, and renew them
 
     # Packages with a single service, and adapters
-    acme_clients: AcmeClients
-    audit: Audit
+    acme_clients: AcmeClientQueries
+    audit: AuditLog
     tlsa: TlsaMonitor
-    witness: Witness
-    operations: Operations
-    emergencies: Emergencies
-    host_access: HostAccess
-    quick_changes: QuickChanges
-    cleanup: Cleanup
-    preflight: Preflight
-    private_cas: PrivateCas
+    witness: ComplianceReporter
+    operations: BulkOperations
+    emergencies: KeyCompromiseActions
+    host_access: HostAccessInspector
+    quick_changes: BulkMetadataChanges
+    cleanup: StorageCleanup
+    preflight: PreflightChecker
+    private_cas: PrivateCaService
     notifier: Notifier
-    challenges: HttpChallenges
-    agent_packages: AgentPackages
-    issuers: Issuers
-    issuer_findings: IssuerFindings
-    start: Start
-    resync: Callable[[], Awaitable[Resync]]  # on the leader only
+    challenges: BuiltinHttpSolver
+    agent_packages: AgentPackageRepository
+    issuers: IssuerRegistry
+    issuer_findings: IssuerHealthRegistry
+    start: StartupRequestGate
+    resync: Callable[[], Awaitable[StorageResyncResult]]  # on the leader only
     cluster: Cluster
     settings: Settings
     clock: Clock
@@ -196,67 +196,74 @@ class NodeParts:
     """The services, and the parts below them that only the workers and the leader need."""
 
     services: Services
-    leader: LeaderParts
+    leader: LeaderServices
 
 
-def make_base(
-    context: NodeContext, storage: Storage, ring: RingPort, state: State, issuers: Issuers, solvers: DnsSolvers
-) -> Base:
+def make_node_deps(
+    context: NodeContext,
+    storage: Storage,
+    ring: ClusterPort,
+    state: ClusterState,
+    issuers: IssuerRegistry,
+    solvers: DnsSolverFactory,
+) -> NodeDeps:
     """Create the dependencies that all services share. Starts nothing."""
-    runs = WorkerRuns(ring, context.clock, context.registry)
-    tasks = Duties(runs, Dependencies(context.registry), state.loaded)
-    tasks.follow(state.following)
+    runs = WorkerRunTracker(ring, context.clock, context.registry)
+    tasks = BackgroundTasks(runs, DependencyHealthTracker(context.registry), state.loaded)
+    tasks.add_subscriptions(state.subscribed)
     # The index snapshot is only correct if every write of a certificate goes through the dirty log first.
-    dirty_log = ChangeNotes(GuardedStorage(storage, ring.storage), context.settings.vault.certificate_prefix)
-    return Base(
+    dirty_log = DirtyLog(GuardedStorage(storage, ring.storage), context.settings.vault.certificate_prefix)
+    return NodeDeps(
         context=context,
-        storage=GuardedStorage(storage, ring.storage, dirty_log.changing),
+        storage=GuardedStorage(storage, ring.storage, dirty_log.log_before_write),
         dirty_log=dirty_log,
         ring=ring,
         issuers=issuers,
         solvers=solvers,
         state=state,
-        jobs=Jobs(ring.leads),
-        duties=tasks,
+        jobs=JobRunner(ring.is_leader),
+        tasks=tasks,
     )
 
 
 def make_services(
-    base: Base,
-    challenges: HttpChallenges,
-    acme_clients: AcmeClients,
+    deps: NodeDeps,
+    challenges: BuiltinHttpSolver,
+    acme_clients: AcmeClientQueries,
     *,
-    storage_health: Check,
+    storage_health: HealthCheck,
     storage_denial: LatestDenial = lambda: None,
 ) -> NodeParts:
     """Create everything between the adapters and the API. Starts nothing."""
-    context = base.context
-    activity = make_activity(base)
-    audit = make_audit(base, acme_clients)
-    limits = make_limits(base, activity.progress)
-    access = make_access(base, audit)
-    revocations = make_revocations(base, activity.progress)
-    issuing = make_issuing(
-        base,
+    context = deps.context
+    activity = make_activity_services(deps)
+    audit = make_audit_log(deps, acme_clients)
+    limits = build_limit_services(deps, activity.progress)
+    access = build_access_services(deps, audit)
+    revocations = build_revocation_service(deps, activity.progress)
+    issuing = build_issuance_service(
+        deps,
         revocations,
         limits,
         activity.progress,
         activity.attempts,
-        before_new=access.host_tokens.release,
+        before_create=access.host_token_binder.unbind_reused_certificate_key,
         reports=activity.reports,
         acme_clients=acme_clients,
     )
-    lifecycle = make_certificates(base, issuing, limits, access, audit)
-    renewal = make_renewals(base, lifecycle.certificates, issuing.store, limits.budgets)
-    operations = make_operations(
-        base, lifecycle, issuing.open_orders, renewal.renewals, limits.budgets, activity.reports, audit
+    lifecycle = build_certificate_services(deps, issuing, limits, access, audit)
+    renewal = build_renewal_services(deps, lifecycle.certificates, issuing.store, limits.budgets)
+    operations = build_bulk_operations(
+        deps, lifecycle, issuing.open_orders, renewal.renewals, limits.budgets, activity.reports, audit
     )
-    leader = make_leader_parts(base, issuing, lifecycle, operations, access.tokens, access.teams)
-    catalogue = make_catalogue(base, activity, renewal.plans)
-    health = make_health(base, issuing.store, activity, storage_health, storage_denial, leader.rollbacks.findings)
-    tlsa = make_tlsa_monitor(base, activity.reports, issuing.store, issuing.key_reuse)
-    alerting = make_problems(
-        base,
+    leader = make_leader_services(deps, issuing, lifecycle, operations, access.tokens, access.teams)
+    catalogue = build_catalogue_services(deps, activity, renewal.plans)
+    health = make_health_services(
+        deps, issuing.store, activity, storage_health, storage_denial, leader.rollbacks.health_results
+    )
+    tlsa = make_tlsa_monitor(deps, activity.reports, issuing.store, issuing.key_reuse)
+    alerting = make_alert_services(
+        deps,
         health,
         activity,
         catalogue,
@@ -273,12 +280,12 @@ def make_services(
         teams=access.teams,
         team_deletion=access.team_deletion,
         tokens=access.tokens,
-        wrong_api_keys=access.wrong_api_keys,
+        wrong_api_keys=access.failed_api_key_attempts,
         sessions=access.sessions,
         oidc=access.oidc,
         invitations=access.invitations,
-        host_codes=access.host_codes,
-        host_tokens=access.host_tokens,
+        host_codes=access.host_enrollment,
+        host_tokens=access.host_token_binder,
         progress=activity.progress,
         attempts=activity.attempts,
         counters=activity.counters,
@@ -290,7 +297,7 @@ def make_services(
         fetches=activity.fetches,
         node_watch=activity.node_watch,
         plain=activity.plain,
-        sightings=activity.sightings,
+        discovery=activity.discovery,
         catalogue=catalogue.catalogue,
         hosts=catalogue.hosts,
         certificate_metrics=catalogue.certificate_metrics,
@@ -309,7 +316,7 @@ def make_services(
         backup=health.backup,
         budgets=limits.budgets,
         rate_limits=limits.rate_limits,
-        surroundings=alerting.surroundings,
+        surroundings=alerting.alert_context,
         alerts=alerting.alerts,
         forecasts=alerting.forecasts,
         plans=renewal.plans,
@@ -318,8 +325,8 @@ def make_services(
         acme_clients=acme_clients,
         audit=audit,
         tlsa=tlsa,
-        witness=Witness(
-            base=base,
+        witness=ComplianceReporter(
+            deps=deps,
             store=issuing.store,
             catalogue=catalogue.catalogue,
             activity=activity,
@@ -327,32 +334,35 @@ def make_services(
             budgets=limits.budgets,
         ),
         operations=operations,
-        emergencies=Emergencies(base=base, operations=operations, certificates=lifecycle.certificates),
-        host_access=HostAccess(base=base, reports=activity.reports, host_codes=access.host_codes),
-        quick_changes=QuickChanges(
-            base=base,
+        emergencies=KeyCompromiseActions(deps=deps, operations=operations, certificates=lifecycle.certificates),
+        host_access=HostAccessInspector(deps=deps, reports=activity.reports, enrollment=access.host_enrollment),
+        quick_changes=BulkMetadataChanges(
+            deps=deps,
             issuing=issuing,
             operations=operations,
             certificates=lifecycle.certificates,
             owners=access.owners,
             reports=activity.reports,
         ),
-        cleanup=make_cleanup(base, revocations.revoker, activity.reports),
-        preflight=make_preflight(base, activity.attempts, limits, lifecycle.authorization),
-        private_cas=PrivateCas(
-            base=base, store=issuing.store, revocations=revocations, check_managed_certificates=renewal.check_crls.ring
+        cleanup=build_storage_cleanup(deps, revocations.revoker, activity.reports),
+        preflight=build_preflight_checker(deps, activity.attempts, limits, lifecycle.authorization),
+        private_cas=PrivateCaService(
+            base=deps,
+            store=issuing.store,
+            revocations=revocations,
+            check_managed_certificates=renewal.check_crls.notify,
         ),
-        notifier=make_notifications(base, alerting.alerts, renewal.plans, audit),
+        notifier=make_notifier_and_dispatcher(deps, alerting.alerts, renewal.plans, audit),
         challenges=challenges,
-        agent_packages=AgentPackages(context.flags.agent_packages),
-        issuers=base.issuers,
+        agent_packages=AgentPackageRepository(context.flags.agent_packages),
+        issuers=deps.issuers,
         issuer_findings=context.findings,
-        start=Start(base.state),
-        resync=leader.reconciler.run_once,
-        cluster=base.ring,
+        start=StartupRequestGate(deps.state),
+        resync=leader.reconciler.resync,
+        cluster=deps.ring,
         settings=context.settings,
         clock=context.clock,
         registry=context.registry,
-        instance_id=base.ring.name,
+        instance_id=deps.ring.name,
     )
     return NodeParts(services=services, leader=leader)

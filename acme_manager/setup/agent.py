@@ -16,21 +16,32 @@ import attrs
 import msgspec
 import yaml
 
-from acme_manager.agent.config.load import load_client
+from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.config import dotenv
-from acme_manager.config.document import Steps
-from acme_manager.domain.sanitize import unwrapped
-from acme_manager.domain.service_snippets import FOLDER, ServerKind, entry_lines, identity_in, paths_for
+from acme_manager.config.document import KeyPath
+from acme_manager.domain.sanitize import clean_pasted_secret
+from acme_manager.domain.service_snippets import (
+    AGENT_CERTIFICATE_FOLDER,
+    WebServerSnippet,
+    format_config_entry_as_yaml,
+    get_entry_file_stem,
+    list_certificate_file_paths,
+)
 from acme_manager.errors import Conflict, InvalidRequest
-from acme_manager.net.proxy_config import proxy_for, variables_in
-from acme_manager.setup.files import FLAGS, NOT_WRITABLE, with_variable, write
-from acme_manager.setup.web_servers.change import Edit, text_of
-from acme_manager.setup.yaml_text import with_block_item, with_item, with_value, without_key
-from acme_manager.util.files import Inside, read_text, replace_text
+from acme_manager.net.proxy_config import get_proxy_variables, select_proxy_for_url
+from acme_manager.setup.files import (
+    FLAGS_VARIABLE,
+    NOT_WRITABLE_MESSAGE,
+    set_variable_in_env_text,
+    write_config_file_atomically,
+)
+from acme_manager.setup.web_servers.change import ConfigFileEdit, read_text_losslessly
+from acme_manager.setup.yaml_text import append_yaml_block_item, append_yaml_list_item, remove_yaml_key, set_yaml_value
+from acme_manager.util.files import ChildPathDescriptor, read_text_file, write_text_atomically
 
-_PLAIN = re.compile(r"[\w./*@:+-]+")
-_UNITS = [f"{prefix}/systemd/system/acme-manager-client.service" for prefix in ("usr/lib", "etc")]
+_SAFE_PATH_PATTERN = re.compile(r"[\w./*@:+-]+")
+_AGENT_UNIT_FILES = [f"{prefix}/systemd/system/acme-manager-client.service" for prefix in ("usr/lib", "etc")]
 _SERVED_SUFFIXES = (".fullchain.pem", ".combined.pem", ".crt")
 _PIN_FLAG = "client.tls-pinned-key"
 _PULL_FLAG = "client.pull-only"
@@ -39,20 +50,20 @@ KEY_FLAG = "client.tls-key-file"
 
 
 @attrs.frozen
-class AgentPlaces:
+class AgentInstallation:
     """Locates, reads and edits the agent's files below a root directory, which is `/` except for testing."""
 
     path: Path
-    config = Inside("etc/acme-manager/client-config.yml")
-    token = Inside("etc/acme-manager/token")
-    defaults = Inside("etc/default/acme-manager-client")  # the variables and flags of the service
-    kept = Inside("etc/acme-manager/set-ups")  # records for `-undo`; root only, as they contain tokens
+    config = ChildPathDescriptor("etc/acme-manager/client-config.yml")
+    token = ChildPathDescriptor("etc/acme-manager/token")
+    defaults = ChildPathDescriptor("etc/default/acme-manager-client")  # the variables and flags of the service
+    kept = ChildPathDescriptor("etc/acme-manager/set-ups")  # records for `-undo`; root only, as they contain tokens
 
     @property
-    def has_service(self) -> bool:
+    def has_systemd_service(self) -> bool:
         """Whether this host has the agent's service, and systemd runs."""
         return (
-            any((self.path / unit_file).exists() for unit_file in _UNITS)
+            any((self.path / unit_file).exists() for unit_file in _AGENT_UNIT_FILES)
             and (self.path / "run/systemd/system").is_dir()
         )
 
@@ -60,9 +71,9 @@ class AgentPlaces:
         """Raise Conflict unless the agent's configuration directory is writable or can be created."""
         existing_dir = next(folder for folder in self.config.parents if folder.exists())
         if not os.access(existing_dir, os.W_OK):
-            raise Conflict(f"{existing_dir} {NOT_WRITABLE}")
+            raise Conflict(f"{existing_dir} {NOT_WRITABLE_MESSAGE}")
 
-    def given_token(self) -> str:
+    def read_existing_api_token(self) -> str:
         """Return the agent's existing API token, or an empty string if there is none yet. Raises Conflict."""
         if not self.token.exists():
             if self.config.exists():
@@ -71,34 +82,34 @@ class AgentPlaces:
                     "that file, or move the configuration away if it is unused. Then run the install command again"
                 )
             return ""
-        return unwrapped(read_text(self.token))
+        return clean_pasted_secret(read_text_file(self.token))
 
-    def write_access(self, url: str, pin: str, token: str, environ: Mapping[str, str]) -> None:
+    def write_server_connection_settings(self, url: str, pin: str, token: str, environ: Mapping[str, str]) -> None:
         """Write the server URL, key pin, API token and proxy settings. Only root can read the token and passwords."""
         self.token.parent.mkdir(parents=True, exist_ok=True)
-        self._set_variables({"ACME_MANAGER_URL": f"{url}/api/v1"})
-        self._set_flags({_PULL_FLAG: True, _PIN_FLAG: pin})
-        proxy = proxy_for(url, environ)
+        self._update_service_variables({"ACME_MANAGER_URL": f"{url}/api/v1"})
+        self._update_service_flags({_PULL_FLAG: True, _PIN_FLAG: pin})
+        proxy = select_proxy_for_url(url, environ)
         if proxy:
-            self._set_variables(variables_in(environ))
+            self._update_service_variables(get_proxy_variables(environ))
         if proxy and proxy.has_password:
             self.defaults.chmod(0o600)
-        replace_text(self.token, f"{token}\n")
+        write_text_atomically(self.token, f"{token}\n")
 
-    def client_certificate(self) -> tuple[str, str]:
+    def read_client_certificate_paths(self) -> tuple[str, str]:
         """Return the files of the client certificate and its key in the service's flags; empty if there are none."""
-        values = {name: words[-1].rpartition("=")[2] for name, words in self._flags()}
+        values = {name: words[-1].rpartition("=")[2] for name, words in self._read_service_flags()}
         return values.get(CERT_FLAG, ""), values.get(KEY_FLAG, "")
 
-    def write_client_certificate(self, certificate_file: str, key_file: str) -> None:
+    def write_client_certificate_flags(self, certificate_file: str, key_file: str) -> None:
         """Configure the service to authenticate with a client certificate."""
-        self._set_flags({CERT_FLAG: certificate_file, KEY_FLAG: key_file})
+        self._update_service_flags({CERT_FLAG: certificate_file, KEY_FLAG: key_file})
 
-    def _flags(self) -> Sequence[tuple[str, list[str]]]:
+    def _read_service_flags(self) -> Sequence[tuple[str, list[str]]]:
         """Return the service's flags: the name of each, and its one or two words. Raises Conflict."""
         try:
-            variables = dotenv.read(self.defaults, literal=True) if self.defaults.exists() else {}
-            words = shlex.split(variables.get(FLAGS, ""))
+            variables = dotenv.read_dotenv(self.defaults, literal=True) if self.defaults.exists() else {}
+            words = shlex.split(variables.get(FLAGS_VARIABLE, ""))
         except ValueError as error:
             raise Conflict(
                 f"{self.defaults} can't be read: {error}. Fix the file, and run this command again"
@@ -110,40 +121,40 @@ class AgentPlaces:
             flags[-1][1].append(word)
         return flags
 
-    def _set_flags(self, values: Mapping[str, str | bool]) -> None:
+    def _update_service_flags(self, values: Mapping[str, str | bool]) -> None:
         """Set some of the service's flags, and keep the others. An empty value removes a flag."""
-        words = [word for name, flag_words in self._flags() if name not in values for word in flag_words]
+        words = [word for name, flag_words in self._read_service_flags() if name not in values for word in flag_words]
         words += [f"-{name}" if value is True else f"-{name}={value}" for name, value in values.items() if value]
-        self._set_variables({FLAGS: shlex.join(words)})
+        self._update_service_variables({FLAGS_VARIABLE: shlex.join(words)})
 
-    def _set_variables(self, variables: Mapping[str, str]) -> None:
+    def _update_service_variables(self, variables: Mapping[str, str]) -> None:
         self.defaults.parent.mkdir(parents=True, exist_ok=True)
-        text = read_text(self.defaults) if self.defaults.exists() else ""
+        text = read_text_file(self.defaults) if self.defaults.exists() else ""
         for name, value in variables.items():
-            text = with_variable(text, name, value)
-        write(self.defaults, text.lstrip("\n").encode())
+            text = set_variable_in_env_text(text, name, value)
+        write_config_file_atomically(self.defaults, text.lstrip("\n").encode())
 
-    def is_of(self, url: str) -> bool:
+    def is_configured_for_server(self, url: str) -> bool:
         """Return True if the agent is configured for the server at this URL."""
-        return self.defaults.exists() and f"{url}/api/v1" in read_text(self.defaults)
+        return self.defaults.exists() and f"{url}/api/v1" in read_text_file(self.defaults)
 
-    def certificates(self) -> Path:
+    def get_certificate_dir(self) -> Path:
         """Return the agent's certificate directory, or the default.
 
         Raises ConfigInvalid for an invalid configuration.
         """
-        common = self._common()
-        return (common and common.certificate_dir) or self.path / FOLDER.strip("/")
+        common = self._load_common_settings()
+        return (common and common.certificate_dir) or self.path / AGENT_CERTIFICATE_FOLDER.strip("/")
 
-    def paths_for(self, server: ServerKind, entry: Mapping[str, Any]) -> Sequence[str]:
+    def get_web_server_certificate_paths(self, server: WebServerSnippet, entry: Mapping[str, Any]) -> Sequence[str]:
         """Return the certificate and key files for a web server.
 
         Raises Conflict if a path contains characters that are special in a web server's configuration.
         """
-        common = self._common()
+        common = self._load_common_settings()
         default_key_suffix = ".key"
-        paths = paths_for(server, entry, f"{self.certificates()}/")
-        unsafe_path = next((path for path in paths if not _PLAIN.fullmatch(path)), "")
+        paths = list_certificate_file_paths(server, entry, f"{self.get_certificate_dir()}/")
+        unsafe_path = next((path for path in paths if not _SAFE_PATH_PATTERN.fullmatch(path)), "")
         if unsafe_path:
             raise Conflict(
                 f"the file name {unsafe_path!r} is unsafe for a web server configuration, because it contains special "
@@ -155,88 +166,96 @@ class AgentPlaces:
             for path in paths
         ]
 
-    def with_entry(self, entry: Mapping[str, Any], more: Mapping[str, Any]) -> str:
+    def render_config_with_certificate(self, entry: Mapping[str, Any], common_settings: Mapping[str, Any]) -> str:
         """Return the configuration text with a certificate entry, and with `common_settings` in `common`.
 
         Existing settings are not changed. Raises Conflict if the entry has a command and commands are disabled.
         """
-        common = self._common()
+        common = self._load_common_settings()
         if common is None:
-            content = {"common": {"certificate_dir": f"{self.certificates()}/", "cmd_enabled": True, **more}}
-            return f"{yaml.safe_dump(content, sort_keys=False)}certificate:\n{entry_lines(entry)}"
+            content = {
+                "common": {"certificate_dir": f"{self.get_certificate_dir()}/", "cmd_enabled": True, **common_settings}
+            }
+            return f"{yaml.safe_dump(content, sort_keys=False)}certificate:\n{format_config_entry_as_yaml(entry)}"
         if "post_cmd_run" in entry and not common.cmd_enabled:
             raise Conflict(
                 f"the agent can't reload the web server: set 'cmd_enabled: true' in 'common' of {self.config}"
             )
-        text = read_text(self.config)
+        text = read_text_file(self.config)
         existing_config = yaml.safe_load(text) or {}
         try:
-            for name, value in more.items():
+            for name, value in common_settings.items():
                 if name not in existing_config["common"]:
-                    text = with_value(text, ("common", name), value)
+                    text = set_yaml_value(text, ("common", name), value)
             for index, existing_entry in enumerate(existing_config.get("certificate") or ()):
-                if identity_in(existing_entry) == identity_in(entry):
+                if get_entry_file_stem(existing_entry) == get_entry_file_stem(entry):
                     existing_command = existing_entry.get("post_cmd_run")  # may reload another web server
                     if (
                         existing_command
                         and existing_command != entry.get("post_cmd_run", existing_command)
                         and "reload" not in existing_config["common"]
                     ):
-                        text = with_value(text, ("common", "reload"), True)
-                    return _completed(text, ("certificate", index), existing_entry, entry)
-            return with_block_item(text, ("certificate",), dict(entry))
+                        text = set_yaml_value(text, ("common", "reload"), True)
+                    return _add_missing_entry_settings(text, ("certificate", index), existing_entry, entry)
+            return append_yaml_block_item(text, ("certificate",), dict(entry))
         except InvalidRequest as error:
             raise Conflict(f"'{error.where}' in {self.config} {error}") from None
 
-    def without_check(self, text: str, check: str, files: Collection[Path]) -> str:
+    def remove_deployment_check(self, config_text: str, check_address: str, files: Collection[Path]) -> str:
         """Return the configuration text without `check_address` in the entries for these certificate files.
 
         The entries themselves stay, because other services may use their files. Raises Conflict.
         """
         stems = {str(file).removesuffix(suffix) for file in files for suffix in _SERVED_SUFFIXES}
-        for index, entry in enumerate(yaml.safe_load(text).get("certificate") or ()):
+        for index, entry in enumerate(yaml.safe_load(config_text).get("certificate") or ()):
             configured_checks = entry.get("check") or []
             checks = (
                 configured_checks
                 if isinstance(configured_checks, list)
                 else configured_checks.replace(",", " ").split()
             )
-            if check not in checks or str(self.certificates() / identity_in(entry)) not in stems:
+            if check_address not in checks or str(self.get_certificate_dir() / get_entry_file_stem(entry)) not in stems:
                 continue
-            remaining = [address for address in checks if address != check]
+            remaining = [address for address in checks if address != check_address]
             key_path = ("certificate", index, "check")
             try:
-                text = with_value(text, key_path, remaining) if remaining else without_key(text, key_path)
+                config_text = (
+                    set_yaml_value(config_text, key_path, remaining)
+                    if remaining
+                    else remove_yaml_key(config_text, key_path)
+                )
             except InvalidRequest as error:
                 raise Conflict(f"'{error.where}' in {self.config} {error}") from None
-        return text
+        return config_text
 
-    def _common(self) -> CommonSection | None:
+    def _load_common_settings(self) -> CommonSection | None:
         """Return the `common` section of the agent's configuration, or None if there is no configuration yet."""
-        return load_client(self.config, os.environ, pull=True).config.common if self.config.exists() else None
+        return load_agent_config(self.config, os.environ, pull=True).config.common if self.config.exists() else None
 
 
-def _completed(text: str, at: Steps, there: Mapping[str, Any], entry: Mapping[str, Any]) -> str:
+def _add_missing_entry_settings(
+    config_text: str, entry_path: KeyPath, existing_entry: Mapping[str, Any], entry: Mapping[str, Any]
+) -> str:
     """Return the configuration text with the settings and formats of `entry` that the existing entry lacks."""
     for name, value in entry.items():
-        if name not in there:
-            text = with_value(text, (*at, name), value)
+        if name not in existing_entry:
+            config_text = set_yaml_value(config_text, (*entry_path, name), value)
         elif name == "formats":
-            for file_format in set(value) - set(there[name] or ()):
-                text = with_item(text, (*at, name), file_format)
-    return text
+            for file_format in set(value) - set(existing_entry[name] or ()):
+                config_text = append_yaml_list_item(config_text, (*entry_path, name), file_format)
+    return config_text
 
 
 # Undo records: copies of the files that `setup` changed, from before and after the setup. Only the lines that differ
 # between the two copies are reverted, so later edits are kept.
 
-_FACTS = "set-up.json"
-_BEFORE = "before"
-_AFTER = "after"
-_MODULES = Path("/etc/apache2/mods-enabled")
+_METADATA_FILE = "set-up.json"
+_BEFORE_DIR = "before"
+_AFTER_DIR = "after"
+_APACHE_MODULES_DIR = Path("/etc/apache2/mods-enabled")
 
 
-class SetUpFacts(msgspec.Struct, frozen=True, kw_only=True):
+class HostSetupMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """The stored description of one run of `setup`.
 
     `name` is the certificate's name. `edited` lists the web server's changed files, `uses` the certificate files that
@@ -252,105 +271,117 @@ class SetUpFacts(msgspec.Struct, frozen=True, kw_only=True):
     modules: Sequence[str] = ()
 
 
-class KeptSetUp(msgspec.Struct, frozen=True, kw_only=True):
+class UndoableHostSetup(msgspec.Struct, frozen=True, kw_only=True):
     """A recorded setup that can be undone, and the directory with its file copies."""
 
     folder: Path
-    facts: SetUpFacts
+    metadata: HostSetupMetadata
 
-    def edits(self) -> Sequence[Edit]:
+    def compute_web_server_undo_edits(self) -> Sequence[ConfigFileEdit]:
         """Return the edits that revert the changes to the web server's files.
 
         Raises Conflict if the same lines were edited after the setup, unless the file no longer refers to the
         certificate files.
         """
         edits = []
-        for path in map(Path, self.facts.edited):
-            current_text = text_of(path) if path.exists() else ""
-            reverted_text = without(text_of(self._copy(_BEFORE, path)), self._text(_AFTER, path) or "", current_text)
-            if reverted_text is None and any(certificate_file in current_text for certificate_file in self.facts.uses):
+        for path in map(Path, self.metadata.edited):
+            current_text = read_text_losslessly(path) if path.exists() else ""
+            reverted_text = revert_text_change(
+                read_text_losslessly(self._get_saved_copy_path(_BEFORE_DIR, path)),
+                self._read_saved_copy(_AFTER_DIR, path) or "",
+                current_text,
+            )
+            if reverted_text is None and any(
+                certificate_file in current_text for certificate_file in self.metadata.uses
+            ):
                 raise Conflict(
                     f"setup can't undo its changes to {path}, because those lines were edited afterwards. "
-                    f"Revert them manually (see `diff '{self._copy(_BEFORE, path)}' '{path}'`), "
+                    f"Revert them manually (see `diff '{self._get_saved_copy_path(_BEFORE_DIR, path)}' '{path}'`), "
                     "then run this command again"
                 )
             if reverted_text not in {None, current_text}:
-                edits.append(Edit(path=path, before=current_text, after=reverted_text or ""))
+                edits.append(ConfigFileEdit(path=path, before=current_text, after=reverted_text or ""))
         return edits
 
-    def own(self) -> dict[Path, str | None] | None:
+    def compute_reverted_agent_files(self) -> dict[Path, str | None] | None:
         """Return the content to restore for each of the agent's files; a value of None means to delete the file.
 
         Returns None if later changes to the files prevent the undo.
         """
         contents = dict[Path, str | None]()
-        for path in map(Path, self.facts.own):
-            before = self._text(_BEFORE, path)
-            after = self._text(_AFTER, path)
-            current_text = text_of(path) if path.exists() else None
+        for path in map(Path, self.metadata.own):
+            before = self._read_saved_copy(_BEFORE_DIR, path)
+            after = self._read_saved_copy(_AFTER_DIR, path)
+            current_text = read_text_losslessly(path) if path.exists() else None
             if current_text == after:
                 contents[path] = before
             elif current_text is not None and (before is None or after is None):
                 return None
             elif current_text is not None:
-                reverted_text = without(before or "", after or "", current_text)
+                reverted_text = revert_text_change(before or "", after or "", current_text)
                 if reverted_text is None:
                     return None
                 contents[path] = reverted_text
         return contents
 
-    def forget(self) -> None:
+    def delete_undo_record(self) -> None:
         """Delete the file copies and the metadata of this setup."""
         shutil.rmtree(self.folder)
         with suppress(OSError):  # other records remain
             self.folder.parent.rmdir()
 
-    def _text(self, when: str, path: Path) -> str | None:
-        copy = self._copy(when, path)
-        return text_of(copy) if copy.exists() else None
+    def _read_saved_copy(self, stage: str, path: Path) -> str | None:
+        copy = self._get_saved_copy_path(stage, path)
+        return read_text_losslessly(copy) if copy.exists() else None
 
-    def _copy(self, when: str, path: Path) -> Path:
-        return self.folder / when / path.relative_to("/")
+    def _get_saved_copy_path(self, stage: str, path: Path) -> Path:
+        return self.folder / stage / path.relative_to("/")
 
 
 @contextmanager
-def kept(place: Path, facts: SetUpFacts) -> Iterator[None]:
+def record_changes_for_undo(undo_dir: Path, metadata: HostSetupMetadata) -> Iterator[None]:
     """Save copies of the files before and after the block, for `setup -undo`. Only root can read the copies."""
-    place.mkdir(parents=True, exist_ok=True)
-    place.chmod(0o700)
-    number = max((int(child.name) for child in place.iterdir() if child.name.isdecimal()), default=0) + 1
-    folder = place / str(number)
-    paths = (*facts.own, *facts.edited)
-    previous_modules = _modules()
-    before = _keep(paths, folder / _BEFORE)
+    undo_dir.mkdir(parents=True, exist_ok=True)
+    undo_dir.chmod(0o700)
+    number = max((int(child.name) for child in undo_dir.iterdir() if child.name.isdecimal()), default=0) + 1
+    folder = undo_dir / str(number)
+    paths = (*metadata.own, *metadata.edited)
+    previous_modules = _list_enabled_apache_modules()
+    before = _copy_existing_files(paths, folder / _BEFORE_DIR)
     try:
-        (folder / _FACTS).write_bytes(msgspec.json.encode(facts))
+        (folder / _METADATA_FILE).write_bytes(msgspec.json.encode(metadata))
         yield
     finally:
-        if _keep(paths, folder / _AFTER) == before:
+        if _copy_existing_files(paths, folder / _AFTER_DIR) == before:
             shutil.rmtree(folder)
         else:
-            facts = msgspec.structs.replace(facts, modules=sorted(_modules() - previous_modules))
-            (folder / _FACTS).write_bytes(msgspec.json.encode(facts))
+            metadata = msgspec.structs.replace(
+                metadata, modules=sorted(_list_enabled_apache_modules() - previous_modules)
+            )
+            (folder / _METADATA_FILE).write_bytes(msgspec.json.encode(metadata))
 
 
-def latest(place: Path) -> Sequence[KeptSetUp]:
+def list_undoable_setups(undo_dir: Path) -> Sequence[UndoableHostSetup]:
     """Return the setups that can be undone, most recent first."""
-    folders = (folder for folder in place.glob("*") if folder.name.isdecimal() and (folder / _FACTS).exists())
+    folders = (
+        folder for folder in undo_dir.glob("*") if folder.name.isdecimal() and (folder / _METADATA_FILE).exists()
+    )
     return [
-        KeptSetUp(folder=folder, facts=msgspec.json.decode((folder / _FACTS).read_bytes(), type=SetUpFacts))
+        UndoableHostSetup(
+            folder=folder, metadata=msgspec.json.decode((folder / _METADATA_FILE).read_bytes(), type=HostSetupMetadata)
+        )
         for folder in sorted(folders, key=lambda folder: -int(folder.name))
     ]
 
 
-def without(before: str, after: str, now: str) -> str | None:
+def revert_text_change(before: str, after: str, current: str) -> str | None:
     """Return `current` without the change from `before` to `after`.
 
     Returns None if the changed lines, or the lines next to them, were edited afterwards.
     """
     before_lines = before.splitlines(keepends=True)
     after_lines = after.splitlines(keepends=True)
-    current_lines = now.splitlines(keepends=True)
+    current_lines = current.splitlines(keepends=True)
     current_index = dict[int, int]()  # by index in `after_lines`, for the lines that still exist
     unchanged_blocks = SequenceMatcher(None, after_lines, current_lines, autojunk=False).get_matching_blocks()
     for after_start, current_start, size in unchanged_blocks:
@@ -368,7 +399,7 @@ def without(before: str, after: str, now: str) -> str | None:
     return "".join(current_lines)
 
 
-def _keep(paths: Sequence[str], folder: Path) -> Mapping[Path, bytes]:
+def _copy_existing_files(paths: Sequence[str], folder: Path) -> Mapping[Path, bytes]:
     """Copy the files that exist into a directory, and return their contents."""
     contents = {path: path.read_bytes() for path in map(Path, paths) if path.exists()}
     folder.mkdir(parents=True)
@@ -379,5 +410,5 @@ def _keep(paths: Sequence[str], folder: Path) -> Mapping[Path, bytes]:
     return contents
 
 
-def _modules() -> set[str]:
-    return {load_file.stem for load_file in _MODULES.glob("*.load")}
+def _list_enabled_apache_modules() -> set[str]:
+    return {load_file.stem for load_file in _APACHE_MODULES_DIR.glob("*.load")}

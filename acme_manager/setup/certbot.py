@@ -7,36 +7,38 @@ import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
-from acme_manager.setup.web_servers.key_types import SiteCertificate, covers, read_leaf
+from acme_manager.setup.web_servers.key_types import SiteCertificate, matches_any_name_pattern, read_leaf_certificate
 
-_LIVE = "etc/letsencrypt/live"
-_COMMENT = re.compile(r"[ \t]*# managed by Certbot[ \t]*(?=\r?$)", re.MULTILINE)
+_CERTBOT_LIVE_DIR = "etc/letsencrypt/live"
+_CERTBOT_COMMENT = re.compile(r"[ \t]*# managed by Certbot[ \t]*(?=\r?$)", re.MULTILINE)
 _UNIT_FOLDERS = ("etc/systemd/system", "usr/lib/systemd/system", "lib/systemd/system")
 _TIMERS = ("certbot.timer", "certbot-renew.timer", "snap.certbot.renew.timer")  # Debian, Red Hat, snap
 
 
-def without_certbot_comments(text: str) -> str:
+def strip_certbot_comments(text: str) -> str:
     """Remove the comments that certbot appends to its lines in nginx's configuration."""
-    return _COMMENT.sub("", text)
+    return _CERTBOT_COMMENT.sub("", text)
 
 
-def lineage_of(file: Path) -> Path | None:
+def get_certbot_lineage_dir(file: Path) -> Path | None:
     """Return certbot's folder for a certificate (`…/letsencrypt/live/NAME`) if the file is in one."""
     return file.parent if file.parent.match("letsencrypt/live/*") else None
 
 
-def superseded_lineages(root: Path, names: Sequence[str], previous: Sequence[SiteCertificate]) -> Sequence[Path]:
+def find_superseded_certbot_lineages(
+    root: Path, names: Sequence[str], previous: Sequence[SiteCertificate]
+) -> Sequence[Path]:
     """Return certbot's folders whose certificates the new one replaces in the web server, or covers completely."""
-    lineages = [lineage_of(certificate.path) for certificate in previous]
-    for file in sorted((root / _LIVE).glob("*/cert.pem")):
-        leaf = read_leaf(file)
-        if leaf is not None and all(covers(names, str(name)) for name in leaf.names):
+    lineages = [get_certbot_lineage_dir(certificate.path) for certificate in previous]
+    for file in sorted((root / _CERTBOT_LIVE_DIR).glob("*/cert.pem")):
+        leaf = read_leaf_certificate(file)
+        if leaf is not None and all(matches_any_name_pattern(names, str(name)) for name in leaf.names):
             lineages.append(file.parent)
-    staying = {lineage_of(certificate.path) for certificate in previous if certificate.stays}
+    staying = {get_certbot_lineage_dir(certificate.path) for certificate in previous if certificate.is_retained}
     return [folder for folder in dict.fromkeys(lineages) if folder is not None and folder not in staying]
 
 
-def how_to_stop(root: Path, lineages: Sequence[Path]) -> Sequence[str]:
+def format_stop_renewal_instructions(root: Path, lineages: Sequence[Path]) -> Sequence[str]:
     """Return the instructions that stop certbot from renewing the certificates in these folders."""
     lines = []
     for folder in lineages:
@@ -46,13 +48,13 @@ def how_to_stop(root: Path, lineages: Sequence[Path]) -> Sequence[str]:
             f"  certbot delete --cert-name {shlex.quote(folder.name)}",
         ]
     if lines:
-        timer = _renewal_timer(root)
+        timer = _find_certbot_renewal_timer(root)
         stop = f"run: systemctl disable --now {timer}" if timer else "remove its cron job"
         lines.append(f"When `certbot certificates` lists nothing any more, {stop}")
     return lines
 
 
-def _renewal_timer(root: Path) -> str:
+def _find_certbot_renewal_timer(root: Path) -> str:
     """Return the systemd timer that runs certbot; empty if there is none, or if systemd does not run."""
     if not (root / "run/systemd/system").is_dir():
         return ""

@@ -13,111 +13,126 @@ from shlex import join, quote, split
 import attrs
 
 from acme_manager.config import dotenv
-from acme_manager.config.address import parse_address
-from acme_manager.config.flag_types import FlagType, flag, flags_of
+from acme_manager.config.address import parse_listen_address
+from acme_manager.config.flag_types import FlagType, flag, list_declared_flags
 from acme_manager.config.flags import Flags
-from acme_manager.errors import Complaint, ConfigInvalid, wrong_flag
-from acme_manager.setup.host_commands import SYSTEMD
-from acme_manager.util.files import read_text, replacement
+from acme_manager.errors import ConfigInvalid, ValidationError, make_flag_error
+from acme_manager.setup.host_commands import SYSTEMD_RUNTIME_DIR
+from acme_manager.util.files import open_for_atomic_replace, read_text_file
 
 # the defaults of -config-path and -env-config-path
-_CONFIG = "config.yml"
-_ENV = ".env"
-_PACKAGED = Path("/etc/acme-manager")  # created by the package, and read by its systemd unit
-FLAGS = "FLAGS"  # the variable with the service's flags
-_LISTEN = "server.listen-address"
-_STATE = Path("/var/lib/acme-manager")
-_UNITS = (Path("/etc/systemd/system"), Path("/usr/lib/systemd/system"))
-_UNIT = "acme-manager.service"
-NOT_WRITABLE = "can't be written to: run this as root, or mount it writable"
+_DEFAULT_CONFIG_PATH = "config.yml"
+_DEFAULT_ENV_PATH = ".env"
+_PACKAGE_CONFIG_DIR = Path("/etc/acme-manager")  # created by the package, and read by its systemd unit
+FLAGS_VARIABLE = "FLAGS"  # the variable with the service's flags
+_LISTEN_ADDRESS_FLAG = "server.listen-address"
+_PACKAGE_STATE_DIR = Path("/var/lib/acme-manager")
+_SYSTEMD_UNIT_DIRS = (Path("/etc/systemd/system"), Path("/usr/lib/systemd/system"))
+_SERVER_UNIT = "acme-manager.service"
+NOT_WRITABLE_MESSAGE = "can't be written to: run this as root, or mount it writable"
 
 
 @attrs.frozen
-class Places:
+class ServerInstallationPaths:
     """The file paths of a node. The server writes to `state_dir`; `defaults_file` has the service's flags."""
 
     config: Path
     env: Path
-    state: Path
-    defaults: Path | None = None
+    state_dir: Path
+    defaults_file: Path | None = None
 
     @classmethod
-    def of(cls, config_path: str, env_path: str, packaged: Path = _PACKAGED) -> Places:
+    def from_flags(
+        cls, config_path: str, env_path: str, package_dir: Path = _PACKAGE_CONFIG_DIR
+    ) -> ServerInstallationPaths:
         """Return the paths that the flags name. With default flags, use the package's paths if it is installed."""
-        folder = packaged if config_path == _CONFIG and packaged.is_dir() else Path()
+        folder = package_dir if config_path == _DEFAULT_CONFIG_PATH and package_dir.is_dir() else Path()
         config = (folder / config_path).absolute()
-        env = config.with_name(_ENV) if env_path == _ENV else Path(env_path).absolute()
-        if config.parent != packaged:
+        env = config.with_name(_DEFAULT_ENV_PATH) if env_path == _DEFAULT_ENV_PATH else Path(env_path).absolute()
+        if config.parent != package_dir:
             return cls(config, env, config.parent)
-        return cls(config, env, _STATE, packaged.parent / "default" / packaged.name)
+        return cls(config, env, _PACKAGE_STATE_DIR, package_dir.parent / "default" / package_dir.name)
 
     @property
-    def folder(self) -> Path:
+    def config_dir(self) -> Path:
         """The directory with the configuration and the secrets."""
         return self.config.parent
 
     @property
-    def secret(self) -> Path:
+    def storage_secret_file(self) -> Path:
         """The file with the secret of embedded storage."""
-        return self.folder / "storage.secret"
+        return self.config_dir / "storage.secret"
 
-    def variables(self) -> dict[str, str]:
+    def read_env_variables(self) -> dict[str, str]:
         """Read the variables in the server's `.env`. Raises ConfigInvalid."""
         try:
-            return dotenv.read(self.env) if self.env.exists() else {}
+            return dotenv.read_dotenv(self.env) if self.env.exists() else {}
         except (OSError, dotenv.DotenvInvalid) as error:
-            raise ConfigInvalid(str(self.env), [Complaint(str(self.env), str(error))]) from None
+            raise ConfigInvalid(str(self.env), [ValidationError(str(self.env), str(error))]) from None
 
     def require_writable(self) -> None:
         """Raise ConfigInvalid unless the configuration directory is writable."""
-        if not self.folder.is_dir():
-            raise wrong_flag("-config-path", f"the directory {self.folder} does not exist; create it first")
-        if not os.access(self.folder, os.W_OK):
-            raise wrong_flag("-config-path", f"{self.folder} {NOT_WRITABLE}")
+        if not self.config_dir.is_dir():
+            raise make_flag_error("-config-path", f"the directory {self.config_dir} does not exist; create it first")
+        if not os.access(self.config_dir, os.W_OK):
+            raise make_flag_error("-config-path", f"{self.config_dir} {NOT_WRITABLE_MESSAGE}")
 
-    def drop_ins(self) -> list[Path]:
+    def list_systemd_drop_ins(self) -> list[Path]:
         """Return the systemd drop-in files that override the server's unit."""
-        return sorted(_UNITS[0].glob(f"{_UNIT}.d/*.conf")) if self.defaults else []
+        return sorted(_SYSTEMD_UNIT_DIRS[0].glob(f"{_SERVER_UNIT}.d/*.conf")) if self.defaults_file else []
 
-    def service_flags(self) -> Sequence[str]:
+    def read_service_flags(self) -> Sequence[str]:
         """Return the flags of the service, if there is one. Raises OSError and ValueError."""
-        if self.defaults is None or not self.defaults.exists():
+        if self.defaults_file is None or not self.defaults_file.exists():
             return []
-        return split(dotenv.read(self.defaults, literal=True).get(FLAGS, ""))  # quotes are interpreted as by systemd
+        return split(
+            dotenv.read_dotenv(self.defaults_file, literal=True).get(FLAGS_VARIABLE, "")
+        )  # quotes are interpreted as by systemd
 
-    def set_service_flags(self, flags: Sequence[str]) -> bool:
+    def write_service_flags_if_unset(self, flags: Sequence[str]) -> bool:
         """Write the service's flags and return True, unless it already has flags or has no defaults file.
 
         Raises OSError and ValueError.
         """
-        if self.defaults is None or not self.defaults.exists() or self.service_flags():
+        if self.defaults_file is None or not self.defaults_file.exists() or self.read_service_flags():
             return False
-        write(self.defaults, with_variable(read_text(self.defaults), FLAGS, join(flags)).encode())
+        write_config_file_atomically(
+            self.defaults_file,
+            set_variable_in_env_text(read_text_file(self.defaults_file), FLAGS_VARIABLE, join(flags)).encode(),
+        )
         return True
 
     @property
-    def storage(self) -> Path:
+    def storage_dir(self) -> Path:
         """The directory of embedded storage."""
-        return self.state / "storage"
+        return self.state_dir / "storage"
 
     @property
-    def has_service(self) -> bool:
+    def has_systemd_service(self) -> bool:
         """Whether systemd is running and the server's service uses these files."""
-        return self.folder == _PACKAGED and SYSTEMD.is_dir() and any((units / _UNIT).exists() for units in _UNITS)
+        return (
+            self.config_dir == _PACKAGE_CONFIG_DIR
+            and SYSTEMD_RUNTIME_DIR.is_dir()
+            and any((units / _SERVER_UNIT).exists() for units in _SYSTEMD_UNIT_DIRS)
+        )
 
-    def start(self, flags: Sequence[str] = ()) -> str:
+    def format_start_command(self, flags: Sequence[str] = ()) -> str:
         """Return the command that starts the server with these files; a service has its flags in a file."""
-        if self.has_service:
+        if self.has_systemd_service:
             return "systemctl enable --now acme-manager"
-        return " ".join((f"acme-manager-server{self._named}", *map(quote, flags)))
+        return " ".join((f"acme-manager-server{self._explicit_path_flags}", *map(quote, flags)))
 
     @property
-    def flags(self) -> str:
+    def path_flags_suffix(self) -> str:
         """The flags that a command needs to find these files, with a leading space. Empty for the default paths."""
-        return "" if self == Places.of(_CONFIG, _ENV) else self._named
+        return (
+            ""
+            if self == ServerInstallationPaths.from_flags(_DEFAULT_CONFIG_PATH, _DEFAULT_ENV_PATH)
+            else self._explicit_path_flags
+        )
 
     @property
-    def _named(self) -> str:
+    def _explicit_path_flags(self) -> str:
         return f" -config-path={quote(str(self.config))} -env-config-path={quote(str(self.env))}"
 
 
@@ -127,29 +142,29 @@ class InstallationFlags:
 
     config_path: str = flag(
         "config-path",
-        _CONFIG,
+        _DEFAULT_CONFIG_PATH,
         "Path of this node's configuration file. With the package installed, the default is in /etc/acme-manager.",
     )
     env_config_path: str = flag(
         "env-config-path",
-        _ENV,
+        _DEFAULT_ENV_PATH,
         "File with environment variables. The default is in the directory of the configuration file.",
     )
 
     @property
-    def places(self) -> Places:
+    def installation_paths(self) -> ServerInstallationPaths:
         """The paths of the installation's existing or future files."""
-        return Places.of(self.config_path, self.env_config_path)
+        return ServerInstallationPaths.from_flags(self.config_path, self.env_config_path)
 
 
-def write(path: Path, content: bytes) -> None:
+def write_config_file_atomically(path: Path, content: bytes) -> None:
     """Replace a file atomically, keeping its owner and mode. A new file gets the group of its directory.
 
     If a package or an administrator prepared the directory for a non-root server, that group is the server's, so a file
     that root creates is readable by the group.
     """
     path = path.resolve()
-    with replacement(path) as file:
+    with open_for_atomic_replace(path) as file:
         if path.exists():
             old_stat = path.stat()
             owner = old_stat.st_uid
@@ -165,16 +180,16 @@ def write(path: Path, content: bytes) -> None:
         file.write(content)
 
 
-def with_variable(text: str, name: str, value: str) -> str:
+def set_variable_in_env_text(env_text: str, name: str, value: str) -> str:
     """Return the text of an environment file with a variable replaced or appended."""
-    line = dotenv.assignment(name, value)
-    text, replacement_count = re.subn(rf"^{name}=.*\n?", lambda _: line, text, count=1, flags=re.MULTILINE)
-    return text if replacement_count else f"{text}\n{line}"
+    line = dotenv.format_assignment(name, value)
+    env_text, replacement_count = re.subn(rf"^{name}=.*\n?", lambda _: line, env_text, count=1, flags=re.MULTILINE)
+    return env_text if replacement_count else f"{env_text}\n{line}"
 
 
-def shared(flags: Sequence[str]) -> list[str]:
+def select_cluster_wide_flags(flags: Sequence[str]) -> list[str]:
     """Return the flags that all nodes should share, without node-specific ones. Each keeps its one or two words."""
-    declared_by_name = {declared_flag.name: declared_flag for declared_flag in flags_of(Flags)}
+    declared_by_name = {declared_flag.name: declared_flag for declared_flag in list_declared_flags(Flags)}
     shared_words = list[str]()
     remaining = list(flags)
     while remaining:
@@ -185,13 +200,13 @@ def shared(flags: Sequence[str]) -> list[str]:
         if not equals and not is_boolean and remaining:
             value = remaining.pop(0)
             words.append(value)
-        if not (declared and declared.own) and not (name == _LISTEN and _is_of_one_host(value)):
+        if not (declared and declared.own) and not (name == _LISTEN_ADDRESS_FLAG and _is_host_specific_address(value)):
             shared_words += words
     return shared_words
 
 
-def _is_of_one_host(address: str) -> bool:
+def _is_host_specific_address(address: str) -> bool:
     try:
-        return parse_address(address)[0] is not None
+        return parse_listen_address(address)[0] is not None
     except ConfigInvalid:
         return True

@@ -15,16 +15,16 @@ import httpx
 import msgspec
 
 from acme_manager.config import dotenv
-from acme_manager.config.document import read_document
-from acme_manager.config.warnings import texts_in
-from acme_manager.domain.encoding import object_in
+from acme_manager.config.document import read_yaml_document
+from acme_manager.config.warnings import walk_strings
+from acme_manager.domain.encoding import parse_json_object_or_none
 from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, Unavailable
-from acme_manager.setup.files import Places, shared, write
-from acme_manager.util.files import read_text
+from acme_manager.setup.files import ServerInstallationPaths, select_cluster_wide_flags, write_config_file_atomically
+from acme_manager.util.files import read_text_file
 
-PORT = 8989
-_PATIENCE = 20.0
-_ALIVE = ("ACTIVE", "JOINING")
+DEFAULT_SERVER_PORT = 8989
+_REQUEST_TIMEOUT_SECONDS = 20.0
+_LIVE_STATES = ("ACTIVE", "JOINING")
 
 
 class RingMember(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,42 +37,42 @@ class RingMember(msgspec.Struct, frozen=True, kw_only=True):
     url: str = ""
 
 
-class _Ring(msgspec.Struct, frozen=True):
+class _RingStatusResponse(msgspec.Struct, frozen=True):
     shards: Sequence[RingMember]
 
 
-class OtherNode:
+class UnauthenticatedNodeClient:
     """HTTP client for the public endpoints of a node at a host, `host:port` or URL. Uses TLS if the node supports it.
 
     The constructor raises InvalidRequest for an invalid address.
     """
 
-    def __init__(self, where: str) -> None:
-        is_bare_ipv6 = where.count(":") > 1 and "[" not in where and "/" not in where
-        host = f"[{where}]" if is_bare_ipv6 else where
-        if "://" not in where:
-            host = f"https://{host}" if re.search(r":[0-9]+$", host) else f"https://{host}:{PORT}"
+    def __init__(self, address: str) -> None:
+        is_bare_ipv6 = address.count(":") > 1 and "[" not in address and "/" not in address
+        host = f"[{address}]" if is_bare_ipv6 else address
+        if "://" not in address:
+            host = f"https://{host}" if re.search(r":[0-9]+$", host) else f"https://{host}:{DEFAULT_SERVER_PORT}"
         try:
             httpx.URL(host)
         except httpx.InvalidURL as error:
-            raise InvalidRequest(f"'{where}' is not a host, host:port or URL: {error}", "command line") from None
+            raise InvalidRequest(f"'{address}' is not a host, host:port or URL: {error}", "command line") from None
         self.url = host.rstrip("/")
-        self._ways = [self.url]  # tried in order until one works
-        if not where.startswith("https:"):
+        self._candidate_urls = [self.url]  # tried in order until one works
+        if not address.startswith("https:"):
             scheme, _, rest = self.url.partition("://")
-            self._ways.append(f"{'http' if scheme == 'https' else 'https'}://{rest}")
+            self._candidate_urls.append(f"{'http' if scheme == 'https' else 'https'}://{rest}")
 
-    def members(self) -> Sequence[RingMember]:
+    def fetch_live_members(self) -> Sequence[RingMember]:
         """Return the live nodes of this node's cluster. Raises Unavailable and AcmeManagerError."""
-        members = msgspec.json.decode(self._ask("GET", "/ring"), type=_Ring).shards
-        return [member for member in members if member.state in _ALIVE]
+        members = msgspec.json.decode(self._fetch_response_body("GET", "/ring"), type=_RingStatusResponse).shards
+        return [member for member in members if member.state in _LIVE_STATES]
 
-    def take(self, id: str) -> str:
+    def redeem_invitation(self, invitation_id: str) -> str:
         """Fetch an encrypted invitation, which works only once. Raises Unavailable and AcmeManagerError."""
-        return self._ask("POST", f"/api/v1/invitation/{id}").decode()
+        return self._fetch_response_body("POST", f"/api/v1/invitation/{invitation_id}").decode()
 
-    def _ask(self, method: str, path: str) -> bytes:
-        response, error_message = self._request(method, path)
+    def _fetch_response_body(self, method: str, path: str) -> bytes:
+        response, error_message = self._request_with_scheme_fallback(method, path)
         if response is None:
             raise Unavailable(
                 f"{self.url} can't be reached: {error_message}. Check the address, and that ACME Manager is running "
@@ -80,21 +80,21 @@ class OtherNode:
             )
         if response.is_success:
             return response.content
-        detail = (object_in(response.content) or {}).get("detail")
+        detail = (parse_json_object_or_none(response.content) or {}).get("detail")
         raise AcmeManagerError(
             str(detail or "")
             or f"{self.url} returned HTTP {response.status_code}: check that the address is an ACME Manager node"
         )
 
-    def _request(self, method: str, path: str) -> tuple[httpx.Response | None, str]:
+    def _request_with_scheme_fallback(self, method: str, path: str) -> tuple[httpx.Response | None, str]:
         """Try each candidate URL, and return the response (None if there is none) and the first connection error.
 
         An error status doesn't end the search, because a TLS-only node answers plain requests with an error.
         """
         response = None
         error_message = ""
-        with httpx.Client(verify=False, trust_env=False, timeout=_PATIENCE) as client:  # noqa: S501 see above
-            for url in self._ways:
+        with httpx.Client(verify=False, trust_env=False, timeout=_REQUEST_TIMEOUT_SECONDS) as client:  # noqa: S501 see above
+            for url in self._candidate_urls:
                 try:
                     candidate_response = client.request(method, f"{url}{path}")
                 except httpx.HTTPError as error:
@@ -104,23 +104,23 @@ class OtherNode:
                     response = candidate_response
                     self.url = url
                 if candidate_response.is_success:
-                    self._ways = [url]
+                    self._candidate_urls = [url]
                     break
         return response, error_message
 
 
-def has_tls(host: str) -> bool:
+def is_node_serving_tls(host: str) -> bool:
     """Return True if a node at this address responds over TLS."""
-    node = OtherNode(host)
+    node = UnauthenticatedNodeClient(host)
     with suppress(AcmeManagerError):
-        return bool(node.members()) and node.url.startswith("https:")
+        return bool(node.fetch_live_members()) and node.url.startswith("https:")
     return False
 
 
-_LARGEST = 1 << 18  # for a file that the configuration names, such as a CA bundle
+_MAX_BUNDLED_FILE_BYTES = 1 << 18  # for a file that the configuration names, such as a CA bundle
 
 
-class Bundle(msgspec.Struct, frozen=True, kw_only=True):
+class NodeConfigBundle(msgspec.Struct, frozen=True, kw_only=True):
     """The configuration files that an invitation carries to a new node.
 
     `others` has the files in the configuration directory that `config` and `env` refer to, by relative path. `flags`
@@ -135,44 +135,46 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
     elsewhere: Sequence[str] = ()
 
     @classmethod
-    def pack(cls, places: Places) -> Bundle:
+    def from_installation(cls, places: ServerInstallationPaths) -> NodeConfigBundle:
         """Read the files of this node. Raises ConfigInvalid and OSError."""
-        config = read_document(places.config, "config-path")
-        env = read_text(places.env) if places.env.exists() else ""
-        flags = shared(places.service_flags())
-        texts = [text for _, text in texts_in(config.content)]
-        texts += [*dotenv.parse(env).values(), *(word.rpartition("=")[2] for word in flags)]
+        config = read_yaml_document(places.config, "config-path")
+        env = read_text_file(places.env) if places.env.exists() else ""
+        flags = select_cluster_wide_flags(places.read_service_flags())
+        texts = [text for _, text in walk_strings(config.content)]
+        texts += [*dotenv.parse_dotenv(env).values(), *(word.rpartition("=")[2] for word in flags)]
         referenced_paths = sorted(
             {Path(text.removeprefix("file:")) for text in texts if text.removeprefix("file:")[:1] == "/"}
         )
-        files = [path for path in referenced_paths if _is_file(path)]
+        files = [path for path in referenced_paths if _is_existing_file(path)]
         bundled_files = [
-            path for path in files if path.is_relative_to(places.folder) and path.stat().st_size < _LARGEST
+            path
+            for path in files
+            if path.is_relative_to(places.config_dir) and path.stat().st_size < _MAX_BUNDLED_FILE_BYTES
         ]
         return cls(
-            folder=str(places.folder),
+            folder=str(places.config_dir),
             config=config.raw,
             env=env.encode(),
-            others={str(path.relative_to(places.folder)): path.read_bytes() for path in bundled_files},
+            others={str(path.relative_to(places.config_dir)): path.read_bytes() for path in bundled_files},
             flags=flags,
-            elsewhere=[str(path) for path in (*files, *places.drop_ins()) if path not in bundled_files],
+            elsewhere=[str(path) for path in (*files, *places.list_systemd_drop_ins()) if path not in bundled_files],
         )
 
-    def flags_in(self, places: Places) -> list[str]:
+    def relocate_flags(self, places: ServerInstallationPaths) -> list[str]:
         """Return the flags, with paths in the inviting node's directory changed to this node's directory."""
-        return [word.replace(f"{self.folder}/", f"{places.folder}/") for word in self.flags]
+        return [word.replace(f"{self.folder}/", f"{places.config_dir}/") for word in self.flags]
 
-    def unpack(self, places: Places) -> list[Path]:
+    def write_files(self, places: ServerInstallationPaths) -> list[Path]:
         """Write the files and return their paths. References to the inviting node's directory are rewritten.
 
         Raises Conflict, before writing any file, if a file with different content would be overwritten.
         """
         source_prefix = f"{self.folder}/".encode()
-        target_prefix = f"{places.folder}/".encode()
+        target_prefix = f"{places.config_dir}/".encode()
         files = []
         for name, content in self.others.items():
-            path = places.folder / name
-            if not path.resolve().is_relative_to(places.folder.resolve()):
+            path = places.config_dir / name
+            if not path.resolve().is_relative_to(places.config_dir.resolve()):
                 raise InvalidRequest(
                     f"the invitation was rejected, because it would write the file {name} outside the configuration "
                     "directory. It may have been altered: run `acme-manager-server invite` on a running node to "
@@ -192,11 +194,11 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
                 "`acme-manager-server invite` on a running node, and join with the new invitation"
             )
         for path, content in files:
-            write(path, content)
+            write_config_file_atomically(path, content)
         return [path for path, _ in files]
 
 
-def _is_file(path: Path) -> bool:
+def _is_existing_file(path: Path) -> bool:
     try:
         return path.is_file()
     except OSError:  # a string that is not a path may be too long to be one

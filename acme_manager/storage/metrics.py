@@ -10,24 +10,24 @@ from prometheus_client import CollectorRegistry, Counter
 
 from acme_manager.errors import RecordTooLarge, StaleVersion
 
-_ANSWERS = (StaleVersion, RecordTooLarge)  # Vault works: a concurrent write won, or a record is too large
+_UNCOUNTED_ERRORS = (StaleVersion, RecordTooLarge)  # Vault works: a concurrent write won, or a record is too large
 
 
-class Outcomes(msgspec.Struct, frozen=True):
+class OutcomeCounters(msgspec.Struct, frozen=True):
     """How often one kind of operation succeeded and how often it failed."""
 
     success: Counter
     failed: Counter
 
     @contextmanager
-    def count(self) -> Iterator[None]:
+    def count_outcome(self) -> Iterator[None]:
         """Count the block as a success, or as a failure if it raises.
 
         Cancellation and `_UNCOUNTED_ERRORS` are ignored.
         """
         try:
             yield
-        except _ANSWERS:
+        except _UNCOUNTED_ERRORS:
             raise
         except Exception:
             self.failed.inc()
@@ -45,9 +45,9 @@ class StorageMetrics:
         def create_counter(name: str, description: str, *labels: str) -> Counter:
             return Counter(f"acme_manager_vault_{name}", description, labels, registry=registry)
 
-        def create_outcome_counters(name: str, subject: str) -> Outcomes:
+        def create_outcome_counters(name: str, subject: str) -> OutcomeCounters:
             success = create_counter(f"{name}_success", f"{subject} that succeeded.")
-            return Outcomes(success, create_counter(f"{name}_failed", f"{subject} that failed."))
+            return OutcomeCounters(success, create_counter(f"{name}_failed", f"{subject} that failed."))
 
         self.secrets = {
             "get": create_outcome_counters("get_secret", "Reads of secrets in Vault"),
@@ -66,8 +66,10 @@ class StorageMetrics:
         self.expiring = create_counter("expiring_records", description)
 
     @contextmanager
-    def secret(self, operation: str, secret_type: str) -> Iterator[None]:
+    def count_secret_operation(self, operation: str, secret_type: str) -> Iterator[None]:
         """Count the block like `OutcomeCounters.count_outcome`, by operation and by secret type."""
-        by_type = Outcomes(*(self.by_type.labels(secret_type, operation, status) for status in ("success", "failed")))
-        with self.secrets[operation].count(), by_type.count():
+        by_type = OutcomeCounters(
+            *(self.by_type.labels(secret_type, operation, status) for status in ("success", "failed"))
+        )
+        with self.secrets[operation].count_outcome(), by_type.count_outcome():
             yield

@@ -8,7 +8,7 @@ from typing import Any
 from typing_extensions import override
 
 from acme_manager.domain import formats
-from acme_manager.ports.storage import Storage, Versioned, VersionInfo
+from acme_manager.ports.storage import SecretVersionInfo, Storage, VersionedValue
 from acme_manager.storage.vault import VaultStorage
 
 
@@ -29,20 +29,20 @@ class PackingStorage(Storage):
         return await self._vault.put(key, value, expected=expected, may_pack=may_pack)
 
     @override
-    async def get(self, key: str, version: int | None = None) -> Versioned:
+    async def get(self, key: str, version: int | None = None) -> VersionedValue:
         return await self._vault.get(key, version)
 
     @override
-    async def get_current(self, key: str, *, recent: float = 0.0) -> Versioned:
-        return await self._vault.get_current(key, recent=recent)
+    async def get_consistent(self, key: str, *, max_age: float = 0.0) -> VersionedValue:
+        return await self._vault.get_consistent(key, max_age=max_age)
 
     @override
     async def list(self, prefix: str, *, skip: str = "") -> Sequence[str]:
         return await self._vault.list(prefix, skip=skip)
 
     @override
-    async def versions(self, key: str) -> Sequence[VersionInfo]:
-        return await self._vault.versions(key)
+    async def list_versions(self, key: str) -> Sequence[SecretVersionInfo]:
+        return await self._vault.list_versions(key)
 
     @override
     async def delete(self, key: str) -> None:
@@ -53,8 +53,8 @@ class PackingStorage(Storage):
         await self._vault.undelete(key, version)
 
     @override
-    async def destroy(self, key: str, versions: Sequence[int]) -> None:
-        await self._vault.destroy(key, versions)
+    async def destroy_versions(self, key: str, versions: Sequence[int]) -> None:
+        await self._vault.destroy_versions(key, versions)
 
     @override
     async def purge(self, key: str) -> None:

@@ -9,11 +9,11 @@ from typing import Any
 import attrs
 import httpx
 
-from acme_manager.build import manual
-from acme_manager.domain.sizes import shortened
+from acme_manager.build import locate_manual_page
+from acme_manager.domain.sizes import truncate_text
 from acme_manager.errors import AccountRefused, IssuanceFailed, PrivateCaFault, StorageDenied
 from acme_manager.storage.client import VaultClient
-from acme_manager.storage.errors import ErrorResponse, Need
+from acme_manager.storage.errors import RequiredPermission, VaultResponseError
 from acme_manager.storage.transport import with_read_timeout
 
 _CAPABILITIES = {"GET": "read", "LIST": "list"}
@@ -36,9 +36,9 @@ class PkiEngine:
     _client: VaultClient
     _request: Callable[..., httpx.Request]
 
-    async def ask(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
+    async def send_request(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
         """Return the data of a response. See issuance/pki_engine.py for the errors."""
-        permission = Need(_CAPABILITIES.get(method, "update"), f"{self.path}/{path}")
+        permission = RequiredPermission(_CAPABILITIES.get(method, "update"), f"{self.path}/{path}")
         builds_crl = _MAY_BUILD_CRL.fullmatch(path) is not None
 
         def build_request() -> httpx.Request:
@@ -46,39 +46,41 @@ class PkiEngine:
             return with_read_timeout(request, CRL_BUILD_TIMEOUT_SECONDS) if builds_crl else request
 
         try:
-            response = await self._client.ask(
+            response = await self._client.send_request(
                 permission,
                 build_request,
-                abandon=builds_crl or method in _CAPABILITIES,  # a node that stops must not wait that long
-                is_lasting=_is_fault_of_engine,
+                abandon_on_cancel=builds_crl or method in _CAPABILITIES,  # a node that stops must not wait that long
+                is_permanent_error=_is_permanent_engine_error,
             )
         except StorageDenied as error:
-            page = manual("certificates/private-ca.md")
+            page = locate_manual_page("certificates/private-ca.md")
             raise AccountRefused(
                 f"storage denies {permission}; add this permission to the server's Vault policy, as described in {page}"
             ) from error
-        except ErrorResponse as refusal:
-            error_class = PrivateCaFault if _is_fault_of_engine(refusal) else IssuanceFailed
-            raise error_class(f"{refusal.whose} refuses {permission}: {_explanation(refusal)}") from refusal
+        except VaultResponseError as refusal:
+            error_class = PrivateCaFault if _is_permanent_engine_error(refusal) else IssuanceFailed
+            raise error_class(
+                f"{refusal.backend_name} refuses {permission}: {_format_engine_errors(refusal)}"
+            ) from refusal
         lease = {"lease_id": response["lease_id"]} if response.get("lease_id") else {}
         return {**(response.get("data") or {}), **lease}
 
     async def read_if_allowed(self, path: str) -> Mapping[str, Any]:
         """Return the data at a path, or nothing if the policy denies reading it. Raises like `send_request`."""
-        if not await self._client.is_allowed(Need("read", f"{self.path}/{path}")):
+        if not await self._client.is_allowed(RequiredPermission("read", f"{self.path}/{path}")):
             return {}
-        return await self.ask("GET", path)
+        return await self.send_request("GET", path)
 
 
-def _is_fault_of_engine(refusal: ErrorResponse) -> bool:
+def _is_permanent_engine_error(error: VaultResponseError) -> bool:
     """Return whether a response with status 500 comes from the engine's own state, so that retrying can't help."""
-    text = " ".join(refusal.errors)
-    from_engine = refusal.status == httpx.codes.INTERNAL_SERVER_ERROR and _ERROR_LIST.search(text) is not None
+    text = " ".join(error.errors)
+    from_engine = error.status == httpx.codes.INTERNAL_SERVER_ERROR and _ERROR_LIST.search(text) is not None
     return from_engine and _STORAGE_FAULT.search(text) is None
 
 
-def _explanation(refusal: ErrorResponse) -> str:
-    """Return the engine's reasons in one line. `refusal.errors` are too short for the advice that some end with."""
-    reasons = refusal.body.get("errors") or refusal.errors
+def _format_engine_errors(error: VaultResponseError) -> str:
+    """Return the engine's reasons in one line. `error.errors` are too short for the advice that some end with."""
+    reasons = error.body.get("errors") or error.errors
     text = "; ".join(" ".join(_ERROR_LIST.sub("", str(reason)).split()) for reason in reasons)
-    return shortened(text, MAX_EXPLANATION_CHARACTERS) or "not found"
+    return truncate_text(text, MAX_EXPLANATION_CHARACTERS) or "not found"

@@ -15,18 +15,18 @@ from acme_manager.domain.formats import RECORD_OWNER
 from acme_manager.errors import StaleVersion, StorageDenied, StorageUnavailable
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage
-from acme_manager.storage.keys import Kind
-from acme_manager.util.concurrency import ending_after, together
+from acme_manager.storage.keys import RecordKind
+from acme_manager.util.concurrency import map_concurrently, raise_on_timeout
 
 _log = structlog.get_logger(__name__)
 
-_AT_ONCE = 8
+_MAX_CONCURRENT_READS = 8
 
 T = TypeVar("T")
 
 
 @attrs.frozen(eq=False, repr=False)
-class Records(Generic[T]):
+class RecordStore(Generic[T]):
     """Reads and writes the records of one kind.
 
     `names` are the path elements of `RecordKind.build_path`. Every method raises StorageUnavailable and StorageDenied.
@@ -34,24 +34,26 @@ class Records(Generic[T]):
 
     storage: Storage
     prefix: str  # the certificate prefix
-    kind: Kind
-    read: type[T] | Callable[[Mapping[str, Any]], T]  # the record type, or a decoder that raises ValueError
-    write: Callable[[T], Mapping[str, Any]] = msgspec.to_builtins
+    kind: RecordKind
+    decode: type[T] | Callable[[Mapping[str, Any]], T]  # the record type, or a decoder that raises ValueError
+    encode: Callable[[T], Mapping[str, Any]] = msgspec.to_builtins
 
-    async def all(self, *names: str | CertificateId) -> Mapping[str, T]:
+    async def read_all(self, *names: str | CertificateId) -> Mapping[str, T]:
         """Return the records in a folder, by path. Unreadable records are logged and skipped."""
-        paths = await self.storage.list(self.kind.at(self.prefix, *names))
-        results = zip(paths, await together(self.at, paths, at_once=_AT_ONCE), strict=True)
+        paths = await self.storage.list(self.kind.build_path(self.prefix, *names))
+        results = zip(
+            paths, await map_concurrently(self.get_by_path, paths, max_concurrency=_MAX_CONCURRENT_READS), strict=True
+        )
         return {path: record for path, (record, _) in results if record is not None}
 
     async def get(self, *names: str | CertificateId) -> tuple[T | None, int]:
         """Return a record and its version. The record is None if it is missing or unreadable."""
-        return await self.at(self.kind.at(self.prefix, *names))
+        return await self.get_by_path(self.kind.build_path(self.prefix, *names))
 
-    async def at(self, path: str) -> tuple[T | None, int]:
+    async def get_by_path(self, path: str) -> tuple[T | None, int]:
         """Return the record at a path and its version, like `get`."""
         stored = await self.storage.get(path)
-        decode = self.read
+        decode = self.decode
         if not stored.value:
             return None, stored.version
         try:
@@ -72,49 +74,49 @@ class Records(Generic[T]):
 
         Returns the version that was replaced. Raises StaleVersion.
         """
-        value = {"owner": RECORD_OWNER, **self.write(record)}
-        return await self._write(self.kind.at(self.prefix, *names), value, expected)
+        value = {"owner": RECORD_OWNER, **self.encode(record)}
+        return await self._write_over_version(self.kind.build_path(self.prefix, *names), value, expected)
 
-    async def forget(self, *names: str | CertificateId) -> None:
+    async def delete_record(self, *names: str | CertificateId) -> None:
         """Remove a record with its history; if Vault denies that, empty it, which has the same effect."""
-        path = self.kind.at(self.prefix, *names)
+        path = self.kind.build_path(self.prefix, *names)
         try:
             await self.storage.purge(path)
         except StorageDenied:
-            await self._write(path, {}, None)
+            await self._write_over_version(path, {}, None)
 
-    async def _write(self, path: str, value: Mapping[str, Any], expected: int | None) -> int:
+    async def _write_over_version(self, path: str, value: Mapping[str, Any], expected: int | None) -> int:
         version = (await self.storage.get(path)).version if expected is None else expected
         await self.storage.put(path, value, expected=version)
         return version
 
 
-_PATIENCE = 5.0  # for storage to respond while a client is waiting
+_INTERACTIVE_TIMEOUT_SECONDS = 5.0  # for storage to respond while a client is waiting
 
 
-async def read_or_make(
-    storage: Storage, where: str, clock: Clock, *, read: Callable[[str], bytes], make: Callable[[], bytes]
+async def read_or_create_shared_key(
+    storage: Storage, path: str, clock: Clock, *, parse_key: Callable[[str], bytes], generate_key: Callable[[], bytes]
 ) -> bytes:
     """Return the key that all nodes share at `path`, creating it if `parse_key` finds none.
 
     Raises StorageUnavailable, StorageDenied.
     """
     while True:
-        stored = await storage.get(where)
-        if stored.value is not None and (key := read(str(stored.value.get("key")))):
+        stored = await storage.get(path)
+        if stored.value is not None and (key := parse_key(str(stored.value.get("key")))):
             return key
-        record = {"key": make().decode(), "made": clock.now().isoformat()}
+        record = {"key": generate_key().decode(), "made": clock.now().isoformat()}
         with suppress(StaleVersion):  # another node was faster
-            await storage.put(where, record, expected=stored.version)
+            await storage.put(path, record, expected=stored.version)
 
 
-def in_time() -> AbstractContextManager[object]:
+def limit_storage_wait() -> AbstractContextManager[object]:
     """Return a context manager that raises StorageUnavailable if a client waits too long for storage."""
-    return ending_after(
-        _PATIENCE,
+    return raise_on_timeout(
+        _INTERACTIVE_TIMEOUT_SECONDS,
         StorageUnavailable(
-            f"storage did not answer within {_PATIENCE:g} s: try again. If this persists, see the alerts on the "
-            "Overview page",
+            f"storage did not answer within {_INTERACTIVE_TIMEOUT_SECONDS:g} s: try again. If this persists, see the "
+            "alerts on the Overview page",
             2.0,
         ),
     )

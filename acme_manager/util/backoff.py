@@ -7,20 +7,20 @@ from itertools import count
 
 import msgspec
 
-_ENOUGH = 50  # delays stop growing here, which prevents an overflow
+_MAX_EXPONENT = 50  # delays stop growing here, which prevents an overflow
 
 
-class Pauses(msgspec.Struct, frozen=True):
+class Backoff(msgspec.Struct, frozen=True):
     """A sequence of retry delays in seconds. Each is `growth_factor` times the previous delay, up to `max_delay`."""
 
-    first: float
-    most: float
-    growth: float = 2.0
+    initial_delay: float
+    max_delay: float
+    growth_factor: float = 2.0
 
-    def after(self, earlier: int) -> float:
+    def get_delay(self, previous_retries: int) -> float:
         """Return the delay that follows the given number of earlier delays."""
-        return min(self.first * self.growth ** min(earlier, _ENOUGH), self.most)
+        return min(self.initial_delay * self.growth_factor ** min(previous_retries, _MAX_EXPONENT), self.max_delay)
 
     def __iter__(self) -> Iterator[float]:
         """Yield the delays endlessly."""
-        return map(self.after, count())
+        return map(self.get_delay, count())

@@ -12,25 +12,25 @@ from weakref import WeakValueDictionary
 
 import trio
 
-_TURN = 0.005  # how long a task may compute before it yields
-_SLICE = 10_000
-_FEW = 1000
-_THREADS: dict[Hashable, trio.CapacityLimiter] = {}  # by folder: a hung folder blocks only its own threads
+_TIME_SLICE_SECONDS = 0.005  # how long a task may compute before it yields
+_SORT_BATCH_SIZE = 10_000
+_CLEAR_BATCH_SIZE = 1000
+_THREAD_LIMITERS: dict[Hashable, trio.CapacityLimiter] = {}  # by folder: a hung folder blocks only its own threads
 
 P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R")
 
 
-def leaves(error: BaseException) -> list[BaseException]:
+def flatten_exception_group(error: BaseException) -> list[BaseException]:
     """Return the errors inside a group, at any depth; for an error that is not a group, the error itself."""
     if isinstance(error, BaseExceptionGroup):
-        return [leaf for inner in error.exceptions for leaf in leaves(inner)]
+        return [leaf for inner in error.exceptions for leaf in flatten_exception_group(inner)]
     return [error]
 
 
 @contextmanager
-def lone_error() -> Iterator[None]:
+def unwrap_single_exception() -> Iterator[None]:
     """Raise a nursery's only error directly instead of as a group. Several errors stay a group.
 
     An accompanying cancellation is dropped: handlers would not recognize the group, and Trio raises the cancellation
@@ -39,7 +39,7 @@ def lone_error() -> Iterator[None]:
     try:
         yield
     except BaseExceptionGroup as group:
-        error = _only(leaves(group))
+        error = _find_single_error(flatten_exception_group(group))
         if error is None:
             raise
         context = error.__context__
@@ -50,18 +50,18 @@ def lone_error() -> Iterator[None]:
             del error, context
 
 
-def _only(errors: list[BaseException]) -> BaseException | None:
+def _find_single_error(errors: list[BaseException]) -> BaseException | None:
     candidates = [error for error in errors if not isinstance(error, trio.Cancelled)] or errors
     return candidates[0] if len(candidates) == 1 else None
 
 
 @asynccontextmanager
-async def background(*loops: Callable[[], Awaitable[object]]) -> AsyncIterator[trio.Nursery]:
+async def run_in_background(*loops: Callable[[], Awaitable[object]]) -> AsyncIterator[trio.Nursery]:
     """Run service loops until the block ends.
 
     A loop that raises ends the block: a process that fails loudly is better than one with a dead service.
     """
-    with lone_error():
+    with unwrap_single_exception():
         async with trio.open_nursery() as nursery:
             for loop in loops:
                 nursery.start_soon(loop)
@@ -70,7 +70,7 @@ async def background(*loops: Callable[[], Awaitable[object]]) -> AsyncIterator[t
 
 
 @contextmanager
-def ending_after(seconds: float, error: Exception) -> Iterator[trio.CancelScope]:
+def raise_on_timeout(seconds: float, error: Exception) -> Iterator[trio.CancelScope]:
     """Cancel the block after `seconds`, and then raise `error`."""
     with trio.move_on_after(seconds) as scope:
         yield scope
@@ -79,7 +79,7 @@ def ending_after(seconds: float, error: Exception) -> Iterator[trio.CancelScope]
 
 
 @contextmanager
-def included(item: T, items: list[T]) -> Iterator[None]:
+def temporarily_append(item: T, items: list[T]) -> Iterator[None]:
     """Keep an item in a list, such as a list of listeners, until the block ends."""
     items.append(item)
     try:
@@ -102,30 +102,30 @@ class KeyedLocks:
             yield
 
 
-class Bell:
+class WakeupEvent:
     """An auto-reset event that wakes a single loop.
 
     If the event is notified while the loop is busy, the next wait returns immediately.
     """
 
     def __init__(self) -> None:
-        self.rings = 0
-        self._rung = trio.Event()
-        self.interrupts = trio.CancelScope()  # cancelled by `notify`; each use needs a new scope
+        self.notify_count = 0
+        self._event = trio.Event()
+        self.interrupt_scope = trio.CancelScope()  # cancelled by `notify`; each use needs a new scope
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         """Wake the loop."""
-        self.rings += 1
-        self._rung.set()
-        self.interrupts.cancel()
+        self.notify_count += 1
+        self._event.set()
+        self.interrupt_scope.cancel()
 
     async def wait(self) -> None:
         """Return once `notify` has been called since the last wait."""
-        await self._rung.wait()
-        self._rung = trio.Event()
+        await self._event.wait()
+        self._event = trio.Event()
 
 
-class Waits(Generic[T]):
+class ChangeWaiters(Generic[T]):
     """Tasks that wait for a subject to change. All waits end when the server stops, so that none delays shutdown."""
 
     def __init__(self) -> None:
@@ -135,7 +135,7 @@ class Waits(Generic[T]):
     def __contains__(self, subject: T) -> bool:
         return subject in self._events
 
-    async def for_change(self, *subjects: T) -> None:
+    async def wait_for_change(self, *subjects: T) -> None:
         """Wait until one of the subjects changes."""
         event = trio.Event()
         for subject in subjects:
@@ -148,21 +148,21 @@ class Waits(Generic[T]):
                 if not self._events[subject]:
                     del self._events[subject]
 
-    def wake(self, subject: T) -> None:
+    def notify_change(self, subject: T) -> None:
         """Wake the tasks that wait for this subject."""
         for event in self._events.get(subject, ()):
             event.set()
 
-    async def close_when(self, stopping: trio.Event) -> None:
+    async def close_on_shutdown(self, stopping: trio.Event) -> None:
         """Wake all tasks once `stopping` is set. From then on, `closed` tells callers not to start new waits."""
         await stopping.wait()
         self.closed = True
         for subject in self._events:
-            self.wake(subject)
+            self.notify_change(subject)
 
 
-async def arrives(
-    is_there: Callable[[], object], watched_by: Callable[..., AbstractContextManager[None]], within: float
+async def wait_for_condition(
+    condition: Callable[[], object], subscribe: Callable[..., AbstractContextManager[None]], timeout: float
 ) -> bool:
     """Return whether a condition is true, or becomes true within `timeout` seconds.
 
@@ -171,47 +171,49 @@ async def arrives(
     condition_met = trio.Event()
 
     def check_condition(*_change: object) -> None:
-        if is_there():
+        if condition():
             condition_met.set()
 
-    with watched_by(check_condition), trio.move_on_after(within):
+    with subscribe(check_condition), trio.move_on_after(timeout):
         check_condition()
         await condition_met.wait()
     return condition_met.is_set()
 
 
-async def aside(much: bool, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+async def run_in_thread_if(is_expensive: bool, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
     """Call a pure function, in a worker thread if it is expensive, so that the event loop keeps running."""
-    if much:
+    if is_expensive:
         return await trio.to_thread.run_sync(partial(function, *args, **kwargs))
     return function(*args, **kwargs)
 
 
-async def in_folder(folder: Hashable, function: Callable[..., R], *args: object, patience: float = 10.0) -> R:
+async def run_folder_io_in_thread(
+    folder: Hashable, function: Callable[..., R], *args: object, timeout: float = 10.0
+) -> R:
     """Call a function that accesses a folder, in a worker thread. Raises OSError after `timeout` seconds.
 
     The folder may be a network share, which hangs while its server is down.
     """
-    limiter = _THREADS.setdefault(folder, trio.CapacityLimiter(4))
-    with trio.move_on_after(patience):
+    limiter = _THREAD_LIMITERS.setdefault(folder, trio.CapacityLimiter(4))
+    with trio.move_on_after(timeout):
         return await trio.to_thread.run_sync(function, *args, limiter=limiter, abandon_on_cancel=True)
     raise OSError(ETIMEDOUT, "the directory does not respond; if it is a network share, check that its server is up")
 
 
-class Checkpoints:
+class PeriodicYielder:
     """Lets other tasks run during a long computation. Call `yield_if_due` for every item."""
 
     def __init__(self) -> None:
-        self._began = time.perf_counter()
+        self._slice_started_at = time.perf_counter()
 
-    async def take(self) -> None:
+    async def yield_if_due(self) -> None:
         """Yield to other tasks if the current task has used up its time slice."""
-        if time.perf_counter() - self._began > _TURN:
+        if time.perf_counter() - self._slice_started_at > _TIME_SLICE_SECONDS:
             await trio.lowlevel.checkpoint()
-            self._began = time.perf_counter()
+            self._slice_started_at = time.perf_counter()
 
 
-class Gently(Checkpoints, Generic[T]):
+class CooperativeIterator(PeriodicYielder, Generic[T]):
     """Iterates over many items and lets other tasks run in between: `async for item in CooperativeIterator(items)`."""
 
     def __init__(self, items: Iterable[T]) -> None:
@@ -222,31 +224,35 @@ class Gently(Checkpoints, Generic[T]):
         return self
 
     async def __anext__(self) -> T:
-        if time.perf_counter() - self._began > _TURN:  # checked inline: a call per item would double the cost
-            await self.take()
+        if (
+            time.perf_counter() - self._slice_started_at > _TIME_SLICE_SECONDS
+        ):  # checked inline: a call per item would double the cost
+            await self.yield_if_due()
         for item in self._items:
             return item
         raise StopAsyncIteration
 
 
-async def sort_gently(texts: list[str]) -> None:
+async def sort_cooperatively(texts: list[str]) -> None:
     """Sort a long list in place, in batches between which other tasks run."""
-    yielder = Checkpoints()
-    for start in range(0, len(texts), _SLICE):
-        texts[start : start + _SLICE] = sorted(texts[start : start + _SLICE])
-        await yielder.take()
+    yielder = PeriodicYielder()
+    for start in range(0, len(texts), _SORT_BATCH_SIZE):
+        texts[start : start + _SORT_BATCH_SIZE] = sorted(texts[start : start + _SORT_BATCH_SIZE])
+        await yielder.yield_if_due()
     texts.sort()  # much faster now that the batches are sorted
 
 
-async def let_go(items: list[Any]) -> None:
+async def clear_list_incrementally(items: list[Any]) -> None:
     """Empty a long list in batches, because freeing all items in one step would block the event loop."""
-    yielder = Checkpoints()
+    yielder = PeriodicYielder()
     while items:
-        del items[-_FEW:]
-        await yielder.take()
+        del items[-_CLEAR_BATCH_SIZE:]
+        await yielder.yield_if_due()
 
 
-async def together(function: Callable[[T], Awaitable[R]], items: Collection[T], *, at_once: int = 64) -> list[R]:
+async def map_concurrently(
+    function: Callable[[T], Awaitable[R]], items: Collection[T], *, max_concurrency: int = 64
+) -> list[R]:
     """Call a function concurrently for many items, and return the results in the order of the items.
 
     The first error cancels the other calls, and is raised directly instead of as a group.
@@ -267,55 +273,55 @@ async def together(function: Callable[[T], Awaitable[R]], items: Collection[T], 
                 nursery.cancel_scope.cancel(reason="another of these has failed")
 
     async with trio.open_nursery() as nursery:
-        for _ in range(min(at_once, len(items))):
+        for _ in range(min(max_concurrency, len(items))):
             nursery.start_soon(process_pending_items)
     if errors:
         raise errors[0]
     return results
 
 
-class Turn:
+class FastAcquire:
     """Holds a lock or semaphore until the block ends, and enters the block without yielding if it is free.
 
     Trio itself would let other tasks run first. An order needs about forty such acquisitions.
     """
 
-    def __init__(self, turns: trio.Lock | trio.Semaphore | trio.CapacityLimiter) -> None:
-        self._turns = turns
+    def __init__(self, lock: trio.Lock | trio.Semaphore | trio.CapacityLimiter) -> None:
+        self._lock = lock
 
     def __aenter__(self) -> Awaitable[None]:
-        return take_turn(self._turns)
+        return acquire_without_yielding(self._lock)
 
     async def __aexit__(self, *_: object) -> None:
-        self._turns.release()
+        self._lock.release()
 
 
-async def take_turn(turns: trio.Lock | trio.Semaphore | trio.CapacityLimiter) -> None:
+async def acquire_without_yielding(lock: trio.Lock | trio.Semaphore | trio.CapacityLimiter) -> None:
     """Acquire a lock or semaphore, yielding only if it is not free. The caller must release it."""
     await trio.lowlevel.checkpoint_if_cancelled()
     try:
-        turns.acquire_nowait()
+        lock.acquire_nowait()
     except trio.WouldBlock:
-        await turns.acquire()
+        await lock.acquire()
 
 
-class Alarm:
+class DeadlineTimer:
     """Calls `tick` at `deadline()`. Call `reschedule` whenever the deadline may have changed."""
 
     def __init__(self, deadline: Callable[[], float], tick: Callable[[], None]) -> None:
         self._deadline = deadline
         self._tick = tick
-        self._sleep = trio.CancelScope()
+        self._sleep_scope = trio.CancelScope()
 
     async def run(self) -> None:
         """Call `tick` at every deadline, until `tick` raises an exception."""
         while True:
-            self._sleep = trio.CancelScope(deadline=self._deadline())
-            with self._sleep:
+            self._sleep_scope = trio.CancelScope(deadline=self._deadline())
+            with self._sleep_scope:
                 await trio.sleep_forever()
             await trio.lowlevel.checkpoint()  # a timer that is always due must not starve other tasks
             self._tick()
 
-    def moved(self) -> None:
+    def reschedule(self) -> None:
         """Read the deadline again. Call this after every call to the state machine that sets the deadline."""
-        self._sleep.deadline = self._deadline()
+        self._sleep_scope.deadline = self._deadline()

@@ -17,66 +17,71 @@ from pathlib import Path
 from shlex import quote
 from typing import Any, BinaryIO, Self, cast
 
-DISK_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
-_LARGEST = 65536  # for a file that holds a single value
-_LONGEST_NAME = 50  # of a file's name that are used in the name of its temporary file
-_OPEN_FILE = re.compile(r"/dev/(stdout|stderr|fd/\d+)|/proc/\w+/(task/\d+/)?fd/\d+")
+DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
+_MAX_VALUE_FILE_BYTES = 65536  # for a file that holds a single value
+_MAX_TEMP_PREFIX_CHARS = 50  # of a file's name that are used in the name of its temporary file
+_FILE_DESCRIPTOR_PATH = re.compile(r"/dev/(stdout|stderr|fd/\d+)|/proc/\w+/(task/\d+/)?fd/\d+")
 
-Rights = Callable[[], AbstractContextManager[None]]
+PrivilegeContextFactory = Callable[[], AbstractContextManager[None]]
 """Returns a context in which this process has the privileges to access a file. Never await inside the context."""
 
 
 @contextmanager
-def replacement(path: Path, rights: Rights = nullcontext) -> Iterator[BinaryIO]:
+def open_for_atomic_replace(path: Path, privileges: PrivilegeContextFactory = nullcontext) -> Iterator[BinaryIO]:
     """Open a file, readable only by its owner, that atomically replaces `path` if the block succeeds.
 
     A process that is killed meanwhile leaves `.NAME.….new` next to the path. Symbolic links are followed. A special
     file, such as a pipe, is not replaced, and receives the content if the block succeeds. The path is accessed inside
     the `privileges` context.
     """
-    with rights():
-        special_file = _open_special(path)
+    with privileges():
+        special_file = _open_special_file(path)
     if special_file is not None:
-        with _naming(path), special_file, _naming(Path(tempfile.gettempdir())), tempfile.TemporaryFile() as buffer_file:
+        with (
+            _add_path_to_disk_full_error(path),
+            special_file,
+            _add_path_to_disk_full_error(Path(tempfile.gettempdir())),
+            tempfile.TemporaryFile() as buffer_file,
+        ):
             yield cast("BinaryIO", buffer_file)
             buffer_file.seek(0)
-            with _naming(path):
+            with _add_path_to_disk_full_error(path):
                 shutil.copyfileobj(buffer_file, special_file)
         return
-    with rights():
+    with privileges():
         while path.is_symlink():  # not `resolve`: a folder may be in another mount namespace (/proc/PID/root)
             path = path.parent / path.readlink()
-        prefix = f".{path.name[:_LONGEST_NAME]}."
+        prefix = f".{path.name[:_MAX_TEMP_PREFIX_CHARS]}."
         try:
             temporary_file = tempfile.NamedTemporaryFile(dir=path.parent, prefix=prefix, suffix=".new", delete=False)  # noqa: SIM115
         except OSError as error:
             error.filename = str(path)  # the temporary name means nothing to the user
             raise
-    with _naming(path), temporary_file as file:
+    with _add_path_to_disk_full_error(path), temporary_file as file:
         temporary_path = Path(file.name)
         try:
             yield cast("BinaryIO", file)
             file.flush()
             os.fsync(file.fileno())
-            with rights():
+            with privileges():
                 temporary_path.replace(path)
         finally:
-            with rights():
+            with privileges():
                 temporary_path.unlink(missing_ok=True)
 
 
 @contextmanager
-def _naming(path: Path) -> Iterator[None]:
+def _add_path_to_disk_full_error(path: Path) -> Iterator[None]:
     """Add the path to a disk-full error, because the error of a failed write has no file name."""
     try:
         yield
     except OSError as error:
-        if error.errno in DISK_FULL and error.filename is None:
+        if error.errno in DISK_FULL_ERRNOS and error.filename is None:
             error.filename = str(path)
         raise
 
 
-def _open_special(path: Path) -> BinaryIO | None:
+def _open_special_file(path: Path) -> BinaryIO | None:
     """Open a file that can't be replaced: a pipe, a device, or a descriptor like /dev/stdout. Return None otherwise.
 
     Raises OSError, also for a link that another user has put into a world-writable folder such as /tmp (proc(5)).
@@ -85,7 +90,7 @@ def _open_special(path: Path) -> BinaryIO | None:
         mode = path.stat().st_mode
     except FileNotFoundError:
         return None
-    if stat.S_ISDIR(mode) or (stat.S_ISREG(mode) and not _OPEN_FILE.fullmatch(str(path))):
+    if stat.S_ISDIR(mode) or (stat.S_ISREG(mode) and not _FILE_DESCRIPTOR_PATH.fullmatch(str(path))):
         return None
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK)
@@ -97,7 +102,7 @@ def _open_special(path: Path) -> BinaryIO | None:
     return os.fdopen(descriptor, "wb")
 
 
-class Inside:
+class ChildPathDescriptor:
     """A class attribute that evaluates to the path `name` inside the folder `path` of the instance."""
 
     def __init__(self, name: str) -> None:
@@ -107,9 +112,9 @@ class Inside:
         return Path(folder.path, self._name)
 
 
-def replace_text(path: Path, text: str) -> None:
+def write_text_atomically(path: Path, text: str) -> None:
     """Replace a file with a text, readable only by its owner."""
-    with replacement(path) as file:
+    with open_for_atomic_replace(path) as file:
         file.write(text.encode())
 
 
@@ -123,7 +128,7 @@ class MemoryFiles:
     def __init__(self) -> None:
         self.descriptors: list[int] = []
 
-    def add(self, content: bytes) -> str:
+    def create_file(self, content: bytes) -> str:
         """Create a file that exists until the block ends, and return its path."""
         descriptor = os.memfd_create("acme-manager")
         self.descriptors.append(descriptor)
@@ -139,7 +144,7 @@ class MemoryFiles:
             os.close(self.descriptors.pop())
 
 
-def in_utf8(content: bytes) -> bytes:
+def convert_utf16_to_utf8(content: bytes) -> bytes:
     """Convert UTF-16 with a byte order mark to UTF-8, and return other content unchanged.
 
     PowerShell and some editors save UTF-16. Raises UnicodeDecodeError.
@@ -147,35 +152,35 @@ def in_utf8(content: bytes) -> bytes:
     return content.decode("utf-16").encode() if content[:2] in {BOM_UTF16_LE, BOM_UTF16_BE} else content
 
 
-def read_text(path: Path) -> str:
+def read_text_file(path: Path) -> str:
     """Return the text of a file in UTF-8, or in UTF-16 with a byte order mark. Raises OSError, UnicodeDecodeError."""
-    return in_utf8(path.read_bytes()).decode("utf-8-sig")
+    return convert_utf16_to_utf8(path.read_bytes()).decode("utf-8-sig")
 
 
-def read_value(path: str | Path) -> str:
+def read_single_value_file(path: str | Path) -> str:
     """Return the text of a file that holds a single value, without a byte order mark or surrounding whitespace.
 
     Raises ValueError with the reason if the file can't be read.
     """
     try:
         with Path(path).open("rb") as file:
-            content = file.read(_LARGEST + 1)
-        if len(content) <= _LARGEST:
-            return in_utf8(content).decode("utf-8-sig").replace("\r\n", "\n").strip()
+            content = file.read(_MAX_VALUE_FILE_BYTES + 1)
+        if len(content) <= _MAX_VALUE_FILE_BYTES:
+            return convert_utf16_to_utf8(content).decode("utf-8-sig").replace("\r\n", "\n").strip()
     except OSError as error:
         raise ValueError(error.strerror) from None
     except ValueError:
         raise ValueError("it is not a text file in UTF-8") from None
-    raise ValueError(f"it is larger than {_LARGEST >> 10} KiB")
+    raise ValueError(f"it is larger than {_MAX_VALUE_FILE_BYTES >> 10} KiB")
 
 
-def unreadable(error: OSError) -> str:
+def describe_read_error(error: OSError) -> str:
     """Describe why a file can't be read.
 
     If the file exists but access is denied, add the commands that grant access: root may have copied the file.
     """
     if not isinstance(error, PermissionError) or not os.path.exists(error.filename):  # noqa: PTH110 Path would raise
-        user_suffix = f" by {user_name(os.geteuid())}" if isinstance(error, PermissionError) else ""
+        user_suffix = f" by {get_user_name(os.geteuid())}" if isinstance(error, PermissionError) else ""
         return f"can't be read{user_suffix}: {error.strerror}"
     file = quote(str(error.filename))
     group = str(os.getegid())
@@ -185,7 +190,7 @@ def unreadable(error: OSError) -> str:
     return f"can't be read: {error.strerror}; {advice}"
 
 
-def why_not_written(error: OSError, folder: Path, *, optional: bool = False) -> str:
+def describe_write_error(error: OSError, folder: Path, *, optional: bool = False) -> str:
     """Describe why a folder can't be written, with advice if the cause may be the sandbox of the systemd unit."""
     if error.errno != errno.EROFS:
         return str(error.strerror)
@@ -196,11 +201,11 @@ def why_not_written(error: OSError, folder: Path, *, optional: bool = False) -> 
     edit_instruction = (
         f"systemctl edit acme-manager, write [Service] and in the next line ReadWritePaths={prefix}{name}"
     )
-    advice = f"{ownership_command} {user_name(os.geteuid())} {name}; {edit_instruction}, and restart it"
+    advice = f"{ownership_command} {get_user_name(os.geteuid())} {name}; {edit_instruction}, and restart it"
     return f"{error.strerror} (if that is so for the service only, as root: {advice})"
 
 
-def user_name(uid: int) -> str:
+def get_user_name(uid: int) -> str:
     """Return the name of a user, or the number if there is none, as in containers."""
     try:
         return pwd.getpwuid(uid).pw_name
@@ -208,18 +213,18 @@ def user_name(uid: int) -> str:
         return str(uid)
 
 
-def search_path(environ: Mapping[str, str]) -> str:
+def build_program_search_path(environ: Mapping[str, str]) -> str:
     """Return PATH extended by the folders that cron omits: locally installed programs, and programs for root."""
     folders = environ.get("PATH", os.defpath).split(":")
     return ":".join(dict.fromkeys([*folders, "/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/sbin"]))
 
 
-def state_of_files(*names: str | Path | None) -> tuple[object, ...]:
+def get_file_fingerprints(*paths: str | Path | None) -> tuple[object, ...]:
     """Return a value that changes when any of the files changes. Skips empty paths, and follows symbolic links."""
-    return tuple(_state(Path(path)) for path in names if path)
+    return tuple(_get_file_fingerprint(Path(path)) for path in paths if path)
 
 
-def _state(path: Path) -> object:
+def _get_file_fingerprint(path: Path) -> object:
     try:
         status = path.stat()
     except OSError:  # the file is being replaced

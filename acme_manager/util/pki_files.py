@@ -30,7 +30,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import pkcs7, pkcs12
 
-from acme_manager.util.files import in_utf8
+from acme_manager.util.files import convert_utf16_to_utf8
 
 T = TypeVar("T")
 
@@ -64,7 +64,7 @@ class PkiFileError(ValueError):
     """A file lacks the required content. The message continues a sentence that starts with the file's name."""
 
 
-class Kind(enum.Enum):
+class PkiObjectKind(enum.Enum):
     """The kinds of objects that a file can contain. The values are used in messages."""
 
     CERTIFICATE = "certificate"
@@ -76,26 +76,26 @@ class Kind(enum.Enum):
 
 
 _KIND_BY_PEM_LABEL = {
-    "CERTIFICATE": Kind.CERTIFICATE,
-    "X509 CERTIFICATE": Kind.CERTIFICATE,
-    "TRUSTED CERTIFICATE": Kind.CERTIFICATE,
-    "PRIVATE KEY": Kind.PRIVATE_KEY,
-    "RSA PRIVATE KEY": Kind.PRIVATE_KEY,
-    "EC PRIVATE KEY": Kind.PRIVATE_KEY,
-    "ENCRYPTED PRIVATE KEY": Kind.PRIVATE_KEY,
-    "CERTIFICATE REQUEST": Kind.CSR,
-    "NEW CERTIFICATE REQUEST": Kind.CSR,
-    "X509 CRL": Kind.CRL,
-    "PKCS7": Kind.PKCS7,
-    "CMS": Kind.PKCS7,
-    "PKCS12": Kind.PKCS12,
+    "CERTIFICATE": PkiObjectKind.CERTIFICATE,
+    "X509 CERTIFICATE": PkiObjectKind.CERTIFICATE,
+    "TRUSTED CERTIFICATE": PkiObjectKind.CERTIFICATE,
+    "PRIVATE KEY": PkiObjectKind.PRIVATE_KEY,
+    "RSA PRIVATE KEY": PkiObjectKind.PRIVATE_KEY,
+    "EC PRIVATE KEY": PkiObjectKind.PRIVATE_KEY,
+    "ENCRYPTED PRIVATE KEY": PkiObjectKind.PRIVATE_KEY,
+    "CERTIFICATE REQUEST": PkiObjectKind.CSR,
+    "NEW CERTIFICATE REQUEST": PkiObjectKind.CSR,
+    "X509 CRL": PkiObjectKind.CRL,
+    "PKCS7": PkiObjectKind.PKCS7,
+    "CMS": PkiObjectKind.PKCS7,
+    "PKCS12": PkiObjectKind.PKCS12,
 }
 
 
-class _Block(NamedTuple):
+class _EncodedPkiObject(NamedTuple):
     """One encoded object in a file."""
 
-    kind: Kind
+    kind: PkiObjectKind
     der: bytes  # empty if the PEM block is incomplete
     pem_label: str = ""
     encryption_header: str = ""  # `DEK-Info: …` of a private key in OpenSSL's traditional encrypted format
@@ -135,50 +135,50 @@ class PkiFile:
     def certificates(self) -> Sequence[x509.Certificate]:
         """The certificates in file order. Those of a PKCS#7 or PKCS#12 file, which has no order, are leaf first."""
         certificates: list[x509.Certificate] = []
-        for block in self._complete_blocks(Kind.CERTIFICATE, Kind.PKCS7):
-            if block.kind is Kind.CERTIFICATE:
-                certificates += self._parse(block, x509.load_der_x509_certificate)
+        for block in self._iter_complete_blocks(PkiObjectKind.CERTIFICATE, PkiObjectKind.PKCS7):
+            if block.kind is PkiObjectKind.CERTIFICATE:
+                certificates += self._parse_block(block, x509.load_der_x509_certificate)
             else:
-                for bundle in self._parse(block, pkcs7.load_der_pkcs7_certificates):
-                    certificates += leaf_first(bundle)
+                for bundle in self._parse_block(block, pkcs7.load_der_pkcs7_certificates):
+                    certificates += sort_chain_leaf_first(bundle)
         for keystore in self._keystores:
             entries = [keystore.cert, *keystore.additional_certs]
-            certificates += leaf_first([entry.certificate for entry in entries if entry is not None])
+            certificates += sort_chain_leaf_first([entry.certificate for entry in entries if entry is not None])
         return certificates
 
     @cached_property
     def private_keys(self) -> Sequence[PrivateKeyEntry]:
         """The private keys. Checking an RSA key takes up to a few hundred milliseconds."""
         entries = []
-        for block in self._complete_blocks(Kind.PRIVATE_KEY):
-            entries += [_key_entry(key, block.pem_label) for key in self._load_private_key(block)]
-        entries += [_key_entry(keystore.key) for keystore in self._keystores if keystore.key is not None]
+        for block in self._iter_complete_blocks(PkiObjectKind.PRIVATE_KEY):
+            entries += [_make_private_key_entry(key, block.pem_label) for key in self._load_private_key(block)]
+        entries += [_make_private_key_entry(keystore.key) for keystore in self._keystores if keystore.key is not None]
         return entries
 
     @cached_property
     def csrs(self) -> Sequence[bytes]:
         """The CSRs in DER. They are not parsed here, because old clients write a version that the parser refuses."""
-        return [block.der for block in self._complete_blocks(Kind.CSR)]
+        return [block.der for block in self._iter_complete_blocks(PkiObjectKind.CSR)]
 
     @cached_property
     def crls(self) -> Sequence[x509.CertificateRevocationList]:
         """The certificate revocation lists."""
-        blocks = self._complete_blocks(Kind.CRL)
-        return [crl for block in blocks for crl in self._parse(block, x509.load_der_x509_crl)]
+        blocks = self._iter_complete_blocks(PkiObjectKind.CRL)
+        return [crl for block in blocks for crl in self._parse_block(block, x509.load_der_x509_crl)]
 
     def require_certificates(self) -> Sequence[x509.Certificate]:
         """Return the certificates. Raises PkiFileError if there are none, or if a part of the file is damaged."""
         if not self.certificates or self.problems:
-            raise PkiFileError(self.why_missing(Kind.CERTIFICATE))
+            raise PkiFileError(self.explain_missing(PkiObjectKind.CERTIFICATE))
         return self.certificates
 
     def require_private_key(self) -> PrivateKeyEntry:
         """Return the first private key. Raises PkiFileError if there is none."""
         if not self.private_keys:
-            raise PkiFileError(self.why_missing(Kind.PRIVATE_KEY))
+            raise PkiFileError(self.explain_missing(PkiObjectKind.PRIVATE_KEY))
         return self.private_keys[0]
 
-    def why_missing(self, kind: Kind) -> str:
+    def explain_missing(self, kind: PkiObjectKind) -> str:
         """Explain why the file yields no object of this kind, in words that follow the file's name."""
         other_kinds = dict.fromkeys(block.kind.value for block in self._blocks if block.kind is not kind)
         if self.problems:
@@ -189,7 +189,7 @@ class PkiFile:
             return "is empty"
         return f"contains no {kind.value} in PEM, DER, PKCS#7 or PKCS#12 format"
 
-    def _complete_blocks(self, *kinds: Kind) -> Iterator[_Block]:
+    def _iter_complete_blocks(self, *kinds: PkiObjectKind) -> Iterator[_EncodedPkiObject]:
         """Yield the blocks of these kinds. An incomplete block is a problem only for a caller that needs its kind."""
         for block in self._blocks:
             if block.kind not in kinds:
@@ -200,33 +200,36 @@ class PkiFile:
                 self._add_problem(f"contains an incomplete {block.kind.value}. Copy all lines from BEGIN to END again")
 
     @cached_property
-    def _blocks(self) -> Sequence[_Block]:
+    def _blocks(self) -> Sequence[_EncodedPkiObject]:
         content = self.content
         if len(content) > MAX_FILE_BYTES:
             self._add_problem(f"is larger than the limit of {MAX_FILE_BYTES >> 20} MiB")
             return ()
         if content.startswith(_JAVA_KEYSTORE_MAGICS):
-            command = f"keytool -importkeystore -srckeystore {quote(self._name)} -destkeystore {self._beside('p12')}"
+            command = (
+                f"keytool -importkeystore -srckeystore {quote(self._name)} -destkeystore "
+                f"{self._format_converted_file_name('p12')}"
+            )
             self._add_problem(f"is a Java keystore (JKS), which is not supported. Convert it to PKCS#12: {command}")
             return ()
         if content.startswith(_ARCHIVE_MAGICS):
             self._add_problem("is a ZIP or gzip archive. Unpack it, and use the files that it contains")
             return ()
-        if _der_length(content) == len(content):
-            blocks = list(_der_blocks(content))
+        if _get_der_sequence_length(content) == len(content):
+            blocks = list(_iter_der_blocks(content))
             if blocks:
                 return blocks
-        text = _normalized_text(content)
+        text = _decode_and_normalize_text(content)
         if _PEM_BOUNDARY.search(text):
-            return list(self._pem_blocks(text))
+            return list(self._iter_pem_blocks(text))
         if _BARE_BASE64_DER.fullmatch(text):
             content = _decode_base64(text)
         if _is_truncated_der(content):
             self._add_problem("is incomplete: its end is missing. Copy or export the whole file again")
             return ()
-        return list(_der_blocks(content))
+        return list(_iter_der_blocks(content))
 
-    def _pem_blocks(self, text: str) -> Iterator[_Block]:
+    def _iter_pem_blocks(self, text: str) -> Iterator[_EncodedPkiObject]:
         """Yield the blocks of a PEM text. A missing END line is tolerated if the data is complete."""
         boundaries = list(_PEM_BOUNDARY.finditer(text))
         ends = [boundary.start() for boundary in boundaries[1:]] + [len(text)]
@@ -241,18 +244,20 @@ class PkiFile:
             kind = _KIND_BY_PEM_LABEL[label]
             body = text[boundary.end() : end]
             if headers := _LEGACY_ENCRYPTION_HEADERS.match(body):
-                yield _Block(kind, _decode_base64(body[headers.end() :]), label, headers[1])
+                yield _EncodedPkiObject(kind, _decode_base64(body[headers.end() :]), label, headers[1])
                 continue
             der = _decode_base64(body)
-            length = _der_length(der)
+            length = _get_der_sequence_length(der)
             if length is None or length > len(der):
-                yield _Block(kind, b"", label)
+                yield _EncodedPkiObject(kind, b"", label)
                 continue
-            if _content_of(der).startswith(_PKCS7_START):  # Active Directory labels PKCS#7 as CERTIFICATE
-                kind = Kind.PKCS7
-            yield _Block(kind, der[:length], label)  # a TRUSTED CERTIFICATE has OpenSSL's settings after its end
+            if _get_der_sequence_content(der).startswith(_PKCS7_START):  # Active Directory labels PKCS#7 as CERTIFICATE
+                kind = PkiObjectKind.PKCS7
+            yield _EncodedPkiObject(
+                kind, der[:length], label
+            )  # a TRUSTED CERTIFICATE has OpenSSL's settings after its end
 
-    def _parse(self, block: _Block, load: Callable[[bytes], T]) -> list[T]:
+    def _parse_block(self, block: _EncodedPkiObject, load: Callable[[bytes], T]) -> list[T]:
         """Return the parsed object in a list, or an empty list if the block is damaged."""
         try:
             with warnings.catch_warnings(action="ignore"):  # about BER, and negative serial numbers of devices
@@ -261,9 +266,9 @@ class PkiFile:
             self._add_problem(f"contains a {block.kind.value} that is damaged, or of an unsupported type")
             return []
 
-    def _load_private_key(self, block: _Block) -> list[PrivateKeyTypes]:
+    def _load_private_key(self, block: _EncodedPkiObject) -> list[PrivateKeyTypes]:
         if not block.encryption_header and not _is_encrypted_pkcs8(block.der):
-            return self._parse(block, lambda der: serialization.load_der_private_key(der, None))
+            return self._parse_block(block, lambda der: serialization.load_der_private_key(der, None))
         if self._decrypt and self._password:
             with suppress(*_PARSE_ERRORS):
                 return [_decrypt_private_key(block, self._password)]
@@ -272,7 +277,7 @@ class PkiFile:
 
     @cached_property
     def _keystores(self) -> Sequence[pkcs12.PKCS12KeyAndCertificates]:
-        blocks = self._complete_blocks(Kind.PKCS12)
+        blocks = self._iter_complete_blocks(PkiObjectKind.PKCS12)
         return [keystore for block in blocks for keystore in self._open_keystore(block.der)]
 
     def _open_keystore(self, der: bytes) -> list[pkcs12.PKCS12KeyAndCertificates]:
@@ -291,19 +296,19 @@ class PkiFile:
         if self._password:
             self._add_problem(f"{description}, and the given password is wrong")
             return
-        command = f"{command} -in {quote(self._name)} -out {self._beside('pem')}"
+        command = f"{command} -in {quote(self._name)} -out {self._format_converted_file_name('pem')}"
         self._add_problem(f"{description}. Use a copy without a password: {command}")
 
     def _add_problem(self, problem: str) -> None:
         if problem not in self.problems and len(self.problems) < _MAX_PROBLEMS:
             self.problems.append(problem)
 
-    def _beside(self, extension: str) -> str:
+    def _format_converted_file_name(self, extension: str) -> str:
         """Return the name of a converted copy, quoted for a shell."""
         return quote(f"{self._name}.{extension}")
 
 
-def leaf_first(certificates: Sequence[x509.Certificate]) -> list[x509.Certificate]:
+def sort_chain_leaf_first(certificates: Sequence[x509.Certificate]) -> list[x509.Certificate]:
     """Return a chain with its leaf first and each certificate followed by its issuer. Other certificates come last."""
     try:
         with warnings.catch_warnings(action="ignore"):  # about names that break the standard's length limits
@@ -322,35 +327,35 @@ def to_pem(objects: Sequence[x509.Certificate | x509.CertificateRevocationList])
     return "".join(item.public_bytes(serialization.Encoding.PEM).decode() for item in objects)
 
 
-def pem_block(label: str, der: bytes, headers: str = "") -> str:
+def encode_pem_block(label: str, der: bytes, headers: str = "") -> str:
     """Return DER data as a PEM block."""
     encoded = base64.b64encode(der).decode()
     lines = "".join(f"{encoded[start : start + 64]}\n" for start in range(0, len(encoded), 64))
     return f"-----BEGIN {label}-----\n{headers}{lines}-----END {label}-----\n"
 
 
-def _key_entry(key: PrivateKeyTypes, pem_label: str = "") -> PrivateKeyEntry:
+def _make_private_key_entry(key: PrivateKeyTypes, pem_label: str = "") -> PrivateKeyEntry:
     key_format = serialization.PrivateFormat.PKCS8
     if pem_label in {"RSA PRIVATE KEY", "EC PRIVATE KEY"}:
         key_format = serialization.PrivateFormat.TraditionalOpenSSL
     try:
         pem = key.private_bytes(serialization.Encoding.PEM, key_format, serialization.NoEncryption())
     except ValueError:  # the label is wrong, and this type of key has no traditional format
-        return _key_entry(key)
+        return _make_private_key_entry(key)
     return PrivateKeyEntry(key, pem.decode())
 
 
-def _decrypt_private_key(block: _Block, password: bytes) -> PrivateKeyTypes:
+def _decrypt_private_key(block: _EncodedPkiObject, password: bytes) -> PrivateKeyTypes:
     if not block.encryption_header:
         return serialization.load_der_private_key(block.der, password)
-    pem = pem_block(block.pem_label, block.der, f"Proc-Type: 4,ENCRYPTED\n{block.encryption_header}\n\n")
+    pem = encode_pem_block(block.pem_label, block.der, f"Proc-Type: 4,ENCRYPTED\n{block.encryption_header}\n\n")
     return serialization.load_pem_private_key(pem.encode(), password)
 
 
-def _normalized_text(content: bytes) -> str:
+def _decode_and_normalize_text(content: bytes) -> str:
     """Return the text of a file without comment lines, and with PEM in JSON strings or in base64 unwrapped."""
     with suppress(UnicodeDecodeError):
-        content = in_utf8(content)
+        content = convert_utf16_to_utf8(content)
     text = content.replace(b"\0", b"").decode("utf-8-sig", errors="replace")  # NUL: UTF-16 without a byte order mark
     text = _COMMENT_LINE.sub("", text.replace("\r", "\n"))  # a certificate that is commented out must not be used
     text = _JSON_ESCAPE.sub(lambda escape: chr(int(escape[1], 16)) if escape[1] else "\n", text)
@@ -368,62 +373,62 @@ def _decode_base64(text: str) -> bytes:
         return base64.b64decode(digits[:-1])
 
 
-def _header_length(der: bytes | memoryview) -> int:
+def _get_der_header_length(der: bytes | memoryview) -> int:
     """Return the number of bytes in the tag and length of the first DER element."""
     return 2 + (der[1] & 0x7F if der[1] > _DER_INDEFINITE_LENGTH else 0)
 
 
-def _der_length(der: bytes | memoryview) -> int | None:
+def _get_der_sequence_length(der: bytes | memoryview) -> int | None:
     """Return the total length that the leading DER sequence declares, or None if the data starts with no sequence."""
-    if len(der) < 4 or der[0] != _DER_SEQUENCE or _header_length(der) > 6:
+    if len(der) < 4 or der[0] != _DER_SEQUENCE or _get_der_header_length(der) > 6:
         return None
     if der[1] == _DER_INDEFINITE_LENGTH:
         return len(der)
     if der[1] < _DER_INDEFINITE_LENGTH:
         return 2 + der[1]
-    return _header_length(der) + int.from_bytes(der[2 : _header_length(der)])
+    return _get_der_header_length(der) + int.from_bytes(der[2 : _get_der_header_length(der)])
 
 
-def _content_of(sequence: bytes) -> bytes:
+def _get_der_sequence_content(sequence: bytes) -> bytes:
     """Return the content of a DER sequence, or nothing if the data starts with no sequence."""
-    return b"" if _der_length(sequence) is None else sequence[_header_length(sequence) :]
+    return b"" if _get_der_sequence_length(sequence) is None else sequence[_get_der_header_length(sequence) :]
 
 
 def _is_truncated_der(content: bytes) -> bool:
-    length = _der_length(content)
+    length = _get_der_sequence_length(content)
     if length is None or content[1] < _DER_INDEFINITE_LENGTH:  # may be text that starts with "0"
         return False
     return length > len(content)
 
 
 def _is_encrypted_pkcs8(der: bytes) -> bool:
-    return _content_of(_content_of(der)).startswith(_PASSWORD_ENCRYPTION_OIDS)
+    return _get_der_sequence_content(_get_der_sequence_content(der)).startswith(_PASSWORD_ENCRYPTION_OIDS)
 
 
-def _der_blocks(content: bytes) -> Iterator[_Block]:
+def _iter_der_blocks(content: bytes) -> Iterator[_EncodedPkiObject]:
     """Yield the objects in binary data. Several may follow each other, as after `cat *.cer`."""
     remaining = memoryview(content)
-    while (length := _der_length(remaining)) is not None:
+    while (length := _get_der_sequence_length(remaining)) is not None:
         der = bytes(remaining[:length])
-        kind = _kind_of_der(der)
+        kind = _detect_der_object_kind(der)
         if kind is None:
             return
-        yield _Block(kind, der)
+        yield _EncodedPkiObject(kind, der)
         remaining = remaining[length:]
 
 
-def _kind_of_der(der: bytes) -> Kind | None:
-    content = _content_of(der)
+def _detect_der_object_kind(der: bytes) -> PkiObjectKind | None:
+    content = _get_der_sequence_content(der)
     if content.startswith(_PKCS7_START):
-        return Kind.PKCS7
+        return PkiObjectKind.PKCS7
     if content.startswith(_PKCS12_START):
-        return Kind.PKCS12
+        return PkiObjectKind.PKCS12
     if content.startswith(_PRIVATE_KEY_STARTS) or _is_encrypted_pkcs8(der):
-        return Kind.PRIVATE_KEY
+        return PkiObjectKind.PRIVATE_KEY
     loaders = (
-        (Kind.CERTIFICATE, x509.load_der_x509_certificate),
-        (Kind.CSR, x509.load_der_x509_csr),
-        (Kind.CRL, x509.load_der_x509_crl),
+        (PkiObjectKind.CERTIFICATE, x509.load_der_x509_certificate),
+        (PkiObjectKind.CSR, x509.load_der_x509_csr),
+        (PkiObjectKind.CRL, x509.load_der_x509_crl),
     )
     for kind, load in loaders:
         try:

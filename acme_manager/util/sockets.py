@@ -7,11 +7,11 @@ from contextlib import suppress
 import trio
 
 
-async def exactly(stream: trio.SocketStream, count: int) -> bytes:
+async def receive_exactly(stream: trio.SocketStream, byte_count: int) -> bytes:
     """Receive exactly `byte_count` bytes. Raises ConnectionResetError if the stream ends earlier."""
     received = bytearray()
-    while len(received) < count:
-        chunk = await stream.receive_some(count - len(received))
+    while len(received) < byte_count:
+        chunk = await stream.receive_some(byte_count - len(received))
         if not chunk:
             raise ConnectionResetError("the remote host closed the connection without a response")
         received += chunk

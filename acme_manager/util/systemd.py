@@ -13,67 +13,67 @@ import structlog
 
 _log = structlog.get_logger(__name__)
 
-_PATIENCE = 1.0  # for systemd to read earlier messages
-_LONGEST_LINE = 900  # systemd drops a message of more than 4096 bytes
-_MORE_TIME = 60.0  # allowed until the next message, if a start exceeds TimeoutStartSec
+_SEND_TIMEOUT_SECONDS = 1.0  # for systemd to read earlier messages
+_MAX_LINE_CHARS = 900  # systemd drops a message of more than 4096 bytes
+_START_EXTENSION_SECONDS = 60.0  # allowed until the next message, if a start exceeds TimeoutStartSec
 
 
-def how_to_apply(service: str) -> str:
+def format_flag_change_hint(service: str) -> str:
     """Return the text that follows advice to set a flag: the file to edit, if packaged, and how to restart."""
     file = Path("/etc/default", service)
     return f" (FLAGS in {file}, then: systemctl restart {service})" if file.exists() else ", and restart this program"
 
 
-class Systemd:
+class SystemdNotifier:
     """Reports the state of this process to systemd. Sends nothing if systemd did not start the process."""
 
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
         self._address = environ.get("NOTIFY_SOCKET", "")
-        self._state = environ.get("STATE_DIRECTORY", "").partition(":")[0]
-        self._ready = False
-        self._reloading = False
+        self._state_directory = environ.get("STATE_DIRECTORY", "").partition(":")[0]
+        self._is_ready = False
+        self._is_reloading = False
 
     def __bool__(self) -> bool:
         return bool(self._address)
 
-    def starting(self, status: str) -> None:
+    def notify_starting(self, status: str) -> None:
         """Report what the start is waiting for, and extend the start timeout."""
-        self._tell(f"STATUS={status}", f"EXTEND_TIMEOUT_USEC={_MORE_TIME * 1e6:.0f}")
+        self._send_notification(f"STATUS={status}", f"EXTEND_TIMEOUT_USEC={_START_EXTENSION_SECONDS * 1e6:.0f}")
 
-    def running(self, status: str) -> None:
+    def notify_running(self, status: str) -> None:
         """Report the status of the service. The first call also reports that the service is ready."""
-        ready_lines = [] if self._ready else ["READY=1"]
-        self._tell(*ready_lines, f"STATUS={status}")
-        self._ready = True
+        ready_lines = [] if self._is_ready else ["READY=1"]
+        self._send_notification(*ready_lines, f"STATUS={status}")
+        self._is_ready = True
 
-    def reloading(self) -> None:
+    def notify_reloading(self) -> None:
         """Report that the configuration is being reloaded. `notify_reloaded` must follow."""
-        if self._ready:
-            self._reloading = True
-            self._tell("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
+        if self._is_ready:
+            self._is_reloading = True
+            self._send_notification("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
-    def reloaded(self, trouble: str | None = None) -> None:
+    def notify_reloaded(self, error_text: str | None = None) -> None:
         """Report the end of a reload whose start was reported, and store `error_text` for the unit's ExecReload."""
-        if self._reloading:
-            self._reloading = False
-            self._tell("READY=1")
-            if self._state and trouble is not None:
+        if self._is_reloading:
+            self._is_reloading = False
+            self._send_notification("READY=1")
+            if self._state_directory and error_text is not None:
                 with suppress(OSError):  # ExecReload then reports a timeout
-                    Path(self._state, "reload").write_text(trouble, encoding="utf-8")
+                    Path(self._state_directory, "reload").write_text(error_text, encoding="utf-8")
 
-    def stopping(self) -> None:
+    def notify_stopping(self) -> None:
         """Report that the service is stopping. No further notifications are sent."""
-        self._tell("STOPPING=1", "STATUS=stopping")
+        self._send_notification("STOPPING=1", "STATUS=stopping")
         self._address = ""
 
-    def _tell(self, *lines: str) -> None:
+    def _send_notification(self, *lines: str) -> None:
         if not self._address:
             return
         address = self._address
-        text = "\n".join(" ".join(line.splitlines())[:_LONGEST_LINE] for line in lines)
+        text = "\n".join(" ".join(line.splitlines())[:_MAX_LINE_CHARS] for line in lines)
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify_socket:
-                notify_socket.settimeout(_PATIENCE)
+                notify_socket.settimeout(_SEND_TIMEOUT_SECONDS)
                 notify_socket.sendto(text.encode(), f"\0{address[1:]}" if address.startswith("@") else address)
         except OSError as error:
             _log.warning(

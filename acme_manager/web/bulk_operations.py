@@ -15,33 +15,50 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.bulk_operations import begin_noted, label_noted, operation_record, transfer_noted
-from acme_manager.api.request import current_request, services
-from acme_manager.domain.access import EVERYTHING
-from acme_manager.domain.bulk_operation import Failure, OperationKind, OperationState, Selector, plain_serial
+from acme_manager.api.bulk_operations import (
+    build_bulk_operation_response,
+    change_labels_with_audit,
+    start_bulk_operation_with_audit,
+    transfer_certificates_with_audit,
+)
+from acme_manager.api.request import current_request, current_services
+from acme_manager.domain.access import ALL_CERTIFICATES
+from acme_manager.domain.bulk_operation import (
+    BulkOperationFailure,
+    BulkOperationKind,
+    BulkOperationState,
+    CertificateSelector,
+    normalize_serial,
+)
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.request import LabelParams, OperationParams, Reason, listed, parse_reason
-from acme_manager.domain.search import typed_serial
-from acme_manager.domain.times import rfc3339
-from acme_manager.domain.titles import title_of
+from acme_manager.domain.request import (
+    LabelParams,
+    OperationParams,
+    RevocationReason,
+    format_truncated_name_list,
+    parse_revocation_reason,
+)
+from acme_manager.domain.search import parse_pasted_serial
+from acme_manager.domain.times import format_rfc3339
+from acme_manager.domain.titles import format_certificate_title
 from acme_manager.errors import InvalidRequest
-from acme_manager.services.alerts.grouping import without_names
-from acme_manager.services.bulk_operations.actions import ChangedMany
-from acme_manager.services.bulk_operations.preview import FORMULA
+from acme_manager.services.alerts.grouping import mask_names_and_numbers
+from acme_manager.services.bulk_operations.actions import BulkChangeResult
+from acme_manager.services.bulk_operations.preview import ESTIMATE_EXPLANATION
 from acme_manager.services.catalogue.views import CatalogueQuery
-from acme_manager.util.concurrency import Checkpoints
-from acme_manager.web.filters import REASONS, count, instant
-from acme_manager.web.forms import Form, form_page, submitted
-from acme_manager.web.hosts import Machine
-from acme_manager.web.page import go_to, page, page_or_json, wait_for_copy
-from acme_manager.web.viewer import Viewer, find_overseer
+from acme_manager.util.concurrency import PeriodicYielder
+from acme_manager.web.filters import REVOCATION_REASON_TEXTS, format_absolute_time, format_count
+from acme_manager.web.forms import Form, form_handler, form_page
+from acme_manager.web.hosts import EnrolledMachine
+from acme_manager.web.page import redirect_to, render_page, render_page_or_json, wait_for_replication
+from acme_manager.web.viewer import Viewer, require_admin_or_auditor
 
 routes = Blueprint("ui_operations", __name__, url_prefix="/ui")
 
-_TYPED = "typed"
-_ABORT = "abort"
-_READERS = 200  # tokens that the preview offers to revoke
-LABELS = {
+_CONFIRMATION_FIELD = "typed"
+_ABORT_CONFIRMATION = "abort"
+_MAX_LISTED_KEY_READERS = 200  # tokens that the preview offers to revoke
+FIELD_LABELS = {
     "kind": "Action",
     "all": "All certificates",
     "issued_before": "Issued before",
@@ -54,56 +71,63 @@ LABELS = {
     "any_time": "Ignore renewal windows and freezes",
     "share": "Drill percentage",
     "end_tokens": "Tokens that can read the new keys",
-    _TYPED: "Confirmation",
+    _CONFIRMATION_FIELD: "Confirmation",
 }
-_BETWEEN = {"names": re.compile(r"[\s,]+"), "serials": re.compile(r"[,;\t\n]+")}
-_SHOWN = 5
-_LINES = re.compile(r"[,\n]+")
-_OWNER = re.compile(r'\s*(?:"((?:[^"]|"")+)"|([^,\n]+))')
+_SEPARATORS_BY_FIELD = {"names": re.compile(r"[\s,]+"), "serials": re.compile(r"[,;\t\n]+")}
+_MAX_LISTED_SERIALS = 5
+_DEFAULT_SEPARATOR = re.compile(r"[,\n]+")
+_OWNER_LIST_ITEM = re.compile(r'\s*(?:"((?:[^"]|"")+)"|([^,\n]+))')
 
 
-class Draft(msgspec.Struct, frozen=True, kw_only=True):
+class BulkOperationDraft(msgspec.Struct, frozen=True, kw_only=True):
     """A bulk operation that has not been started. `kind` is empty until the user has chosen one."""
 
     kind: str = ""
     params: OperationParams
 
     @classmethod
-    def read(cls, form: Form) -> Draft:
+    def from_form(cls, form: Form) -> BulkOperationDraft:
         """Parse the bulk operation form."""
 
         def split_field_values(name: str) -> tuple[str, ...]:
-            parts = (part.strip() for value in form.all(name) for part in _BETWEEN.get(name, _LINES).split(value))
+            parts = (
+                part.strip()
+                for value in form.get_values(name)
+                for part in _SEPARATORS_BY_FIELD.get(name, _DEFAULT_SEPARATOR).split(value)
+            )
             return tuple(dict.fromkeys(part for part in parts if part))
 
         def parse_owner_names() -> Iterator[str]:
-            for value in form.all("owners"):
-                for match in _OWNER.finditer(value):
+            for value in form.get_values("owners"):
+                for match in _OWNER_LIST_ITEM.finditer(value):
                     quoted_name, plain_name = match.groups()
                     yield quoted_name.replace('""', '"') if quoted_name else plain_name.strip()
 
         kind = form["kind"]
-        readers_by_type = {str: form.__getitem__, bool: form.ticked, int: form.number, tuple: split_field_values}
+        readers_by_type = {str: form.__getitem__, bool: form.is_checked, int: form.get_int, tuple: split_field_values}
         values: dict[str, Any] = {
             field.name: readers_by_type[type(field.default)](field.name) for field in attrs.fields(OperationParams)
         }
         values |= {"owners": tuple(dict.fromkeys(name for name in parse_owner_names() if name)), "preview": False}
-        values |= {"issued_before": _in_utc(values["issued_before"]), "to": values["to"] if kind == "move" else ""}
+        values |= {
+            "issued_before": _complete_timestamp_as_utc(values["issued_before"]),
+            "to": values["to"] if kind == "move" else "",
+        }
         if kind != "replace":  # the form hides them
             values |= {"new_key_type": "", "days": 0, "share": 0, "any_time": False}
-        return cls(kind=kind if kind in set(OperationKind) else "", params=OperationParams(**values))
+        return cls(kind=kind if kind in set(BulkOperationKind) else "", params=OperationParams(**values))
 
     @property
-    def chosen(self) -> OperationKind:
+    def chosen(self) -> BulkOperationKind:
         """The chosen kind. Raises InvalidRequest if there is none."""
         if not self.kind:
             raise InvalidRequest("choose an action", "kind")
-        return OperationKind(self.kind)
+        return BulkOperationKind(self.kind)
 
     @property
     def owners(self) -> str:
         """The owners as a comma-separated list, quoted where necessary."""
-        return ", ".join(map(quoted, self.params.owners))
+        return ", ".join(map(quote_owner_name, self.params.owners))
 
     @property
     def fields(self) -> Iterator[tuple[str, str]]:
@@ -119,265 +143,286 @@ class Draft(msgspec.Struct, frozen=True, kw_only=True):
                 yield name, str(value)
 
 
-def quoted(owner: str) -> str:
+def quote_owner_name(owner: str) -> str:
     """Quote an owner for a comma-separated list if the name has surrounding whitespace, commas or quotes."""
     is_plain = owner == owner.strip() and not {",", '"'} & set(owner)
     return owner if is_plain else '"{}"'.format(owner.replace('"', '""'))
 
 
-def _in_utc(text: str) -> str:
+def _complete_timestamp_as_utc(text: str) -> str:
     """Add a missing time and zone, as UTC. Invalid text is returned unchanged, so the error can quote it."""
     try:
         parsed = datetime.fromisoformat(text)
     except ValueError:
         return text
-    return text if parsed.tzinfo is not None else rfc3339(parsed.replace(tzinfo=UTC))
+    return text if parsed.tzinfo is not None else format_rfc3339(parsed.replace(tzinfo=UTC))
 
 
-async def in_words(said: Selector | OperationParams, known: Iterable[Certificate] = ()) -> list[tuple[str, str]]:
+async def describe_certificate_selection(
+    selector: CertificateSelector | OperationParams, certificates: Iterable[Certificate] = ()
+) -> list[tuple[str, str]]:
     """Describe a selection as pairs of label and text. A serial number of a given certificate shows as its title."""
-    serials = said.serials
-    more_suffix = f" and {len(serials) - _SHOWN} more" if len(serials) > _SHOWN else ""
-    listed_serials = tuple(map(typed_serial, serials[:_SHOWN]))
+    serials = selector.serials
+    more_suffix = f" and {len(serials) - _MAX_LISTED_SERIALS} more" if len(serials) > _MAX_LISTED_SERIALS else ""
+    listed_serials = tuple(map(parse_pasted_serial, serials[:_MAX_LISTED_SERIALS]))
     titles = dict[str, str]()
-    checkpoints = Checkpoints()
-    for certificate in known if listed_serials else ():
-        serial = plain_serial(certificate.serial)
+    checkpoints = PeriodicYielder()
+    for certificate in certificates if listed_serials else ():
+        serial = normalize_serial(certificate.serial)
         if serial in listed_serials:
-            titles[serial] = title_of(certificate)
-        await checkpoints.take()
+            titles[serial] = format_certificate_title(certificate)
+        await checkpoints.yield_if_due()
     separator = ", " if more_suffix else " or "
     has_unknown_serial = bool(set(listed_serials) - titles.keys())
     certificate_names = (
-        [key.partition("/")[2] for key in said.keys] if isinstance(said, Selector) and said.owners else []
+        [key.partition("/")[2] for key in selector.keys]
+        if isinstance(selector, CertificateSelector) and selector.owners
+        else []
     )
     pairs = [
-        ("Selection", "all certificates" if said.all else ""),
-        ("Issuer", " or ".join(said.issuers)),
-        ("Owner", listed(map(quoted, said.owners))),
-        ("Name", " or ".join(said.names)),
-        ("Key type", " or ".join(said.key_types)),
+        ("Selection", "all certificates" if selector.all else ""),
+        ("Issuer", " or ".join(selector.issuers)),
+        ("Owner", format_truncated_name_list(map(quote_owner_name, selector.owners))),
+        ("Name", " or ".join(selector.names)),
+        ("Key type", " or ".join(selector.key_types)),
         (
             "Certificates",
             "" if has_unknown_serial else ", ".join(titles[serial] for serial in listed_serials) + more_suffix,
         ),
-        ("Certificate", listed(certificate_names)),
-        ("Serial number", separator.join(serials[:_SHOWN]) + more_suffix if has_unknown_serial else ""),
-        ("Labels", " and ".join(said.labels)),
-        ("Marked for early renewal", "yes" if said.ari else ""),
-        ("Issued before", instant(said.issued_before, "")),
+        ("Certificate", format_truncated_name_list(certificate_names)),
+        ("Serial number", separator.join(serials[:_MAX_LISTED_SERIALS]) + more_suffix if has_unknown_serial else ""),
+        ("Labels", " and ".join(selector.labels)),
+        ("Marked for early renewal", "yes" if selector.ari else ""),
+        ("Issued before", format_absolute_time(selector.issued_before, "")),
     ]
     return [(term, text) for term, text in pairs if text]
 
 
-def what_of_old(kind: OperationKind, *, revoke: bool) -> str:
+def describe_effect_on_old_certificates(kind: BulkOperationKind, *, revoke: bool) -> str:
     """Describe what happens to the old certificates."""
-    if kind is OperationKind.REVOKE:
+    if kind is BulkOperationKind.REVOKE:
         return "are revoked and deleted"
     return "are revoked once replaced" if revoke else "stay valid until they expire"
 
 
-def reason_in_words(reason: Reason | None) -> str:
+def get_revocation_reason_label(reason: RevocationReason | None) -> str:
     """Return the label of a revocation reason; empty if none is given."""
     if reason is None:
         return ""
-    return REASONS[reason][0] if reason in REASONS else reason.name
+    return REVOCATION_REASON_TEXTS[reason][0] if reason in REVOCATION_REASON_TEXTS else reason.name
 
 
 @routes.get("/operations")
-async def operations() -> Response:
+async def show_bulk_operations_page() -> Response:
     """Show the unfinished bulk operations, and the most recent finished ones."""
-    viewer = await find_overseer()
-    service = services().operations
-    bulk_operations = service.list()
-    rows = [(bulk_operation, await service.progress(bulk_operation)) for bulk_operation in bulk_operations]
-    data = [await operation_record(bulk_operation) for bulk_operation in bulk_operations]
+    viewer = await require_admin_or_auditor()
+    service = current_services().operations
+    bulk_operations = service.list_operations()
+    rows = [(bulk_operation, await service.get_progress(bulk_operation)) for bulk_operation in bulk_operations]
+    data = [await build_bulk_operation_response(bulk_operation) for bulk_operation in bulk_operations]
     drills = [
-        (bulk_operation, progress, service.drills.outcome(bulk_operation))
+        (bulk_operation, progress, service.drills.compute_outcome(bulk_operation))
         for bulk_operation, progress in rows
         if bulk_operation.share
     ]
-    return await page_or_json("operations.html", viewer, data, shown=rows, drills=drills)
+    return await render_page_or_json("operations.html", viewer, data, shown=rows, drills=drills)
 
 
 @routes.get("/operation")
-async def operation() -> Response:
+async def show_bulk_operation_details() -> Response:
     """Show one operation, with its failures."""
-    viewer = await find_overseer()
-    service = services().operations
+    viewer = await require_admin_or_auditor()
+    service = current_services().operations
     operation_id = current_request().args.get("id", "")
-    await wait_for_copy(lambda: service.get(operation_id))
-    bulk_operation = service.get(operation_id)
-    progress = await service.progress(bulk_operation)
-    return await page_or_json(
+    await wait_for_replication(lambda: service.get_operation(operation_id))
+    bulk_operation = service.get_operation(operation_id)
+    progress = await service.get_progress(bulk_operation)
+    return await render_page_or_json(
         "operation.html",
         viewer,
-        await operation_record(bulk_operation),
-        outcome=service.drills.outcome(bulk_operation) if bulk_operation.share else None,
+        await build_bulk_operation_response(bulk_operation),
+        outcome=service.drills.compute_outcome(bulk_operation) if bulk_operation.share else None,
         one=bulk_operation,
         progress=progress,
-        causes=grouped(progress.failures),
-        selection=await in_words(bulk_operation.selector, services().certificates.list(EVERYTHING)),
-        old=what_of_old(bulk_operation.kind, revoke=bulk_operation.revoke),
-        reason=reason_in_words(bulk_operation.reason),
+        causes=group_failures_by_cause(progress.failures),
+        selection=await describe_certificate_selection(
+            bulk_operation.selector, current_services().certificates.list(ALL_CERTIFICATES)
+        ),
+        old=describe_effect_on_old_certificates(bulk_operation.kind, revoke=bulk_operation.revoke),
+        reason=get_revocation_reason_label(bulk_operation.reason),
     )
 
 
-@form_page(routes, "operation-new", kept=True, admin=True)
-async def new_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+@form_page(routes, "operation-new", restorable=True, admin=True)
+async def show_bulk_operation_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show the form; if only the confirmation is wrong, ask for that again."""
-    if isinstance(error, InvalidRequest) and any(field_error.where == _TYPED for field_error in error.complaints):
-        return await _preview_page(viewer, form, error)
-    draft = Draft.read(form)
-    facets = (await services().catalogue.rows(EVERYTHING, CatalogueQuery(limit=1))).facets
-    return await page(
+    if isinstance(error, InvalidRequest) and any(
+        field_error.where == _CONFIRMATION_FIELD for field_error in error.validation_errors
+    ):
+        return await _render_bulk_operation_preview(viewer, form, error)
+    draft = BulkOperationDraft.from_form(form)
+    facets = (await current_services().catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery(limit=1))).facets
+    return await render_page(
         "operation_form.html",
         viewer,
         draft=draft,
         issuers={**facets.issuers, **{name: facets.issuers.get(name, 0) for name in draft.params.issuers}},
         key_types={**facets.key_types, **{name: facets.key_types.get(name, 0) for name in draft.params.key_types}},
         owners=facets.owners,
-        targets=sorted(services().settings.issuers),
-        labels=LABELS,
+        targets=sorted(current_services().settings.issuers),
+        labels=FIELD_LABELS,
         failure=error,
     )
 
 
-@new_page.submitted(anywhere=True)
-async def new_with(viewer: Viewer, form: Form) -> Response:
+@show_bulk_operation_form.on_submit(any_node=True)
+async def show_prefilled_bulk_operation_form(viewer: Viewer, form: Form) -> Response:
     """Show the form, filled in with a selection that can be too long for a URL."""
-    return await new_page.show(viewer, form, None)
+    return await show_bulk_operation_form.show(viewer, form, None)
 
 
-@new_page.submitted(address="operation-preview")
-async def preview(viewer: Viewer, form: Form) -> Response:
+@show_bulk_operation_form.on_submit(address="operation-preview")
+async def submit_preview_bulk_operation(viewer: Viewer, form: Form) -> Response:
     """Show what the operation would do, and ask for confirmation."""
-    return await _preview_page(viewer, form)
+    return await _render_bulk_operation_preview(viewer, form)
 
 
-@new_page.submitted("operation.start", address="operation-start")
-async def start(_viewer: Viewer, form: Form) -> Response:
+@show_bulk_operation_form.on_submit("operation.start", address="operation-start")
+async def submit_start_bulk_operation(_viewer: Viewer, form: Form) -> Response:
     """Start the operation if the confirmed number of certificates is still right."""
-    draft = Draft.read(form)
-    service = services().operations
-    total = len((await service.survey(draft.chosen, draft.params)).left)
-    if form[_TYPED].replace(",", "").replace(" ", "") != str(total):
+    draft = BulkOperationDraft.from_form(form)
+    service = current_services().operations
+    total = len((await service.scan_affected_certificates(draft.chosen, draft.params)).left)
+    if form[_CONFIRMATION_FIELD].replace(",", "").replace(" ", "") != str(total):
         raise InvalidRequest(
-            f"the number you typed does not match the selection, which now has {count(total, 'certificate')}: "
+            f"the number you typed does not match the selection, which now has {format_count(total, 'certificate')}: "
             f"check the selection, then type {total} to confirm",
-            _TYPED,
+            _CONFIRMATION_FIELD,
         )
-    started, _ = await begin_noted(draft.chosen, draft.params)
-    return go_to("operation", id=started.id, said="started")
+    started, _ = await start_bulk_operation_with_audit(draft.chosen, draft.params)
+    return redirect_to("operation", id=started.id, said="started")
 
 
-@submitted(routes, "operation-pause", "operation.pause", admin=True)
-async def pause(_viewer: Viewer, form: Form) -> Response:
+@form_handler(routes, "operation-pause", "operation.pause", admin=True)
+async def submit_pause_bulk_operation(_viewer: Viewer, form: Form) -> Response:
     """Pause an operation: start nothing more until it is resumed."""
-    return await _change(form, OperationState.PAUSED, "paused")
+    return await _change_operation_state(form, BulkOperationState.PAUSED, "paused")
 
 
-@submitted(routes, "operation-resume", "operation.resume", admin=True)
-async def resume(_viewer: Viewer, form: Form) -> Response:
+@form_handler(routes, "operation-resume", "operation.resume", admin=True)
+async def submit_resume_bulk_operation(_viewer: Viewer, form: Form) -> Response:
     """Resume a paused operation."""
-    return await _change(form, OperationState.RUNNING, "resumed")
+    return await _change_operation_state(form, BulkOperationState.RUNNING, "resumed")
 
 
 @form_page(routes, "operation-abort", admin=True)
-async def abort_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+async def show_abort_bulk_operation_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation before a bulk operation is aborted."""
-    bulk_operation = services().operations.get(form["id"])
-    progress = await services().operations.progress(bulk_operation)
-    return await page("operation_abort.html", viewer, one=bulk_operation, progress=progress, failure=error)
+    bulk_operation = current_services().operations.get_operation(form["id"])
+    progress = await current_services().operations.get_progress(bulk_operation)
+    return await render_page("operation_abort.html", viewer, one=bulk_operation, progress=progress, failure=error)
 
 
-@abort_page.submitted("operation.abort")
-async def abort(_viewer: Viewer, form: Form) -> Response:
+@show_abort_bulk_operation_form.on_submit("operation.abort")
+async def submit_abort_bulk_operation(_viewer: Viewer, form: Form) -> Response:
     """Abort a bulk operation permanently. Orders that are in progress still finish."""
-    if form[_TYPED].lower() != _ABORT:
-        raise InvalidRequest(f"type '{_ABORT}' to confirm", _TYPED)
-    return await _change(form, OperationState.ABORTED, "aborted")
+    if form[_CONFIRMATION_FIELD].lower() != _ABORT_CONFIRMATION:
+        raise InvalidRequest(f"type '{_ABORT_CONFIRMATION}' to confirm", _CONFIRMATION_FIELD)
+    return await _change_operation_state(form, BulkOperationState.ABORTED, "aborted")
 
 
-def grouped(failures: Sequence[Failure]) -> list[tuple[tuple[str, str], list[CertificateId]]]:
+def group_failures_by_cause(
+    failures: Sequence[BulkOperationFailure],
+) -> list[tuple[tuple[str, str], list[CertificateId]]]:
     """Return the certificates that failed in the same way, by cause and error, the most frequent first."""
     groups: dict[tuple[str, str], tuple[tuple[str, str], list[CertificateId]]] = {}
     for failure in failures:
         certificate_id = CertificateId.from_key(failure.key)
-        group_key = failure.cause, without_names(failure.error, (certificate_id.domain, certificate_id.name))
+        group_key = failure.cause, mask_names_and_numbers(failure.error, (certificate_id.domain, certificate_id.name))
         groups.setdefault(group_key, ((failure.cause, failure.error), []))[1].append(certificate_id)
     return sorted(groups.values(), key=lambda group: -len(group[1]))
 
 
-async def _change(form: Form, to: OperationState, said: str) -> Response:
-    current_request().audited = form["id"]
-    await services().operations.change(form["id"], to)
-    return go_to("operation", id=form["id"], said=said)
+async def _change_operation_state(form: Form, state: BulkOperationState, flash_key: str) -> Response:
+    current_request().audit_object = form["id"]
+    await current_services().operations.change_state(form["id"], state)
+    return redirect_to("operation", id=form["id"], said=flash_key)
 
 
-async def _preview_page(viewer: Viewer, form: Form, error: BaseException | None = None) -> Response:
-    current_request().action = None  # not audited, as nothing is changed
-    draft = Draft.read(form)
-    result = await services().operations.preview(draft.chosen, draft.params)
-    return await page(
+async def _render_bulk_operation_preview(viewer: Viewer, form: Form, error: BaseException | None = None) -> Response:
+    current_request().audit_action = None  # not audited, as nothing is changed
+    draft = BulkOperationDraft.from_form(form)
+    result = await current_services().operations.preview_operation(draft.chosen, draft.params)
+    return await render_page(
         "operation_preview.html",
         viewer,
         draft=draft,
         found=result,
-        unable=grouped(result.unable),
-        readers=[Machine(services().tokens.get(reader.id)) for reader in result.readers[:_READERS]],
-        selection=await in_words(draft.params, services().certificates.list(EVERYTHING)),
-        old=what_of_old(draft.chosen, revoke=draft.params.revoke),
-        reason=reason_in_words(parse_reason(draft.params.reason)),
-        formula=FORMULA,
-        labels=LABELS,
+        unable=group_failures_by_cause(result.unable),
+        readers=[
+            EnrolledMachine(current_services().tokens.get_token(reader.id))
+            for reader in result.readers[:_MAX_LISTED_KEY_READERS]
+        ],
+        selection=await describe_certificate_selection(
+            draft.params, current_services().certificates.list(ALL_CERTIFICATES)
+        ),
+        old=describe_effect_on_old_certificates(draft.chosen, revoke=draft.params.revoke),
+        reason=get_revocation_reason_label(parse_revocation_reason(draft.params.reason)),
+        formula=ESTIMATE_EXPLANATION,
+        labels=FIELD_LABELS,
         failure=error,
     )
 
 
-async def _quick_page(
-    template: str, viewer: Viewer, form: Form, error: BaseException | None = None, done: ChangedMany | None = None
+async def _render_bulk_edit_form(
+    template: str,
+    viewer: Viewer,
+    form: Form,
+    error: BaseException | None = None,
+    result: BulkChangeResult | None = None,
 ) -> Response:
     """Render the form that changes labels or the owner, with the result of a submission."""
-    draft = Draft.read(form)
-    return await page(
+    draft = BulkOperationDraft.from_form(form)
+    return await render_page(
         template,
         viewer,
         draft=draft,
         typed=form,
-        total=len(await services().operations.selected(draft.params)),
-        owners=sorted(services().owners.all()),
-        done=done,
+        total=len(await current_services().operations.list_selected_certificates(draft.params)),
+        owners=sorted(current_services().owners.list_owners()),
+        done=result,
         failure=error,
     )
 
 
-_labels = partial(_quick_page, "labels.html")
-_owner = partial(_quick_page, "transfer.html")
+_render_labels_form = partial(_render_bulk_edit_form, "labels.html")
+_render_transfer_form = partial(_render_bulk_edit_form, "transfer.html")
 
 
-@submitted(routes, "certificates-labels", anywhere=True, admin=True)
-async def ask_labels(viewer: Viewer, form: Form) -> Response:
+@form_handler(routes, "certificates-labels", any_node=True, admin=True)
+async def show_bulk_labels_form(viewer: Viewer, form: Form) -> Response:
     """Ask which labels to add and to remove."""
-    return await _labels(viewer, form)
+    return await _render_labels_form(viewer, form)
 
 
-@submitted(routes, "certificates-label", "certificate.label", _labels, admin=True)
-async def label(viewer: Viewer, form: Form) -> Response:
+@form_handler(routes, "certificates-label", "certificate.label", _render_labels_form, admin=True)
+async def submit_bulk_label_change(viewer: Viewer, form: Form) -> Response:
     """Add and remove labels on the selected certificates."""
     add, remove = (tuple(part.strip() for part in form[name].split(",") if part.strip()) for name in ("add", "remove"))
-    params = LabelParams.of(Draft.read(form).params, add=add, remove=remove)
-    return await _labels(viewer, form, done=await label_noted(params))
+    params = LabelParams.from_selection(BulkOperationDraft.from_form(form).params, add=add, remove=remove)
+    return await _render_labels_form(viewer, form, result=await change_labels_with_audit(params))
 
 
-@submitted(routes, "certificates-owner", anywhere=True, admin=True)
-async def ask_owner(viewer: Viewer, form: Form) -> Response:
+@form_handler(routes, "certificates-owner", any_node=True, admin=True)
+async def show_bulk_transfer_form(viewer: Viewer, form: Form) -> Response:
     """Ask for the new owner."""
-    return await _owner(viewer, form)
+    return await _render_transfer_form(viewer, form)
 
 
-@submitted(routes, "certificates-transfer", "certificate.transfer", _owner, admin=True)
-async def transfer(viewer: Viewer, form: Form) -> Response:
+@form_handler(routes, "certificates-transfer", "certificate.transfer", _render_transfer_form, admin=True)
+async def submit_bulk_owner_transfer(viewer: Viewer, form: Form) -> Response:
     """Transfer the selected certificates to another owner."""
-    params = attrs.evolve(Draft.read(form).params, to=services().owners.meant_by(form["to"]))
-    return await _owner(viewer, form, done=await transfer_noted(params))
+    params = attrs.evolve(
+        BulkOperationDraft.from_form(form).params, to=current_services().owners.resolve_owner_name(form["to"])
+    )
+    return await _render_transfer_form(viewer, form, result=await transfer_certificates_with_audit(params))

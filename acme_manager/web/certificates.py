@@ -12,34 +12,34 @@ from msgspec.structs import replace
 from quart import Blueprint, Response
 from werkzeug.datastructures import MultiDict
 
-from acme_manager.api.listing import read_lines
-from acme_manager.api.request import current_request, services
-from acme_manager.api.responses import answer_lines
-from acme_manager.domain.certificate import FIELDS, FURTHER, Certificate
-from acme_manager.domain.condition import CODES
-from acme_manager.domain.go_json import Line, extend
-from acme_manager.domain.labels import wanted_labels
-from acme_manager.domain.times import rfc3339
+from acme_manager.api.listing import encode_certificate_metadata
+from acme_manager.api.request import current_request, current_services
+from acme_manager.api.responses import stream_encoded_json_list
+from acme_manager.domain.certificate import ADDITIONAL_FIELDS, CERTIFICATE_FIELDS, Certificate
+from acme_manager.domain.condition import CONDITION_CODES
+from acme_manager.domain.go_json import JsonFragments, append_json_members
+from acme_manager.domain.labels import parse_label_filter
+from acme_manager.domain.times import format_rfc3339
 from acme_manager.domain.token import Scope
 from acme_manager.errors import InvalidRequest
-from acme_manager.services.catalogue.row import SORT_KEYS, TRAITS, WEAKNESSES
+from acme_manager.services.catalogue.row import FILTER_PROPERTIES, SORT_KEYS, WEAKNESSES
 from acme_manager.services.catalogue.views import CatalogueEntry, CatalogueQuery
-from acme_manager.services.issuers.issuers import Issuers
-from acme_manager.web.approvals import visible_queue
-from acme_manager.web.bulk_operations import quoted
-from acme_manager.web.filters import by_label, moment
+from acme_manager.services.issuers.issuers import IssuerRegistry
+from acme_manager.web.approvals import list_visible_queued_requests
+from acme_manager.web.bulk_operations import quote_owner_name
+from acme_manager.web.filters import count_conditions_by_label, parse_timestamp
 from acme_manager.web.login import set_cookie
-from acme_manager.web.page import csv_file, page, wants_json
-from acme_manager.web.viewer import Viewer, find_viewer
+from acme_manager.web.page import make_csv_download, render_page, wants_json
+from acme_manager.web.viewer import Viewer, get_current_viewer
 
 routes = Blueprint("ui_certificates", __name__, url_prefix="/ui")
 
-_COOKIE = "acme_manager_columns"
-_YEAR = 365 * 86400
-_ALL = 10**9
-LIMITS = (25, 50, 100, 200)
-DEFAULT_LIMIT = 50
-RARE: Mapping[str, str] = {
+_COLUMNS_COOKIE = "acme_manager_columns"
+_COOKIE_LIFETIME_SECONDS = 365 * 86400
+_UNLIMITED = 10**9
+PAGE_SIZES = (25, 50, 100, 200)
+DEFAULT_PAGE_SIZE = 50
+LINK_ONLY_FILTERS: Mapping[str, str] = {
     "weakness": "Weakness",
     "lifetime": "Lifetime",
     "profile": "Profile",
@@ -51,110 +51,114 @@ RARE: Mapping[str, str] = {
 }
 """The labels of the filters that the form does not offer. The Insights page links to them."""
 
-_FILTERS = ("q", "condition", "issuer", "owner", "key_type", "challenge", "label", "expiring", *RARE)
-_SELECTED = {"issuer": "issuers", "owner": "owners", "key_type": "key_types"}  # as bulk operations name them
-_REPORTED = {"yes": True, "no": False, "": None}
-_DIGITS = 9
-Cell = Callable[[CatalogueEntry], Any]
+_FILTERS = ("q", "condition", "issuer", "owner", "key_type", "challenge", "label", "expiring", *LINK_ONLY_FILTERS)
+_SELECTOR_FIELDS = {"issuer": "issuers", "owner": "owners", "key_type": "key_types"}  # as bulk operations name them
+_REPORTED_FILTER_VALUES = {"yes": True, "no": False, "": None}
+_MAX_NUMBER_DIGITS = 9
+CellGetter = Callable[[CatalogueEntry], Any]
 
 
 @routes.get("/certificates")
-async def certificates() -> Response:
+async def show_certificates_page() -> Response:
     """Show the table, or return JSON records: all matches, or one page if the request has a `limit`."""
-    viewer = await find_viewer()
+    viewer = await get_current_viewer()
     request = current_request()
     if wants_json():
-        return await _records(viewer)
+        return await _list_certificates_as_json(viewer)
     try:
-        query = parse_query(request.args)
+        query = parse_certificate_table_query(request.args)
         query_error = None
     except InvalidRequest as error:
-        query = parse_query(type(request.args)())
+        query = parse_certificate_table_query(type(request.args)())
         query_error = str(error)
-    result = await services().catalogue.rows(viewer.read_access, query)
-    filters = filters_of(request.args)
+    result = await current_services().catalogue.query_page(viewer.read_access, query)
+    filters = extract_active_filters(request.args)
     requested_columns = ",".join(request.args.getlist("columns"))
-    columns = chosen(requested_columns or request.cookies.get(_COOKIE, ""), viewer.sees_all)
+    columns = parse_selected_columns(requested_columns or request.cookies.get(_COLUMNS_COOKIE, ""), viewer.sees_all)
     requested_columns = ",".join(columns) if requested_columns else ""  # for links
     link_parameters = filters | {"columns": requested_columns}
-    response = await page(
+    response = await render_page(
         "certificates.html",
         viewer,
         found=result,
-        queued=[request for request in visible_queue(viewer) if not request.error],
+        queued=[request for request in list_visible_queued_requests(viewer) if not request.error],
         query=query,
         wrong=query_error,
         filters=filters,
-        kept=link_parameters | {"limit": query.limit if query.limit != DEFAULT_LIMIT else None},
+        kept=link_parameters | {"limit": query.limit if query.limit != DEFAULT_PAGE_SIZE else None},
         sort=f"-{query.sort}" if query.descending else query.sort,
         columns=[COLUMNS[key] for key in columns],
-        offered=offered(viewer.sees_all),
-        conditions=by_label(result.counts),
-        limits=LIMITS,
-        selection=selection_of(query),
-        rare=RARE if viewer.sees_all else {"owner": "Owner", **RARE},
-        weak={code: weakness.sentence for code, weakness in WEAKNESSES.items()},
-        hosts=services().reports.of,
-        lookalikes=services().owners.lookalikes() if viewer.sees_all else {},
-        alike=lambda certificate: services().certificates.lookalikes(certificate, viewer.read_access),
-        may_create=viewer.may(Scope.CREATE),
+        offered=list_available_columns(viewer.sees_all),
+        conditions=count_conditions_by_label(result.counts),
+        limits=PAGE_SIZES,
+        selection=query_to_bulk_selector(query),
+        rare=LINK_ONLY_FILTERS if viewer.sees_all else {"owner": "Owner", **LINK_ONLY_FILTERS},
+        weak={code: weakness.description for code, weakness in WEAKNESSES.items()},
+        hosts=current_services().reports.hosts_with_certificate,
+        lookalikes=current_services().owners.find_confusable_owners() if viewer.sees_all else {},
+        alike=lambda certificate: current_services().certificates.find_confusable_names(
+            certificate, viewer.read_access
+        ),
+        may_create=viewer.has_scope(Scope.CREATE),
     )
     if (
         requested_columns and "remember" in request.args
     ):  # only for the user who chose the columns, not via a shared link
-        set_cookie(response, _COOKIE, requested_columns, _YEAR)
+        set_cookie(response, _COLUMNS_COOKIE, requested_columns, _COOKIE_LIFETIME_SECONDS)
     return response
 
 
-async def _records(viewer: Viewer) -> Response:
+async def _list_certificates_as_json(viewer: Viewer) -> Response:
     args = current_request().args
-    query = parse_query(args, most=_ALL)
-    query = query if args.get("limit") else replace(query, limit=_ALL)
-    if query == CatalogueQuery(limit=_ALL):  # without filters, it is faster not to determine each one's condition
-        certificates = services().certificates.list(viewer.read_access)
+    query = parse_certificate_table_query(args, max_limit=_UNLIMITED)
+    query = query if args.get("limit") else replace(query, limit=_UNLIMITED)
+    if query == CatalogueQuery(limit=_UNLIMITED):  # without filters, it is faster not to determine each one's condition
+        certificates = current_services().certificates.list(viewer.read_access)
         total = len(certificates)
     else:
-        result = await services().catalogue.rows(viewer.read_access, query)
+        result = await current_services().catalogue.query_page(viewer.read_access, query)
         certificates = [entry.certificate for entry in result.rows]
         total = result.total
-    response = answer_lines(original_lines(certificates, viewer))
+    response = stream_encoded_json_list(iter_legacy_certificate_records(certificates, viewer))
     response.headers["X-Total-Count"] = str(total)
     return response
 
 
 @routes.get("/certificates-csv")
-async def export() -> Response:
+async def export_certificates_csv() -> Response:
     """Return all matches as CSV, with every column."""
-    viewer = await find_viewer()
-    query = replace(parse_query(current_request().args), offset=0, limit=_ALL)
-    result = await services().catalogue.rows(viewer.read_access, query)
-    rows = ([column.text(entry) for column in _EXPORTED] for entry in result.rows)
-    return csv_file("certificates", [column.key for column in _EXPORTED], rows)
+    viewer = await get_current_viewer()
+    query = replace(parse_certificate_table_query(current_request().args), offset=0, limit=_UNLIMITED)
+    result = await current_services().catalogue.query_page(viewer.read_access, query)
+    rows = ([column.text(entry) for column in _EXPORT_COLUMNS] for entry in result.rows)
+    return make_csv_download("certificates", [column.key for column in _EXPORT_COLUMNS], rows)
 
 
-def original_lines(certificates: Sequence[Certificate], viewer: Viewer) -> Iterator[Line]:
+def iter_legacy_certificate_records(certificates: Sequence[Certificate], viewer: Viewer) -> Iterator[JsonFragments]:
     """Yield records as in the Go original's `/certificates`, with `renewal` as in `/api/v1/certificate/metadata`."""
-    for certificate, line in zip(certificates, read_lines(certificates, viewer.read_access), strict=True):
-        dns, http = effective_challenge(certificate, services().issuers)
-        yield extend(line, {"EffectiveDNSChallenge": dns, "EffectiveHTTPChallenge": http})
+    for certificate, line in zip(
+        certificates, encode_certificate_metadata(certificates, viewer.read_access), strict=True
+    ):
+        dns, http = get_effective_challenge(certificate, current_services().issuers)
+        yield append_json_members(line, {"EffectiveDNSChallenge": dns, "EffectiveHTTPChallenge": http})
 
 
-def effective_challenge(certificate: Certificate, issuers: Issuers) -> tuple[str, str]:
+def get_effective_challenge(certificate: Certificate, issuers: IssuerRegistry) -> tuple[str, str]:
     """Return the effective `dns_challenge` and `http_challenge`: its own, else its issuer's. At most one is set."""
     try:
-        return issuers.choice(certificate)
+        return issuers.resolve_challenges(certificate)
     except InvalidRequest:  # the issuer is not configured, or has no default challenge
         return "", ""
 
 
-def parse_query(args: MultiDict[str, str], *, most: int = LIMITS[-1]) -> CatalogueQuery:
+def parse_certificate_table_query(args: MultiDict[str, str], *, max_limit: int = PAGE_SIZES[-1]) -> CatalogueQuery:
     """Read the query string, ignoring empty and unknown parameters. Raises InvalidRequest."""
     sort = args.get("sort", "")
     if sort and sort.removeprefix("-") not in SORT_KEYS:
         raise InvalidRequest(
             f"'sort' must be one of {', '.join(SORT_KEYS)}, optionally prefixed with '-' for descending order", "sort"
         )
-    codes = {code.value: code for code in CODES}
+    codes = {code.value: code for code in CONDITION_CODES}
     conditions = [text for text in args.getlist("condition") if text]
     unknown = [text for text in conditions if text not in codes]
     if unknown:
@@ -163,25 +167,25 @@ def parse_query(args: MultiDict[str, str], *, most: int = LIMITS[-1]) -> Catalog
     reported = args.get("reported", "")
     if weakness and weakness not in WEAKNESSES:
         raise InvalidRequest(f"'weakness' must be one of {', '.join(WEAKNESSES)}", "weakness")
-    if reported not in _REPORTED:
+    if reported not in _REPORTED_FILTER_VALUES:
         raise InvalidRequest("'reported' must be yes or no", "reported")
     return CatalogueQuery(
         q=args.get("q", ""),
         conditions=frozenset(codes[text] for text in conditions),
-        labels=wanted_labels(args.get("label", "").split(",")),
-        expiring=_number(args, "expiring", None),
-        expires=_span(args.get("expires", "")),
-        traits={name: args[name] for name in TRAITS if args.get(name)},
+        labels=parse_label_filter(args.get("label", "").split(",")),
+        expiring=_parse_int_parameter(args, "expiring", None),
+        expires=_parse_expiry_range(args.get("expires", "")),
+        traits={name: args[name] for name in FILTER_PROPERTIES if args.get(name)},
         weakness=weakness,
-        reported=_REPORTED[reported],
+        reported=_REPORTED_FILTER_VALUES[reported],
         sort=sort.removeprefix("-") or "condition",
         descending=sort.startswith("-"),
-        offset=_number(args, "offset", 0) or 0,
-        limit=min(max(_number(args, "limit", DEFAULT_LIMIT) or 0, 1), most),
+        offset=_parse_int_parameter(args, "offset", 0) or 0,
+        limit=min(max(_parse_int_parameter(args, "limit", DEFAULT_PAGE_SIZE) or 0, 1), max_limit),
     )
 
 
-def filters_of(args: MultiDict[str, str]) -> dict[str, Any]:
+def extract_active_filters(args: MultiDict[str, str]) -> dict[str, Any]:
     """Return the filters that are set, for links that keep them."""
     filters: dict[str, Any] = {name: args.get(name, "") for name in _FILTERS if args.get(name, "")}
     conditions = [text for text in args.getlist("condition") if text]
@@ -190,18 +194,21 @@ def filters_of(args: MultiDict[str, str]) -> dict[str, Any]:
     return filters
 
 
-def selection_of(query: CatalogueQuery) -> Mapping[str, Sequence[str]] | None:
+def query_to_bulk_selector(query: CatalogueQuery) -> Mapping[str, Sequence[str]] | None:
     """Return a query as the selector of a bulk operation, or None if the query is empty or cannot be expressed."""
-    unsupported_filters = (query.q, query.conditions, query.traits.keys() - _SELECTED.keys(), query.weakness)
+    unsupported_filters = (query.q, query.conditions, query.traits.keys() - _SELECTOR_FIELDS.keys(), query.weakness)
     if any(unsupported_filters) or (query.expiring, query.expires, query.reported) != (None, None, None):
         return None
-    fields = {_SELECTED[name]: [quoted(value) if name == "owner" else value] for name, value in query.traits.items()}
+    fields = {
+        _SELECTOR_FIELDS[name]: [quote_owner_name(value) if name == "owner" else value]
+        for name, value in query.traits.items()
+    }
     if query.labels:
         fields["labels"] = [name if value is None else f"{name}={value}" for name, value in query.labels]
     return fields or None
 
 
-def _span(text: str) -> tuple[float, float] | None:
+def _parse_expiry_range(text: str) -> tuple[float, float] | None:
     """Read two times in RFC 3339 with a slash between them (ISO 8601-1, 5.5)."""
     if not text:
         return None
@@ -214,16 +221,16 @@ def _span(text: str) -> tuple[float, float] | None:
     return first, last + 1
 
 
-def _number(args: MultiDict[str, str], name: str, otherwise: int | None) -> int | None:
+def _parse_int_parameter(args: MultiDict[str, str], name: str, default: int | None) -> int | None:
     text = args.get(name, "").strip()
     if not text:
-        return otherwise
-    if not (text.isascii() and text.isdigit()) or len(text) > _DIGITS:
-        raise InvalidRequest(f"'{name}' must be a whole number with at most {_DIGITS} digits", name)
+        return default
+    if not (text.isascii() and text.isdigit()) or len(text) > _MAX_NUMBER_DIGITS:
+        raise InvalidRequest(f"'{name}' must be a whole number with at most {_MAX_NUMBER_DIGITS} digits", name)
     return int(text)
 
 
-class Column(msgspec.Struct, frozen=True, kw_only=True):
+class CertificateTableColumn(msgspec.Struct, frozen=True, kw_only=True):
     """A column of the certificate table.
 
     `sort` is a name in SORT_KEYS (catalogue/row.py), or empty if the column is not sortable. `text` returns the value
@@ -232,90 +239,102 @@ class Column(msgspec.Struct, frozen=True, kw_only=True):
 
     key: str
     label: str
-    text: Cell
+    text: CellGetter
     sort: str = ""
     chosen: bool = False  # shown by default
     everybody: bool = True  # False hides the column from single owners, for whom it never varies
 
 
-def _of(field: str) -> Cell:
+def _make_field_getter(field: str) -> CellGetter:
     read: Callable[[Certificate], Any] = attrgetter(field)
     return lambda entry: read(entry.certificate)
 
 
-def _instant(field: str) -> Cell:
+def _make_timestamp_getter(field: str) -> CellGetter:
     def format_timestamp_cell(entry: CatalogueEntry) -> str:
         value = getattr(entry.certificate, field)
-        timestamp = moment(value)
-        return rfc3339(timestamp) if timestamp is not None else str(value or "")
+        timestamp = parse_timestamp(value)
+        return format_rfc3339(timestamp) if timestamp is not None else str(value or "")
 
     return format_timestamp_cell
 
 
-_LABELS = {field.name: field.label for field in FIELDS}
+_FIELD_LABELS = {field.name: field.label for field in CERTIFICATE_FIELDS}
 
 
-def _field(name: str, text: Cell | None = None, *, chosen: bool = False, everybody: bool = True) -> Column:
-    get_value = text or _of(name)
-    return Column(key=name, label=_LABELS[name], text=get_value, sort=name, chosen=chosen, everybody=everybody)
+def _make_field_column(
+    name: str, getter: CellGetter | None = None, *, is_default: bool = False, offer_to_owners: bool = True
+) -> CertificateTableColumn:
+    get_value = getter or _make_field_getter(name)
+    return CertificateTableColumn(
+        key=name, label=_FIELD_LABELS[name], text=get_value, sort=name, chosen=is_default, everybody=offer_to_owners
+    )
 
 
-COLUMNS: Mapping[str, Column] = {
+COLUMNS: Mapping[str, CertificateTableColumn] = {
     column.key: column
     for column in (
-        Column(key="condition", label="Status", text=lambda entry: entry.condition.code, sort="condition", chosen=True),
-        _field("domain", chosen=True),
-        _field("name"),
-        _field("san"),
-        _field("issuer", chosen=True),
-        _field("owner", chosen=True, everybody=False),
-        _field("expires", _instant("expires"), chosen=True),
-        Column(
+        CertificateTableColumn(
+            key="condition", label="Status", text=lambda entry: entry.condition.code, sort="condition", chosen=True
+        ),
+        _make_field_column("domain", is_default=True),
+        _make_field_column("name"),
+        _make_field_column("san"),
+        _make_field_column("issuer", is_default=True),
+        _make_field_column("owner", is_default=True, offer_to_owners=False),
+        _make_field_column("expires", _make_timestamp_getter("expires"), is_default=True),
+        CertificateTableColumn(
             key="due",
             label="Next renewal",
-            text=lambda entry: rfc3339(entry.plan.due) if entry.plan else "",
+            text=lambda entry: format_rfc3339(entry.plan.due) if entry.plan else "",
             sort="due",
             chosen=True,
         ),
-        _field("labels", chosen=True),
-        Column(key="challenge", label="Challenge", text=lambda entry: entry.challenge, sort="challenge"),
-        _field("key_type", lambda entry: entry.key_type),
-        _field("encryption"),
-        _field("profile"),
-        _field("serial"),
-        _field("bundle"),
-        _field("days"),
-        _field("renewal_days"),
-        _field("renewal_date", _instant("renewal_date")),
-        _field("renewal_count"),
-        Column(key="issued", label="Issued", text=_instant("issued_at"), sort="issued"),
-        _field("updated_at", _instant("updated_at")),
-        Column(key="hosts", label="Hosts", text=lambda entry: len(services().reports.of(entry.id))),
-        _field("acme_client"),
-        *(_field(field.name) for field in FURTHER),
+        _make_field_column("labels", is_default=True),
+        CertificateTableColumn(
+            key="challenge", label="Challenge", text=lambda entry: entry.challenge, sort="challenge"
+        ),
+        _make_field_column("key_type", lambda entry: entry.key_type),
+        _make_field_column("encryption"),
+        _make_field_column("profile"),
+        _make_field_column("serial"),
+        _make_field_column("bundle"),
+        _make_field_column("days"),
+        _make_field_column("renewal_days"),
+        _make_field_column("renewal_date", _make_timestamp_getter("renewal_date")),
+        _make_field_column("renewal_count"),
+        CertificateTableColumn(key="issued", label="Issued", text=_make_timestamp_getter("issued_at"), sort="issued"),
+        _make_field_column("updated_at", _make_timestamp_getter("updated_at")),
+        CertificateTableColumn(
+            key="hosts",
+            label="Hosts",
+            text=lambda entry: len(current_services().reports.hosts_with_certificate(entry.id)),
+        ),
+        _make_field_column("acme_client"),
+        *(_make_field_column(field.name) for field in ADDITIONAL_FIELDS),
     )
 }
 
-_MORE = (
-    Column(
+_EXPORT_ONLY_COLUMNS = (
+    CertificateTableColumn(
         key="reason", label="Reason for the next renewal", text=lambda entry: entry.plan.reason if entry.plan else ""
     ),
-    Column(key="sentence", label="Status details", text=lambda entry: entry.condition.sentence),
-    _field("fingerprint"),
-    _field("issued_by", lambda entry: entry.certificate.actual_issuer),
+    CertificateTableColumn(key="sentence", label="Status details", text=lambda entry: entry.condition.sentence),
+    _make_field_column("fingerprint"),
+    _make_field_column("issued_by", lambda entry: entry.certificate.actual_issuer),
 )
-_EXPORTED = (*COLUMNS.values(), *_MORE)
+_EXPORT_COLUMNS = (*COLUMNS.values(), *_EXPORT_ONLY_COLUMNS)
 
 
-def offered(everybody: bool) -> Sequence[Column]:
+def list_available_columns(sees_all_owners: bool) -> Sequence[CertificateTableColumn]:
     """Return the columns that a viewer can choose from."""
-    return [column for column in COLUMNS.values() if everybody or column.everybody]
+    return [column for column in COLUMNS.values() if sees_all_owners or column.everybody]
 
 
-def chosen(text: str, everybody: bool) -> Sequence[str]:
+def parse_selected_columns(column_list: str, sees_all_owners: bool) -> Sequence[str]:
     """Return the valid columns in a comma-separated list, in table order, or else the default columns."""
-    requested = set(text.split(","))
-    available = offered(everybody)
+    requested = set(column_list.split(","))
+    available = list_available_columns(sees_all_owners)
     return [column.key for column in available if column.key in requested] or [
         column.key for column in available if column.chosen
     ]

@@ -10,35 +10,45 @@ import msgspec
 import trio
 from quart import Blueprint, Response
 
-from acme_manager.api.cluster import ring_record
-from acme_manager.api.request import current_request, services
-from acme_manager.api.responses import filled
-from acme_manager.api.system import WorkerAnswer
-from acme_manager.domain.condition import Tone
-from acme_manager.domain.sizes import shortened
+from acme_manager.api.cluster import build_cluster_nodes_json
+from acme_manager.api.request import current_request, current_services
+from acme_manager.api.responses import build_struct_from_attributes
+from acme_manager.api.system import WorkerRunResponse
+from acme_manager.domain.condition import Severity
+from acme_manager.domain.sizes import truncate_text
 from acme_manager.errors import Conflict, NotFound
-from acme_manager.services.runtime.readiness import trouble_of
-from acme_manager.web.forms import Form, form_page, submitted
-from acme_manager.web.page import go_to, page, page_or_json
-from acme_manager.web.viewer import Viewer, find_viewer
+from acme_manager.services.runtime.readiness import get_write_unavailable_error
+from acme_manager.web.forms import Form, form_handler, form_page
+from acme_manager.web.page import redirect_to, render_page, render_page_or_json
+from acme_manager.web.viewer import Viewer, get_current_viewer
 
 routes = Blueprint("ui_cluster", __name__, url_prefix="/ui")
 
-_RESYNC_PATIENCE = 240.0  # as in the API
-_SHAPES = {"suspect": "triangle", "dead": "square", "missing": "square", "left": "dashed"}  # the others are circles
-_TONES = {"alive": Tone.GOOD, "joining": Tone.BUSY, "suspect": Tone.WARN, "left": Tone.WARN}
-_WORKER_OF_CONFIG = "config watcher"
-_FEW = 12  # with more, names are rotated to point outwards
-_LONGEST = 16  # the list next to the diagram has the full names
+_RESYNC_TIMEOUT_SECONDS = 240.0  # as in the API
+_SHAPES_BY_STATE = {
+    "suspect": "triangle",
+    "dead": "square",
+    "missing": "square",
+    "left": "dashed",
+}  # the others are circles
+_SEVERITIES_BY_STATE = {
+    "alive": Severity.GOOD,
+    "joining": Severity.BUSY,
+    "suspect": Severity.WARN,
+    "left": Severity.WARN,
+}
+_CONFIG_WORKER_NAME = "config watcher"
+_MAX_HORIZONTAL_LABELS = 12  # with more, names are rotated to point outwards
+_MAX_LABEL_LENGTH = 16  # the list next to the diagram has the full names
 # Sizes in the diagram, in SVG units.
-_RADIUS = 92.0
-_GAP = 10.0
-_ROOM = 20.0
-_LARGE = 15.0
-_SMALL = 7.0
+_MIN_CIRCLE_RADIUS = 92.0
+_LABEL_GAP = 10.0
+_MIN_ARC_PER_NODE = 20.0
+_NODE_SIZE = 15.0
+_CROWDED_NODE_SIZE = 7.0
 
 
-class MemberRow(msgspec.Struct, frozen=True, kw_only=True):
+class ClusterMemberRow(msgspec.Struct, frozen=True, kw_only=True):
     """A member, or a voter whose address is unknown (`missing`). `facts` is the member's entry in `/ring`."""
 
     name: str
@@ -49,9 +59,9 @@ class MemberRow(msgspec.Struct, frozen=True, kw_only=True):
     facts: Mapping[str, Any] = {}
 
     @property
-    def tone(self) -> Tone:
+    def tone(self) -> Severity:
         """The severity of the member's state."""
-        return _TONES.get(self.state, Tone.BAD)
+        return _SEVERITIES_BY_STATE.get(self.state, Severity.BAD)
 
     @property
     def gone(self) -> bool:
@@ -59,7 +69,7 @@ class MemberRow(msgspec.Struct, frozen=True, kw_only=True):
         return self.state in {"dead", "left", "missing"}
 
 
-class ClusterState:
+class ClusterStatusView:
     """The cluster as this node sees it now.
 
     Of `votes` voters, `needed` are a majority, and `there` are alive. The attribute names are keys of the Overview
@@ -67,29 +77,29 @@ class ClusterState:
     """
 
     def __init__(self) -> None:
-        cluster = services().cluster
-        watch = services().node_watch
-        members = cluster.members()
-        statistics = cluster.statistics()
-        write_error = trouble_of(cluster)
-        self.leader = cluster.leader()
+        cluster = current_services().cluster
+        watch = current_services().node_watch
+        members = cluster.describe_members()
+        statistics = cluster.get_statistics()
+        write_error = get_write_unavailable_error(cluster)
+        self.leader = cluster.get_leader_name()
         self.why_not = "" if write_error is None else str(write_error)  # why nothing can be written
         self.term = statistics.get("leader_term") or 0
         self.since = (statistics.get("leader_since") or "") if self.leader else ""
         voters = set(statistics.get("voters") or (member["name"] for member in members))
         rows = [
-            MemberRow(
+            ClusterMemberRow(
                 name=member["name"],
-                state=_state(member),
+                state=_derive_member_state(member),
                 voter=member["name"] in voters,
                 leads=member["name"] == self.leader,
-                configuration=watch.configuration_of(member["name"]),
+                configuration=watch.config_digest_of_member(member["name"]),
                 facts=member,
             )
             for member in members
         ]
         missing_voters = voters - {row.name for row in rows}
-        rows += [MemberRow(name=name, state="missing") for name in sorted(missing_voters)]
+        rows += [ClusterMemberRow(name=name, state="missing") for name in sorted(missing_voters)]
         self.votes = len(voters)
         self.there = sum(row.voter and row.state == "alive" for row in rows)
         self.needed = len(voters) // 2 + 1
@@ -97,54 +107,56 @@ class ClusterState:
 
 
 @routes.get("/cluster")
-async def cluster() -> Response:
+async def show_cluster_page() -> Response:
     """Show the page, or return the data of `/ring` and this node's statistics as JSON."""
-    viewer = await find_viewer()
-    app_services = services()
-    status = ClusterState()
-    statistics = app_services.cluster.statistics()
-    worker_runs = app_services.worker_runs.all()
+    viewer = await get_current_viewer()
+    app_services = current_services()
+    status = ClusterStatusView()
+    statistics = app_services.cluster.get_statistics()
+    worker_runs = app_services.worker_runs.latest_runs()
     now = app_services.clock.now()
     configurations = {member.configuration for member in status.members if member.configuration and not member.gone}
-    data = ring_record() | {"statistics": statistics}
+    data = build_cluster_nodes_json() | {"statistics": statistics}
     if viewer.sees_all:
         data |= {
-            "rates": app_services.node_watch.rates(),
-            "workers": [filled(WorkerAnswer, run, late=run.late(now)) for run in worker_runs],
+            "rates": app_services.node_watch.traffic_rates(),
+            "workers": [
+                build_struct_from_attributes(WorkerRunResponse, run, late=run.is_overdue(now)) for run in worker_runs
+            ],
             "parts": app_services.health.latest,
             "configurations": {member.name: member.configuration for member in status.members},
         }
     if viewer.oversees:
-        data["warned"] = app_services.node_watch.warned()
-    return await page_or_json(
+        data["warned"] = app_services.node_watch.log_warnings_by_node()
+    return await render_page_or_json(
         "cluster.html",
         viewer,
         data,
         ring=status,
-        picture=RingPicture(status.members),
+        picture=ClusterDiagram(status.members),
         statistics=statistics,
-        rates=app_services.node_watch.rates(),
+        rates=app_services.node_watch.traffic_rates(),
         worker_runs=worker_runs,
-        troubled={run.worker for run in worker_runs if run.error or run.late(now)},
+        troubled={run.worker for run in worker_runs if run.error or run.is_overdue(now)},
         parts=app_services.health.latest,
         settings=app_services.settings,
-        configuration=app_services.node_watch.configuration,
+        configuration=app_services.node_watch.config_digest,
         differ=len(configurations) > 1,
         warned=data.get("warned"),
-        read_at=next((run.ended for run in worker_runs if run.worker == _WORKER_OF_CONFIG), None),
+        read_at=next((run.ended for run in worker_runs if run.worker == _CONFIG_WORKER_NAME), None),
     )
 
 
 @form_page(routes, "cluster-forget", admin=True)
-async def forget_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+async def show_remove_node_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Explain the effect of removing a member, and ask for confirmation."""
-    status = ClusterState()
+    status = ClusterStatusView()
     member = next((candidate for candidate in status.members if candidate.name == form["name"]), None)
     if member is None:
         raise NotFound(f"the cluster has no node '{form['name']}'; the Cluster page lists all nodes")
     if not member.gone and error is None:
         raise Conflict(f"the node '{member.name}' is {member.state}; to remove it, stop it and wait until it is down")
-    return await page(
+    return await render_page(
         "cluster_forget.html",
         viewer,
         ring=status,
@@ -154,20 +166,20 @@ async def forget_page(viewer: Viewer, form: Form, error: BaseException | None) -
     )
 
 
-@forget_page.submitted("ring.forget")
-async def forget(_viewer: Viewer, form: Form) -> Response:
+@show_remove_node_form.on_submit("ring.forget")
+async def submit_remove_node(_viewer: Viewer, form: Form) -> Response:
     """Remove a dead member from the cluster. Runs on the leader."""
-    current_request().audited = form["name"]
-    form.require_typed(form["name"])
-    services().cluster.forget(form["name"])
-    return go_to("cluster", said="forgotten")
+    current_request().audit_object = form["name"]
+    form.require_typed_confirmation(form["name"])
+    current_services().cluster.forget_member(form["name"])
+    return redirect_to("cluster", said="forgotten")
 
 
-@submitted(routes, "cluster-resync", "storage.resync", admin=True)
-async def resync(viewer: Viewer, _form: Form) -> Response:
+@form_handler(routes, "cluster-resync", "storage.resync", admin=True)
+async def submit_storage_resync(viewer: Viewer, _form: Form) -> Response:
     """Compare the shared map with everything in storage, on the leader, and show the corrections."""
-    with trio.fail_after(_RESYNC_PATIENCE):
-        result = await services().resync()
+    with trio.fail_after(_RESYNC_TIMEOUT_SECONDS):
+        result = await current_services().resync()
     keys_by_change = {
         "Certificates updated": result.certificates_changed,
         "Certificates removed": result.certificates_gone,
@@ -175,10 +187,10 @@ async def resync(viewer: Viewer, _form: Form) -> Response:
         "Tokens removed": result.tokens_gone,
     }
     changes = {title: sorted(keys) for title, keys in keys_by_change.items() if keys}
-    return await page("cluster_resync.html", viewer, done=result, changes=changes)
+    return await render_page("cluster_resync.html", viewer, done=result, changes=changes)
 
 
-def _state(member: Mapping[str, Any]) -> str:
+def _derive_member_state(member: Mapping[str, Any]) -> str:
     """Return a member's state in one word: its status, or `joining` if it is alive but not ready."""
     ring_state = member.get("state")
     fallback = {"ACTIVE": "alive", "JOINING": "alive", "LEAVING": "left"}.get(str(ring_state), "dead")
@@ -186,37 +198,40 @@ def _state(member: Mapping[str, Any]) -> str:
     return "joining" if status == "alive" and ring_state == "JOINING" else str(status)
 
 
-class RingPicture:
+class ClusterDiagram:
     """The SVG layout of the nodes on a circle around (0, 0), clockwise from the top. `size` is a node's size."""
 
-    def __init__(self, nodes: Sequence[MemberRow]) -> None:
-        self.many = len(nodes) > _FEW
+    def __init__(self, nodes: Sequence[ClusterMemberRow]) -> None:
+        self.many = len(nodes) > _MAX_HORIZONTAL_LABELS
         if self.many:
-            radius = max(_RADIUS, len(nodes) * _ROOM / math.tau)
-            self.size = _SMALL
+            radius = max(_MIN_CIRCLE_RADIUS, len(nodes) * _MIN_ARC_PER_NODE / math.tau)
+            self.size = _CROWDED_NODE_SIZE
         else:
-            radius = _RADIUS
-            self.size = _LARGE
+            radius = _MIN_CIRCLE_RADIUS
+            self.size = _NODE_SIZE
         self.radius = round(radius, 1)
         edge = radius + self.size
-        self.spots = [Spot(node, index / len(nodes), radius, self.size, self.many) for index, node in enumerate(nodes)]
+        self.spots = [
+            ClusterDiagramNode(node, index / len(nodes), radius, self.size, self.many)
+            for index, node in enumerate(nodes)
+        ]
         # Estimate the width of each label. It has one line if there are many nodes, else two.
         text_lengths = [(len(spot.name), len(spot.words)) for spot in self.spots]
         label_widths = (
             7.8 * (name + 1 + words) if self.many else 10.0 * max(name, words) for name, words in text_lengths
         )
-        half_width = top = bottom = edge + _GAP + max(label_widths, default=0)
+        half_width = top = bottom = edge + _LABEL_GAP + max(label_widths, default=0)
         if not self.many:
-            top = edge + _GAP + 32
+            top = edge + _LABEL_GAP + 32
             bottom = max([edge, *(spot.text_y + 24 for spot in self.spots)])
         self.left = round(-half_width)
         self.top = round(-top)
         self.width = round(2 * half_width)
         self.height = round(top + bottom)
-        self.sentence = describe(nodes)
+        self.sentence = describe_cluster_diagram(nodes)
 
 
-def describe(nodes: Sequence[MemberRow]) -> str:
+def describe_cluster_diagram(nodes: Sequence[ClusterMemberRow]) -> str:
     """Return the diagram's text alternative, for screen readers."""
     leaders = [node.name for node in nodes if node.leads]
     voters = [node for node in nodes if node.voter]
@@ -231,31 +246,31 @@ def describe(nodes: Sequence[MemberRow]) -> str:
     return "; ".join(parts) + "."
 
 
-class Spot:
+class ClusterDiagramNode:
     """A node in the diagram, whose shape, colour and label show its state. `fraction` is its place on the circle."""
 
-    def __init__(self, node: MemberRow, part: float, radius: float, size: float, many: bool) -> None:
-        angle = part * math.tau  # from the top, clockwise
+    def __init__(self, node: ClusterMemberRow, fraction: float, radius: float, size: float, is_crowded: bool) -> None:
+        angle = fraction * math.tau  # from the top, clockwise
         right = math.sin(angle)
         up = math.cos(angle)
-        label_radius = radius + size + _GAP
+        label_radius = radius + size + _LABEL_GAP
         left_half = right < -0.01
         self.node = node
-        self.shape = _SHAPES.get(node.state, "circle")
-        self.name = shortened(node.name, _LONGEST)
+        self.shape = _SHAPES_BY_STATE.get(node.state, "circle")
+        self.name = truncate_text(node.name, _MAX_LABEL_LENGTH)
         # SVG attributes of the label
         self.anchor = "end" if left_half else "start"
         self.turned = ""
         y_offset = 0.0
         text_x = right * label_radius
-        if many:
+        if is_crowded:
             degrees = math.degrees(angle) - 90 + (180 if left_half else 0)
             self.turned = f"rotate({degrees:.1f} {right * label_radius:.1f} {-up * label_radius:.1f})"
         elif abs(right) < 0.2:
             self.anchor = "middle"
             y_offset = -18.0 if up > 0 else 12.0
         else:  # right next to the node: text of any length must not cover it
-            text_x = right * radius + math.copysign(size + _GAP + 4, right)
+            text_x = right * radius + math.copysign(size + _LABEL_GAP + 4, right)
         self.x = round(right * radius, 1)
         self.y = round(-up * radius, 1)
         self.text_x = round(text_x, 1)

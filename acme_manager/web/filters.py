@@ -12,79 +12,89 @@ from typing import Any
 
 from markupsafe import Markup
 
-from acme_manager.domain.bulk_operation import OperationKind, OperationState
-from acme_manager.domain.certificate import FURTHER
-from acme_manager.domain.condition import Code, Tone
-from acme_manager.domain.host_report import HostUse
+from acme_manager.domain.bulk_operation import BulkOperationKind, BulkOperationState
+from acme_manager.domain.certificate import ADDITIONAL_FIELDS
+from acme_manager.domain.condition import ConditionCode, Severity
+from acme_manager.domain.host_report import HostDeploymentStatus
 from acme_manager.domain.http_challenge import CHALLENGE_LABELS
-from acme_manager.domain.names import unicode_name
-from acme_manager.domain.patterns import check_issuer_pattern, check_name_pattern
-from acme_manager.domain.request import Reason
-from acme_manager.domain.times import from_milliseconds, parse_time, rfc3339, span
-from acme_manager.domain.titles import address, identity, of_certificate, subtitle_of, title_of, with_blanks
+from acme_manager.domain.names import domain_to_unicode
+from acme_manager.domain.patterns import validate_issuer_pattern, validate_name_pattern
+from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.times import format_approximate_duration, format_rfc3339, from_unix_milliseconds, parse_go_time
+from acme_manager.domain.titles import (
+    build_certificate_page_url,
+    build_certificate_query_params,
+    build_page_url,
+    format_certificate_subtitle,
+    format_certificate_title,
+    reveal_hidden_whitespace,
+)
 from acme_manager.errors import InvalidRequest
 
-_NAME = re.compile(r"\S*[.:/]\S")
+_LEADING_DOMAIN_OR_URL = re.compile(r"\S*[.:/]\S")
 
-CONDITIONS: Mapping[Code, tuple[Tone, str]] = {
-    Code.EXPIRED: (Tone.BAD, "Expired"),
-    Code.REVOKED: (Tone.BAD, "Revoked"),
-    Code.FAILING: (Tone.BAD, "Renewal failed"),
-    Code.LATE: (Tone.BAD, "Renewal overdue"),
-    Code.KEY_DISCLOSED: (Tone.BAD, "Key exposed"),
-    Code.NO_ISSUER: (Tone.WARN, "Issuer missing"),
-    Code.NOT_SERVED: (Tone.WARN, "Not deployed"),
-    Code.OLD_SERVED: (Tone.WARN, "Outdated on host"),
-    Code.NOT_INSTALLED: (Tone.WARN, "Outdated on host"),
-    Code.REQUEST_FAILED: (Tone.WARN, "Request failed"),
-    Code.REMOVED: (Tone.WARN, "Removed from storage"),
-    Code.HELD: (Tone.WARN, "Renewal on hold"),
-    Code.UNKNOWN: (Tone.WARN, "Unknown expiry"),
-    Code.WAITING: (Tone.BUSY, "Renewal waiting"),
-    Code.DUE: (Tone.BUSY, "Renewal due"),
-    Code.RENEWING: (Tone.BUSY, "In progress"),
-    Code.ARRIVING: (Tone.BUSY, "Deploying"),
-    Code.ISSUED: (Tone.QUIET, "Issued"),
-    Code.UNSEEN: (Tone.QUIET, "Not verified"),
-    Code.FINE: (Tone.GOOD, "Deployed"),
+CONDITION_BADGES: Mapping[ConditionCode, tuple[Severity, str]] = {
+    ConditionCode.EXPIRED: (Severity.BAD, "Expired"),
+    ConditionCode.REVOKED: (Severity.BAD, "Revoked"),
+    ConditionCode.FAILING: (Severity.BAD, "Renewal failed"),
+    ConditionCode.LATE: (Severity.BAD, "Renewal overdue"),
+    ConditionCode.KEY_DISCLOSED: (Severity.BAD, "Key exposed"),
+    ConditionCode.NO_ISSUER: (Severity.WARN, "Issuer missing"),
+    ConditionCode.NOT_SERVED: (Severity.WARN, "Not deployed"),
+    ConditionCode.OLD_SERVED: (Severity.WARN, "Outdated on host"),
+    ConditionCode.NOT_INSTALLED: (Severity.WARN, "Outdated on host"),
+    ConditionCode.REQUEST_FAILED: (Severity.WARN, "Request failed"),
+    ConditionCode.REMOVED: (Severity.WARN, "Removed from storage"),
+    ConditionCode.HELD: (Severity.WARN, "Renewal on hold"),
+    ConditionCode.UNKNOWN: (Severity.WARN, "Unknown expiry"),
+    ConditionCode.WAITING: (Severity.BUSY, "Renewal waiting"),
+    ConditionCode.DUE: (Severity.BUSY, "Renewal due"),
+    ConditionCode.RENEWING: (Severity.BUSY, "In progress"),
+    ConditionCode.ARRIVING: (Severity.BUSY, "Deploying"),
+    ConditionCode.ISSUED: (Severity.QUIET, "Issued"),
+    ConditionCode.UNSEEN: (Severity.QUIET, "Not verified"),
+    ConditionCode.FINE: (Severity.GOOD, "Deployed"),
 }
 """The label of each condition, and its severity in summaries of many certificates."""
 
-USES: Mapping[HostUse, str] = {
-    **dict.fromkeys((HostUse.REFUSED, HostUse.OLD_SERVED, HostUse.NOT_INSTALLED), "Outdated on host"),
-    HostUse.NOT_SERVED: "Not deployed",
-    HostUse.DELETED: "Deleted, still in use",
-    **dict.fromkeys((HostUse.UNSEEN, HostUse.INSTALLED), "Not verified"),
-    HostUse.ARRIVING: "Deploying",
-    HostUse.GONE: "Deleted",
-    HostUse.CURRENT: "Deployed",
+HOST_USE_LABELS: Mapping[HostDeploymentStatus, str] = {
+    **dict.fromkeys(
+        (HostDeploymentStatus.REFUSED, HostDeploymentStatus.OLD_SERVED, HostDeploymentStatus.NOT_INSTALLED),
+        "Outdated on host",
+    ),
+    HostDeploymentStatus.NOT_SERVED: "Not deployed",
+    HostDeploymentStatus.DELETED: "Deleted, still in use",
+    **dict.fromkeys((HostDeploymentStatus.UNSEEN, HostDeploymentStatus.INSTALLED), "Not verified"),
+    HostDeploymentStatus.ARRIVING: "Deploying",
+    HostDeploymentStatus.GONE: "Deleted",
+    HostDeploymentStatus.CURRENT: "Deployed",
 }
 """The label of a certificate's state on one host. It matches the certificate's label if all hosts agree."""
 
 
-STATES: Mapping[OperationState, tuple[Tone, str]] = {
-    OperationState.RUNNING: (Tone.BUSY, "In progress"),
-    OperationState.PAUSED: (Tone.WARN, "Paused"),
-    OperationState.ABORTED: (Tone.WARN, "Aborted"),
-    OperationState.DONE: (Tone.GOOD, "Done"),
+OPERATION_STATE_BADGES: Mapping[BulkOperationState, tuple[Severity, str]] = {
+    BulkOperationState.RUNNING: (Severity.BUSY, "In progress"),
+    BulkOperationState.PAUSED: (Severity.WARN, "Paused"),
+    BulkOperationState.ABORTED: (Severity.WARN, "Aborted"),
+    BulkOperationState.DONE: (Severity.GOOD, "Done"),
 }
-KINDS: Mapping[OperationKind, tuple[str, str]] = {
-    OperationKind.REPLACE: (
+OPERATION_KIND_TEXTS: Mapping[BulkOperationKind, tuple[str, str]] = {
+    BulkOperationKind.REPLACE: (
         "Replace",
         "Issue new certificates with new keys, and optionally revoke the old certificates. Use this for compromised or"
         " weak keys, or when a CA is about to revoke your certificates.",
     ),
-    OperationKind.RENEW: (
+    BulkOperationKind.RENEW: (
         "Renew",
         "Renew the certificates now, in the same way as an automatic renewal. Hosts that generate their own key keep"
         " that key. Use this, for example, after changing the settings of an issuer.",
     ),
-    OperationKind.MOVE: (
+    BulkOperationKind.MOVE: (
         "Move",
         "Reissue the certificates from another CA, which also handles all later renewals. API paths keep the old"
         " issuer's name, so agents need no change. Use this to migrate away from a CA.",
     ),
-    OperationKind.REVOKE: (
+    BulkOperationKind.REVOKE: (
         "Revoke",
         "Revoke and delete certificates without replacing them. Services that still use them will break. Use this"
         " for domains that are no longer in use.",
@@ -92,36 +102,44 @@ KINDS: Mapping[OperationKind, tuple[str, str]] = {
 }
 """The label of each kind, and when to choose it."""
 
-REASONS: Mapping[Reason, tuple[str, str]] = {
-    Reason.unspecified: ("Unspecified", "None of the other reasons applies."),
-    Reason.keyCompromise: (
+REVOCATION_REASON_TEXTS: Mapping[RevocationReason, tuple[str, str]] = {
+    RevocationReason.unspecified: ("Unspecified", "None of the other reasons applies."),
+    RevocationReason.keyCompromise: (
         "Key compromise",
         "The private key has leaked, or may have leaked. Public CAs will not issue certificates for this key again.",
     ),
-    Reason.superseded: ("Superseded", "The certificate has been replaced by another certificate."),
-    Reason.cessationOfOperation: ("No longer in use", "The service was shut down, or you no longer own the domain."),
-    Reason.affiliationChanged: ("Affiliation changed", "The organisation named in the certificate has changed."),
+    RevocationReason.superseded: ("Superseded", "The certificate has been replaced by another certificate."),
+    RevocationReason.cessationOfOperation: (
+        "No longer in use",
+        "The service was shut down, or you no longer own the domain.",
+    ),
+    RevocationReason.affiliationChanged: (
+        "Affiliation changed",
+        "The organisation named in the certificate has changed.",
+    ),
 }
 """The reasons for subscribers (RFC 5280 section 5.3.1): label, and when to use it. Other codes are for CAs."""
 
 
-def by_label(counts: Mapping[Code, int]) -> Sequence[tuple[Sequence[Code], Tone, str, int]]:
+def count_conditions_by_label(
+    counts: Mapping[ConditionCode, int],
+) -> Sequence[tuple[Sequence[ConditionCode], Severity, str, int]]:
     """Return the condition codes, severity, label and certificate count for each label, worst first."""
-    codes_by_label: dict[str, list[Code]] = {}
-    for code, (_, label) in CONDITIONS.items():
+    codes_by_label: dict[str, list[ConditionCode]] = {}
+    for code, (_, label) in CONDITION_BADGES.items():
         codes_by_label.setdefault(label, []).append(code)
     return [
-        (codes, CONDITIONS[codes[0]][0], label, sum(map(counts.__getitem__, codes)))
+        (codes, CONDITION_BADGES[codes[0]][0], label, sum(map(counts.__getitem__, codes)))
         for label, codes in codes_by_label.items()
     ]
 
 
-def condition(code: Code) -> str:
+def get_condition_label(code: ConditionCode) -> str:
     """Return the label of a condition, one or two words."""
-    return CONDITIONS[code][1]
+    return CONDITION_BADGES[code][1]
 
 
-def moment(value: datetime | str | int | float | None, zone: tzinfo = UTC) -> datetime | None:
+def parse_timestamp(value: datetime | str | int | float | None, zone: tzinfo = UTC) -> datetime | None:
     """Convert an aware datetime, RFC 3339, Go's time format or Unix milliseconds to UTC; else return None.
 
     `zone` applies to text without a time zone, such as a date.
@@ -131,8 +149,8 @@ def moment(value: datetime | str | int | float | None, zone: tzinfo = UTC) -> da
     if isinstance(value, datetime):
         return value.astimezone(UTC)
     if isinstance(value, int | float):
-        return from_milliseconds(value)
-    for parse in (datetime.fromisoformat, parse_time):
+        return from_unix_milliseconds(value)
+    for parse in (datetime.fromisoformat, parse_go_time):
         try:
             parsed = parse(value)
             return (parsed if parsed.tzinfo else parsed.replace(tzinfo=zone)).astimezone(UTC)
@@ -141,81 +159,90 @@ def moment(value: datetime | str | int | float | None, zone: tzinfo = UTC) -> da
     return None
 
 
-def instant(value: Any, otherwise: str = "-", *, seconds: bool = False) -> Markup:
+def format_absolute_time(value: Any, default: str = "-", *, seconds: bool = False) -> Markup:
     """Format a time as `24 Nov 2026 17:05 UTC`, with the exact time on hover; `seconds` also shows them in the text."""
-    timestamp = moment(value)
+    timestamp = parse_timestamp(value)
     if timestamp is None:
         is_unparsed_text = isinstance(value, str) and bool(value)
-        return Markup("{}").format(value if is_unparsed_text else otherwise)
+        return Markup("{}").format(value if is_unparsed_text else default)
     return Markup('<time datetime="{}"{} title="{} UTC">{} UTC</time>').format(
-        rfc3339(timestamp),
+        format_rfc3339(timestamp),
         Markup(" data-seconds") if seconds else "",
         timestamp.strftime("%Y-%m-%d %H:%M:%S"),
         timestamp.strftime("%-d %b %Y %H:%M:%S" if seconds else "%-d %b %Y %H:%M"),
     )
 
 
-def appointment(at: datetime) -> Markup:
+def format_time_with_weekday(at: datetime) -> Markup:
     """Format a time for people who plan by it: `Saturday, 26 December, 14:00 UTC`."""
-    return Markup('<time datetime="{}" data-appointment>{} UTC</time>').format(rfc3339(at), f"{at:%A, %-d %B, %H:%M}")
-
-
-def relative(value: Any, now: datetime, otherwise: str = "-") -> Markup:
-    """Format a time as `in 3 days` or `5 minutes ago`, with the exact time on hover."""
-    timestamp = moment(value)
-    if timestamp is None:
-        return Markup("{}").format(otherwise)
-    seconds = (timestamp - now).total_seconds()
-    text = f"in {span(seconds)}" if seconds > 0 else f"{span(-seconds)} ago"
-    return _seen_from_now(timestamp, "now" if abs(seconds) < 1 else text)
-
-
-def lasting(value: Any, now: datetime) -> Markup:
-    """Format how long something has lasted, or still will: `for 5 minutes`, `for another 3 days`."""
-    timestamp = moment(value)
-    if timestamp is None:
-        return Markup("-")
-    seconds = (timestamp - now).total_seconds()
-    return _seen_from_now(timestamp, f"for another {span(seconds)}" if seconds > 0 else f"for {span(-seconds)}")
-
-
-def _seen_from_now(at: datetime, words: str) -> Markup:
-    return Markup('<time datetime="{}" data-relative title="{} UTC">{}</time>').format(
-        rfc3339(at), at.strftime("%Y-%m-%d %H:%M:%S"), words
+    return Markup('<time datetime="{}" data-appointment>{} UTC</time>').format(
+        format_rfc3339(at), f"{at:%A, %-d %B, %H:%M}"
     )
 
 
-def count(number: float, one: str, many: str = "") -> str:
+def format_relative_time(value: Any, now: datetime, default: str = "-") -> Markup:
+    """Format a time as `in 3 days` or `5 minutes ago`, with the exact time on hover."""
+    timestamp = parse_timestamp(value)
+    if timestamp is None:
+        return Markup("{}").format(default)
+    seconds = (timestamp - now).total_seconds()
+    text = (
+        f"in {format_approximate_duration(seconds)}" if seconds > 0 else f"{format_approximate_duration(-seconds)} ago"
+    )
+    return _render_relative_time_element(timestamp, "now" if abs(seconds) < 1 else text)
+
+
+def format_duration_from_now(value: Any, now: datetime) -> Markup:
+    """Format how long something has lasted, or still will: `for 5 minutes`, `for another 3 days`."""
+    timestamp = parse_timestamp(value)
+    if timestamp is None:
+        return Markup("-")
+    seconds = (timestamp - now).total_seconds()
+    return _render_relative_time_element(
+        timestamp,
+        f"for another {format_approximate_duration(seconds)}"
+        if seconds > 0
+        else f"for {format_approximate_duration(-seconds)}",
+    )
+
+
+def _render_relative_time_element(at: datetime, text: str) -> Markup:
+    return Markup('<time datetime="{}" data-relative title="{} UTC">{}</time>').format(
+        format_rfc3339(at), at.strftime("%Y-%m-%d %H:%M:%S"), text
+    )
+
+
+def format_count(number: float, one: str, plural: str = "") -> str:
     """Format a number of things: `1 certificate`, `12,000 certificates`."""
     noun = one
     if number != 1:
-        noun = many or one + "s"
+        noun = plural or one + "s"
     return f"{number:,} {noun}"
 
 
-def size(octets: float) -> str:
+def format_byte_size(amount: float) -> str:
     """Format a size: `512 B`, `1.5 MB`."""
     for unit in ("B", "kB", "MB"):
-        if octets < 1000:
-            return f"{octets:.0f} {unit}" if unit == "B" or octets >= 100 else f"{octets:.1f} {unit}"
-        octets /= 1000
-    return f"{octets:.1f} GB"
+        if amount < 1000:
+            return f"{amount:.0f} {unit}" if unit == "B" or amount >= 100 else f"{amount:.1f} {unit}"
+        amount /= 1000
+    return f"{amount:.1f} GB"
 
 
-def capital(text: str) -> str:
+def capitalize_sentence(text: str) -> str:
     """Capitalize the first letter, unless the text starts with a domain or URL."""
-    return text if _NAME.match(text) else text[:1].upper() + text[1:]
+    return text if _LEADING_DOMAIN_OR_URL.match(text) else text[:1].upper() + text[1:]
 
 
-def fingerprint(text: str) -> str:
+def format_fingerprint(text: str) -> str:
     """Format hex digits in pairs: `AB:CD:…`."""
     digits = text.replace(":", "").upper()
     return ":".join(digits[index : index + 2] for index in range(0, len(digits), 2))
 
 
-def why_useless(pattern: str, field: str) -> str:
+def explain_unmatchable_pattern(pattern: str, field: str) -> str:
     """Return why a pattern in a token's field can never match; empty if it can."""
-    check_pattern = check_name_pattern if field == "domains" else check_issuer_pattern
+    check_pattern = validate_name_pattern if field == "domains" else validate_issuer_pattern
     try:
         check_pattern(pattern, field)
     except InvalidRequest as error:
@@ -223,19 +250,39 @@ def why_useless(pattern: str, field: str) -> str:
     return ""
 
 
-def split_names(san: str) -> list[str]:
+def split_san_list(san: str) -> list[str]:
     """Return the names in a comma-separated list."""
     return [part.strip() for part in san.split(",") if part.strip()]
 
 
 FILTERS: Mapping[str, Callable[..., Any]] = {
-    "instant": instant, "condition": condition, "use": USES.__getitem__, "span": span, "size": size, "capital": capital,
-    "fingerprint": fingerprint, "title_of": title_of, "subtitle_of": subtitle_of, "moment": moment,
-    "unicode": unicode_name, "split_names": split_names, "owner": with_blanks, "why_useless": why_useless,
+    "instant": format_absolute_time,
+    "condition": get_condition_label,
+    "use": HOST_USE_LABELS.__getitem__,
+    "span": format_approximate_duration,
+    "size": format_byte_size,
+    "capital": capitalize_sentence,
+    "fingerprint": format_fingerprint,
+    "title_of": format_certificate_title,
+    "subtitle_of": format_certificate_subtitle,
+    "moment": parse_timestamp,
+    "unicode": domain_to_unicode,
+    "split_names": split_san_list,
+    "owner": reveal_hidden_whitespace,
+    "why_useless": explain_unmatchable_pattern,
     "challenge": lambda challenge: CHALLENGE_LABELS.get(challenge, challenge),
-    "identity": identity, "key_type": lambda key: key.replace("ECDSA-", "ec").replace("RSA-", "rsa"),
-}  # fmt: skip
+    "identity": build_certificate_query_params,
+    "key_type": lambda key: key.replace("ECDSA-", "ec").replace("RSA-", "rsa"),
+}
 GLOBALS: Mapping[str, Any] = {
-    "kinds": KINDS, "states": STATES, "reasons": REASONS, "appointment": appointment, "further": FURTHER,
-    "relative": relative, "lasting": lasting, "count": count, "address": address, "of_certificate": of_certificate,
-}  # fmt: skip
+    "kinds": OPERATION_KIND_TEXTS,
+    "states": OPERATION_STATE_BADGES,
+    "reasons": REVOCATION_REASON_TEXTS,
+    "appointment": format_time_with_weekday,
+    "further": ADDITIONAL_FIELDS,
+    "relative": format_relative_time,
+    "lasting": format_duration_from_now,
+    "count": format_count,
+    "address": build_page_url,
+    "of_certificate": build_certificate_page_url,
+}

@@ -21,41 +21,41 @@ import trio
 from quart import Blueprint, Response, g
 
 from acme_manager.api.forward import serve_on_leader
-from acme_manager.api.middleware import recorded_as
-from acme_manager.api.request import current_request, services
-from acme_manager.domain.sanitize import without_private_keys
-from acme_manager.domain.titles import address
+from acme_manager.api.middleware import with_audit_action
+from acme_manager.api.request import current_request, current_services
+from acme_manager.domain.sanitize import remove_private_keys
+from acme_manager.domain.titles import build_page_url
 from acme_manager.errors import (
     AcmeManagerError,
     AdministratorsOnly,
     ChangedField,
-    Complaint,
-    FormOutdated,
-    FormRefused,
+    CsrfTokenInvalid,
+    EditConflict,
+    FormRejected,
     InvalidRequest,
     MissingScope,
     NotAuthenticated,
     NotFound,
-    Outdated,
-    ReadOnly,
+    ReadOnlyRole,
     Unavailable,
-    raise_if_any,
+    ValidationError,
+    raise_validation_errors,
 )
-from acme_manager.util.concurrency import aside
-from acme_manager.web.templates import BEGUN
-from acme_manager.web.viewer import Viewer, find_viewer
+from acme_manager.util.concurrency import run_in_thread_if
+from acme_manager.web.templates import IN_PROGRESS_FLASH_KEYS
+from acme_manager.web.viewer import Viewer, get_current_viewer
 
-TOKEN_FIELD = "form_token"  # noqa: S105 a field's name
-PATIENCE = 3.0  # for requests that this node can answer nearly as well
-_MOST_FIELDS = 2000
-_MUCH = 64 * 1024  # larger bodies are parsed in a thread
-_LONGEST_ADDRESS = 2500  # for a redirect's header; nginx allows 4 kB for all headers
-_KEY_LEFT_OUT = (
+CSRF_TOKEN_FIELD = "form_token"  # noqa: S105 a field's name
+LEADER_TIMEOUT_SECONDS = 3.0  # for requests that this node can answer nearly as well
+_MAX_FIELDS = 2000
+_MAX_INLINE_PARSE_BYTES = 64 * 1024  # larger bodies are parsed in a thread
+_MAX_URL_LENGTH = 2500  # for a redirect's header; nginx allows 4 kB for all headers
+_KEY_REMOVED_MESSAGE = (
     "A private key was pasted here. The key has been removed, and was not stored. Check the remaining input, and submit"
     " the form again. If anybody else may have seen the key, generate a new key."
 )
-_NOT_FOR_THEM = (NotAuthenticated, AdministratorsOnly, ReadOnly, MissingScope, NotFound)
-_BASIS = "basis"
+_ACCESS_ERRORS = (NotAuthenticated, AdministratorsOnly, ReadOnlyRole, MissingScope, NotFound)
+_BASELINE_FIELD = "basis"
 
 
 @attrs.frozen
@@ -66,25 +66,25 @@ class Form(Mapping[str, str]):
     """
 
     fields: Mapping[str, tuple[str, ...]]
-    complaints: tuple[Complaint, ...] = ()
+    validation_errors: tuple[ValidationError, ...] = ()
 
     @classmethod
-    def read(cls, body: bytes) -> Form:
+    def from_urlencoded(cls, body: bytes) -> Form:
         """Parse `application/x-www-form-urlencoded`. Raises FormRefused."""
         try:
-            pairs = parse_qsl(body.decode(), keep_blank_values=True, max_num_fields=_MOST_FIELDS, errors="strict")
+            pairs = parse_qsl(body.decode(), keep_blank_values=True, max_num_fields=_MAX_FIELDS, errors="strict")
         except UnicodeDecodeError as error:
-            raise FormRefused("the submitted form is not valid UTF-8: reload the page and try again") from error
+            raise FormRejected("the submitted form is not valid UTF-8: reload the page and try again") from error
         except ValueError as error:
-            raise FormRefused(
-                f"the submitted form has more than {_MOST_FIELDS} fields: select fewer items and try again"
+            raise FormRejected(
+                f"the submitted form has more than {_MAX_FIELDS} fields: select fewer items and try again"
             ) from error
         fields: dict[str, tuple[str, ...]] = {}
-        errors: dict[str, Complaint] = {}
+        errors: dict[str, ValidationError] = {}
         for name, value in pairs:
-            redacted = without_private_keys(value)
+            redacted = remove_private_keys(value)
             if redacted is not value:
-                errors[name] = Complaint(name, _KEY_LEFT_OUT)
+                errors[name] = ValidationError(name, _KEY_REMOVED_MESSAGE)
             fields[name] = (*fields.get(name, ()), redacted.replace("\r\n", "\n"))
         return cls(fields, tuple(errors.values()))
 
@@ -102,43 +102,43 @@ class Form(Mapping[str, str]):
         """The unstripped fields. Read identifiers from here, because a name may begin or end with a space."""
         return {name: values[-1] for name, values in self.fields.items()}
 
-    def all(self, name: str) -> tuple[str, ...]:
+    def get_values(self, name: str) -> tuple[str, ...]:
         """Return all values of a field that may occur several times."""
         return tuple(value.strip() for value in self.fields.get(name, ()) if value.strip())
 
-    def words(self, name: str) -> tuple[str, ...]:
+    def get_words(self, name: str) -> tuple[str, ...]:
         """Split a field's value at whitespace and commas."""
         return tuple(self[name].replace(",", " ").split())
 
-    def number(self, name: str) -> int:
+    def get_int(self, name: str) -> int:
         """Return a field as a number: 0 if it is empty, and -1, which validation rejects, for any other text."""
         text = self[name] or "0"
         return int(text) if text.isdecimal() and len(text) < 10 else -1
 
-    def ticked(self, name: str) -> bool:
+    def is_checked(self, name: str) -> bool:
         """Return whether a checkbox is checked."""
         return bool(self[name])
 
-    def require_typed(self, text: str) -> None:
+    def require_typed_confirmation(self, expected: str) -> None:
         """Raise InvalidRequest unless the user has typed the expected confirmation text."""
-        if self["typed"] != text.strip():
-            raise InvalidRequest(f"type '{text}' to confirm", "typed")
+        if self["typed"] != expected.strip():
+            raise InvalidRequest(f"type '{expected}' to confirm", "typed")
 
-    def refuse_private_keys(self) -> None:
+    def reject_private_keys(self) -> None:
         """Raise InvalidRequest if a field contained a private key."""
-        raise_if_any(self.complaints)
+        raise_validation_errors(self.validation_errors)
 
 
 View = Callable[[], Awaitable[Response]]
-Handler = Callable[[Viewer, Form], Awaitable[Response]]
-Show = Callable[[Viewer, Form, BaseException | None], Awaitable[Response]]
+FormHandler = Callable[[Viewer, Form], Awaitable[Response]]
+FormRenderer = Callable[[Viewer, Form, BaseException | None], Awaitable[Response]]
 
 
-def _by_administrators(work: Callable[..., Awaitable[Response]]) -> Callable[..., Awaitable[Response]]:
-    @functools.wraps(work)
+def _wrap_with_admin_check(handler: Callable[..., Awaitable[Response]]) -> Callable[..., Awaitable[Response]]:
+    @functools.wraps(handler)
     async def call_if_admin(viewer: Viewer, *arguments: Any) -> Response:
         viewer.require_admin()
-        return await work(viewer, *arguments)
+        return await handler(viewer, *arguments)
 
     return call_if_admin
 
@@ -150,44 +150,54 @@ class form_page:  # noqa: N801 it is used as a decorator
     only administrators may use the form. With `restorable`, the query string can hold all of the user's input.
     """
 
-    show: Show
+    show: FormRenderer
 
-    def __init__(self, routes: Blueprint, address: str, *, admin: bool = False, kept: bool = False) -> None:
+    def __init__(self, routes: Blueprint, address: str, *, admin: bool = False, restorable: bool = False) -> None:
         self.routes = routes
         self.address = address
         self.admin = admin
-        self.kept = kept
+        self.kept = restorable
 
-    def __call__(self, show: Show) -> form_page:
+    def __call__(self, render: FormRenderer) -> form_page:
         """Register the function that renders the form."""
-        self.show = _by_administrators(show) if self.admin else show
+        self.show = _wrap_with_admin_check(render) if self.admin else render
 
         async def show_initial_form() -> Response:
-            return await self.show(await find_viewer(), Form.read(current_request().query_string), None)
+            return await self.show(
+                await get_current_viewer(), Form.from_urlencoded(current_request().query_string), None
+            )
 
-        self.routes.get(f"/{self.address}", endpoint=show.__name__)(show_initial_form)
+        self.routes.get(f"/{self.address}", endpoint=render.__name__)(show_initial_form)
         return self
 
-    def submitted(self, action: str = "", *, address: str = "", anywhere: bool = False) -> Callable[[Handler], View]:
+    def on_submit(
+        self, action: str = "", *, address: str = "", any_node: bool = False
+    ) -> Callable[[FormHandler], View]:
         """Register a handler for submissions to the page, or from it to another `address`. See `form_handler`."""
-        render_on_error = None if anywhere else self.show
+        render_on_error = None if any_node else self.show
         restore_page = self.address if self.kept else ""
         address = address or self.address
-        return submitted(
-            self.routes, address, action, render_on_error, admin=self.admin, anywhere=anywhere, filled=restore_page
+        return form_handler(
+            self.routes,
+            address,
+            action,
+            render_on_error,
+            admin=self.admin,
+            any_node=any_node,
+            restore_page=restore_page,
         )
 
 
-def submitted(
+def form_handler(
     routes: Blueprint,
     address: str,
     action: str = "",
-    again: Show | None = None,
+    render_on_error: FormRenderer | None = None,
     *,
     admin: bool = False,
-    anywhere: bool = False,
-    filled: str = "",
-) -> Callable[[Handler], View]:
+    any_node: bool = False,
+    restore_page: str = "",
+) -> Callable[[FormHandler], View]:
     """Return a decorator that registers a handler for the forms posted to an address. It runs on the leader.
 
     `action` is recorded in the audit log. With `admin`, only administrators may submit the form. `any_node` is for
@@ -199,89 +209,91 @@ def submitted(
     Users continue there if their session expired while they were typing, and Back and Reload lead there.
     """
 
-    def register_post_route(handler: Handler) -> View:
+    def register_post_route(handler: FormHandler) -> View:
         @functools.wraps(handler)
         async def handle_form_submission() -> Response:
             try:
-                viewer, form = await read_form()
-            except (NotAuthenticated, FormOutdated):
-                if filled:
-                    form = await read_fields()  # noqa: ASYNC120 not needed when cancelled
-                    g.go_on_at = _filled_in(filled, form)
-                    g.left_out = form.complaints
+                viewer, form = await read_authenticated_form()
+            except (NotAuthenticated, CsrfTokenInvalid):
+                if restore_page:
+                    form = await read_same_origin_form()  # noqa: ASYNC120 not needed when cancelled
+                    g.go_on_at = _build_prefilled_form_url(restore_page, form)
+                    g.left_out = form.validation_errors
                 raise
-            if filled:
-                g.instead = _filled_in(filled, form)
-            run_handler = partial(_by_administrators(handler) if admin else handler, viewer, form)
+            if restore_page:
+                g.instead = _build_prefilled_form_url(restore_page, form)
+            run_handler = partial(_wrap_with_admin_check(handler) if admin else handler, viewer, form)
             try:
-                if anywhere:
-                    return await on_leader_if_any(run_handler, within=PATIENCE)
-                form.refuse_private_keys()
+                if any_node:
+                    return await serve_on_leader_or_locally(run_handler, timeout_seconds=LEADER_TIMEOUT_SECONDS)
+                form.reject_private_keys()
                 for name, values in form.fields.items():
-                    services().tokens.refuse_credentials(values, name)
+                    current_services().tokens.reject_embedded_credentials(values, name)
                 response = await serve_on_leader(run_handler)
                 flash_key = response.headers.get("Location", "").rpartition("said=")[2]
-                current_request().begun |= flash_key in BEGUN
+                current_request().continues_after_response |= flash_key in IN_PROGRESS_FLASH_KEYS
                 return response
             except (AcmeManagerError, trio.TooSlowError) as error:
                 current_request().failure = str(error)
-                if again is None or isinstance(error, _NOT_FOR_THEM):
+                if render_on_error is None or isinstance(error, _ACCESS_ERRORS):
                     raise
-                render = _by_administrators(again) if admin else again
+                render = _wrap_with_admin_check(render_on_error) if admin else render_on_error
                 return await render(viewer, form, error)
 
         # `wraps` also copies the handler's signature, but Quart calls this function without arguments.
         del handle_form_submission.__wrapped__
-        return routes.post(f"/{address}")(recorded_as(action)(handle_form_submission))
+        return routes.post(f"/{address}")(with_audit_action(action)(handle_form_submission))
 
     return register_post_route
 
 
-def _filled_in(page: str, form: Form) -> str:
+def _build_prefilled_form_url(page: str, form: Form) -> str:
     """Return the URL of a form filled in with this input; empty if that would be too long."""
-    url = address(page, **{name: values for name, values in form.fields.items() if name != TOKEN_FIELD})
-    return url if len(url) < _LONGEST_ADDRESS else ""
+    url = build_page_url(page, **{name: values for name, values in form.fields.items() if name != CSRF_TOKEN_FIELD})
+    return url if len(url) < _MAX_URL_LENGTH else ""
 
 
-async def on_leader_if_any(work: Callable[[], Awaitable[Response]], *, within: float = math.inf) -> Response:
+async def serve_on_leader_or_locally(
+    handler: Callable[[], Awaitable[Response]], *, timeout_seconds: float = math.inf
+) -> Response:
     """Serve a request on the leader, or on this node if there is no leader or it does not answer in time.
 
     The leader is preferred because it has the audit log, knows what is in progress, and counts failures.
     """
-    cluster = services().cluster
-    if cluster.leads() or cluster.leader_url() is None:
-        return await work()
-    with trio.move_on_after(within), suppress(Unavailable):
-        return await serve_on_leader(work)
-    return await work()
+    cluster = current_services().cluster
+    if cluster.is_leader() or cluster.get_leader_url() is None:
+        return await handler()
+    with trio.move_on_after(timeout_seconds), suppress(Unavailable):
+        return await serve_on_leader(handler)
+    return await handler()
 
 
-async def read_form() -> tuple[Viewer, Form]:
+async def read_authenticated_form() -> tuple[Viewer, Form]:
     """Return the viewer and the submitted form. Raises NotAuthenticated, or FormRefused if the CSRF checks fail."""
-    viewer = await find_viewer()
+    viewer = await get_current_viewer()
     if viewer.session is None:
         raise NotAuthenticated("submitting a form requires a browser session: log in first, or use the API (/swagger)")
-    form = await read_fields()
-    check_form_token(form, viewer.form_token)
+    form = await read_same_origin_form()
+    check_csrf_token(form, viewer.form_token)
     return viewer, form
 
 
-async def read_fields() -> Form:
+async def read_same_origin_form() -> Form:
     """Read the current request's fields. Raises FormRefused."""
     request = current_request()
     if request.headers.get("Sec-Fetch-Site", "same-origin") not in {"same-origin", "none"}:
-        raise FormRefused(
+        raise FormRejected(
             "this form was submitted from another site, and was rejected as a possible CSRF attack: open the page on"
             " this server, and submit the form there"
         )
-    body = await request.content()
-    return await aside(len(body) > _MUCH, Form.read, body)
+    body = await request.read_body_bytes()
+    return await run_in_thread_if(len(body) > _MAX_INLINE_PARSE_BYTES, Form.from_urlencoded, body)
 
 
-def check_form_token(form: Form, expected: str) -> None:
+def check_csrf_token(form: Form, expected: str) -> None:
     """Raise FormOutdated unless the form came from one of our pages, in the same session."""
-    if not expected or not hmac.compare_digest(form[TOKEN_FIELD].encode(), expected.encode()):
-        raise FormOutdated
+    if not expected or not hmac.compare_digest(form[CSRF_TOKEN_FIELD].encode(), expected.encode()):
+        raise CsrfTokenInvalid
 
 
 # A form carries its initial values as a baseline, so that submitting it can't undo concurrent changes. A page renders
@@ -290,37 +302,41 @@ def check_form_token(form: Form, expected: str) -> None:
 # `rebase_form` again, which keeps the user's edits and updates all other fields.
 
 
-def based_on(form: Form, present: Form, error: BaseException | None) -> Form:
+def rebase_form(form: Form, current: Form, error: BaseException | None) -> Form:
     """Return the form with a new baseline, and with current values in all fields that the user has not edited.
 
     After an `error` other than Outdated, the form is returned unchanged.
     """
-    if error and not isinstance(error, Outdated):
+    if error and not isinstance(error, EditConflict):
         return form
-    old_baseline = _basis_of(form)
-    unedited = {name: present.fields.get(name, ()) for name in old_baseline if form.all(name) == old_baseline.all(name)}
-    new_baseline = json.dumps({name: present.all(name) for name in present}, ensure_ascii=False)
-    return attrs.evolve(form, fields={**form.fields, **unedited, _BASIS: (new_baseline,)})
+    old_baseline = _parse_form_baseline(form)
+    unedited = {
+        name: current.fields.get(name, ())
+        for name in old_baseline
+        if form.get_values(name) == old_baseline.get_values(name)
+    }
+    new_baseline = json.dumps({name: current.get_values(name) for name in current}, ensure_ascii=False)
+    return attrs.evolve(form, fields={**form.fields, **unedited, _BASELINE_FIELD: (new_baseline,)})
 
 
-def check_basis(form: Form, present: Form) -> None:
+def check_no_concurrent_edit(form: Form, current: Form) -> None:
     """Raise Outdated if another user has changed a field, unless this form has the same new value.
 
     A form without a baseline is accepted: it comes from a page of an earlier release, or from a script.
     """
-    baseline = _basis_of(form)
+    baseline = _parse_form_baseline(form)
     changes = [
-        ChangedField(field=name, before=", ".join(baseline.all(name)), now=", ".join(present.all(name)))
+        ChangedField(field=name, before=", ".join(baseline.get_values(name)), now=", ".join(current.get_values(name)))
         for name in baseline
-        if present.all(name) not in (baseline.all(name), form.all(name))
+        if current.get_values(name) not in (baseline.get_values(name), form.get_values(name))
     ]
     if changes:
-        raise Outdated("", changes)
+        raise EditConflict("", changes)
 
 
-def _basis_of(form: Form) -> Form:
+def _parse_form_baseline(form: Form) -> Form:
     try:
-        fields = json.loads(form.sent.get(_BASIS, "") or "{}")
+        fields = json.loads(form.sent.get(_BASELINE_FIELD, "") or "{}")
         return Form({str(name): tuple(map(str, values)) for name, values in fields.items()})
     except (ValueError, TypeError, AttributeError, RecursionError):  # not a baseline that this server wrote
         return Form({})

@@ -12,32 +12,32 @@ import msgspec
 import yaml
 from markupsafe import Markup
 
-from acme_manager.domain.certificate import Certificate, is_own
-from acme_manager.domain.chain import file_name
+from acme_manager.domain.certificate import Certificate, is_server_certificate
+from acme_manager.domain.chain import build_download_file_name
 from acme_manager.domain.service_snippets import (
+    AGENT_CERTIFICATE_FOLDER,
     APACHE,
     CADDY,
     CLIENT_CERT_FILE,
     CLIENT_KEY_FILE,
-    FOLDER,
     HAPROXY,
     NGINX,
     TOMCAT,
-    ServerKind,
     SetupStep,
-    entry_lines,
-    entry_of,
-    paths_for,
+    WebServerSnippet,
+    build_agent_config_entry,
+    format_config_entry_as_yaml,
+    list_certificate_file_paths,
 )
 
 _TOKEN_FILE = "/etc/acme-manager/token"  # noqa: S105 a path
-_NEEDS_AGENT = Markup(
+_AGENT_REQUIRED_NOTE = Markup(
     'First <a href="manual/deployment/agent.html#configure-the-agent-manually">install the agent</a>, which also '
     "deploys every renewal. If the host already runs the agent, only add the entry under <code>certificate:</code> "
     "to its configuration. The agent's token must have access to this certificate. The files are written to the "
     "agent's <code>certificate_dir</code>."
 )
-_START_AGENT = ("systemctl enable acme-manager-client", "systemctl restart acme-manager-client")
+_START_AGENT_COMMANDS = ("systemctl enable acme-manager-client", "systemctl restart acme-manager-client")
 _CONFIG_FILE = "/etc/acme-manager/client-config.yml"
 _EXAMPLE_URL = "https://service.example.com/"
 _PATHS_NOTE = "These are the agent's files with `formats: [fullchain]`. Set `owner` to let another user read them."
@@ -45,7 +45,7 @@ _JAVA_NOTE = "Add `formats: [pkcs12]` and `format_password: changeit` to the cer
 _SERVERS = (NGINX, APACHE, HAPROXY, CADDY, TOMCAT)
 
 
-class Guide(msgspec.Struct, frozen=True, kw_only=True):
+class SetupGuide(msgspec.Struct, frozen=True, kw_only=True):
     """The setup steps for one kind of server, with an optional `note`."""
 
     name: str
@@ -77,95 +77,108 @@ class ServerEndpoint(msgspec.Struct, frozen=True):
         return flags
 
 
-def guides(
+def build_installation_guides(
     certificate: Certificate,
     endpoint: ServerEndpoint,
     token: str = "TOKEN",  # noqa: S107 a placeholder
     *,
     client_only: bool = False,
-) -> Sequence[Guide]:
+) -> Sequence[SetupGuide]:
     """Return the guides that install a certificate on a host whose token may read it.
 
     A `client_only` certificate gets guides for calling a service. There are no guides for an ACME client's certificate,
     which the client installs, or for the server's own certificate, which no token can read.
     """
-    if certificate.acme_account or is_own(certificate):
+    if certificate.acme_account or is_server_certificate(certificate):
         return ()
     save_token = SetupStep(
         f"mkdir -p /etc/acme-manager\ninstall -m 600 /dev/stdin {_TOKEN_FILE} <<'END'\n{token}\nEND", "as root"
     )
-    curl_guide = Guide(
+    curl_guide = SetupGuide(
         name="With curl, for anything else",
-        steps=(save_token, SetupStep(_curl(certificate, endpoint))),
+        steps=(save_token, SetupStep(_build_curl_download_commands(certificate, endpoint))),
         note="Requires jq. After each renewal, repeat step 2 in the same directory, and reload the service.",
     )
     if client_only:
-        agent_guides = () if certificate.csr else (_client_with_agent(certificate, endpoint, save_token),)
-        return (*agent_guides, curl_guide, *_client_usage(certificate))
+        agent_guides = (
+            () if certificate.csr else (_build_agent_guide_for_client_certificate(certificate, endpoint, save_token),)
+        )
+        return (*agent_guides, curl_guide, *_build_client_certificate_usage_guides(certificate))
     if certificate.csr:
-        windows = SetupStep(f"certreq -accept .\\{file_name(certificate, '.crt')}", "PowerShell, as administrator")
+        windows = SetupStep(
+            f"certreq -accept .\\{build_download_file_name(certificate, '.crt')}", "PowerShell, as administrator"
+        )
         note = "For a key that was created with certreq. First download the certificate (above)."
-        return curl_guide, Guide(name="Windows, IIS", steps=(windows,), note=note)
+        return curl_guide, SetupGuide(name="Windows, IIS", steps=(windows,), note=note)
     return (
-        *(_with_agent(certificate, endpoint, save_token, server) for server in _SERVERS),
+        *(_build_agent_guide_for_server(certificate, endpoint, save_token, server) for server in _SERVERS),
         curl_guide,
-        Guide(
+        SetupGuide(
             name="Windows, IIS",
-            steps=(SetupStep(_windows(certificate), "PowerShell, as administrator"),),
+            steps=(SetupStep(_build_iis_import_script(certificate), "PowerShell, as administrator"),),
             note=f"First log in as the owner {certificate.owner}, and download the PKCS#12 file.",
         ),
     )
 
 
-def _with_agent(certificate: Certificate, endpoint: ServerEndpoint, save_token: SetupStep, server: ServerKind) -> Guide:
+def _build_agent_guide_for_server(
+    certificate: Certificate, endpoint: ServerEndpoint, save_token: SetupStep, server: WebServerSnippet
+) -> SetupGuide:
     verb = "restart" if server.service.startswith("tomcat") else "reload"
-    entry = entry_of(certificate)
-    common = yaml.safe_dump({"common": {"certificate_dir": FOLDER, **server.common, "cmd_enabled": True}})
-    lines = entry_lines({**entry, **server.more, "post_cmd_run": f"systemctl {verb} {server.service}"})
-    paths = paths_for(server, entry)
-    start = list(_START_AGENT)
+    entry = build_agent_config_entry(certificate)
+    common = yaml.safe_dump(
+        {"common": {"certificate_dir": AGENT_CERTIFICATE_FOLDER, **server.common, "cmd_enabled": True}}
+    )
+    lines = format_config_entry_as_yaml({**entry, **server.more, "post_cmd_run": f"systemctl {verb} {server.service}"})
+    paths = list_certificate_file_paths(server, entry)
+    start = list(_START_AGENT_COMMANDS)
     if any(shlex.quote(path.replace("*", "")) != path.replace("*", "") for path in paths):
         # Quoting rules differ between servers, and nginx can't escape `$`, so use symlinks with plain names.
-        links = [str(PurePosixPath("/etc/ssl", file_name(certificate, extension))) for extension in server.files]
+        links = [
+            str(PurePosixPath("/etc/ssl", build_download_file_name(certificate, extension)))
+            for extension in server.files
+        ]
         start += [f"ln -sfn {shlex.quote(path)} {link}" for path, link in zip(paths, links, strict=True)]
         paths = links
-    return Guide(
+    return SetupGuide(
         name=server.name,
         steps=(
             save_token,
             SetupStep(f"{common}certificate:\n{lines}", _CONFIG_FILE),
-            _service_settings(endpoint),
+            _build_agent_environment_step(endpoint),
             SetupStep("\n".join(start), "as root"),
             SetupStep(server.lines.format(*paths), server.where),
         ),
-        note=Markup(" ").join((_NEEDS_AGENT, server.note)),
+        note=Markup(" ").join((_AGENT_REQUIRED_NOTE, server.note)),
     )
 
 
-def _service_settings(endpoint: ServerEndpoint) -> SetupStep:
+def _build_agent_environment_step(endpoint: ServerEndpoint) -> SetupStep:
     flags = " ".join(("-client.pull-only", *endpoint.agent_flags))
     settings = f"ACME_MANAGER_URL={shlex.quote(f'{endpoint.url}/api/v1')}\nFLAGS={shlex.quote(flags)}"
     return SetupStep(settings, "/etc/default/acme-manager-client")
 
 
-def _client_with_agent(certificate: Certificate, endpoint: ServerEndpoint, save_token: SetupStep) -> Guide:
-    common = yaml.safe_dump({"common": {"certificate_dir": FOLDER}})
-    lines = entry_lines({**entry_of(certificate), "formats": ["fullchain"]})
-    return Guide(
+def _build_agent_guide_for_client_certificate(
+    certificate: Certificate, endpoint: ServerEndpoint, save_token: SetupStep
+) -> SetupGuide:
+    common = yaml.safe_dump({"common": {"certificate_dir": AGENT_CERTIFICATE_FOLDER}})
+    lines = format_config_entry_as_yaml({**build_agent_config_entry(certificate), "formats": ["fullchain"]})
+    return SetupGuide(
         name="With the agent",
         steps=(
             save_token,
             SetupStep(f"{common}certificate:\n{lines}", _CONFIG_FILE),
-            _service_settings(endpoint),
-            SetupStep("\n".join(_START_AGENT), "as root"),
+            _build_agent_environment_step(endpoint),
+            SetupStep("\n".join(_START_AGENT_COMMANDS), "as root"),
         ),
-        note=_NEEDS_AGENT,
+        note=_AGENT_REQUIRED_NOTE,
     )
 
 
-def _client_usage(certificate: Certificate) -> Sequence[Guide]:
+def _build_client_certificate_usage_guides(certificate: Certificate) -> Sequence[SetupGuide]:
     """Return recipes for calling a service with a client certificate, with the paths of the agent's files."""
-    chain, key = paths_for(NGINX, entry_of(certificate))
+    chain, key = list_certificate_file_paths(NGINX, build_agent_config_entry(certificate))
     quoted_chain, quoted_key = (json.dumps(path, ensure_ascii=False) for path in (chain, key))
     keystore = shlex.quote(chain.removesuffix(".fullchain.pem") + ".p12")
     curl = f"curl --cert {shlex.quote(chain)} \\\n  --key {shlex.quote(key)} \\\n  {_EXAMPLE_URL}"
@@ -180,15 +193,17 @@ def _client_usage(certificate: Certificate) -> Sequence[Guide]:
         ("nginx as a proxy", nginx, f"{_PATHS_NOTE} Set `post_cmd_run` to reload nginx."),
         ("Java", java, _JAVA_NOTE),
     )
-    return [Guide(name=f"Call a service: {name}", steps=(SetupStep(text),), note=note) for name, text, note in recipes]
+    return [
+        SetupGuide(name=f"Call a service: {name}", steps=(SetupStep(text),), note=note) for name, text, note in recipes
+    ]
 
 
-def _curl(certificate: Certificate, endpoint: ServerEndpoint) -> str:
+def _build_curl_download_commands(certificate: Certificate, endpoint: ServerEndpoint) -> str:
     """Return commands that keep the token out of process arguments, and keep the old files if the server is down."""
     issuer, domain, name = (quote(part, safe="") for part in (certificate.issuer, certificate.domain, certificate.name))
     url = f"{endpoint.url}/api/v1/certificate/{issuer}/{domain}" + (f"?name={name}" if name else "")
     response_file, chain_file, key_file = (
-        file_name(certificate, extension) for extension in (".json", ".fullchain.pem", ".key")
+        build_download_file_name(certificate, extension) for extension in (".json", ".fullchain.pem", ".key")
     )
     jq_filter = ".cert" if certificate.bundle else ".cert, .ca_issuer"
     steps = [
@@ -201,10 +216,10 @@ def _curl(certificate: Certificate, endpoint: ServerEndpoint) -> str:
     return "umask 077\n" + " &&\n".join(steps)
 
 
-def _windows(certificate: Certificate) -> str:
+def _build_iis_import_script(certificate: Certificate) -> str:
     host = certificate.domain.replace("'", "''")
     return f"""\
-$new = Import-PfxCertificate -FilePath .\\{file_name(certificate, ".p12")} `
+$new = Import-PfxCertificate -FilePath .\\{build_download_file_name(certificate, ".p12")} `
   -CertStoreLocation Cert:\\LocalMachine\\My -Password (Read-Host -AsSecureString 'Password')
 New-WebBinding -Name 'Default Web Site' -Protocol https -Port 443 -HostHeader '{host}' -SslFlags 1
 $binding = Get-WebBinding -Name 'Default Web Site' -Protocol https -HostHeader '{host}'

@@ -23,71 +23,78 @@ from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from acme_manager import __version__
-from acme_manager.api.middleware import recorded_as
-from acme_manager.api.request import current_request, services
-from acme_manager.api.responses import answer_list
-from acme_manager.api.tokens import revoke_noted
-from acme_manager.build import how_to_add, is_older_version
+from acme_manager.api.middleware import with_audit_action
+from acme_manager.api.request import current_request, current_services
+from acme_manager.api.responses import stream_json_list
+from acme_manager.api.tokens import revoke_tokens_with_audit
+from acme_manager.build import format_install_command, is_older_version
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.condition import Tone
-from acme_manager.domain.host_report import Installed
-from acme_manager.domain.names import searchable
-from acme_manager.domain.search import Words, fits, words_in
-from acme_manager.domain.service_snippets import FOLDER, entry_of, identity_in
-from acme_manager.domain.times import from_milliseconds, span
-from acme_manager.domain.titles import title_of
+from acme_manager.domain.condition import Severity
+from acme_manager.domain.host_report import InstalledCertificate
+from acme_manager.domain.names import normalize_for_search
+from acme_manager.domain.search import SearchTerms, matches_search_terms, parse_search_terms
+from acme_manager.domain.service_snippets import AGENT_CERTIFICATE_FOLDER, build_agent_config_entry, get_entry_file_stem
+from acme_manager.domain.times import format_approximate_duration, from_unix_milliseconds
+from acme_manager.domain.titles import format_certificate_title
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import InvalidRequest, NotFound
-from acme_manager.services.access.enrollment import host_of, is_from
-from acme_manager.services.access.tokens import mark
-from acme_manager.services.activity.host_reports import QUIET
-from acme_manager.services.alerts.grouping import SILENT
-from acme_manager.services.catalogue.hosts import Host
-from acme_manager.web.filters import USES
-from acme_manager.web.forms import Form, form_page, read_form, submitted
-from acme_manager.web.host_access import server_endpoint
-from acme_manager.web.install_scripts import install_command, unattended, upgrade_command
-from acme_manager.web.page import ROWS, go_to, page, part_of, wants_json
-from acme_manager.web.viewer import Viewer, find_viewer
+from acme_manager.services.access.enrollment import get_token_host_name, is_report_from_host_token
+from acme_manager.services.access.tokens import compute_secret_version
+from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER
+from acme_manager.services.alerts.grouping import OFFLINE_SEARCH_TERM
+from acme_manager.services.catalogue.hosts import HostStatus
+from acme_manager.web.filters import HOST_USE_LABELS
+from acme_manager.web.forms import Form, form_handler, form_page, read_authenticated_form
+from acme_manager.web.host_access import current_server_endpoint
+from acme_manager.web.install_scripts import build_install_command, build_upgrade_command, make_command_unattended
+from acme_manager.web.page import PAGE_SIZE, paginate, redirect_to, render_page, wants_json
+from acme_manager.web.viewer import Viewer, get_current_viewer
 
 routes = Blueprint("ui_hosts", __name__, url_prefix="/ui")
 
 # Certificates per host: how many are always visible, and how many the expanded list has.
-_SHOWN = 3
-_LISTED = 50
-_TICKED = "machine"
+_MAX_VISIBLE_CERTIFICATES = 3
+_MAX_EXPANDED_CERTIFICATES = 50
+_MACHINE_FIELD = "machine"
 
 
 @routes.get("/hosts")
-async def hosts() -> Response:
+async def show_hosts_page() -> Response:
     """Show the Hosts page, or return all matching hosts as JSON."""
-    viewer = await find_viewer()
+    viewer = await get_current_viewer()
     args = current_request().args
-    words = words_in(args.get("q", ""))
-    all_hosts = await services().hosts.all(viewer.read_access)
-    offered_version = services().agent_packages.version()
-    is_outdated = partial(_is_outdated, offered_version or __version__)
-    matching_hosts = [host for host in all_hosts if fits(words, _haystack(host, outdated=is_outdated(host)))]
+    words = parse_search_terms(args.get("q", ""))
+    all_hosts = await current_services().hosts.list_hosts(viewer.read_access)
+    offered_version = current_services().agent_packages.get_upgrade_version()
+    is_outdated = partial(_has_outdated_agent, offered_version or __version__)
+    matching_hosts = [
+        host
+        for host in all_hosts
+        if matches_search_terms(words, _build_host_search_text(host, outdated=is_outdated(host)))
+    ]
     if wants_json():
-        return answer_list(matching_hosts)
-    return await page(
+        return stream_json_list(matching_hosts)
+    return await render_page(
         "hosts.html",
         viewer,
-        **part_of(matching_hosts),
-        most=(_SHOWN, _LISTED),
-        silent=sum(host.silent and host.gone and may_change(viewer, host.owner) for host in all_hosts),
-        may_change=lambda host: may_change(viewer, host.owner),
+        **paginate(matching_hosts),
+        most=(_MAX_VISIBLE_CERTIFICATES, _MAX_EXPANDED_CERTIFICATES),
+        silent=sum(host.silent and host.gone and can_change_hosts(viewer, host.owner) for host in all_hosts),
+        may_change=lambda host: can_change_hosts(viewer, host.owner),
         machines_of=lambda host: sum(  # the machines that report as this host with a token of their own
-            len(services().host_codes.behind(report)) for report in services().reports.of_host(host.owner, host.name)
+            len(current_services().host_codes.find_host_tokens(report))
+            for report in current_services().reports.reports_of_host(host.owner, host.name)
         ),
-        unheard=_unheard(viewer, words),
+        unheard=_find_unreported_machines(viewer, words),
         is_outdated=is_outdated,
-        endpoint=server_endpoint(),
-        upgrade=_upgrade_advice(sum(is_outdated(host) and not host.silent for host in all_hosts), offered_version),
+        endpoint=current_server_endpoint(),
+        upgrade=_build_upgrade_advice(
+            sum(is_outdated(host) and not host.silent for host in all_hosts), offered_version
+        ),
     )
 
 
-class UpgradeAdvice(msgspec.Struct, frozen=True, kw_only=True):
+class AgentUpgradeAdvice(msgspec.Struct, frozen=True, kw_only=True):
     """The agent upgrade notice on the Hosts page. `command` is empty if this server can't offer an upgrade."""
 
     outdated_hosts: int
@@ -96,16 +103,16 @@ class UpgradeAdvice(msgspec.Struct, frozen=True, kw_only=True):
     packages_are_outdated: bool
 
 
-def _is_outdated(current_version: str, host: Host) -> bool:
+def _has_outdated_agent(current_version: str, host: HostStatus) -> bool:
     return is_older_version(host.version, current_version)
 
 
-def _upgrade_advice(outdated_hosts: int, offered_version: str) -> UpgradeAdvice:
+def _build_upgrade_advice(outdated_hosts: int, offered_version: str) -> AgentUpgradeAdvice:
     command = ""
     if offered_version:
         with suppress(InvalidRequest):  # there is no TLS
-            command = upgrade_command()
-    return UpgradeAdvice(
+            command = build_upgrade_command()
+    return AgentUpgradeAdvice(
         outdated_hosts=outdated_hosts,
         version=offered_version or __version__,
         command=command,
@@ -113,70 +120,86 @@ def _upgrade_advice(outdated_hosts: int, offered_version: str) -> UpgradeAdvice:
     )
 
 
-def _unheard(viewer: Viewer, words: Words) -> Sequence[Machine]:
+def _find_unreported_machines(viewer: Viewer, search_words: SearchTerms) -> Sequence[EnrolledMachine]:
     """Return the enrolled machines that have never reported: their enrollment token may have been stolen."""
-    tokens = services().host_codes.unheard(services().reports.all().values()) if viewer.oversees else ()
-    return [Machine(token) for token in tokens if fits(words, searchable(f"{host_of(token)} {token.username}"))][:ROWS]
+    tokens = (
+        current_services().host_codes.find_tokens_without_reports(current_services().reports.all_reports().values())
+        if viewer.oversees
+        else ()
+    )
+    return [
+        EnrolledMachine(token)
+        for token in tokens
+        if matches_search_terms(search_words, normalize_for_search(f"{get_token_host_name(token)} {token.username}"))
+    ][:PAGE_SIZE]
 
 
-def _haystack(host: Host, *, outdated: bool) -> str:
-    labels = {USES[certificate.use] for certificate in host.certificates}
+def _build_host_search_text(host: HostStatus, *, outdated: bool) -> str:
+    labels = {HOST_USE_LABELS[certificate.use] for certificate in host.certificates}
     if outdated:
         labels.add("outdated agent")
     if host.silent:
-        labels.update(("offline", SILENT))
-    if any(certificate.shown_as.old and certificate.tone is Tone.BAD for certificate in host.certificates):
+        labels.update(("offline", OFFLINE_SEARCH_TERM))
+    if any(
+        certificate.display_state.is_outdated and certificate.tone is Severity.BAD for certificate in host.certificates
+    ):
         labels.add("expired on host")
     texts = (host.name, host.owner, host.version, *labels, *host.senders)
-    return searchable(" ".join((*texts, *(certificate.title for certificate in host.certificates))))
+    return normalize_for_search(" ".join((*texts, *(certificate.title for certificate in host.certificates))))
 
 
-def may_change(viewer: Viewer, owner: str) -> bool:
+def can_change_hosts(viewer: Viewer, owner: str) -> bool:
     """Return whether the viewer may change an owner's hosts, which requires access to all of its certificates."""
-    return viewer.session is not None and viewer.may(Scope.UPDATE, owner) and not viewer.write_access.limited
+    return (
+        viewer.session is not None and viewer.has_scope(Scope.UPDATE, owner) and not viewer.write_access.is_restricted
+    )
 
 
-@submitted(routes, "hosts-dismiss", "host.dismiss")
-async def dismiss(viewer: Viewer, form: Form) -> Response:
+@form_handler(routes, "hosts-dismiss", "host.dismiss")
+async def submit_dismiss_hosts(viewer: Viewer, form: Form) -> Response:
     """Remove one offline host from the list, or all offline hosts if the form names none."""
     owner = form.sent.get("owner", "")
     name = form.sent.get("host", "")
-    reports = services().reports
-    current_request().audited = f"{owner}/{name}" if name else "silent hosts"
-    if name and viewer.sees(owner):
-        viewer.require(Scope.UPDATE, owner, current_request().audited)
-    host_reports = reports.of_host(owner, name) if name else list(filter(services().hosts.is_gone, reports.silent()))
-    host_reports = [report for report in host_reports if may_change(viewer, report.owner)]
+    reports = current_services().reports
+    current_request().audit_object = f"{owner}/{name}" if name else "silent hosts"
+    if name and viewer.can_see_owner(owner):
+        viewer.require_scope(Scope.UPDATE, owner, current_request().audit_object)
+    host_reports = (
+        reports.reports_of_host(owner, name)
+        if name
+        else list(filter(current_services().hosts.can_dismiss_host, reports.offline_hosts()))
+    )
+    host_reports = [report for report in host_reports if can_change_hosts(viewer, report.owner)]
     if not host_reports:
         raise NotFound(f"there is no host '{name}' that you may remove" if name else "no hosts are offline")
-    if not all(map(services().hosts.is_gone, host_reports)):
+    if not all(map(current_services().hosts.can_dismiss_host, host_reports)):
         raise InvalidRequest(
             f"host '{name}' can't be removed from the list until it has been offline for 7 days, or its token has been"
             " revoked",
             "host",
         )
-    await services().host_records.dismiss(host_reports)
-    return go_to("hosts", said="dismissed-host")
+    await current_services().host_records.remove_hosts(host_reports)
+    return redirect_to("hosts", said="dismissed-host")
 
 
-@submitted(routes, "hosts-redeliver", "host.redeliver")
-async def redeliver(viewer: Viewer, form: Form) -> Response:
+@form_handler(routes, "hosts-redeliver", "host.redeliver")
+async def submit_redeploy_certificates(viewer: Viewer, form: Form) -> Response:
     """Make the agent redeploy a deployment target's certificates, regardless of any backoff."""
     owner = form["owner"]
     name = form["host"]
-    current_request().audited = f"{owner}/{name}"
-    if viewer.sees(owner):
-        viewer.require(Scope.UPDATE, owner, current_request().audited)
-    reports = [report for report in services().reports.of_host(owner, name) if report.report.redelivers]
-    if not (reports and may_change(viewer, owner)):
+    current_request().audit_object = f"{owner}/{name}"
+    if viewer.can_see_owner(owner):
+        viewer.require_scope(Scope.UPDATE, owner, current_request().audit_object)
+    reports = [report for report in current_services().reports.reports_of_host(owner, name) if report.report.redelivers]
+    if not (reports and can_change_hosts(viewer, owner)):
         raise NotFound(
             f"there is no deployment target '{name}' that you may redeploy to: check its name on the Hosts page"
         )
-    services().reports.redeliver(*reports)
-    return go_to("hosts", said="redelivering")
+    current_services().reports.request_redelivery(*reports)
+    return redirect_to("hosts", said="redelivering")
 
 
-class Machine:
+class EnrolledMachine:
     """An enrolled machine: its token, the certificates that the token covers, and their downloads, latest first.
 
     For a token that belongs to no host, only the owner and purpose are shown: it may cover thousands of certificates.
@@ -185,174 +208,213 @@ class Machine:
     def __init__(self, token: Token) -> None:
         self.token = token
         actor = f"token {token.id}"
-        self.certificates = services().certificates.list(token.write_access) if host_of(token) else ()
+        self.certificates = (
+            current_services().certificates.list(token.write_access) if get_token_host_name(token) else ()
+        )
         token_fetches = [
             fetch
             for certificate in self.certificates
-            for fetch in services().fetches.of(certificate.id)
+            for fetch in current_services().fetches.latest_fetches(certificate.id)
             if fetch.by == actor
         ]
         token_fetches.sort(key=lambda fetch: fetch.at)
         latest_by_address = {fetch.address: fetch for fetch in token_fetches}
         self.fetches = list(reversed(latest_by_address.values()))
         # The checkbox value includes the token's version, so a token that was replaced meanwhile is not revoked.
-        self.value = f"{token.id}:{mark(token)}"
+        self.value = f"{token.id}:{compute_secret_version(token)}"
 
 
 @form_page(routes, "host-remove")
-async def ask(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+async def show_remove_host_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation before revoking the machines that report as a host, or the machine with a token ID."""
-    viewer.require_manager(viewer.owner)
+    viewer.require_token_manager(viewer.owner)
     token_id = form["id"]
     owner = form.sent.get("owner", "")
     host = form.sent.get("host", "")
-    tokens = [token for token in (services().tokens.get(token_id),) if host_of(token)] if token_id else []
-    for report in services().reports.of_host(owner, host):
-        tokens += services().host_codes.behind(report)
-    if not (tokens and viewer.manages(tokens[0].username)):
+    tokens = (
+        [token for token in (current_services().tokens.get_token(token_id),) if get_token_host_name(token)]
+        if token_id
+        else []
+    )
+    for report in current_services().reports.reports_of_host(owner, host):
+        tokens += current_services().host_codes.find_host_tokens(report)
+    if not (tokens and viewer.can_manage_tokens(tokens[0].username)):
         raise NotFound(
             f"host '{host}' is unknown, or was not enrolled with the install command. To remove a host that was set "
             "up manually, revoke its token on the Tokens page"
         )
-    return await page(
+    return await render_page(
         "host_remove.html",
         viewer,
-        host=host or host_of(tokens[0]),
+        host=host or get_token_host_name(tokens[0]),
         owner=tokens[0].username,
         id=token_id,
-        machines=[Machine(token) for token in tokens],
+        machines=[EnrolledMachine(token) for token in tokens],
         failure=error,
     )
 
 
-@ask.submitted("token.revoke")
-async def remove(viewer: Viewer, form: Form) -> Response:
+@show_remove_host_form.on_submit("token.revoke")
+async def submit_remove_host(viewer: Viewer, form: Form) -> Response:
     """Revoke the tokens of the chosen machines."""
-    viewer.require_manager(viewer.owner)
+    viewer.require_token_manager(viewer.owner)
     request = current_request()
-    checkbox_values = (value.rpartition(":") for value in form.all(_TICKED))
+    checkbox_values = (value.rpartition(":") for value in form.get_values(_MACHINE_FIELD))
     versions_by_token_id = {token_id: version for token_id, _, version in checkbox_values}
-    request.audited = ", ".join(versions_by_token_id)
-    tokens = [services().tokens.get(token_id) for token_id in versions_by_token_id]
-    if not tokens or not all(viewer.manages(token.username) for token in tokens):
-        raise InvalidRequest("select at least one machine", _TICKED)
-    form.require_typed(tokens[0].username)
-    await revoke_noted(tokens, known=versions_by_token_id)
-    request.action = None  # each revoked token already has its own audit entry
-    return go_to("hosts", said="host-removed")
+    request.audit_object = ", ".join(versions_by_token_id)
+    tokens = [current_services().tokens.get_token(token_id) for token_id in versions_by_token_id]
+    if not tokens or not all(viewer.can_manage_tokens(token.username) for token in tokens):
+        raise InvalidRequest("select at least one machine", _MACHINE_FIELD)
+    form.require_typed_confirmation(tokens[0].username)
+    await revoke_tokens_with_audit(tokens, expected_versions=versions_by_token_id)
+    request.audit_action = None  # each revoked token already has its own audit entry
+    return redirect_to("hosts", said="host-removed")
 
 
-_MOST_OFFERED = 500
-_MOST_SHOWN = 10
-_AGAIN = "Fix the problem, then run the same install command again."
-_LOG = "If this persists, check the agent's log on the host: `journalctl -u acme-manager-client`"
-_UNKNOWN = "If you don't recognise this host, somebody else has used the install command: remove it on the Hosts page."
+_MAX_CERTIFICATE_CHOICES = 500
+_MAX_SETUP_STATUSES = 10
+_RERUN_ADVICE = "Fix the problem, then run the same install command again."
+_CHECK_LOG_ADVICE = "If this persists, check the agent's log on the host: `journalctl -u acme-manager-client`"
+_UNKNOWN_HOST_ADVICE = (
+    "If you don't recognise this host, somebody else has used the install command: remove it on the Hosts page."
+)
 
 
-class HostArrival(msgspec.Struct, frozen=True, kw_only=True):
+class HostSetupStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The progress of a host's setup, with advice if the setup is blocked."""
 
     host: str
-    tone: Tone
+    tone: Severity
     state: str
     advice: str = ""
 
 
 @routes.get("/host-add")
-async def choose() -> Response:
+async def show_add_host_page() -> Response:
     """Offer the certificates that a host can get, or show the hosts of the selected certificate."""
-    viewer = await find_viewer()
+    viewer = await get_current_viewer()
     key = current_request().args.get("certificate", "")
     if not viewer.auditor:
-        viewer.require_manager(viewer.owner)
-    return await _page(viewer, _find(viewer, key) if key else None, id=current_request().args.get("line", ""))
+        viewer.require_token_manager(viewer.owner)
+    return await _render_add_host_page(
+        viewer,
+        _find_visible_certificate(viewer, key) if key else None,
+        enrollment_id=current_request().args.get("line", ""),
+    )
 
 
 @routes.post("/host-add")
-@recorded_as("host.invite")
-async def make_line() -> Response:
+@with_audit_action("host.invite")
+async def submit_generate_install_command() -> Response:
     """Create an enrollment token, and show the install command once.
 
     Any node can do this, because the command contains that node's address and key pin.
     """
-    viewer, form = await read_form()
-    viewer.require_manager(viewer.owner)
-    form.refuse_private_keys()
-    certificate = _find(viewer, form.sent.get("certificate", ""))
-    current_request().audited = certificate.key
-    services().authorization.check(viewer.acting_for(certificate.owner), certificate)
-    code, expires = await services().host_codes.make(certificate, actor=viewer.actor, actor_purpose=viewer.purpose)
-    command = install_command(code)
-    return await _page(viewer, certificate, command, expires, id=code.host_id)
+    viewer, form = await read_authenticated_form()
+    viewer.require_token_manager(viewer.owner)
+    form.reject_private_keys()
+    certificate = _find_visible_certificate(viewer, form.sent.get("certificate", ""))
+    current_request().audit_object = certificate.key
+    current_services().authorization.authorize_certificate(viewer.get_acting_token(certificate.owner), certificate)
+    code, expires = await current_services().host_codes.create_enrollment_code(
+        certificate, actor=viewer.actor, actor_purpose=viewer.purpose
+    )
+    command = build_install_command(code)
+    return await _render_add_host_page(viewer, certificate, command, expires, enrollment_id=code.host_id)
 
 
-def _find(viewer: Viewer, key: str) -> Certificate:
-    return services().certificates.find(CertificateId.from_key(key), viewer.read_access)
+def _find_visible_certificate(viewer: Viewer, key: str) -> Certificate:
+    return current_services().certificates.get_metadata(CertificateId.from_key(key), viewer.read_access)
 
 
-async def _page(
+async def _render_add_host_page(
     viewer: Viewer,
     certificate: Certificate | None,
-    line: str = "",
+    command: str = "",
     expires: datetime | None = None,
     *,
-    id: str = "",
+    enrollment_id: str = "",
 ) -> Response:
     """Render the page. `id` identifies the last command's enrollment token, whose host may have reported an error."""
-    host, setup_error = await services().host_codes.trouble(id) if id else ("", "")
-    blocked_hosts = [HostArrival(host=host, tone=Tone.WARN, state=setup_error, advice=_AGAIN)] if setup_error else []
-    offered = () if certificate else services().host_codes.offered(viewer.read_access, _MOST_OFFERED)
-    choices = ((choice.key, f"{title_of(choice)}, {choice.issuer}, {choice.owner}") for choice in offered)
-    return await page(
+    host, setup_error = (
+        await current_services().host_codes.get_enrollment_error(enrollment_id) if enrollment_id else ("", "")
+    )
+    blocked_hosts = (
+        [HostSetupStatus(host=host, tone=Severity.WARN, state=setup_error, advice=_RERUN_ADVICE)] if setup_error else []
+    )
+    offered = (
+        ()
+        if certificate
+        else current_services().host_codes.list_installable_certificates(viewer.read_access, _MAX_CERTIFICATE_CHOICES)
+    )
+    choices = (
+        (choice.key, f"{format_certificate_title(choice)}, {choice.issuer}, {choice.owner}") for choice in offered
+    )
+    return await render_page(
         "host_add.html",
         viewer,
         certificate=certificate,
         offered=sorted(choices, key=itemgetter(1)),
-        more=len(offered) == _MOST_OFFERED,
-        line=line,
-        unattended=unattended(line),
-        key_file=escape(f"{FOLDER}{identity_in(entry_of(certificate))}.key") if certificate else "",  # for `creates`
+        more=len(offered) == _MAX_CERTIFICATE_CHOICES,
+        line=command,
+        unattended=make_command_unattended(command),
+        key_file=escape(f"{AGENT_CERTIFICATE_FOLDER}{get_entry_file_stem(build_agent_config_entry(certificate))}.key")
+        if certificate
+        else "",  # for `creates`
         expires=expires,
-        without_packages="" if services().agent_packages.newest() else how_to_add("agent"),
-        endpoint=server_endpoint(),
-        with_key_on_host=0 if certificate else services().host_codes.count_with_key_on_host(viewer.read_access),
-        id=id,
-        arrivals=[*blocked_hosts, *islice(_arrivals(certificate), _MOST_SHOWN)] if certificate else (),
+        without_packages=""
+        if current_services().agent_packages.find_newest_files()
+        else format_install_command("agent"),
+        endpoint=current_server_endpoint(),
+        with_key_on_host=0 if certificate else current_services().host_codes.count_with_key_on_host(viewer.read_access),
+        id=enrollment_id,
+        arrivals=[*blocked_hosts, *islice(_iter_host_setup_statuses(certificate), _MAX_SETUP_STATUSES)]
+        if certificate
+        else (),
     )
 
 
-def _arrivals(certificate: Certificate) -> Iterator[HostArrival]:
+def _iter_host_setup_statuses(certificate: Certificate) -> Iterator[HostSetupStatus]:
     """Yield the status of each host that has the certificate or is about to get it, latest first."""
-    reports = services().reports.of(certificate.id)
-    for token in services().tokens.list():
+    reports = current_services().reports.hosts_with_certificate(certificate.id)
+    for token in current_services().tokens.list_tokens():
         is_enrolled_for_certificate = (
-            host_of(token) and token.username == certificate.owner and token.write_access.covers(certificate)
+            get_token_host_name(token)
+            and token.username == certificate.owner
+            and token.write_access.covers(certificate)
         )
-        if is_enrolled_for_certificate and not any(is_from(report, token) for report, _ in reports):
-            advice = f"{_LOG}. {_UNKNOWN}"
+        if is_enrolled_for_certificate and not any(is_report_from_host_token(report, token) for report, _ in reports):
+            advice = f"{_CHECK_LOG_ADVICE}. {_UNKNOWN_HOST_ADVICE}"
             state = "agent installed, fetching the certificate"
-            yield HostArrival(host=host_of(token), tone=Tone.BUSY, state=state, advice=advice)
-    online_reports = (entry for entry in reports if not services().reports.is_silent(entry[0], entry[1:]))
+            yield HostSetupStatus(host=get_token_host_name(token), tone=Severity.BUSY, state=state, advice=advice)
+    online_reports = (entry for entry in reports if not current_services().reports.is_offline(entry[0], entry[1:]))
     for report, installed in sorted(online_reports, key=lambda entry: -entry[0].at):
-        status = _arrival(report.report.host, installed, certificate)
-        report_age = services().clock.now() - from_milliseconds(report.reported(installed))
-        if report_age > QUIET:
-            state = f"last seen {span(report_age.total_seconds())} ago: {status.state.removesuffix(' ✓')}"
-            status = replace(status, tone=Tone.QUIET, state=state, advice=_LOG)
+        status = _describe_host_setup(report.report.host, installed, certificate)
+        report_age = current_services().clock.now() - from_unix_milliseconds(report.last_reported_at(installed))
+        if report_age > UNVERIFIED_AFTER:
+            state = (
+                f"last seen {format_approximate_duration(report_age.total_seconds())} ago: "
+                f"{status.state.removesuffix(' ✓')}"
+            )
+            status = replace(status, tone=Severity.QUIET, state=state, advice=_CHECK_LOG_ADVICE)
         yield status
 
 
-def _arrival(host: str, installed: Installed, certificate: Certificate) -> HostArrival:
+def _describe_host_setup(host: str, installed: InstalledCertificate, certificate: Certificate) -> HostSetupStatus:
     served = installed.served
     if installed.fingerprint != certificate.fingerprint:
-        return HostArrival(host=host, tone=Tone.BUSY, state="outdated, fetching the new certificate", advice=_LOG)
+        return HostSetupStatus(
+            host=host, tone=Severity.BUSY, state="outdated, fetching the new certificate", advice=_CHECK_LOG_ADVICE
+        )
     if served is None:
         advice = installed.unseen or "The agent has found no service on this host that uses the certificate."
-        return HostArrival(host=host, tone=Tone.QUIET, state="installed", advice=advice)
+        return HostSetupStatus(host=host, tone=Severity.QUIET, state="installed", advice=advice)
     if served.ok:
         port = installed.check.partition("/")[0].rpartition(":")[2]
-        return HostArrival(host=host, tone=Tone.GOOD, state=f"installed · serving{port and f' on :{port}'} ✓")
+        return HostSetupStatus(host=host, tone=Severity.GOOD, state=f"installed · serving{port and f' on :{port}'} ✓")
     advice = (
         "Check that the web server is running and uses the certificate's files, and that the firewall port is open."
     )
-    return HostArrival(host=host, tone=Tone.WARN, state=f"installed, but not served: {served.why}", advice=advice)
+    return HostSetupStatus(
+        host=host, tone=Severity.WARN, state=f"installed, but not served: {served.why}", advice=advice
+    )

@@ -15,36 +15,36 @@ from datetime import UTC, datetime
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.request import services
-from acme_manager.domain.condition import Tone
+from acme_manager.api.request import current_services
+from acme_manager.domain.condition import Severity
 from acme_manager.domain.forecast import NEVER
 from acme_manager.domain.http_challenge import CHALLENGE_LABELS
-from acme_manager.domain.times import rfc3339
-from acme_manager.domain.titles import of_certificate
-from acme_manager.services.catalogue.row import LIFETIMES, NOTHING, WEAKNESSES, CatalogueRow
+from acme_manager.domain.times import format_rfc3339
+from acme_manager.domain.titles import build_certificate_page_url
+from acme_manager.services.catalogue.row import EMPTY_FILTER_VALUE, LIFETIME_CLASSES, WEAKNESSES, CatalogueRow
 from acme_manager.services.catalogue.views import CryptoInventory
 from acme_manager.services.catalogue.weaknesses import count_weaknesses
-from acme_manager.util.concurrency import Checkpoints
-from acme_manager.web.page import csv_file, go_to, page_or_json, queried_number
-from acme_manager.web.viewer import Viewer, find_viewer
+from acme_manager.util.concurrency import PeriodicYielder
+from acme_manager.web.page import get_query_number, make_csv_download, redirect_to, render_page_or_json
+from acme_manager.web.viewer import Viewer, get_current_viewer
 
 routes = Blueprint("ui_fleet", __name__, url_prefix="/ui")
 
-AHEAD = 90
-_DAY = 86400.0
-_FEW = 2000  # with more certificates, each cell is a single pixel
-_SHAPE = 16  # width to height
-_COLOURS = {
-    Tone.BAD: 0xD1343A,
-    Tone.WARN: 0xE0A030,
-    Tone.BUSY: 0x8F63D8,
-    Tone.QUIET: 0x8A93A0,
-    Tone.GOOD: 0x3FA66A,
+MAX_HEATMAP_DAYS_AHEAD = 90
+_SECONDS_PER_DAY = 86400.0
+_MAX_CELLS_WITH_GAPS = 2000  # with more certificates, each cell is a single pixel
+_HEATMAP_ASPECT_RATIO = 16  # width to height
+_SEVERITY_COLORS = {
+    Severity.BAD: 0xD1343A,
+    Severity.WARN: 0xE0A030,
+    Severity.BUSY: 0x8F63D8,
+    Severity.QUIET: 0x8A93A0,
+    Severity.GOOD: 0x3FA66A,
 }  # legible in the light and the dark theme
-_TONES = list(_COLOURS)
+_PALETTE_SEVERITIES = list(_SEVERITY_COLORS)
 
 
-class Fleet(msgspec.Struct, frozen=True):
+class HeatmapLayout(msgspec.Struct, frozen=True):
     """The grid of the heatmap for `total` certificates. Cells run from top to bottom, then from left to right."""
 
     total: int
@@ -52,7 +52,7 @@ class Fleet(msgspec.Struct, frozen=True):
     @property
     def rows(self) -> int:
         """The height of the grid, in cells."""
-        return max(1, round(math.sqrt(self.total / _SHAPE)))
+        return max(1, round(math.sqrt(self.total / _HEATMAP_ASPECT_RATIO)))
 
     @property
     def columns(self) -> int:
@@ -61,78 +61,84 @@ class Fleet(msgspec.Struct, frozen=True):
 
 
 @routes.get("/fleet")
-async def fleet() -> Response:
+async def serve_heatmap_image() -> Response:
     """Return the heatmap for now, or as projected for `ahead` days from now."""
-    viewer = await find_viewer()
-    now = services().clock.now().timestamp()
-    rows = await services().catalogue.by_expiry(viewer.read_access)
-    days_ahead = min(AHEAD, queried_number("ahead"))
-    checkpoints = Checkpoints()
+    viewer = await get_current_viewer()
+    now = current_services().clock.now().timestamp()
+    rows = await current_services().catalogue.list_rows_by_expiry(viewer.read_access)
+    days_ahead = min(MAX_HEATMAP_DAYS_AHEAD, get_query_number("ahead"))
+    checkpoints = PeriodicYielder()
     cells = bytearray()
     for row in rows:
-        cells.append(_TONES.index(_planned(row, now + days_ahead * _DAY) if days_ahead else row.tone))
-        await checkpoints.take()
-    return Response(png(cells, Fleet(len(rows))), content_type="image/png")
+        cells.append(
+            _PALETTE_SEVERITIES.index(
+                _project_severity(row, now + days_ahead * _SECONDS_PER_DAY) if days_ahead else row.tone
+            )
+        )
+        await checkpoints.yield_if_due()
+    return Response(encode_heatmap_png(cells, HeatmapLayout(len(rows))), content_type="image/png")
 
 
 @routes.get("/fleet-part")
-async def part() -> Response:
+async def redirect_to_heatmap_selection() -> Response:
     """Redirect to the certificate in one cell, or to the table filtered to the cells from `first` to `last`."""
-    viewer = await find_viewer()
-    rows = await services().catalogue.by_expiry(viewer.read_access)
-    first, last = sorted((queried_number("first"), queried_number("last")))
+    viewer = await get_current_viewer()
+    rows = await current_services().catalogue.list_rows_by_expiry(viewer.read_access)
+    first, last = sorted((get_query_number("first"), get_query_number("last")))
     selected = rows[first : last + 1]
     if len(selected) == 1:
-        return go_to(of_certificate(selected[0].certificate))
+        return redirect_to(build_certificate_page_url(selected[0].certificate))
     expiry_range = [
-        rfc3339(datetime.fromtimestamp(row.expires, UTC)) for row in selected[:1] + selected[-1:] if row.expires < NEVER
+        format_rfc3339(datetime.fromtimestamp(row.expires, UTC))
+        for row in selected[:1] + selected[-1:]
+        if row.expires < NEVER
     ]
-    return go_to("certificates", sort="expires", expires="/".join(expiry_range))
+    return redirect_to("certificates", sort="expires", expires="/".join(expiry_range))
 
 
-def png(cells: bytes | bytearray, shape: Fleet) -> bytes:
+def encode_heatmap_png(cells: bytes | bytearray, layout: HeatmapLayout) -> bytes:
     """Encode cells, each a palette index, as PNG (ISO/IEC 15948). A small heatmap has gaps between its cells."""
-    empty = bytes([len(_TONES)])
+    empty = bytes([len(_PALETTE_SEVERITIES)])
     # Both sizes are in pixels.
-    if shape.total < _FEW:
+    if layout.total < _MAX_CELLS_WITH_GAPS:
         size = 8
         gap = 1
     else:
         size = 1
         gap = 0
-    cells = cells.ljust(shape.rows * shape.columns, empty)
-    width = shape.columns * size
+    cells = cells.ljust(layout.rows * layout.columns, empty)
+    width = layout.columns * size
     scanlines = []
-    for row in range(shape.rows):
-        line = b"".join(bytes([cell]) * (size - gap) + empty * gap for cell in cells[row :: shape.rows])
+    for row in range(layout.rows):
+        line = b"".join(bytes([cell]) * (size - gap) + empty * gap for cell in cells[row :: layout.rows])
         scanlines += [b"\0" + line] * (size - gap) + [b"\0" + empty * width] * gap
-    palette = b"".join(color.to_bytes(3, "big") for color in (*_COLOURS.values(), 0))
+    palette = b"".join(color.to_bytes(3, "big") for color in (*_SEVERITY_COLORS.values(), 0))
     return b"\x89PNG\r\n\x1a\n" + b"".join(
         struct.pack(">I", len(data)) + name + data + struct.pack(">I", zlib.crc32(name + data))
         for name, data in (
-            (b"IHDR", struct.pack(">IIBBBBB", width, shape.rows * size, 8, 3, 0, 0, 0)),
+            (b"IHDR", struct.pack(">IIBBBBB", width, layout.rows * size, 8, 3, 0, 0, 0)),
             (b"PLTE", palette),
-            (b"tRNS", b"\xff" * len(_TONES) + b"\0"),
+            (b"tRNS", b"\xff" * len(_PALETTE_SEVERITIES) + b"\0"),
             (b"IDAT", zlib.compress(b"".join(scanlines))),
             (b"IEND", b""),
         )
     )
 
 
-def _planned(row: CatalogueRow, at: float) -> Tone:
+def _project_severity(row: CatalogueRow, timestamp: float) -> Severity:
     """Return a certificate's severity at a future time if nothing changes. It is BUSY on the day of a renewal."""
-    if row.tone.wrong:
-        return Tone.BAD if row.expires <= at else row.tone
-    renewal_interval = max(_DAY, (row.due - row.issued))
-    if at >= row.due and (at - row.due) % renewal_interval < _DAY:
-        return Tone.BUSY
-    return Tone.GOOD if row.seen else Tone.QUIET
+    if row.tone.needs_attention:
+        return Severity.BAD if row.expires <= timestamp else row.tone
+    renewal_interval = max(_SECONDS_PER_DAY, (row.due - row.issued))
+    if timestamp >= row.due and (timestamp - row.due) % renewal_interval < _SECONDS_PER_DAY:
+        return Severity.BUSY
+    return Severity.GOOD if row.is_verified else Severity.QUIET
 
 
-_CAPITALS = {lifetime: lifetime.capitalize() for lifetime in LIFETIMES}
+_LIFETIME_LABELS = {lifetime: lifetime.capitalize() for lifetime in LIFETIME_CLASSES}
 
 
-class CountGroup(msgspec.Struct, frozen=True, kw_only=True):
+class CertificateCountGroup(msgspec.Struct, frozen=True, kw_only=True):
     """Certificate counts by one property, such as the issuer.
 
     `filter` names the matching filter of the table (certificates.py). `nothing` is the label of an empty value.
@@ -148,87 +154,93 @@ class CountGroup(msgspec.Struct, frozen=True, kw_only=True):
     def lines(self) -> list[tuple[str, int, Mapping[str, str]]]:
         """The label, count and table filter of each value."""
         return [
-            (self.words.get(value, value) or self.nothing, number, {self.filter: value or NOTHING})
+            (self.words.get(value, value) or self.nothing, number, {self.filter: value or EMPTY_FILTER_VALUE})
             for value, number in self.counts.items()
         ]
 
 
-def groups_of(found: CryptoInventory, viewer: Viewer) -> Sequence[CountGroup]:
+def build_count_groups(inventory: CryptoInventory, viewer: Viewer) -> Sequence[CertificateCountGroup]:
     """Return the non-empty groups of counts on the page, except the counts by label."""
-    issued_by = found.issued_by if found.issued_by != found.issuers else {}  # they differ only after a CA failover
+    issued_by = (
+        inventory.issued_by if inventory.issued_by != inventory.issuers else {}
+    )  # they differ only after a CA failover
     groups = (
-        CountGroup(title="Issuers", filter="issuer", counts=found.issuers),
-        CountGroup(title="Actually issued by", filter="issued_by", counts=issued_by),
-        CountGroup(title="Key types", filter="key_type", counts=found.key_types),
-        CountGroup(title="Lifetimes", filter="lifetime", counts=found.lifetimes, words=_CAPITALS),
-        CountGroup(title="Profiles", filter="profile", counts=found.profiles, nothing="Default of the CA"),
-        CountGroup(
+        CertificateCountGroup(title="Issuers", filter="issuer", counts=inventory.issuers),
+        CertificateCountGroup(title="Actually issued by", filter="issued_by", counts=issued_by),
+        CertificateCountGroup(title="Key types", filter="key_type", counts=inventory.key_types),
+        CertificateCountGroup(title="Lifetimes", filter="lifetime", counts=inventory.lifetimes, words=_LIFETIME_LABELS),
+        CertificateCountGroup(
+            title="Profiles", filter="profile", counts=inventory.profiles, nothing="Default of the CA"
+        ),
+        CertificateCountGroup(
             title="Challenges",
             filter="challenge",
-            counts=found.challenges,
+            counts=inventory.challenges,
             nothing="Unknown",
             words=CHALLENGE_LABELS,
         ),
-        CountGroup(
+        CertificateCountGroup(
             title="Key created by",
             filter="key",
-            counts=found.keys,
+            counts=inventory.keys,
             words={"host": "The host (CSR)", "server": "This server"},
         ),
-        CountGroup(
+        CertificateCountGroup(
             title="Renewed by",
             filter="client",
-            counts=found.clients if set(found.clients) - {""} else {},
+            counts=inventory.clients if set(inventory.clients) - {""} else {},
             nothing="This server",
         ),
-        CountGroup(title="Owners", filter="owner", counts=found.owners if viewer.sees_all else {}),
+        CertificateCountGroup(title="Owners", filter="owner", counts=inventory.owners if viewer.sees_all else {}),
     )
     return [group for group in groups if group.counts]
 
 
 @routes.get("/inventory")
-async def inventory() -> Response:
+async def show_insights_page() -> Response:
     """Show the counts, with weaknesses at the top."""
-    viewer = await find_viewer()
-    crypto_inventory = await services().catalogue.inventory(viewer.read_access)
-    groups = groups_of(crypto_inventory, viewer)
-    discovered = await _discovered_weaknesses(viewer)
-    return await page_or_json(
+    viewer = await get_current_viewer()
+    crypto_inventory = await current_services().catalogue.build_crypto_inventory(viewer.read_access)
+    groups = build_count_groups(crypto_inventory, viewer)
+    discovered = await _count_discovered_weaknesses(viewer)
+    return await render_page_or_json(
         "inventory.html",
         viewer,
         msgspec.structs.asdict(crypto_inventory) | {"discovered_weaknesses": discovered},
         found=crypto_inventory,
-        discovered=[(code, WEAKNESSES[code].sentence, count) for code, count in discovered.items()],
-        fleet=Fleet(crypto_inventory.total),
+        discovered=[(code, WEAKNESSES[code].description, count) for code, count in discovered.items()],
+        fleet=HeatmapLayout(crypto_inventory.total),
         counted=[group for group in groups if len(group.counts) > 1],
         same=[(group.title, *group.lines[0]) for group in groups if len(group.counts) == 1],
     )
 
 
 @routes.get("/inventory-csv")
-async def export() -> Response:
+async def export_insights_csv() -> Response:
     """Return the figures as CSV, with the property, value and count on each line."""
-    viewer = await find_viewer()
-    crypto_inventory = await services().catalogue.inventory(viewer.read_access)
-    discovered = [("discovered weakness", *entry) for entry in (await _discovered_weaknesses(viewer)).items()]
-    return csv_file("inventory", ("by", "value", "certificates"), [*_figures(crypto_inventory, viewer), *discovered])
+    viewer = await get_current_viewer()
+    crypto_inventory = await current_services().catalogue.build_crypto_inventory(viewer.read_access)
+    discovered = [("discovered weakness", *entry) for entry in (await _count_discovered_weaknesses(viewer)).items()]
+    return make_csv_download(
+        "inventory", ("by", "value", "certificates"), [*_iter_inventory_csv_rows(crypto_inventory, viewer), *discovered]
+    )
 
 
-async def _discovered_weaknesses(viewer: Viewer) -> Mapping[str, int]:
+async def _count_discovered_weaknesses(viewer: Viewer) -> Mapping[str, int]:
     """Count the weaknesses of the discovered certificates that the viewer may see. The public sees none."""
     if viewer.public:
         return {}
-    return await count_weaknesses(await services().sightings.find(viewer.read_access))
+    return await count_weaknesses(await current_services().discovery.list_visible_certificates(viewer.read_access))
 
 
-def _figures(found: CryptoInventory, viewer: Viewer) -> Iterator[tuple[str, str, int]]:
-    yield "all", "", found.total
-    yield "reported", "yes", found.reported
-    for weakness in found.weaknesses:
+def _iter_inventory_csv_rows(inventory: CryptoInventory, viewer: Viewer) -> Iterator[tuple[str, str, int]]:
+    yield "all", "", inventory.total
+    yield "reported", "yes", inventory.reported
+    for weakness in inventory.weaknesses:
         yield "weakness", weakness.code, weakness.count
-    for group in groups_of(found, viewer):
+    for group in build_count_groups(inventory, viewer):
         for value, number in group.counts.items():
             yield group.filter, value, number
-    for name, values in found.labels.items():
+    for name, values in inventory.labels.items():
         for value, number in values.items():
             yield f"label {name}", value, number

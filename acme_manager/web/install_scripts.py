@@ -13,40 +13,43 @@ import trio
 from quart import Blueprint, Response
 
 from acme_manager.api.hosts import find_invitation
-from acme_manager.api.openapi import Text, describe
-from acme_manager.api.request import current_request, services
+from acme_manager.api.openapi import Text, describe_route
+from acme_manager.api.request import current_request, current_services
 from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.domain.service_snippets import CLIENT_CERT_FILE, CLIENT_KEY_FILE, UPGRADE_SCRIPT_PATH
 from acme_manager.errors import AcmeManagerError, InvalidRequest
 from acme_manager.net.proxy_config import is_loopback
 from acme_manager.web.guides import ServerEndpoint
-from acme_manager.web.host_access import is_client_only, server_endpoint
+from acme_manager.web.host_access import current_server_endpoint, is_client_only_certificate
 
 routes = Blueprint("install", __name__, url_prefix="/install")
 
-_SHELL = " | sudo sh"
+_PIPE_TO_SHELL = " | sudo sh"
 
 
-def install_command(code: InvitationCode) -> str:
+def build_install_command(code: InvitationCode) -> str:
     """Return the command that sets up a host with an enrollment token. Raises InvalidRequest without TLS."""
-    return _command(f"/install/{code.text}")
+    return _build_curl_command(f"/install/{code.text}")
 
 
-def upgrade_command() -> str:
+def build_upgrade_command() -> str:
     """Return the command that upgrades an agent of any version. Raises InvalidRequest without TLS."""
-    return _command(UPGRADE_SCRIPT_PATH)
+    return _build_curl_command(UPGRADE_SCRIPT_PATH)
 
 
-def unattended(command: str) -> str:
+def make_command_unattended(command: str) -> str:
     """Return the command for automation: it waits for the network, and fails if curl does.
 
     A shell that gets no script would succeed.
     """
-    return f"({command.removesuffix(_SHELL)} --retry 9 --retry-connrefused || echo exit 1){_SHELL} -s -- -yes"
+    return (
+        f"({command.removesuffix(_PIPE_TO_SHELL)} --retry 9 --retry-connrefused || echo exit 1){_PIPE_TO_SHELL} -s -- "
+        "-yes"
+    )
 
 
 @routes.get("/<code>")
-@describe({200: Text}, security=())
+@describe_route({200: Text}, security=())
 async def script(code: str) -> Response:
     """Get the script that sets up a host.
 
@@ -55,16 +58,18 @@ async def script(code: str) -> Response:
     """
     current_request().credentials = (code,)
     try:
-        endpoint = _secure_endpoint()
-        certificate = services().host_codes.certificate(await find_invitation(InvitationCode.read(code).host_id))
-        web_server = "none" if await is_client_only(certificate) else ""
-        return await _script("install.sh", endpoint, code=code, web_server=web_server)
+        endpoint = _require_https_endpoint()
+        certificate = current_services().host_codes.get_invited_certificate(
+            await find_invitation(InvitationCode.parse(code).host_id)
+        )
+        web_server = "none" if await is_client_only_certificate(certificate) else ""
+        return await _render_shell_script("install.sh", endpoint, code=code, web_server=web_server)
     except AcmeManagerError as error:
-        return _failing_script(error)
+        return _render_error_script(error)
 
 
 @routes.get(UPGRADE_SCRIPT_PATH.removeprefix("/install"))
-@describe({200: Text}, security=())
+@describe_route({200: Text}, security=())
 async def upgrade_script() -> Response:
     """Get the script that upgrades the agent.
 
@@ -72,19 +77,19 @@ async def upgrade_script() -> Response:
     newer than the installed one, after verifying its SHA-256 checksum.
     """
     try:
-        return await _script("upgrade.sh", _secure_endpoint())
+        return await _render_shell_script("upgrade.sh", _require_https_endpoint())
     except AcmeManagerError as error:
-        return _failing_script(error)
+        return _render_error_script(error)
 
 
-def _command(path: str) -> str:
-    endpoint = _secure_endpoint()
-    return f"curl {endpoint.curl_options} {quote(f'{endpoint.url}{path}')}{_SHELL}"
+def _build_curl_command(path: str) -> str:
+    endpoint = _require_https_endpoint()
+    return f"curl {endpoint.curl_options} {quote(f'{endpoint.url}{path}')}{_PIPE_TO_SHELL}"
 
 
-def _secure_endpoint() -> ServerEndpoint:
+def _require_https_endpoint() -> ServerEndpoint:
     """Return how hosts reach this server. Raises InvalidRequest without TLS: the network could alter the script."""
-    endpoint = server_endpoint()
+    endpoint = current_server_endpoint()
     if endpoint.url.startswith("http:") and not is_loopback(urlsplit(endpoint.url).hostname or ""):
         raise InvalidRequest(
             "installing or upgrading the agent requires HTTPS: enable TLS on this server "
@@ -94,25 +99,25 @@ def _secure_endpoint() -> ServerEndpoint:
     return endpoint
 
 
-async def _script(name: str, endpoint: ServerEndpoint, **more: str) -> Response:
-    packages = await trio.to_thread.run_sync(services().agent_packages.with_checksums)
+async def _render_shell_script(name: str, endpoint: ServerEndpoint, **extra_variables: str) -> Response:
+    packages = await trio.to_thread.run_sync(current_services().agent_packages.list_with_checksums)
     variables = {
         "url": endpoint.url,
         "pin": endpoint.pin,
-        **more,
+        **extra_variables,
         "client_cert": CLIENT_CERT_FILE if endpoint.requires_client_certificate else "",
         "client_key": CLIENT_KEY_FILE if endpoint.requires_client_certificate else "",
         "packages": "\n".join(" ".join(package) for package in packages),
     }
     assignments = "".join(f"{variable}={quote(value)}\n" for variable, value in variables.items())
     parts = (files(__package__).joinpath(part).read_text(encoding="utf-8") for part in ("agent_package.sh", name))
-    return _response(assignments + "".join(parts))
+    return _make_script_response(assignments + "".join(parts))
 
 
-def _failing_script(error: AcmeManagerError) -> Response:
+def _render_error_script(error: AcmeManagerError) -> Response:
     current_request().failure = str(error)
-    return _response(f"printf '%s\\n' {quote(f'Nothing was installed: {error}.')} >&2\nexit 1\n")
+    return _make_script_response(f"printf '%s\\n' {quote(f'Nothing was installed: {error}.')} >&2\nexit 1\n")
 
 
-def _response(text: str) -> Response:
-    return Response(text, content_type="text/plain; charset=utf-8", headers={"Cache-Control": "no-store"})
+def _make_script_response(script_text: str) -> Response:
+    return Response(script_text, content_type="text/plain; charset=utf-8", headers={"Cache-Control": "no-store"})

@@ -9,33 +9,43 @@ from urllib.parse import urlsplit
 
 from quart import Blueprint, Response
 
-from acme_manager.api.listing import OriginalCertificatesAnswer
-from acme_manager.api.openapi import API_KEY, BEARER, Nothing, describe
-from acme_manager.api.request import API_KEY_CHALLENGE, current_request, is_browser, lead_to, services
-from acme_manager.api.responses import answer, answer_lines
-from acme_manager.api.tokens import OriginalTokensAnswer, without_hash
+from acme_manager.api.listing import LegacyCertificateListResponse
+from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, Nothing, describe_route
+from acme_manager.api.request import (
+    API_KEY_CHALLENGE,
+    current_request,
+    current_services,
+    is_browser_request,
+    redirect_to_page,
+)
+from acme_manager.api.responses import json_response, stream_encoded_json_list
+from acme_manager.api.tokens import LegacyTokenMapResponse, token_to_json_without_hash
 from acme_manager.errors import AdministratorsOnly
-from acme_manager.web.certificates import original_lines
-from acme_manager.web.viewer import find_viewer
+from acme_manager.web.certificates import iter_legacy_certificate_records
+from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("original", __name__)
 
-_PROBLEMS = (401, 403, 503)
+_ERROR_STATUSES = (401, 403, 503)
 
 
 @routes.get("/")
-@describe({303: Nothing}, security=())
+@describe_route({303: Nothing}, security=())
 async def index() -> Response:
     """Redirect to the web UI."""
-    external_url = services().settings.config.ui.external_url
+    external_url = current_services().settings.config.ui.external_url
     if current_request().is_proxied and urlsplit(external_url).path:
         # Some proxies send /acme (without a trailing slash) here, and a relative `ui/` would drop that prefix.
-        return lead_to(f"{external_url}/ui/")
-    return lead_to("ui/")
+        return redirect_to_page(f"{external_url}/ui/")
+    return redirect_to_page("ui/")
 
 
 @routes.get("/certificates")
-@describe({200: OriginalCertificatesAnswer, 303: Nothing}, security=(API_KEY, BEARER), problems=_PROBLEMS)
+@describe_route(
+    {200: LegacyCertificateListResponse, 303: Nothing},
+    security=(API_KEY_SCHEME, BEARER_SCHEME),
+    problems=_ERROR_STATUSES,
+)
 async def certificates() -> Response:
     """List certificates in the format of the original Go implementation.
 
@@ -43,24 +53,31 @@ async def certificates() -> Response:
     returns its owner's certificates. If `ui.public_read` is set, unauthenticated requests also get all certificates.
     Browsers are redirected to the Certificates page.
     """
-    if is_browser():
-        return lead_to("ui/certificates")
-    viewer = await find_viewer()
-    return answer_lines(original_lines(services().certificates.list(viewer.read_access), viewer))
+    if is_browser_request():
+        return redirect_to_page("ui/certificates")
+    viewer = await get_current_viewer()
+    return stream_encoded_json_list(
+        iter_legacy_certificate_records(current_services().certificates.list(viewer.read_access), viewer)
+    )
 
 
 @routes.get("/tokens")
-@describe({200: OriginalTokensAnswer, 303: Nothing}, security=API_KEY, problems=_PROBLEMS)
+@describe_route({200: LegacyTokenMapResponse, 303: Nothing}, security=API_KEY_SCHEME, problems=_ERROR_STATUSES)
 async def tokens() -> Response:
     """List tokens in the format of the original Go implementation.
 
     Returns all tokens by ID, but without their hashes. Requires the API key, unless `ui.public_read` is set. Browsers
     are redirected to the Tokens page.
     """
-    if is_browser():
-        return lead_to("ui/tokens")
+    if is_browser_request():
+        return redirect_to_page("ui/tokens")
     current_request().challenge = API_KEY_CHALLENGE
-    viewer = await find_viewer()
+    viewer = await get_current_viewer()
     if not viewer.sees_all:
         raise AdministratorsOnly
-    return answer({token.id: without_hash(token, public=viewer.public) for token in services().tokens.list()})
+    return json_response(
+        {
+            token.id: token_to_json_without_hash(token, public=viewer.public)
+            for token in current_services().tokens.list_tokens()
+        }
+    )

@@ -13,89 +13,95 @@ from collections.abc import AsyncIterator
 import trio
 from quart import Blueprint, Response
 
-from acme_manager.api.request import current_request, services
-from acme_manager.domain.access import Access
+from acme_manager.api.request import current_request, current_services
+from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.errors import Unavailable
-from acme_manager.services.activity.signals import TOPICS, Notices, Signals
-from acme_manager.web.viewer import find_viewer
+from acme_manager.services.activity.signals import TOPICS, UiChangeNotifier, VisibilityFilter
+from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_events", __name__, url_prefix="/ui")
 
-_LASTS = 50.0
-_BEAT = 15.0
-_PAUSE = 0.3
-_MOST = 500
-_MOST_OF_ONE = 100  # so that one owner can't use up all streams
-_AGAIN = 500
+_STREAM_DURATION_SECONDS = 50.0
+_KEEPALIVE_INTERVAL_SECONDS = 15.0
+_MIN_EVENT_INTERVAL_SECONDS = 0.3
+_MAX_STREAMS_PER_NODE = 500
+_MAX_STREAMS_PER_OWNER = 100  # so that one owner can't use up all streams
+_RECONNECT_DELAY_MILLISECONDS = 500
 
-_NUMBER = re.compile(r"[0-9]{1,18}")
+_SEQUENCE_NUMBER = re.compile(r"[0-9]{1,18}")
 
-_open_streams = trio.CapacityLimiter(_MOST)
-_streams_of = Counter[str]()  # by owner
+_open_streams = trio.CapacityLimiter(_MAX_STREAMS_PER_NODE)
+_stream_counts = Counter[str]()  # by owner
 
 
 @routes.get("/events")
-async def events() -> Response:
+async def stream_change_events() -> Response:
     """Stream events named `changed`, whose data lists the changed topics."""
-    viewer = await find_viewer()
+    viewer = await get_current_viewer()
     owner = viewer.read_access.owner
-    change_filter = _noticing(viewer.read_access) if viewer.read_access.limited else None
-    if _open_streams.available_tokens < 1 or (owner and _streams_of[owner] >= _MOST_OF_ONE):
+    change_filter = _make_change_filter(viewer.read_access) if viewer.read_access.is_restricted else None
+    if _open_streams.available_tokens < 1 or (owner and _stream_counts[owner] >= _MAX_STREAMS_PER_OWNER):
         raise Unavailable("this node has reached its limit of live-updating pages: close unused browser tabs", 10.0)
-    signals = services().signals
+    signals = current_services().signals
     request = current_request()
     last_event_id = request.headers.get("Last-Event-ID") or request.args.get("after")
     # A HEAD request must not occupy a stream.
-    body = b"" if request.method == "HEAD" else _stream(signals, owner, change_filter, _known(signals, last_event_id))
+    body = (
+        b""
+        if request.method == "HEAD"
+        else _generate_event_stream(signals, owner, change_filter, _parse_last_event_id(signals, last_event_id))
+    )
     response = Response(body, content_type="text/event-stream")
     response.headers["X-Accel-Buffering"] = "no"
-    response.timeout = _LASTS + _BEAT
+    response.timeout = _STREAM_DURATION_SECONDS + _KEEPALIVE_INTERVAL_SECONDS
     return response
 
 
-def _known(signals: Signals, last: str | None) -> int | None:
+def _parse_last_event_id(signals: UiChangeNotifier, last_event_id: str | None) -> int | None:
     """Return the sequence number of the browser's page or last event, or None if this process did not issue it."""
-    if last is None:
-        return signals.now()
-    epoch, _, number = last.partition("-")
-    return int(number) if epoch == signals.epoch and _NUMBER.fullmatch(number) else None
+    if last_event_id is None:
+        return signals.next_sequence_number()
+    epoch, _, number = last_event_id.partition("-")
+    return int(number) if epoch == signals.epoch and _SEQUENCE_NUMBER.fullmatch(number) else None
 
 
-def _noticing(access: Access) -> Notices:
+def _make_change_filter(access: CertificateAccessFilter) -> VisibilityFilter:
     """Return a predicate for whether a certificate's change or deletion is visible with `access`."""
-    changes = services().changes
-    certificates = services().certificates
-    last_digest = changes.digest(access)
+    changes = current_services().changes
+    certificates = current_services().certificates
+    last_digest = changes.get_digest(access)
 
     def is_change_visible(certificate_key: str) -> bool:
         nonlocal last_digest
         previous_digest = last_digest
-        last_digest = changes.digest(access)
-        return previous_digest != last_digest or certificates.sees(access, certificate_key)
+        last_digest = changes.get_digest(access)
+        return previous_digest != last_digest or certificates.is_visible(access, certificate_key)
 
     return is_change_visible
 
 
-async def _stream(
-    signals: Signals, owner: str | None, notices: Notices | None, known: int | None
+async def _generate_event_stream(
+    signals: UiChangeNotifier, owner: str | None, change_filter: VisibilityFilter | None, last_sequence: int | None
 ) -> AsyncIterator[bytes]:
     borrower = object()  # not the current task, because another task may close the stream
     _open_streams.acquire_on_behalf_of_nowait(borrower)
-    _streams_of[owner or ""] += 1
+    _stream_counts[owner or ""] += 1
     try:
-        yield b"retry: %d\n\n" % _AGAIN
-        if known is None:
-            known = signals.now()
-            yield _event(signals, known, set(TOPICS))
-        deadline = trio.current_time() + _LASTS
+        yield b"retry: %d\n\n" % _RECONNECT_DELAY_MILLISECONDS
+        if last_sequence is None:
+            last_sequence = signals.next_sequence_number()
+            yield _format_change_event(signals, last_sequence, set(TOPICS))
+        deadline = trio.current_time() + _STREAM_DURATION_SECONDS
         while not signals.closed and (remaining_seconds := deadline - trio.current_time()) > 0:
-            known, topics = await signals.wait(known, owner, min(remaining_seconds, _BEAT), notices)
-            yield _event(signals, known, topics) if topics else b": still here\n\n"
-            await trio.sleep(_PAUSE)
+            last_sequence, topics = await signals.wait_for_changed_topics(
+                last_sequence, owner, min(remaining_seconds, _KEEPALIVE_INTERVAL_SECONDS), change_filter
+            )
+            yield _format_change_event(signals, last_sequence, topics) if topics else b": still here\n\n"
+            await trio.sleep(_MIN_EVENT_INTERVAL_SECONDS)
     finally:
         _open_streams.release_on_behalf_of(borrower)
-        _streams_of[owner or ""] -= 1
+        _stream_counts[owner or ""] -= 1
 
 
-def _event(signals: Signals, number: int, topics: set[str]) -> bytes:
-    return f"id: {signals.epoch}-{number}\nevent: changed\ndata: {' '.join(sorted(topics))}\n\n".encode()
+def _format_change_event(signals: UiChangeNotifier, sequence: int, topics: set[str]) -> bytes:
+    return f"id: {signals.epoch}-{sequence}\nevent: changed\ndata: {' '.join(sorted(topics))}\n\n".encode()

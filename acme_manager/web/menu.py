@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from acme_manager.api.request import services
+from acme_manager.api.request import current_services
 from acme_manager.domain.token import Scope
 from acme_manager.web.viewer import Viewer
 
@@ -42,7 +42,7 @@ class MenuEntry(msgspec.Struct, frozen=True):
     words: str = ""
 
 
-def menu_of(viewer: Viewer) -> Sequence[tuple[str, Sequence[MenuEntry]]]:
+def build_navigation_menu(viewer: Viewer) -> Sequence[tuple[str, Sequence[MenuEntry]]]:
     """Return the pages that the viewer may open, in groups with a heading each."""
     system = [MenuEntry("cluster", "Cluster", "nodes ring leader members vault workers backup")]
     if viewer.oversees:
@@ -52,11 +52,11 @@ def menu_of(viewer: Viewer) -> Sequence[tuple[str, Sequence[MenuEntry]]]:
         system.append(MenuEntry("readiness", "Compliance report", report_words))
     if viewer.oversees or viewer.leads:
         system.append(MenuEntry("teams", "Teams", "owners groups limits quota protected names"))
-    if viewer.may(Scope.READ) and services().approvals.is_in_use():
+    if viewer.has_scope(Scope.READ) and current_services().approvals.is_in_use():
         system.append(MenuEntry("approvals", "Approvals", "approve deny withdraw pending requests protected names"))
     if viewer.sees_all or viewer.leads:
         system.append(MenuEntry("tokens", "Tokens", "api access keys"))
-    if viewer.oversees and services().settings.config.acme_server.approval:
+    if viewer.oversees and current_services().settings.config.acme_server.approval:
         system.append(MenuEntry("acme-clients", "ACME clients", "approve deny pending accounts"))
     if not viewer.public:
         system.append(MenuEntry("audit", "Audit log", "history changes who did what logins"))
@@ -85,18 +85,18 @@ def menu_of(viewer: Viewer) -> Sequence[tuple[str, Sequence[MenuEntry]]]:
     )
 
 
-def actions_of(viewer: Viewer) -> Sequence[MenuEntry]:
+def list_permitted_actions(viewer: Viewer) -> Sequence[MenuEntry]:
     """Return the forms that the viewer may use."""
     actions = list[MenuEntry]()
-    if viewer.may(Scope.CREATE):
+    if viewer.has_scope(Scope.CREATE):
         actions.append(MenuEntry("certificate-request", "Request a certificate", "new order issue"))
-    if viewer.manages():
+    if viewer.can_manage_tokens():
         actions.append(MenuEntry("token-create", "New token", "create api access"))
     if viewer.admin:
         actions.append(MenuEntry("operation-new", "Replace, renew or revoke many certificates", "new operation bulk"))
     return actions
 
 
-def help_for(here: str, section: str = "") -> str:
+def get_manual_link(page_name: str, section: str = "") -> str:
     """Return the address of the manual's page about a page of the UI, or else of the manual's first page."""
-    return HELP_PAGES.get(here or "./") or HELP_PAGES.get(section, "manual/index.html")
+    return HELP_PAGES.get(page_name or "./") or HELP_PAGES.get(section, "manual/index.html")

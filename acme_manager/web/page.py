@@ -13,48 +13,48 @@ import structlog
 import trio
 from quart import Response, current_app, g
 
-from acme_manager.api.problem_kinds import kind_of
-from acme_manager.api.request import ApiRequest, current_request, services, without_credentials
-from acme_manager.api.responses import answer, in_parts
-from acme_manager.api.tls import Tls
-from acme_manager.domain.calendar import parse_zone
+from acme_manager.api.problem_kinds import get_problem_kind
+from acme_manager.api.request import ApiRequest, current_request, current_services, redact_request_credentials
+from acme_manager.api.responses import build_chunked_response, json_response
+from acme_manager.api.tls import ServerTlsManager
+from acme_manager.domain.calendar import parse_time_zone
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.csv_text import csv_cell, csv_lines, readable_cell
-from acme_manager.domain.times import span
-from acme_manager.domain.titles import address
+from acme_manager.domain.csv_text import encode_csv_rows, escape_csv_cell, escape_spreadsheet_cell
+from acme_manager.domain.times import format_approximate_duration
+from acme_manager.domain.titles import build_page_url
 from acme_manager.errors import (
     AcmeManagerError,
+    EditConflict,
     InvalidRequest,
     NotAuthenticated,
     NotFound,
-    Outdated,
     RateLimited,
     StillStarting,
 )
-from acme_manager.services.runtime.readiness import trouble_of
-from acme_manager.util.concurrency import leaves
-from acme_manager.web.menu import help_for, menu_of
-from acme_manager.web.templates import SAID, render
-from acme_manager.web.viewer import Viewer, find_viewer
+from acme_manager.services.runtime.readiness import get_write_unavailable_error
+from acme_manager.util.concurrency import flatten_exception_group
+from acme_manager.web.menu import build_navigation_menu, get_manual_link
+from acme_manager.web.templates import FLASH_MESSAGES, render_template
+from acme_manager.web.viewer import Viewer, get_current_viewer
 
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)
 
-TLS = "acme_manager_tls"  # key of the app extension that holds this server's TLS identity
+TLS_EXTENSION = "acme_manager_tls"  # key of the app extension that holds this server's TLS identity
 _THEMES = frozenset({"dark", "light"})
-_INVALID = re.compile(r"^invalid '\w+' parameter: ")  # not needed next to the field
-_MISSING = re.compile(r"^missing/empty '\w+' parameter$")  # the Go implementation's wording
-_BELOW_PAGE = re.compile(r"/ui/(?!static/|images/)([a-z0-9-]+)(/.*)")
-_DIGITS = 10
-ROWS = 50  # rows of a list
-_ZONE = "acme_manager_zone"
-_PLAIN_WORDS = {  # for the Go implementation's validation messages
+_INVALID_PARAMETER_PREFIX = re.compile(r"^invalid '\w+' parameter: ")  # not needed next to the field
+_MISSING_PARAMETER_MESSAGE = re.compile(r"^missing/empty '\w+' parameter$")  # the Go implementation's wording
+_PATH_BELOW_PAGE = re.compile(r"/ui/(?!static/|images/)([a-z0-9-]+)(/.*)")
+_QUERY_NUMBER_LENGTH_LIMIT = 10
+PAGE_SIZE = 50  # rows of a list
+_TIME_ZONE_COOKIE = "acme_manager_zone"
+_MESSAGE_REPLACEMENTS = {  # for the Go implementation's validation messages
     'domain "': '"',
     "has a wildcard label in a non-leading position": "has a * that is not the first label (write it as *.example.com)",
     "contains an empty label": "has two dots in a row, or one at its start",
     "contains an invalid label": "has an invalid label",
 }
-_MOMENT = 3.0  # nodes usually inform each other in less than a second
+_REPLICATION_TIMEOUT_SECONDS = 3.0  # nodes usually inform each other in less than a second
 
 
 def wants_json() -> bool:
@@ -62,28 +62,28 @@ def wants_json() -> bool:
     return "application/json" in current_request().headers.get("Accept", "")
 
 
-def csv_mark() -> str:
+def get_csv_byte_order_mark() -> str:
     """Return a byte order mark for browsers, else an empty string. Without one, Excel garbles letters like ü."""
     return "\ufeff" if "text/html" in current_request().headers.get("Accept", "") else ""
 
 
-def csv_file(name: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Response:
+def make_csv_download(name: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Response:
     """Return a table as a CSV download that is safe to open in a spreadsheet."""
-    byte_order_mark = csv_mark()
-    format_cell = readable_cell if byte_order_mark else csv_cell
-    lines = (csv_lines([[format_cell(str(value)) for value in row]]) for row in chain((columns,), rows))
+    byte_order_mark = get_csv_byte_order_mark()
+    format_cell = escape_spreadsheet_cell if byte_order_mark else escape_csv_cell
+    lines = (encode_csv_rows([[format_cell(str(value)) for value in row]]) for row in chain((columns,), rows))
     headers = {"Content-Disposition": f'attachment; filename="{name}.csv"'}
-    return in_parts(chain((byte_order_mark.encode(),), lines), headers, "text/csv; charset=utf-8")
+    return build_chunked_response(chain((byte_order_mark.encode(),), lines), headers, "text/csv; charset=utf-8")
 
 
-def reader_zone() -> tzinfo:
+def get_browser_time_zone() -> tzinfo:
     """Return the browser's time zone, or UTC if no script has reported it."""
     with suppress(ValueError):
-        return parse_zone(current_request().cookies.get(_ZONE, ""))
+        return parse_time_zone(current_request().cookies.get(_TIME_ZONE_COOKIE, ""))
     return UTC
 
 
-async def page(
+async def render_page(
     template: str,
     viewer: Viewer | None = None,
     status: int = 200,
@@ -104,97 +104,97 @@ async def page(
         "here": request.path.rpartition("/")[2],
         "args": request.args,
         "q": request.args.get("q", ""),
-        "now": services().clock.now(),
-        "node": services().instance_id,
+        "now": current_services().clock.now(),
+        "node": current_services().instance_id,
         "theme": theme if theme in _THEMES else "",
         "seen": g.get("seen", ""),
         "instead": g.get("instead", "") if request.method == "POST" else None,
-        "news": SAID.get(flash_key, ""),
+        "news": FLASH_MESSAGES.get(flash_key, ""),
         "undo": CertificateId.from_key(certificate_key) if flash_key == "deleted" and certificate_key else None,
-        "server": server_address(),
-        "outside": bool(services().settings.config.ui.external_url),
-        "acme": bool(services().settings.config.acme_server.url),
-        "read_only": str(trouble_of(services().cluster) or ""),
-        "help_for": help_for,
-        "menu": menu_of(viewer) if viewer else (),
-        "error": told(failure) if failure else None,
+        "server": get_public_server_url(),
+        "outside": bool(current_services().settings.config.ui.external_url),
+        "acme": bool(current_services().settings.config.acme_server.url),
+        "read_only": str(get_write_unavailable_error(current_services().cluster) or ""),
+        "help_for": get_manual_link,
+        "menu": build_navigation_menu(viewer) if viewer else (),
+        "error": format_error_for_template(failure) if failure else None,
     }
-    html = await render(template, common_context | context)
-    status = kind_of(failure).status if failure else status
+    html = await render_template(template, common_context | context)
+    status = get_problem_kind(failure).status if failure else status
     return Response(html, status, content_type="text/html; charset=utf-8")
 
 
-async def page_or_json(template: str, viewer: Viewer, data: Any, **context: Any) -> Response:
+async def render_page_or_json(template: str, viewer: Viewer, data: Any, **context: Any) -> Response:
     """Render the page, or return `data` if the client asks for JSON."""
-    return answer(data) if wants_json() else await page(template, viewer, **context)
+    return json_response(data) if wants_json() else await render_page(template, viewer, **context)
 
 
-def server_address() -> str:
+def get_public_server_url() -> str:
     """Return this server's URL as users see it: `ui.external_url`, or else the URL of the request.
 
     A proxy may hide the request's real URL, so the page's script corrects it (`data-address`).
     """
     request = current_request()
-    scheme = "https" if under_tls(request) else "http"
-    return services().settings.config.ui.external_url or f"{scheme}://{request.host}"
+    scheme = "https" if is_browser_using_tls(request) else "http"
+    return current_services().settings.config.ui.external_url or f"{scheme}://{request.host}"
 
 
-def shown_key() -> str:
+def get_server_key_pin() -> str:
     """Return the pin of the key that this server presents at its public URL.
 
     The pin is empty if a CA has issued the certificate, or if a proxy terminates TLS.
     """
     request = current_request()
-    tls = cast("Tls | None", current_app.extensions.get(TLS))
-    is_direct = not request.is_proxied and server_address() == f"https://{request.host}"
+    tls = cast("ServerTlsManager | None", current_app.extensions.get(TLS_EXTENSION))
+    is_direct = not request.is_proxied and get_public_server_url() == f"https://{request.host}"
     return tls.identity.pin if is_direct and tls and tls.identity else ""
 
 
-def under_tls(request: ApiRequest) -> bool:
+def is_browser_using_tls(request: ApiRequest) -> bool:
     """Return whether the browser uses TLS, to us or to the first proxy. A false header only harms its sender."""
-    external_url = services().settings.config.ui.external_url
-    return "https" in {request.scheme, request.scheme_outside} or external_url.startswith("https:")
+    external_url = current_services().settings.config.ui.external_url
+    return "https" in {request.scheme, request.forwarded_scheme} or external_url.startswith("https:")
 
 
-def queried_number(name: str) -> int:
+def get_query_number(name: str) -> int:
     """Return a number in the query string, such as the `offset` of a page in its list; 0 if there is none."""
     text = current_request().args.get(name, "")
-    return int(text) if text.isdecimal() and len(text) < _DIGITS else 0
+    return int(text) if text.isdecimal() and len(text) < _QUERY_NUMBER_LENGTH_LIMIT else 0
 
 
-def part_of(found: Sequence[T], show: Callable[[T], Any] = lambda item: item) -> Mapping[str, Any]:
+def paginate(items: Sequence[T], to_row: Callable[[T], Any] = lambda item: item) -> Mapping[str, Any]:
     """Return the rows of the page that the query string selects, with the context that `ui.pager` needs."""
-    offset = queried_number("offset")
-    rows = [show(item) for item in found[offset : offset + ROWS]]
-    return {"shown": rows, "total": len(found), "offset": offset, "limit": ROWS}
+    offset = get_query_number("offset")
+    rows = [to_row(item) for item in items[offset : offset + PAGE_SIZE]]
+    return {"shown": rows, "total": len(items), "offset": offset, "limit": PAGE_SIZE}
 
 
-def go_to(target: str, **query: Any) -> Response:
+def redirect_to(target: str, **query: Any) -> Response:
     """Redirect the browser to another page with a GET. URLs are relative, so that any path prefix works."""
-    return Response(b"", 303, headers={"Location": address(target, **query)})
+    return Response(b"", 303, headers={"Location": build_page_url(target, **query)})
 
 
-async def problem_page(failure: BaseException, document: Response) -> Response:
+async def render_error_page(failure: BaseException, problem_document: Response) -> Response:
     """Return an HTML page in place of a problem document, or redirect to the login page if a login is required."""
-    error = leaves(failure)[0]
+    error = flatten_exception_group(failure)[0]
     request = current_request()
     if isinstance(error, NotAuthenticated) and request.method in {"GET", "HEAD"}:
         query = request.query_string.decode("latin-1")
         name = request.path.rpartition("/")[2]
-        return go_to("login", next=f"{name or './'}?{query}" if query else name)
-    kind = kind_of(error)
-    subpath_match = _BELOW_PAGE.fullmatch(request.path)
+        return redirect_to("login", next=f"{name or './'}?{query}" if query else name)
+    kind = get_problem_kind(error)
+    subpath_match = _PATH_BELOW_PAGE.fullmatch(request.path)
     if subpath_match and kind.slug == "no-such-page" and not request.url_rule and request.method in {"GET", "HEAD"}:
         # A slash after a page's name leads here. Links are relative to /ui/ and would break, so redirect to the page.
         query = request.query_string.decode("latin-1")
         target = "../" * subpath_match[2].count("/") + subpath_match[1]
-        return go_to(f"{target}?{query}" if query else target)
+        return redirect_to(f"{target}?{query}" if query else target)
     try:
-        viewer = await find_viewer()
+        viewer = await get_current_viewer()
     except AcmeManagerError:
         viewer = None
     is_starting = isinstance(error, StillStarting) and request.method in {"GET", "HEAD"}
-    response = await page(
+    response = await render_page(
         "starting.html" if is_starting else "problem.html",
         viewer,
         failure=error,
@@ -205,47 +205,51 @@ async def problem_page(failure: BaseException, document: Response) -> Response:
         left_out=g.get("left_out", ()),
     )
     for name in ("Retry-After", "Allow"):
-        if value := document.headers.get(name):
+        if value := problem_document.headers.get(name):
             response.headers[name] = value
     return response
 
 
-def told(error: BaseException) -> dict[str, Any]:
+def format_error_for_template(error: BaseException) -> dict[str, Any]:
     """Return an error as templates show it: title, detail, remedy, and messages by field."""
-    kind = kind_of(error)
+    kind = get_problem_kind(error)
     title = kind.title
     remedy = kind.remedy
     if isinstance(error, StillStarting):
         title = "This server is starting"
         remedy = "Try again in a few seconds."
     has_public_message = isinstance(error, AcmeManagerError) and str(error)
-    validation_errors = error.complaints if isinstance(error, InvalidRequest) else ()
-    detail = without_credentials(str(error), current_request(), services().tokens) if has_public_message else ""
+    validation_errors = error.validation_errors if isinstance(error, InvalidRequest) else ()
+    detail = (
+        redact_request_credentials(str(error), current_request(), current_services().tokens)
+        if has_public_message
+        else ""
+    )
     if isinstance(error, RateLimited):  # programs rely on the seconds in the API's message
-        detail = re.sub(r"retry after \d+s$", f"try again in {span(error.retry_after)}", detail)
+        detail = re.sub(r"retry after \d+s$", f"try again in {format_approximate_duration(error.retry_after)}", detail)
     return {
         "title": title,
         "detail": detail,
         "remedy": remedy,
         "fields": {
-            field_error.where: in_plain_words(field_error.message)
+            field_error.where: simplify_validation_message(field_error.message)
             for field_error in validation_errors
             if field_error.where
         },
         "others": [field_error.message for field_error in validation_errors if not field_error.where],
-        "changes": error.changes if isinstance(error, Outdated) else (),
+        "changes": error.changes if isinstance(error, EditConflict) else (),
     }
 
 
-def in_plain_words(message: str) -> str:
+def simplify_validation_message(message: str) -> str:
     """Return a message about a parameter as it is shown next to its field."""
-    text = _MISSING.sub("required", _INVALID.sub("", message))
-    for original, replacement in _PLAIN_WORDS.items():
+    text = _MISSING_PARAMETER_MESSAGE.sub("required", _INVALID_PARAMETER_PREFIX.sub("", message))
+    for original, replacement in _MESSAGE_REPLACEMENTS.items():
         text = text.replace(original, replacement)
     return text
 
 
-async def wait_for_copy(there: Callable[[], object]) -> None:
+async def wait_for_replication(is_present: Callable[[], object]) -> None:
     """After a form submission, wait a few seconds until the change has reached this node.
 
     The callback returns a true value once it has, and may raise NotFound until then. After the timeout, the page itself
@@ -253,11 +257,11 @@ async def wait_for_copy(there: Callable[[], object]) -> None:
     """
     if "said" not in current_request().args:
         return
-    signals = services().signals
-    with trio.move_on_after(_MOMENT):
+    signals = current_services().signals
+    with trio.move_on_after(_REPLICATION_TIMEOUT_SECONDS):
         while True:
-            sequence = signals.now()
+            sequence = signals.next_sequence_number()
             with suppress(NotFound):
-                if there():
+                if is_present():
                     return
-            await signals.wait(sequence, None, _MOMENT)
+            await signals.wait_for_changed_topics(sequence, None, _REPLICATION_TIMEOUT_SECONDS)

@@ -4,11 +4,17 @@ from __future__ import annotations
 
 from quart import Blueprint, Response
 
-from acme_manager.api.private_ca import RetireRootParams, RevokeParams, retire, revoke, root_records
-from acme_manager.api.request import current_request, services
+from acme_manager.api.private_ca import (
+    PrivateCaRevokeParams,
+    RetireRootParams,
+    build_root_certificate_responses,
+    retire_root_with_audit,
+    revoke_private_ca_certificate,
+)
+from acme_manager.api.request import current_request, current_services
 from acme_manager.errors import NotFound
 from acme_manager.web.forms import Form, form_page
-from acme_manager.web.page import go_to, page
+from acme_manager.web.page import redirect_to, render_page
 from acme_manager.web.viewer import Viewer
 
 routes = Blueprint("ui_private_ca", __name__, url_prefix="/ui")
@@ -17,63 +23,71 @@ _RETIRE_CONFIRMATION = "retire"
 
 
 @form_page(routes, "private-ca", admin=True)
-async def private_ca_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+async def show_private_ca_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show the CRLs and roots of an issuer's CA, and the form that revokes a certificate."""
     issuer = form["issuer"]
-    ca = services().private_cas.get(issuer)
-    published = await ca.published()
-    return await page(
+    ca = current_services().private_cas.get(issuer)
+    published = await ca.read_published()
+    return await render_page(
         "private_ca.html",
         viewer,
         issuer=issuer,
         built_in=ca.built_in,
         crl_signers=published.crl_signers,
-        roots=await root_records(issuer),
+        roots=await build_root_certificate_responses(issuer),
         typed=form,
         failure=error,
     )
 
 
-@private_ca_page.submitted("issuer.revoke")
-async def revoke_certificate(_viewer: Viewer, form: Form) -> Response:
+@show_private_ca_page.on_submit("issuer.revoke")
+async def submit_revoke_private_certificate(_viewer: Viewer, form: Form) -> Response:
     """Revoke a certificate by its serial number or PEM."""
-    params = RevokeParams(serial=form["serial"], certificate=form["certificate"], force=form.ticked("force"))
-    revoked = await revoke(form["issuer"], params)
+    params = PrivateCaRevokeParams(
+        serial=form["serial"], certificate=form["certificate"], force=form.is_checked("force")
+    )
+    revoked = await revoke_private_ca_certificate(form["issuer"], params)
     flash_key = "serial-already-revoked" if revoked.already_revoked else "serial-revoked"
-    return go_to("private-ca", issuer=form["issuer"], said=flash_key)
+    return redirect_to("private-ca", issuer=form["issuer"], said=flash_key)
 
 
-@private_ca_page.submitted("issuer.add_root", address="root-add")
-async def add_root(_viewer: Viewer, form: Form) -> Response:
+@show_private_ca_page.on_submit("issuer.add_root", address="root-add")
+async def submit_add_ca_root(_viewer: Viewer, form: Form) -> Response:
     """Create a new root for the built-in CA."""
-    current_request().audited = form["issuer"]
-    await services().private_cas.add_root(form["issuer"])
-    return go_to("private-ca", issuer=form["issuer"], said="root-added")
+    current_request().audit_object = form["issuer"]
+    await current_services().private_cas.add_root(form["issuer"])
+    return redirect_to("private-ca", issuer=form["issuer"], said="root-added")
 
 
 @form_page(routes, "root-retire", admin=True)
-async def retire_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+async def show_retire_root_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation before a root is retired."""
-    roots = [root for root in await root_records(form["issuer"]) if root.fingerprint == form["fingerprint"]]
+    roots = [
+        root
+        for root in await build_root_certificate_responses(form["issuer"])
+        if root.fingerprint == form["fingerprint"]
+    ]
     if not roots:
         raise NotFound(
             f"issuer '{form['issuer']}' has no root with that fingerprint: select a root on its Private CA page"
         )
-    return await page(
+    return await render_page(
         "root_retire.html",
         viewer,
         issuer=form["issuer"],
         root=roots[0],
         confirmation=_RETIRE_CONFIRMATION,
-        force=form.ticked("force"),
+        force=form.is_checked("force"),
         failure=error,
     )
 
 
-@retire_page.submitted("issuer.retire_root")
-async def retire_root(_viewer: Viewer, form: Form) -> Response:
+@show_retire_root_form.on_submit("issuer.retire_root")
+async def submit_retire_ca_root(_viewer: Viewer, form: Form) -> Response:
     """Retire a root."""
-    current_request().audited = form["issuer"]
-    form.require_typed(_RETIRE_CONFIRMATION)
-    await retire(form["issuer"], RetireRootParams(fingerprint=form["fingerprint"], force=form.ticked("force")))
-    return go_to("private-ca", issuer=form["issuer"], said="root-retired")
+    current_request().audit_object = form["issuer"]
+    form.require_typed_confirmation(_RETIRE_CONFIRMATION)
+    await retire_root_with_audit(
+        form["issuer"], RetireRootParams(fingerprint=form["fingerprint"], force=form.is_checked("force"))
+    )
+    return redirect_to("private-ca", issuer=form["issuer"], said="root-retired")

@@ -8,135 +8,163 @@ import msgspec
 import trio
 from quart import Blueprint, Response
 
-from acme_manager.api.issuers import issuers_of
-from acme_manager.api.request import current_request, services
+from acme_manager.api.issuers import make_issuer_filter
+from acme_manager.api.request import current_request, current_services
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.condition import Tone
-from acme_manager.domain.names import searchable
-from acme_manager.domain.search import fits, words_in
-from acme_manager.domain.titles import address, of_certificate, subtitle_of, title_of
+from acme_manager.domain.condition import Severity
+from acme_manager.domain.names import normalize_for_search
+from acme_manager.domain.search import matches_search_terms, parse_search_terms
+from acme_manager.domain.titles import (
+    build_certificate_page_url,
+    build_page_url,
+    format_certificate_subtitle,
+    format_certificate_title,
+)
 from acme_manager.domain.token import Token
 from acme_manager.services.activity.host_reports import HostReport
-from acme_manager.services.catalogue.views import corrected
-from acme_manager.util.concurrency import Checkpoints
-from acme_manager.web.filters import condition
-from acme_manager.web.menu import actions_of, menu_of
-from acme_manager.web.page import page_or_json
-from acme_manager.web.viewer import Viewer, find_viewer
+from acme_manager.services.catalogue.views import correct_search_typos
+from acme_manager.util.concurrency import PeriodicYielder
+from acme_manager.web.filters import get_condition_label
+from acme_manager.web.menu import build_navigation_menu, list_permitted_actions
+from acme_manager.web.page import render_page_or_json
+from acme_manager.web.viewer import Viewer, get_current_viewer
 
 routes = Blueprint("ui_find", __name__, url_prefix="/ui")
 
-_MOST = 8
-_LONGEST = 200
+_MAX_HITS_PER_KIND = 8
+_MAX_QUERY_LENGTH = 200
 
 
-class Hit(msgspec.Struct, frozen=True, kw_only=True):
+class SearchHit(msgspec.Struct, frozen=True, kw_only=True):
     """One search result."""
 
     title: str
     link: str
     detail: str = ""
-    status: tuple[Tone, str] | None = None
+    status: tuple[Severity, str] | None = None
 
 
-Searchable = Sequence[tuple[str, Hit]]
+SearchCandidates = Sequence[tuple[str, SearchHit]]
 """Possible results, each with the text that a query is matched against."""
 
 
-class Hits(msgspec.Struct, frozen=True, kw_only=True):
+class SearchHitGroup(msgspec.Struct, frozen=True, kw_only=True):
     """The results of one kind: the `first` few, their `total`, and a link to `all` of them."""
 
     kind: str
-    first: Sequence[Hit]
+    first: Sequence[SearchHit]
     total: int
     all: str = ""
 
 
 @routes.get("/find")
-async def find() -> Response:
+async def show_search_results() -> Response:
     """Show the results that match all words. If there are none, search again with corrected spelling."""
-    viewer = await find_viewer()
-    query = current_request().args.get("q", "").strip()[:_LONGEST]
-    candidates = await _others(viewer) if query else {}
-    groups = await _matching(viewer, query, candidates) if query else ()
+    viewer = await get_current_viewer()
+    query = current_request().args.get("q", "").strip()[:_MAX_QUERY_LENGTH]
+    candidates = await _collect_search_candidates(viewer) if query else {}
+    groups = await _search_all_kinds(viewer, query, candidates) if query else ()
     corrected_query = ""
     if query and not groups:
-        vocabulary = await services().catalogue.words(viewer.read_access)
+        vocabulary = await current_services().catalogue.get_search_vocabulary(viewer.read_access)
         vocabulary |= {word for entries in candidates.values() for text, _ in entries for word in text.split()}
-        corrected_query = await trio.to_thread.run_sync(corrected, query, vocabulary)
-        groups = await _matching(viewer, corrected_query, candidates) if corrected_query != query.casefold() else ()
+        corrected_query = await trio.to_thread.run_sync(correct_search_typos, query, vocabulary)
+        groups = (
+            await _search_all_kinds(viewer, corrected_query, candidates) if corrected_query != query.casefold() else ()
+        )
     data = {"meant": corrected_query if groups else "", "found": groups}
-    return await page_or_json("find.html", viewer, data, q=query, **data)
+    return await render_page_or_json("find.html", viewer, data, q=query, **data)
 
 
-async def _matching(viewer: Viewer, text: str, others: Mapping[str, Searchable]) -> Sequence[Hits]:
-    certificates = await services().catalogue.find(viewer.read_access, text, _MOST)
+async def _search_all_kinds(
+    viewer: Viewer, query: str, candidates_by_kind: Mapping[str, SearchCandidates]
+) -> Sequence[SearchHitGroup]:
+    certificates = await current_services().catalogue.search_certificates(viewer.read_access, query, _MAX_HITS_PER_KIND)
     certificate_hits = [
-        Hit(
-            title=title_of(certificate),
-            link=of_certificate(certificate),
-            detail=_detail(viewer, certificate),
-            status=(severity, condition(code)),
+        SearchHit(
+            title=format_certificate_title(certificate),
+            link=build_certificate_page_url(certificate),
+            detail=_format_certificate_hit_detail(viewer, certificate),
+            status=(severity, get_condition_label(code)),
         )
         for certificate, code, severity in certificates.best
     ]
     groups = [
-        Hits(kind="Certificates", first=certificate_hits, total=certificates.total, all=address("certificates", q=text))
+        SearchHitGroup(
+            kind="Certificates",
+            first=certificate_hits,
+            total=certificates.total,
+            all=build_page_url("certificates", q=query),
+        )
     ]
-    words = words_in(text)
-    for kind, candidates in others.items():
-        hits = [hit for search_text, hit in candidates if fits(words, search_text)]
-        hits.sort(key=lambda hit: not fits(words, hit.title.casefold()))
-        list_link = address(kind.lower(), q=text) if kind in {"Hosts", "Tokens"} else ""
-        groups.append(Hits(kind=kind, first=hits[:_MOST], total=len(hits), all=list_link))
+    words = parse_search_terms(query)
+    for kind, candidates in candidates_by_kind.items():
+        hits = [hit for search_text, hit in candidates if matches_search_terms(words, search_text)]
+        hits.sort(key=lambda hit: not matches_search_terms(words, hit.title.casefold()))
+        list_link = build_page_url(kind.lower(), q=query) if kind in {"Hosts", "Tokens"} else ""
+        groups.append(SearchHitGroup(kind=kind, first=hits[:_MAX_HITS_PER_KIND], total=len(hits), all=list_link))
     return [group for group in groups if group.total]
 
 
-def _detail(viewer: Viewer, one: Certificate) -> str:
-    return " · ".join(filter(None, (subtitle_of(one), one.owner if viewer.sees_all else "")))
+def _format_certificate_hit_detail(viewer: Viewer, certificate: Certificate) -> str:
+    return " · ".join(
+        filter(None, (format_certificate_subtitle(certificate), certificate.owner if viewer.sees_all else ""))
+    )
 
 
-async def _others(viewer: Viewer) -> Mapping[str, Searchable]:
+async def _collect_search_candidates(viewer: Viewer) -> Mapping[str, SearchCandidates]:
     """Return everything but certificates that the viewer may see, by kind."""
-    app_services = services()
-    is_usable_issuer = issuers_of(viewer.token)
-    pages = (*(entry for _, entries in menu_of(viewer) for entry in entries), *actions_of(viewer))
+    app_services = current_services()
+    is_usable_issuer = make_issuer_filter(viewer.token)
+    pages = (
+        *(entry for _, entries in build_navigation_menu(viewer) for entry in entries),
+        *list_permitted_actions(viewer),
+    )
     return {
         "Pages": [
-            (f"{entry.title} {entry.words}".casefold(), Hit(title=entry.title, link=entry.address)) for entry in pages
+            (f"{entry.title} {entry.words}".casefold(), SearchHit(title=entry.title, link=entry.address))
+            for entry in pages
         ],
-        "Hosts": await _hosts(viewer, app_services.reports.all().values()),
+        "Hosts": await _collect_host_candidates(viewer, app_services.reports.all_reports().values()),
         "Tokens": [
-            (searchable(f"{token.purpose} {token.id}"), _of_token(token))
-            for token in app_services.tokens.list()
-            if token.purpose and (viewer.oversees or viewer.manages(token.username))
+            (normalize_for_search(f"{token.purpose} {token.id}"), _make_token_hit(token))
+            for token in app_services.tokens.list_tokens()
+            if token.purpose and (viewer.oversees or viewer.can_manage_tokens(token.username))
         ],
-        "Owners": _with_certificates("owner", app_services.owners.all() if viewer.sees_all else ()),
-        "Issuers": _with_certificates("issuer", filter(is_usable_issuer, app_services.settings.issuers)),
+        "Owners": _make_certificate_filter_candidates(
+            "owner", app_services.owners.list_owners() if viewer.sees_all else ()
+        ),
+        "Issuers": _make_certificate_filter_candidates(
+            "issuer", filter(is_usable_issuer, app_services.settings.issuers)
+        ),
     }
 
 
-def _of_token(one: Token) -> Hit:
-    return Hit(title=one.purpose, link=address("tokens", q=one.id), detail=one.username)
+def _make_token_hit(token: Token) -> SearchHit:
+    return SearchHit(title=token.purpose, link=build_page_url("tokens", q=token.id), detail=token.username)
 
 
-def _with_certificates(field: str, names: Iterable[str]) -> Searchable:
-    return [(name.casefold(), Hit(title=name, link=address("certificates", **{field: name}))) for name in sorted(names)]
+def _make_certificate_filter_candidates(field: str, names: Iterable[str]) -> SearchCandidates:
+    return [
+        (name.casefold(), SearchHit(title=name, link=build_page_url("certificates", **{field: name})))
+        for name in sorted(names)
+    ]
 
 
-async def _hosts(viewer: Viewer, reports: Iterable[HostReport]) -> Searchable:
+async def _collect_host_candidates(viewer: Viewer, reports: Iterable[HostReport]) -> SearchCandidates:
     """Return the visible hosts. A viewer who is limited to some certificates sees only the hosts that have them."""
     access = viewer.read_access
-    sees = services().certificates.sees
-    checkpoints = Checkpoints()
-    hits = dict[tuple[str, str], Hit]()
+    sees = current_services().certificates.is_visible
+    checkpoints = PeriodicYielder()
+    hits = dict[tuple[str, str], SearchHit]()
     for report in tuple(reports):
         name = report.report.host
         installed = report.report.certificates
-        if viewer.sees(report.owner) and (
-            not access.limited or any(sees(access, entry.key(report.owner)) for entry in installed)
+        if viewer.can_see_owner(report.owner) and (
+            not access.is_restricted
+            or any(sees(access, entry.build_certificate_key(report.owner)) for entry in installed)
         ):
             detail = report.owner if viewer.sees_all else ""
-            hits[name, report.owner] = Hit(title=name, link=address("hosts", q=name), detail=detail)
-        await checkpoints.take()
+            hits[name, report.owner] = SearchHit(title=name, link=build_page_url("hosts", q=name), detail=detail)
+        await checkpoints.yield_if_due()
     return [(name.casefold(), hit) for (name, _), hit in sorted(hits.items())]

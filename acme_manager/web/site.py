@@ -7,11 +7,11 @@ from werkzeug.exceptions import HTTPException
 from werkzeug.wrappers import Response as WerkzeugResponse
 
 from acme_manager.acme_server.api import ROUTES as ACME_ROUTES
-from acme_manager.acme_server.server import EXTENSION, AcmeServer
-from acme_manager.api.app import Api, ApiSettings
-from acme_manager.api.forward import Forwarder
+from acme_manager.acme_server.server import APP_EXTENSION_KEY, AcmeServer
+from acme_manager.api.app import ApiApplication, ApiLimits
+from acme_manager.api.forward import LeaderForwarder
 from acme_manager.api.request import ApiRequest, current_request
-from acme_manager.api.tls import Tls
+from acme_manager.api.tls import ServerTlsManager
 from acme_manager.services.wiring import Services
 from acme_manager.web import (
     acme_clients,
@@ -42,10 +42,10 @@ from acme_manager.web import (
     templates,
     tokens,
 )
-from acme_manager.web.page import TLS, problem_page, wants_json
+from acme_manager.web.page import TLS_EXTENSION, render_error_page, wants_json
 
 # Forbid resources from other hosts, inline scripts and styles, and framing.
-HEADERS = {
+SECURITY_HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
     "connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
     "X-Content-Type-Options": "nosniff",
@@ -57,7 +57,7 @@ HEADERS = {
     "Cache-Control": "no-store",
 }
 
-PAGES: tuple[Blueprint, ...] = (
+UI_BLUEPRINTS: tuple[Blueprint, ...] = (
     templates.routes,
     live.routes,
     insights.routes,
@@ -88,7 +88,7 @@ PAGES: tuple[Blueprint, ...] = (
 )
 
 
-class Site(Api):
+class WebApplication(ApiApplication):
     """The ASGI application that serves the API, the web UI and ACME clients.
 
     It starts no tasks and opens no connections. `tls` is the TLS setup of its listener.
@@ -97,19 +97,23 @@ class Site(Api):
     def __init__(
         self,
         services: Services,
-        settings: ApiSettings,
-        forwarder: Forwarder,
+        settings: ApiLimits,
+        forwarder: LeaderForwarder,
         acme: AcmeServer | None = None,
-        tls: Tls | None = None,
+        tls: ServerTlsManager | None = None,
     ) -> None:
-        super().__init__(services, settings, forwarder, (*PAGES, *ACME_ROUTES))
-        self.extensions |= {EXTENSION: acme, TLS: tls, login.EXTENSION: login.Logins(services.registry)}
+        super().__init__(services, settings, forwarder, (*UI_BLUEPRINTS, *ACME_ROUTES))
+        self.extensions |= {
+            APP_EXTENSION_KEY: acme,
+            TLS_EXTENSION: tls,
+            login.EXTENSION: login.LoginThrottleAndMetrics(services.registry),
+        }
 
     async def handle_request(self, request: ApiRequest) -> Response | WerkzeugResponse:  # type: ignore[override]
         """Add security headers to every response below `/ui`: pages, JSON, files and errors."""
         response = await super().handle_request(request)
         if request.path == "/ui" or request.path.startswith("/ui/"):
-            for name, value in HEADERS.items():
+            for name, value in SECURITY_HEADERS.items():
                 response.headers.setdefault(name, value)
         return response
 
@@ -118,5 +122,5 @@ class Site(Api):
         response = await super().handle_user_exception(error)
         is_page = current_request().path.startswith("/ui/") and not wants_json()
         if is_page and isinstance(response, Response) and response.status_code >= 400:
-            return await problem_page(error, response)
+            return await render_error_page(error, response)
         return response

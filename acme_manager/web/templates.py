@@ -18,26 +18,28 @@ from quart import Blueprint, Response, abort
 
 from acme_manager import __version__
 from acme_manager.api.request import current_request
-from acme_manager.domain.sizes import shortened
-from acme_manager.util.concurrency import Checkpoints
+from acme_manager.domain.sizes import truncate_text
+from acme_manager.util.concurrency import PeriodicYielder
 from acme_manager.web import filters
 
 # Control characters, and those that change the text's direction (Unicode TR 36, 3.2): they can disguise a name.
-_UNSEEN = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u202a-\u202e\u2066-\u2069\ufeff]")
+_INVISIBLE_CHARACTERS = re.compile(
+    "[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u202a-\u202e\u2066-\u2069\ufeff]"
+)
 
-_MARKED_UP = r"""
+_MARKUP_PATTERN = r"""
     (?<!\w)'[^'\n]*`[^'\n]*'(?!\w)  # somebody else's text, which stays as it is
     | `[^`\n]+`  # code
     | \b\d{4}-\d\d-\d\d[ ]\d\d:\d\d[ ]UTC\b  # as in the reasons of plans (domain/renewal_plan.py)
 """
-_IN_MESSAGES = re.compile(f"({_MARKED_UP})", re.VERBOSE)
-_WITH_LINKS = re.compile(rf"({_MARKED_UP} | https://\S*[\w/=-])", re.VERBOSE)
-_COMMAND = re.compile("`(acme-manager-\\w+|systemctl|journalctl|vault) ")  # commands that users run verbatim
-_COPY = Markup(' <button type="button" class="copy" data-copy="{}" hidden>Copy</button>')
-_LONGEST_LINK = 80
+_MESSAGE_MARKUP = re.compile(f"({_MARKUP_PATTERN})", re.VERBOSE)
+_MESSAGE_MARKUP_WITH_LINKS = re.compile(rf"({_MARKUP_PATTERN} | https://\S*[\w/=-])", re.VERBOSE)
+_COPYABLE_COMMAND = re.compile("`(acme-manager-\\w+|systemctl|journalctl|vault) ")  # commands that users run verbatim
+_COPY_BUTTON = Markup(' <button type="button" class="copy" data-copy="{}" hidden>Copy</button>')
+_MAX_LINK_TEXT_LENGTH = 80
 
 _INDENTATION = re.compile(r"^[ \t]+", re.MULTILINE)
-SAID: Mapping[str, str] = {
+FLASH_MESSAGES: Mapping[str, str] = {
     "requested": "The certificate has been requested. You can follow the progress below.",
     "dismissed": "The alert has been dismissed. You can request the certificate again at any time.",
     "dismissed-host": "Removed from the list. A host is listed again as soon as its agent sends another report.",
@@ -87,125 +89,131 @@ SAID: Mapping[str, str] = {
     "forgotten": "The node has been removed from the cluster, and no longer counts towards the quorum.",
 }
 # Messages about work that continues in the background.
-BEGUN = frozenset({"requested", "retrying", "renewing", "changing", "deleting", "replacing-key", "locked-out"})
+IN_PROGRESS_FLASH_KEYS = frozenset(
+    {"requested", "retrying", "renewing", "changing", "deleting", "replacing-key", "locked-out"}
+)
 routes = Blueprint("ui_assets", __name__, url_prefix="/ui/static")
 
-_TYPES = {".css": "text/css; charset=utf-8", ".js": "text/javascript; charset=utf-8", ".svg": "image/svg+xml"}
-_FOREVER = "public, max-age=31536000, immutable"  # the URL changes with the content
-_NOT_AT_ALL = "no-store"  # for a page from a node of another version, which expects other content
+_CONTENT_TYPES = {".css": "text/css; charset=utf-8", ".js": "text/javascript; charset=utf-8", ".svg": "image/svg+xml"}
+_CACHE_FOREVER = "public, max-age=31536000, immutable"  # the URL changes with the content
+_CACHE_NEVER = "no-store"  # for a page from a node of another version, which expects other content
 
 
-class _Asset:
-    def __init__(self, content: bytes, type: str) -> None:
+class _StaticAsset:
+    def __init__(self, content: bytes, content_type: str) -> None:
         self.content = content
-        self.packed = gzip.compress(content, mtime=0)
-        self.type = type
+        self.compressed = gzip.compress(content, mtime=0)
+        self.content_type = content_type
         self.digest = hashlib.sha256(content).hexdigest()[:16]
 
 
 @functools.cache
-def _assets() -> Mapping[str, _Asset]:
+def _load_static_assets() -> Mapping[str, _StaticAsset]:
     assets = {}
     for entry in resources.files("acme_manager.web").joinpath("static").iterdir():
-        content_type = _TYPES.get(entry.name[entry.name.rfind(".") :])
+        content_type = _CONTENT_TYPES.get(entry.name[entry.name.rfind(".") :])
         if content_type is not None:
-            assets[entry.name] = _Asset(entry.read_bytes(), content_type)
+            assets[entry.name] = _StaticAsset(entry.read_bytes(), content_type)
     return assets
 
 
-def asset_url(name: str) -> str:
+def get_asset_url(name: str) -> str:
     """Return the URL of a file, relative to any page."""
-    return f"static/{name}?v={_assets()[name].digest}"
+    return f"static/{name}?v={_load_static_assets()[name].digest}"
 
 
 @routes.get("/<name>")
-async def asset(name: str) -> Response:
+async def serve_static_asset(name: str) -> Response:
     """Return a file of the UI. No login is required, as the login page needs it."""
-    static_asset = _assets().get(name) or abort(404)
+    static_asset = _load_static_assets().get(name) or abort(404)
     cache_control = (
-        _FOREVER if current_request().args.get("v", static_asset.digest) == static_asset.digest else _NOT_AT_ALL
+        _CACHE_FOREVER if current_request().args.get("v", static_asset.digest) == static_asset.digest else _CACHE_NEVER
     )
     headers = {"Cache-Control": cache_control, "X-Content-Type-Options": "nosniff", "Vary": "Accept-Encoding"}
     if "gzip" in current_request().headers.get("Accept-Encoding", ""):
         return Response(
-            static_asset.packed, headers=headers | {"Content-Encoding": "gzip"}, content_type=static_asset.type
+            static_asset.compressed,
+            headers=headers | {"Content-Encoding": "gzip"},
+            content_type=static_asset.content_type,
         )
-    return Response(static_asset.content, headers=headers, content_type=static_asset.type)
+    return Response(static_asset.content, headers=headers, content_type=static_asset.content_type)
 
 
-def _visible(value: object) -> object:
+def _replace_invisible_characters(value: object) -> object:
     """Replace misleading characters in a template's output with the Unicode replacement character."""
-    return _UNSEEN.sub("\ufffd", value) if type(value) is str and not value.isprintable() else value
+    return _INVISIBLE_CHARACTERS.sub("\ufffd", value) if type(value) is str and not value.isprintable() else value
 
 
-def _message(sentence: str, *, links: bool = False) -> Markup:
+def _format_message_html(message: str, *, allow_links: bool = False) -> Markup:
     """Mark up code and times in a message. Markup is returned unchanged.
 
     If links are allowed, URLs become links too, such as the URL at which a CA unpauses names.
     """
-    if isinstance(sentence, Markup):
-        return sentence
-    parts = (_WITH_LINKS if links else _IN_MESSAGES).split(str(_visible(sentence)))
-    return Markup().join(_marked_up(part) if index % 2 else part for index, part in enumerate(parts))
+    if isinstance(message, Markup):
+        return message
+    parts = (_MESSAGE_MARKUP_WITH_LINKS if allow_links else _MESSAGE_MARKUP).split(
+        str(_replace_invisible_characters(message))
+    )
+    return Markup().join(_format_message_part_html(part) if index % 2 else part for index, part in enumerate(parts))
 
 
-def _marked_up(part: str) -> str:
+def _format_message_part_html(part: str) -> str:
     if part.startswith("`"):
         code = Markup("<code>{}</code>").format(part.strip("`"))
-        return code + _COPY.format(part.strip("`")) if _COMMAND.match(part) else code
+        return code + _COPY_BUTTON.format(part.strip("`")) if _COPYABLE_COMMAND.match(part) else code
     if part.startswith("https:"):
         link = Markup('<a href="{}" rel="noopener noreferrer" target="_blank">{}</a>')
-        return link.format(part, shortened(part, _LONGEST_LINK))
+        return link.format(part, truncate_text(part, _MAX_LINK_TEXT_LENGTH))
     if part.startswith("'"):
         return part
-    return filters.instant(part.removesuffix(" UTC"))
+    return filters.format_absolute_time(part.removesuffix(" UTC"))
 
 
-def _breakable(name: str) -> Markup:
+def _allow_line_breaks_at_dots(domain: str) -> Markup:
     """Let a long domain break after its dots."""
-    return Markup(".<wbr>").join(str(_visible(name)).split("."))
+    return Markup(".<wbr>").join(str(_replace_invisible_characters(domain)).split("."))
 
 
-class _Unindented(Extension):
+class _StripIndentationExtension(Extension):
     """Removes the indentation of templates, which would make up a fifth of a page with a table."""
 
     def preprocess(self, source: str, name: str | None, filename: str | None = None) -> str:  # noqa: ARG002
         return _INDENTATION.sub("", source)
 
 
-_USED = re.compile(r"{%-? *(?:extends|import|include) '([^']+)'")
-_ready = set[str]()
+_TEMPLATE_REFERENCE = re.compile(r"{%-? *(?:extends|import|include) '([^']+)'")
+_compiled_templates = set[str]()
 _environment = Environment(
     loader=PackageLoader("acme_manager.web"),
     autoescape=True,
-    finalize=_visible,
+    finalize=_replace_invisible_characters,
     undefined=StrictUndefined,
     trim_blocks=True,
-    extensions=[_Unindented],
+    extensions=[_StripIndentationExtension],
     auto_reload=False,
 )
-_environment.globals.update(asset=asset_url, version=__version__, **filters.GLOBALS)
-_environment.filters.update(breakable=_breakable, message=_message, **filters.FILTERS)
+_environment.globals.update(asset=get_asset_url, version=__version__, **filters.GLOBALS)
+_environment.filters.update(breakable=_allow_line_breaks_at_dots, message=_format_message_html, **filters.FILTERS)
 
 
-async def render(template: str, context: dict[str, Any]) -> str:
+async def render_template(template: str, context: dict[str, Any]) -> str:
     """Render a template, yielding to other tasks in between. On first use, it is compiled in a thread."""
-    if template not in _ready:
-        await trio.to_thread.run_sync(compile_with_parts, template)
+    if template not in _compiled_templates:
+        await trio.to_thread.run_sync(compile_template_with_dependencies, template)
     pieces = list[str]()
-    checkpoints = Checkpoints()
+    checkpoints = PeriodicYielder()
     for piece in _environment.get_template(template).generate(context):
         pieces.append(piece)
-        await checkpoints.take()
+        await checkpoints.yield_if_due()
     return "".join(pieces)
 
 
-def compile_with_parts(template: str) -> None:
+def compile_template_with_dependencies(template: str) -> None:
     """Compile a template, and all templates that it extends, imports or includes."""
     _environment.get_template(template)
     loader = _environment.loader
     assert loader is not None
-    for dependency in _USED.findall(loader.get_source(_environment, template)[0]):
-        if dependency not in _ready:
-            compile_with_parts(dependency)
-    _ready.add(template)
+    for dependency in _TEMPLATE_REFERENCE.findall(loader.get_source(_environment, template)[0]):
+        if dependency not in _compiled_templates:
+            compile_template_with_dependencies(dependency)
+    _compiled_templates.add(template)

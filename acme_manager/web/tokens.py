@@ -12,222 +12,275 @@ from datetime import datetime, timedelta
 import attrs
 from quart import Blueprint, Response
 
-from acme_manager.api.request import current_request, services
-from acme_manager.api.tokens import created_by, note_revoked, note_token, without_hash
+from acme_manager.api.request import current_request, current_services
+from acme_manager.api.tokens import (
+    audit_token_change,
+    audit_token_revocation,
+    filter_tokens_by_creator,
+    token_to_json_without_hash,
+)
 from acme_manager.domain import formats
-from acme_manager.domain.access import Access
+from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.names import searchable
+from acme_manager.domain.names import normalize_for_search
 from acme_manager.domain.request import TokenParams
-from acme_manager.domain.search import Words, fits, words_in
-from acme_manager.domain.titles import title_of
-from acme_manager.domain.token import NEVER, Scope, Token, end_of, last_valid_time, lifetime_of, with_maker
+from acme_manager.domain.search import SearchTerms, matches_search_terms, parse_search_terms
+from acme_manager.domain.titles import format_certificate_title
+from acme_manager.domain.token import (
+    NEVER_EXPIRES,
+    Scope,
+    Token,
+    append_creator_to_purpose,
+    compute_latest_token_expiry,
+    parse_token_expiry,
+    parse_token_lifetime,
+)
 from acme_manager.errors import InvalidRequest, TokenNotFound
-from acme_manager.services.access.enrollment import HOST_RENEWABLE_DAYS, host_of
-from acme_manager.services.access.token_updates import ALL_FIELDS, params_of
-from acme_manager.services.access.tokens import mark, state
-from acme_manager.web.certificate_changes import existing
-from acme_manager.web.filters import moment
-from acme_manager.web.forms import Form, form_page, submitted
-from acme_manager.web.guides import Guide, guides
-from acme_manager.web.host_access import is_client_only, server_endpoint
-from acme_manager.web.page import go_to, page, page_or_json, part_of
-from acme_manager.web.viewer import Viewer, find_viewer
+from acme_manager.services.access.enrollment import HOST_RENEWABLE_DAYS, get_token_host_name
+from acme_manager.services.access.token_updates import ALL_TOKEN_FIELDS, token_to_params
+from acme_manager.services.access.tokens import compute_secret_version, compute_token_version
+from acme_manager.web.certificate_changes import find_visible_certificate
+from acme_manager.web.filters import parse_timestamp
+from acme_manager.web.forms import Form, form_handler, form_page
+from acme_manager.web.guides import SetupGuide, build_installation_guides
+from acme_manager.web.host_access import current_server_endpoint, is_client_only_certificate
+from acme_manager.web.page import paginate, redirect_to, render_page, render_page_or_json
+from acme_manager.web.viewer import Viewer, get_current_viewer
 
 routes = Blueprint("ui_tokens", __name__, url_prefix="/ui")
 
-_SOON = 14 * 86400.0
-_DEFAULT_DAYS = 90
+_EXPIRY_WARNING_SECONDS = 14 * 86400.0
+_DEFAULT_VALIDITY_DAYS = 90
 _YEAR_DAYS = 365
-_SHORT = timedelta(days=180)  # the list offers to extend a shorter renewal period
-_RATE_FIELDS = frozenset({"rate_limit_window", "rate_limit_max_requests"})  # only administrators set them
+_RENEWAL_EXTENSION_THRESHOLD = timedelta(days=180)  # the list offers to extend a shorter renewal period
+_RATE_LIMIT_FIELDS = frozenset({"rate_limit_window", "rate_limit_max_requests"})  # only administrators set them
 
 
 @routes.get("/tokens")
-async def tokens() -> Response:
+async def show_tokens_page() -> Response:
     """Show the visible tokens, or return them as JSON by ID, like the Go implementation but without hashes."""
-    viewer = await find_viewer()
+    viewer = await get_current_viewer()
     args = current_request().args
     if not viewer.sees_all:
-        viewer.require_manager(viewer.owner)
-    words = words_in(args.get("q", ""))
+        viewer.require_token_manager(viewer.owner)
+    words = parse_search_terms(args.get("q", ""))
     sees_people = viewer.oversees or viewer.leads
     creator = args.get("created_by", "") if sees_people else ""
-    visible = [token for token in services().tokens.list() if viewer.sees(token.username)]
-    matching_tokens = [token for token in created_by(visible, creator) if _fits(token, words, sees_people=sees_people)]
+    visible = [token for token in current_services().tokens.list_tokens() if viewer.can_see_owner(token.username)]
+    matching_tokens = [
+        token
+        for token in filter_tokens_by_creator(visible, creator)
+        if _token_matches_search(token, words, sees_people=sees_people)
+    ]
     matching_tokens.sort(key=lambda token: (token.username, token.id))
-    now = services().clock.now()
-    renewable = services().tokens.keep(formats.RENEWED_TOKENS)
-    hosts = Counter(token_id for report in services().reports.all().values() for token_id in report.senders)
-    data = {token.id: without_hash(token, public=viewer.public) for token in matching_tokens}
-    return await page_or_json(
+    now = current_services().clock.now()
+    renewable = current_services().tokens.cluster_supports_format(formats.RENEWED_TOKENS)
+    hosts = Counter(
+        token_id for report in current_services().reports.all_reports().values() for token_id in report.senders
+    )
+    data = {token.id: token_to_json_without_hash(token, public=viewer.public) for token in matching_tokens}
+    return await render_page_or_json(
         "tokens.html",
         viewer,
         data,
-        lookalikes=services().owners.lookalikes(),
+        lookalikes=current_services().owners.find_confusable_owners(),
         hosts=hosts,
-        renewal_days=_renewal_days,
+        renewal_days=_get_max_renewal_days,
         sees_people=sees_people,
         creator=creator,
         creators=sorted({token.creator for token in visible if token.creator}) if sees_people else (),
-        **part_of(matching_tokens, lambda token: (token, *_state(token, now), renewable and _needs_more(token, now))),
+        **paginate(
+            matching_tokens,
+            lambda token: (
+                token,
+                *_get_token_expiry_status(token, now),
+                renewable and _should_offer_renewal_extension(token, now),
+            ),
+        ),
     )
 
 
-@form_page(routes, "token-create", kept=True)
-async def create_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+@form_page(routes, "token-create", restorable=True)
+async def show_create_token_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show the form for a new token, filled in with what was typed before a session ended."""
-    viewer.require_manager(viewer.owner)
-    certificate = existing(viewer, CertificateId.from_key(form.sent.get("certificate", "")))
+    viewer.require_token_manager(viewer.owner)
+    certificate = find_visible_certificate(viewer, CertificateId.from_key(form.sent.get("certificate", "")))
     if error or "scope" in form.fields:
-        return await _form_page(
-            viewer, _params(viewer, form), error, most=form["rate_limit_max_requests"], certificate=certificate
+        return await _render_token_form(
+            viewer,
+            _parse_token_form(viewer, form),
+            error,
+            typed_max_requests=form["rate_limit_max_requests"],
+            certificate=certificate,
         )
     if certificate is None:
         params = TokenParams(username=viewer.owner, scope=(Scope.READ,))
-        return await _form_page(viewer, services().tokens.default_validity(params, _DEFAULT_DAYS))
+        return await _render_token_form(
+            viewer, current_services().tokens.apply_default_lifetime(params, _DEFAULT_VALIDITY_DAYS)
+        )
     names = tuple(str(identifier) for identifier in certificate.identifiers)
-    purpose = f"hosts with {title_of(certificate)}"[:100]
+    purpose = f"hosts with {format_certificate_title(certificate)}"[:100]
     params = TokenParams(username=certificate.owner, scope=(Scope.READ,), domains=names, purpose=purpose)
-    params = services().tokens.default_validity(params, _YEAR_DAYS, HOST_RENEWABLE_DAYS)
-    return await _form_page(viewer, params, certificate=certificate)
+    params = current_services().tokens.apply_default_lifetime(params, _YEAR_DAYS, HOST_RENEWABLE_DAYS)
+    return await _render_token_form(viewer, params, certificate=certificate)
 
 
-@create_page.submitted("token.create")
-async def create(viewer: Viewer, form: Form) -> Response:
+@show_create_token_form.on_submit("token.create")
+async def submit_create_token(viewer: Viewer, form: Form) -> Response:
     """Create a token, and show its secret this once."""
-    viewer.require_manager(viewer.owner)
-    token, bearer = await services().tokens.create(_allowed(viewer, _params(viewer, form)), by=current_request().who)
-    note_token(token)
-    return await _show_secret(
-        viewer, token, bearer, existing(viewer, CertificateId.from_key(form.sent.get("certificate", "")))
+    viewer.require_token_manager(viewer.owner)
+    token, bearer = await current_services().tokens.create_token(
+        _enforce_team_token_rules(viewer, _parse_token_form(viewer, form)), by=current_request().actor_display_name
+    )
+    audit_token_change(token)
+    return await _render_new_secret_page(
+        viewer,
+        token,
+        bearer,
+        find_visible_certificate(viewer, CertificateId.from_key(form.sent.get("certificate", ""))),
     )
 
 
-@form_page(routes, "token-replace", kept=True)
-async def replace_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+@form_page(routes, "token-replace", restorable=True)
+async def show_replace_token_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show the form, filled in with a token's current values, or with what was typed before a session ended."""
-    token = _managed(viewer, form)
+    token = _get_managed_token(viewer, form)
     if error or "scope" in form.fields:
         expected_version = "" if error else form["known"]
-        return await _form_page(
-            viewer, _params(viewer, form), error, most=form["rate_limit_max_requests"], known=expected_version
+        return await _render_token_form(
+            viewer,
+            _parse_token_form(viewer, form),
+            error,
+            typed_max_requests=form["rate_limit_max_requests"],
+            expected_version=expected_version,
         )
-    return await _form_page(viewer, attrs.evolve(params_of(token), renewable_for=_remaining_renewal(token)))
+    return await _render_token_form(
+        viewer, attrs.evolve(token_to_params(token), renewable_for=_format_remaining_renewal_days(token))
+    )
 
 
-def _remaining_renewal(token: Token) -> str:
+def _format_remaining_renewal_days(token: Token) -> str:
     """Return for how many more days a token can be renewed; empty if a new secret would last as long anyway."""
     if token.renewal is None or not token.renewal.until:
         return ""
-    days = (last_valid_time(token) - services().clock.now()).days
-    return f"{days}d" if timedelta(days=days) > lifetime_of(token) else ""
+    days = (compute_latest_token_expiry(token) - current_services().clock.now()).days
+    return f"{days}d" if timedelta(days=days) > parse_token_lifetime(token) else ""
 
 
-@replace_page.submitted("token.replace")
-async def replace(viewer: Viewer, form: Form) -> Response:
+@show_replace_token_form.on_submit("token.replace")
+async def submit_replace_token(viewer: Viewer, form: Form) -> Response:
     """Change a token's permissions, and give it a new secret unless `keep_secret` is selected."""
-    old_token = _managed(viewer, form)
-    submitted_fields = {*form.fields, "scope"} & ALL_FIELDS  # a browser sends nothing for boxes that are not ticked
+    old_token = _get_managed_token(viewer, form)
+    submitted_fields = {
+        *form.fields,
+        "scope",
+    } & ALL_TOKEN_FIELDS  # a browser sends nothing for boxes that are not ticked
     if not viewer.admin:
-        submitted_fields = (submitted_fields | {"purpose"}) - _RATE_FIELDS
-    params = _allowed(viewer, _params(viewer, form))
-    token, bearer = await services().tokens.replace(
-        params, sent=submitted_fields, known=form["known"], by=current_request().who
+        submitted_fields = (submitted_fields | {"purpose"}) - _RATE_LIMIT_FIELDS
+    params = _enforce_team_token_rules(viewer, _parse_token_form(viewer, form))
+    token, bearer = await current_services().tokens.replace_token(
+        params, sent_fields=submitted_fields, expected_version=form["known"], by=current_request().actor_display_name
     )
-    note_token(token, old_token)
-    return await _show_secret(viewer, token, bearer) if bearer else go_to("tokens", said="token-changed")
+    audit_token_change(token, old_token)
+    return (
+        await _render_new_secret_page(viewer, token, bearer) if bearer else redirect_to("tokens", said="token-changed")
+    )
 
 
 @form_page(routes, "token-rotate")
-async def rotate_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+async def show_rotate_token_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation before a token gets a new secret."""
-    token = _managed(viewer, form)
-    return await page(
+    token = _get_managed_token(viewer, form)
+    return await render_page(
         "token_rotate.html",
         viewer,
         token=token,
-        known=state(token),
-        hosts=services().host_access.hosts_using(token),
+        known=compute_token_version(token),
+        hosts=current_services().host_access.list_hosts_using_token(token),
         failure=error,
     )
 
 
-@rotate_page.submitted("token.rotate")
-async def rotate(viewer: Viewer, form: Form) -> Response:
+@show_rotate_token_form.on_submit("token.rotate")
+async def submit_rotate_token(viewer: Viewer, form: Form) -> Response:
     """Give a token a new secret with the same rights and expiry date, and show the secret once."""
-    old_token = _managed(viewer, form)
+    old_token = _get_managed_token(viewer, form)
     purpose = old_token.purpose
     if not viewer.admin:
-        if old_token.expires == NEVER:
+        if old_token.expires == NEVER_EXPIRES:
             raise InvalidRequest(
                 "this token never expires, so only an administrator can rotate its secret: choose Replace instead, "
                 "and set 'Valid for'"
             )
-        services().tokens.check_lifetime(old_token)
-        if not (host_of(old_token) and old_token.scope == (Scope.READ,)):  # a host is found by the purpose of its token
-            purpose = with_maker(purpose, viewer.name)
-    token, bearer = await services().tokens.rotate(
-        old_token.id, known=form["known"], by=current_request().who, purpose=purpose
+        current_services().tokens.check_lifetime(old_token)
+        if not (
+            get_token_host_name(old_token) and old_token.scope == (Scope.READ,)
+        ):  # a host is found by the purpose of its token
+            purpose = append_creator_to_purpose(purpose, viewer.name)
+    token, bearer = await current_services().tokens.rotate_secret(
+        old_token.id, expected_version=form["known"], by=current_request().actor_display_name, purpose=purpose
     )
-    return await _show_secret(viewer, token, bearer)
+    return await _render_new_secret_page(viewer, token, bearer)
 
 
-@submitted(routes, "token-limit", "token.limit")
-async def limit(viewer: Viewer, form: Form) -> Response:
+@form_handler(routes, "token-limit", "token.limit")
+async def submit_limit_token_reading(viewer: Viewer, form: Form) -> Response:
     """Restrict a token from the first release to reading only the certificates that it can change."""
-    await services().tokens.limit_reading(_managed(viewer, form).id)
-    return go_to("tokens", said="token-limited")
+    await current_services().tokens.restrict_read_access(_get_managed_token(viewer, form).id)
+    return redirect_to("tokens", said="token-limited")
 
 
-@submitted(routes, "token-renewal", "token.allow_renewal")
-async def allow_renewal(viewer: Viewer, form: Form) -> Response:
+@form_handler(routes, "token-renewal", "token.allow_renewal")
+async def submit_allow_token_renewal(viewer: Viewer, form: Form) -> Response:
     """Let the holder of a token renew it for a year from now on, or for as long as its team allows."""
-    old_token = _managed(viewer, form)
-    note_token(await services().tokens.allow_renewal(old_token.id, f"{_renewal_days(old_token)}d"), old_token)
-    return go_to("tokens", said="token-renewable")
+    old_token = _get_managed_token(viewer, form)
+    audit_token_change(
+        await current_services().tokens.set_renewal_period(old_token.id, f"{_get_max_renewal_days(old_token)}d"),
+        old_token,
+    )
+    return redirect_to("tokens", said="token-renewable")
 
 
 @form_page(routes, "token-revoke")
-async def revoke_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+async def show_revoke_token_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation before a token is revoked. A host's token redirects to the page that removes the host."""
-    token = _managed(viewer, form)
-    if error is None and host_of(token):
-        return go_to("host-remove", id=token.id)
-    version = mark(token)
-    hosts = services().host_access.hosts_using(token)
-    accounts = services().acme_clients.accounts_of_token(token.id)
+    token = _get_managed_token(viewer, form)
+    if error is None and get_token_host_name(token):
+        return redirect_to("host-remove", id=token.id)
+    version = compute_secret_version(token)
+    hosts = current_services().host_access.list_hosts_using_token(token)
+    accounts = current_services().acme_clients.get_account_ids_for_token(token.id)
     orphans = [
-        title_of(certificate)
-        for certificate in services().certificates.list(Access(token.username))
+        format_certificate_title(certificate)
+        for certificate in current_services().certificates.list(CertificateAccessFilter(token.username))
         if certificate.acme_account in accounts
     ]
-    return await page(
+    return await render_page(
         "token_revoke.html", viewer, token=token, known=version, hosts=hosts, orphans=orphans, failure=error
     )
 
 
-@revoke_page.submitted("token.revoke")
-async def revoke(viewer: Viewer, form: Form) -> Response:
+@show_revoke_token_form.on_submit("token.revoke")
+async def submit_revoke_token(viewer: Viewer, form: Form) -> Response:
     """Revoke a token permanently."""
-    token = _managed(viewer, form)
-    note_revoked(token)
-    form.require_typed(token.username)
-    await services().tokens.revoke(token.id, known=form["known"])
-    return go_to("tokens", said="token-revoked")
+    token = _get_managed_token(viewer, form)
+    audit_token_revocation(token)
+    form.require_typed_confirmation(token.username)
+    await current_services().tokens.revoke_token(token.id, expected_version=form["known"])
+    return redirect_to("tokens", said="token-revoked")
 
 
-def _managed(viewer: Viewer, form: Form) -> Token:
+def _get_managed_token(viewer: Viewer, form: Form) -> Token:
     """Return the token that a form refers to. Raises TokenNotFound, also if the viewer may not manage the token."""
-    current_request().audited = form["id"]
-    viewer.require_manager(viewer.owner)
-    token = services().tokens.get(form["id"])
-    if not viewer.manages(token.username):
+    current_request().audit_object = form["id"]
+    viewer.require_token_manager(viewer.owner)
+    token = current_services().tokens.get_token(form["id"])
+    if not viewer.can_manage_tokens(token.username):
         raise TokenNotFound(token.id)
     return token
 
 
-def _allowed(viewer: Viewer, params: TokenParams) -> TokenParams:
+def _enforce_team_token_rules(viewer: Viewer, params: TokenParams) -> TokenParams:
     """Apply the rules for non-administrators to the parameters of a token. Raises InvalidRequest.
 
     A team's token must expire, can't have its own rate limit, and names its creator in its purpose.
@@ -238,61 +291,69 @@ def _allowed(viewer: Viewer, params: TokenParams) -> TokenParams:
         raise InvalidRequest("a team's token must expire: enter a duration such as 90d in 'Valid for'", "duration")
     if params.rate_limit_window or params.rate_limit_max_requests:
         raise InvalidRequest("only administrators can set the rate limit of a token", "rate_limit_max_requests")
-    return attrs.evolve(params, purpose=with_maker(params.purpose, viewer.name))
+    return attrs.evolve(params, purpose=append_creator_to_purpose(params.purpose, viewer.name))
 
 
-def _params(viewer: Viewer, form: Form) -> TokenParams:
+def _parse_token_form(viewer: Viewer, form: Form) -> TokenParams:
     return TokenParams(
         id=form["id"],
-        username=services().owners.meant_by(form.sent.get("username", "")) if viewer.admin else viewer.owner,
+        username=current_services().owners.resolve_owner_name(form.sent.get("username", ""))
+        if viewer.admin
+        else viewer.owner,
         purpose=form["purpose"],
-        scope=form.all("scope"),
+        scope=form.get_values("scope"),
         duration=form["duration"],
         renewable_for=form["renewable_for"],
         rate_limit_window=form["rate_limit_window"],
-        rate_limit_max_requests=form.number("rate_limit_max_requests"),
-        domains=form.words("domains"),
-        issuers=form.words("issuers"),
-        keep_secret=viewer.admin and form.ticked("keep_secret"),  # a team's secrets must expire
+        rate_limit_max_requests=form.get_int("rate_limit_max_requests"),
+        domains=form.get_words("domains"),
+        issuers=form.get_words("issuers"),
+        keep_secret=viewer.admin and form.is_checked("keep_secret"),  # a team's secrets must expire
     )
 
 
-async def _form_page(
+async def _render_token_form(
     viewer: Viewer,
     params: TokenParams,
     error: BaseException | None = None,
     *,
-    most: str = "",
-    known: str = "",
+    typed_max_requests: str = "",
+    expected_version: str = "",
     certificate: Certificate | None = None,
 ) -> Response:
     """Render the token form. `expected_version` identifies the state of the token when the user opened the form."""
-    tokens = services().tokens
-    token = tokens.get(params.id) if params.id else None
-    return await page(
+    tokens = current_services().tokens
+    token = tokens.get_token(params.id) if params.id else None
+    return await render_page(
         "token_form.html",
         viewer,
         params=params,
         certificate=certificate,
-        known=known or (state(token) if token else ""),
-        sees_more=token is not None and token.sees_more,
-        keep_purposes=tokens.keep(formats.PURPOSES),
-        keep_renewals=tokens.keep(formats.RENEWED_TOKENS),
-        most=most or params.rate_limit_max_requests or "",
+        known=expected_version or (compute_token_version(token) if token else ""),
+        sees_more=token is not None and token.reads_beyond_write_access,
+        keep_purposes=tokens.cluster_supports_format(formats.PURPOSES),
+        keep_renewals=tokens.cluster_supports_format(formats.RENEWED_TOKENS),
+        most=typed_max_requests or params.rate_limit_max_requests or "",
         scopes=tuple(Scope),
-        issuers=sorted(services().settings.issuers),
-        restricted_issuers=sorted(name for name, issuer in services().settings.issuers.items() if issuer.restricted),
-        owners=sorted(services().owners.all()) if viewer.admin else (),
+        issuers=sorted(current_services().settings.issuers),
+        restricted_issuers=sorted(
+            name for name, issuer in current_services().settings.issuers.items() if issuer.restricted
+        ),
+        owners=sorted(current_services().owners.list_owners()) if viewer.admin else (),
         failure=error,
     )
 
 
-async def _show_secret(viewer: Viewer, token: Token, bearer: str, certificate: Certificate | None = None) -> Response:
-    endpoint = server_endpoint()
-    setup_guides: Sequence[Guide] = ()
+async def _render_new_secret_page(
+    viewer: Viewer, token: Token, bearer: str, certificate: Certificate | None = None
+) -> Response:
+    endpoint = current_server_endpoint()
+    setup_guides: Sequence[SetupGuide] = ()
     if certificate is not None and token.write_access.covers(certificate):
-        setup_guides = guides(certificate, endpoint, bearer, client_only=await is_client_only(certificate))
-    return await page(
+        setup_guides = build_installation_guides(
+            certificate, endpoint, bearer, client_only=await is_client_only_certificate(certificate)
+        )
+    return await render_page(
         "token_made.html",
         viewer,
         token=token,
@@ -303,28 +364,34 @@ async def _show_secret(viewer: Viewer, token: Token, bearer: str, certificate: C
     )
 
 
-def _fits(token: Token, words: Words, *, sees_people: bool) -> bool:
+def _token_matches_search(token: Token, words: SearchTerms, *, sees_people: bool) -> bool:
     people = (token.purpose, token.creator) if sees_people else ()
-    text = searchable(" ".join((token.id, token.username, *people, *token.scope, *token.domains, *token.issuers)))
-    return fits(words, text)
+    text = normalize_for_search(
+        " ".join((token.id, token.username, *people, *token.scope, *token.domains, *token.issuers))
+    )
+    return matches_search_terms(words, text)
 
 
-def _state(token: Token, now: datetime) -> tuple[str, str]:
+def _get_token_expiry_status(token: Token, now: datetime) -> tuple[str, str]:
     """Return the severity and label of a token's expiry status."""
-    if token.expires == NEVER:
+    if token.expires == NEVER_EXPIRES:
         return "warn", "Never expires"
-    expires_at = moment(token.expires)
+    expires_at = parse_timestamp(token.expires)
     if expires_at is None or expires_at <= now:
         return "bad", "Expired" if expires_at else "Unreadable"
-    expires_soon = (expires_at - now).total_seconds() < _SOON
+    expires_soon = (expires_at - now).total_seconds() < _EXPIRY_WARNING_SECONDS
     return ("warn", "Expires soon") if expires_soon else ("good", "Valid")
 
 
-def _renewal_days(token: Token) -> int:
-    return services().tokens.allowed_days(token.username, _YEAR_DAYS)
+def _get_max_renewal_days(token: Token) -> int:
+    return current_services().tokens.cap_token_days(token.username, _YEAR_DAYS)
 
 
-def _needs_more(token: Token, now: datetime) -> bool:
+def _should_offer_renewal_extension(token: Token, now: datetime) -> bool:
     """Return whether a valid, expiring token can't be renewed, or only for a short time."""
-    until = moment(token.renewal.until) if token.renewal else None
-    return token.expires != NEVER and now < end_of(token.expires) and (until is None or until - now < _SHORT)
+    until = parse_timestamp(token.renewal.until) if token.renewal else None
+    return (
+        token.expires != NEVER_EXPIRES
+        and now < parse_token_expiry(token.expires)
+        and (until is None or until - now < _RENEWAL_EXTENSION_THRESHOLD)
+    )

@@ -12,48 +12,50 @@ import trio
 
 from acme_manager.errors import AcmeManagerError
 from acme_manager.ports.cluster import Cluster
-from acme_manager.services.leader.reconciler import Reconciler
-from acme_manager.services.leader.wiring import LeaderParts
-from acme_manager.services.runtime.background_tasks import WorkerRuns
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.runtime.jobs import Jobs
-from acme_manager.services.state.state import State
-from acme_manager.util.concurrency import background
+from acme_manager.services.leader.reconciler import StorageReconciler
+from acme_manager.services.leader.wiring import LeaderServices
+from acme_manager.services.runtime.background_tasks import WorkerRunTracker
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.jobs import JobRunner
+from acme_manager.services.state.state import ClusterState
+from acme_manager.util.concurrency import run_in_background
 
 _log = structlog.get_logger(__name__)
-_PAUSE = 10.0  # after a failed comparison with storage
-_NAMED = 20  # of certificates and tokens that differed from storage
+_RETRY_DELAY_SECONDS = 10.0  # after a failed comparison with storage
+_MAX_LOGGED_KEYS = 20  # of certificates and tokens that differed from storage
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class LeaderTasks:
+class LeaderTermRunner:
     """Runs one term: takes over from the last leader, then accepts orders, renews, and reconciles with storage.
 
     The term is cancelled, with all its orders, as soon as the node stops being the leader.
     """
 
     cluster: Cluster
-    state: State
-    jobs: Jobs
-    reconciler: Reconciler
-    worker_runs: WorkerRuns
-    reconciled: Callable[[int], None]  # called with the term when the shared map agrees with storage
-    interval: float  # seconds between two comparisons with storage
-    beside: Sequence[Callable[[], Awaitable[None]]] = ()  # started once the certificates are known; never return
-    restore: Callable[[], Awaitable[None]] | None = None  # restores persisted entries in a new cluster
+    state: ClusterState
+    jobs: JobRunner
+    reconciler: StorageReconciler
+    worker_runs: WorkerRunTracker
+    on_reconciled: Callable[[int], None]  # called with the term when the shared map agrees with storage
+    reconcile_interval: float  # seconds between two comparisons with storage
+    background_loops: Sequence[
+        Callable[[], Awaitable[None]]
+    ] = ()  # started once the certificates are known; never return
+    restore_shared_map: Callable[[], Awaitable[None]] | None = None  # restores persisted entries in a new cluster
 
     async def __call__(self, term: int) -> None:
         """Lead for one term. Never returns."""
         _log.info("this node is the leader", term=term)
-        with self.reconciler.picture.following(term):
+        with self.reconciler.snapshot.track_changes(term):
             async with self.jobs.open():
-                is_reconciled = await self.reconciler.take_over()
-                if self.restore and self.state.is_new:
-                    await self.restore()
-                self.state.announce_complete(self.cluster.stamp())
+                is_reconciled = await self.reconciler.take_over_as_leader()
+                if self.restore_shared_map and self.state.is_cold_start:
+                    await self.restore_shared_map()
+                self.state.announce_load_complete(self.cluster.get_latest_stamp())
                 if is_reconciled:
-                    self.reconciled(term)
-                    with self._noted() as counters:
+                    self.on_reconciled(term)
+                    with self._track_worker_run() as counters:
                         counters |= {"certificates": len(self.state.certificates), "tokens": len(self.state.tokens)}
                 else:
                     _log.info(
@@ -61,26 +63,30 @@ class LeaderTasks:
                         "appear in the web UI and the API afterwards",
                         certificates=len(self.state.certificates),
                     )
-                async with background(*self.beside, partial(self._when_behind, term)):
+                async with run_in_background(
+                    *self.background_loops, partial(self._reconcile_whenever_storage_is_behind, term)
+                ):
                     if is_reconciled:
-                        await trio.sleep(self.interval)
+                        await trio.sleep(self.reconcile_interval)
                     while True:
-                        await self._compare(term, gently=True)
-                        await trio.sleep(self.interval)
+                        await self._reconcile_with_storage(term, throttled=True)
+                        await trio.sleep(self.reconcile_interval)
 
-    def _noted(self) -> AbstractContextManager[dict[str, int]]:
-        progress = self.reconciler.so_far
-        return self.worker_runs.noted("storage comparison", self.interval, leader_only=True, so_far=progress)
+    def _track_worker_run(self) -> AbstractContextManager[dict[str, int]]:
+        progress = self.reconciler.get_resync_progress
+        return self.worker_runs.record_run(
+            "storage comparison", self.reconcile_interval, leader_only=True, get_progress=progress
+        )
 
-    async def _when_behind(self, term: int) -> None:
+    async def _reconcile_whenever_storage_is_behind(self, term: int) -> None:
         while True:
-            await self.cluster.storage.wait_until_behind()
-            await self._compare(term, gently=False)
+            await self.cluster.storage.wait_for_rollback()
+            await self._reconcile_with_storage(term, throttled=False)
 
-    async def _compare(self, term: int, *, gently: bool) -> None:
+    async def _reconcile_with_storage(self, term: int, *, throttled: bool) -> None:
         try:
-            with self._noted() as counters:
-                result = await self.reconciler.run_once(gently=gently)
+            with self._track_worker_run() as counters:
+                result = await self.reconciler.resync(throttled=throttled)
                 counters.update(result.figures)
             differing_keys = [key for _, _, changed, deleted in result.kinds for key in (*changed, *deleted)]
             if differing_keys:
@@ -92,31 +98,33 @@ class LeaderTasks:
                     "storage differed from the nodes' cache, so the cache was updated "
                     "('first' lists the first entries that differed)",
                     **counts,
-                    first=", ".join(differing_keys[:_NAMED]),
+                    first=", ".join(differing_keys[:_MAX_LOGGED_KEYS]),
                 )
-            self.reconciled(term)
+            self.on_reconciled(term)
         except AcmeManagerError as error:
             _log.error(
-                "comparison of the cluster state with storage failed, will retry", error=error, next_in=self.interval
+                "comparison of the cluster state with storage failed, will retry",
+                error=error,
+                next_in=self.reconcile_interval,
             )
-            await trio.sleep(_PAUSE)
+            await trio.sleep(_RETRY_DELAY_SECONDS)
 
 
-def lead(base: Base, leader: LeaderParts, reconciled: Callable[[int], None]) -> None:
+def register_leader_term(deps: NodeDeps, leader: LeaderServices, on_reconciled: Callable[[int], None]) -> None:
     """Register the tasks that run whenever this node is elected leader.
 
     Call this last, because the term starts the leader tasks that all other components have registered.
     """
-    tasks = base.duties
-    term_runner = LeaderTasks(
-        cluster=base.ring,
-        state=base.state,
-        jobs=base.jobs,
+    tasks = deps.tasks
+    term_runner = LeaderTermRunner(
+        cluster=deps.ring,
+        state=deps.state,
+        jobs=deps.jobs,
         reconciler=leader.reconciler,
         worker_runs=tasks.runs,
-        reconciled=reconciled,
-        interval=base.context.flags.check_renewal_interval,
-        beside=tasks.leading.loops,
-        restore=leader.kept.restore,
+        on_reconciled=on_reconciled,
+        reconcile_interval=deps.context.flags.check_renewal_interval,
+        background_loops=tasks.on_leader.loops,
+        restore_shared_map=leader.kept.restore_from_storage,
     )
-    tasks.terms.append(term_runner)
+    tasks.term_tasks.append(term_runner)

@@ -15,22 +15,22 @@ import trio
 from prometheus_client import Histogram
 
 from acme_manager.domain.names import load_public_suffixes
-from acme_manager.observability.metrics import PREFIX
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.runtime.readiness import Findings, Health
+from acme_manager.observability.metrics import METRIC_PREFIX
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.readiness import HealthResults, NodeHealthChecker
 from acme_manager.services.settings import Settings
-from acme_manager.util.concurrency import Bell
-from acme_manager.util.systemd import Systemd
+from acme_manager.util.concurrency import WakeupEvent
+from acme_manager.util.systemd import SystemdNotifier
 
 _log = structlog.get_logger(__name__)
 
-STOP_BUDGET = 60.0  # the default of systemd's TimeoutStopSec is 90 s
+SHUTDOWN_TIMEOUT_SECONDS = 60.0  # the default of systemd's TimeoutStopSec is 90 s
 
 
-async def watch_signals(
+async def handle_process_signals(
     stopping: trio.Event,
-    hangup: Bell,
-    systemd: Systemd,
+    reload_requested: WakeupEvent,
+    systemd: SystemdNotifier,
     *,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
@@ -42,105 +42,112 @@ async def watch_signals(
         task_status.started()
         async for signal_number in signals:
             if signal_number == signal.SIGHUP:
-                systemd.reloading()
-                hangup.ring()
+                systemd.notify_reloading()
+                reload_requested.notify()
                 continue
             if stopping.is_set():
                 _log.warning("second stop signal, exiting without cleanup", signal=signal.Signals(signal_number).name)
                 os._exit(128 + signal_number)
             _log.info("stopping", signal=signal.Signals(signal_number).name)
             stopping.set()
-            systemd.stopping()
+            systemd.notify_stopping()
             # A system task, because a response that its client does not read is shielded from all cancellations.
-            trio.lowlevel.spawn_system_task(_exit_when_late)
+            trio.lowlevel.spawn_system_task(_exit_after_shutdown_timeout)
 
 
-async def _exit_when_late() -> None:
-    await trio.sleep(STOP_BUDGET)
-    _log.error("shutdown took too long, exiting without waiting for unfinished work", seconds=STOP_BUDGET)
+async def _exit_after_shutdown_timeout() -> None:
+    await trio.sleep(SHUTDOWN_TIMEOUT_SECONDS)
+    _log.error("shutdown took too long, exiting without waiting for unfinished work", seconds=SHUTDOWN_TIMEOUT_SECONDS)
     os._exit(1)
 
 
-_PATIENCE = 10.0  # for all checks together
+_HEALTH_CHECK_TIMEOUT_SECONDS = 10.0  # for all checks together
 # Intervals between status messages to systemd, before and after the node is ready.
-_SOON = 0.5
-_INTERVAL = 5.0
+_STARTUP_STATUS_INTERVAL_SECONDS = 0.5
+_STATUS_INTERVAL_SECONDS = 5.0
 
 
-async def keep_systemd_informed(systemd: Systemd, health: Health, settings: Settings) -> None:
+async def report_status_to_systemd(systemd: SystemdNotifier, health: NodeHealthChecker, settings: Settings) -> None:
     """Report the status of `/ready` and errors in a changed configuration to systemd. Never returns.
 
     The start-up lasts until `/ready` returns 200. If no other node can supply the state, that is until storage is
     available.
     """
     while True:
-        required_checks = await _needed(health)
+        required_checks = await _run_required_health_checks(health)
         if not any(required_checks.values()):
             break
-        systemd.starting(f"not ready yet: {_text({**health.latest, **required_checks})}")
-        await trio.sleep(_SOON)
+        systemd.notify_starting(f"not ready yet: {_format_failed_checks({**health.latest, **required_checks})}")
+        await trio.sleep(_STARTUP_STATUS_INTERVAL_SECONDS)
     while True:
-        config_errors = {"config.yml is not applied": settings.refused or settings.postponed}
-        systemd.running(_text({**config_errors, **health.latest, **await _needed(health)}) or "all health checks pass")
-        await trio.sleep(_INTERVAL)
+        config_errors = {"config.yml is not applied": settings.reload_error or settings.pending_restart}
+        systemd.notify_running(
+            _format_failed_checks({**config_errors, **health.latest, **await _run_required_health_checks(health)})
+            or "all health checks pass"
+        )
+        await trio.sleep(_STATUS_INTERVAL_SECONDS)
 
 
-async def _needed(health: Health) -> Findings:
-    with trio.move_on_after(_PATIENCE):
-        return await health.report()
-    return {"checks": f"health checks did not finish within {_PATIENCE:g} s"}
+async def _run_required_health_checks(health: NodeHealthChecker) -> HealthResults:
+    with trio.move_on_after(_HEALTH_CHECK_TIMEOUT_SECONDS):
+        return await health.check_required_components()
+    return {"checks": f"health checks did not finish within {_HEALTH_CHECK_TIMEOUT_SECONDS:g} s"}
 
 
-def _text(found: Findings) -> str:
-    return "; ".join(f"{component}: {error}" for component, error in found.items() if error)
+def _format_failed_checks(results: HealthResults) -> str:
+    return "; ".join(f"{component}: {error}" for component, error in results.items() if error)
 
 
-_SAMPLES = 0.1
-_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-_LONG = 1.0  # a lease lasts 3 s, and is renewed each second
-_SETTLING = 60.0  # after loading, until all long-lived objects for each certificate exist
+_SAMPLE_INTERVAL_SECONDS = 0.1
+_DELAY_BUCKETS_SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+_DELAY_WARNING_SECONDS = 1.0  # a lease lasts 3 s, and is renewed each second
+_GC_SETTLE_SECONDS = 60.0  # after loading, until all long-lived objects for each certificate exist
 # With a much longer interval, too many records would have been replaced. With a much shorter one, too much garbage
 # would be frozen permanently.
-_DAY = 86400.0
+_GC_FREEZE_INTERVAL_SECONDS = 86400.0
 
 
-async def measure_delay(delays: Histogram) -> None:
+async def measure_event_loop_delay(histogram: Histogram) -> None:
     """Sleep repeatedly, and record how late each wake-up is. Never returns."""
     while True:
-        wake_time = trio.current_time() + _SAMPLES
+        wake_time = trio.current_time() + _SAMPLE_INTERVAL_SECONDS
         await trio.sleep_until(wake_time)
         delay = max(trio.current_time() - wake_time, 0.0)
-        delays.observe(delay)
-        if delay >= _LONG:
+        histogram.observe(delay)
+        if delay >= _DELAY_WARNING_SECONDS:
             _log.warning(
                 "the event loop was blocked, which delayed requests; if this repeats, check the CPU load of this host",
                 seconds=round(delay, 3),
             )
 
 
-async def spare_records(loaded: trio.Event) -> None:
+async def freeze_gc_periodically(loaded: trio.Event) -> None:
     """Exclude existing objects from garbage collection: when `loaded` is set, a minute later, and daily.
 
     Records have no reference cycles, so reference counting still frees them. Never returns.
     """
     await loaded.wait()
     gc.freeze()  # includes the little start-up garbage: collecting it now would delay the first requests
-    await trio.sleep(_SETTLING)
+    await trio.sleep(_GC_SETTLE_SECONDS)
     while True:
         gc.collect(1)  # frozen garbage would never be collected
         gc.freeze()
-        await trio.sleep(_DAY)
+        await trio.sleep(_GC_FREEZE_INTERVAL_SECONDS)
 
 
-def look_after_process(base: Base) -> None:
+def register_process_tasks(deps: NodeDeps) -> None:
     """Register the tasks that keep the event loop responsive and preload data that is slow to load."""
-    context = base.context
-    node_tasks = base.duties.always
+    context = deps.context
+    node_tasks = deps.tasks.on_every_node
     delays = Histogram(
-        f"{PREFIX}_event_loop_delay_seconds",
+        f"{METRIC_PREFIX}_event_loop_delay_seconds",
         "Delay of the event loop in seconds, sampled ten times a second; high values mean that the node is overloaded",
-        buckets=_BUCKETS,
+        buckets=_DELAY_BUCKETS_SECONDS,
         registry=context.registry,
     )
-    node_tasks.run(partial(measure_delay, delays), partial(spare_records, base.state.loaded), context.descriptions.run)
-    node_tasks.run(partial(trio.to_thread.run_sync, load_public_suffixes))
+    node_tasks.add_loops(
+        partial(measure_event_loop_delay, delays),
+        partial(freeze_gc_periodically, deps.state.loaded),
+        context.descriptions.refresh_descriptions_forever,
+    )
+    node_tasks.add_loops(partial(trio.to_thread.run_sync, load_public_suffixes))

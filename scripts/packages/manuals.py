@@ -11,11 +11,11 @@ from pathlib import Path
 import attrs
 import msgspec
 
-from acme_manager.agent.flags import ClientFlags
+from acme_manager.agent.flags import AgentFlags
 from acme_manager.cli.agent_commands import AGENT
-from acme_manager.cli.goflags import format_value, placeholder
+from acme_manager.cli.goflags import format_flag_value, get_value_placeholder
 from acme_manager.cli.server_commands import SERVER
-from acme_manager.config.flag_types import Flag, FlagType, flags_of
+from acme_manager.config.flag_types import Flag, FlagType, list_declared_flags
 from acme_manager.config.flags import Flags
 
 SHARE = Path(__file__).parents[2] / "config/share"
@@ -35,7 +35,7 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
 
     def sorted_flags(self) -> list[Flag]:
         """Return the flags in the order of -help-all."""
-        return sorted(flags_of(self.flags), key=lambda flag: flag.name)
+        return sorted(list_declared_flags(self.flags), key=lambda flag: flag.name)
 
 
 PROGRAMS = (
@@ -65,7 +65,7 @@ PROGRAMS = (
         summary="requests, installs and renews the certificates of a host",
         description="Runs the agent of ACME Manager: it requests the certificates in its configuration, installs them "
         "on this host, reloads services, and checks what they serve. With a command, it runs that command and exits.",
-        flags=ClientFlags,
+        flags=AgentFlags,
         commands={command.name: command.summary for command in AGENT.commands},
         statuses={
             0: "Success.",
@@ -124,12 +124,12 @@ def _terms(texts: Mapping[str, str]) -> list[str]:
 
 
 def _heading(flag: Flag) -> str:
-    value = "" if flag.kind is FlagType.BOOL else rf" \fI{placeholder(flag)}\fR"
+    value = "" if flag.kind is FlagType.BOOL else rf" \fI{get_value_placeholder(flag)}\fR"
     return rf"\fB{_roff(f'-{flag.name}')}\fR{value}"
 
 
 def _explained(flag: Flag) -> list[str]:
-    default = format_value(flag.kind, flag.default)
+    default = format_flag_value(flag.kind, flag.default)
     return [_roff(flag.help), *([_roff(f"Default: {default}")] if default not in {"", "false"} else [])]
 
 
@@ -202,7 +202,7 @@ def zsh(program: Program) -> str:
 def _value_in_zsh(flag: Flag) -> str:
     if flag.kind is FlagType.BOOL:
         return ""
-    return f":{placeholder(flag)}:{'_files' if _takes_a_path(flag) else ''}"
+    return f":{get_value_placeholder(flag)}:{'_files' if _takes_a_path(flag) else ''}"
 
 
 def _in_zsh(text: str) -> str:

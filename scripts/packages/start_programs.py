@@ -23,20 +23,20 @@ from acme_manager.agent.config.model import Destination
 from acme_manager.agent.destinations import DestinationProgram
 from acme_manager.config.model import Plugin
 from acme_manager.observability import logs
-from acme_manager.plugin_runner import INTERPRETER, PluginMetrics, PluginRunner, plugin_file
+from acme_manager.plugin_runner import SHIPPED_PLUGIN_INTERPRETER, PluginMetrics, PluginRunner, locate_shipped_plugin
 from acme_manager.util.clock import SystemClock
 
 
 async def start(kind: str) -> None:
     """Start all programs of one kind."""
-    logs.configure("error", "logfmt")
+    logs.configure_logging("error", "logfmt")
     if kind == "dns":
         import_module("lexicon.client")
         for module in walk_packages(acme_manager.__path__, "acme_manager."):
             if not module.name.endswith("__main__"):
                 import_module(module.name)
     runner = PluginRunner(PluginMetrics(CollectorRegistry()), SystemClock())
-    folder = plugin_file("exec").parent
+    folder = locate_shipped_plugin("exec").parent
     files = sorted(path for path in (folder if kind == "dns" else folder / kind).iterdir() if path.is_file())
     is_working = _provides if kind == "dns" else _delivers
     if broken := [path.name for path in files if not await is_working(runner, path)]:
@@ -46,8 +46,8 @@ async def start(kind: str) -> None:
 
 async def _provides(runner: PluginRunner, path: Path) -> bool:
     plugin = Plugin(name=path.name, path=path, timeout=60.0)
-    result = await runner.run(plugin, "describe", ["describe"], interpreter=INTERPRETER)
-    return bool(result.said.get("name") == path.name)
+    result = await runner.run(plugin, "describe", ["describe"], interpreter=SHIPPED_PLUGIN_INTERPRETER)
+    return bool(result.output.get("name") == path.name)
 
 
 async def _delivers(runner: PluginRunner, path: Path) -> bool:

@@ -16,12 +16,12 @@ from functools import partial
 import msgspec
 import trio
 
-from acme_manager.acme_server.jws import thumbprint
+from acme_manager.acme_server.jws import compute_jwk_thumbprint
 from acme_manager.acme_server.records import AcmeAccount
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.storage.keys import ACME_ACCOUNT
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import together
+from acme_manager.util.concurrency import map_concurrently
 from tests.bench.acme_client import AcmeClient
 from tests.bench.figures import table
 from tests.bench.machine import cpu_of
@@ -63,7 +63,7 @@ async def cost_of_accounts(
         costs = []
         for step in (register, _sign, AcmeClient.look_up):
             before = cpu_of(server.program.pid)
-            await together(step, clients, at_once=_AT_ONCE)
+            await map_concurrently(step, clients, max_concurrency=_AT_ONCE)
             costs.append(f"{1000 * (cpu_of(server.program.pid) - before) / _CLIENTS:.1f}")
         for client in clients:
             await client.http.aclose()
@@ -74,9 +74,9 @@ async def cost_of_accounts(
 def _record(token: str, number: int) -> Record:
     """An account without a certificate, which is not new. The second half belongs to a token that is gone."""
     key = json.dumps({"crv": "P-256", "kty": "EC", "x": secrets.token_urlsafe(32), "y": secrets.token_urlsafe(32)})
-    at = milliseconds(SystemClock().now() - timedelta(days=2))
+    at = to_unix_milliseconds(SystemClock().now() - timedelta(days=2))
     account = AcmeAccount(
-        id=thumbprint(key),
+        id=compute_jwk_thumbprint(key),
         key=key,
         token=token if number % 2 else "gone",
         owner="web",
@@ -84,7 +84,7 @@ def _record(token: str, number: int) -> Record:
         created_at=at,
         ended_at=at,
     )
-    return ACME_ACCOUNT.at(CERTIFICATES, account.id), msgspec.to_builtins(account)
+    return ACME_ACCOUNT.build_path(CERTIFICATES, account.id), msgspec.to_builtins(account)
 
 
 async def _tidied(server: Node) -> None:

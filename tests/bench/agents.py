@@ -24,7 +24,7 @@ import httpx
 import trio
 
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import together
+from acme_manager.util.concurrency import map_concurrently
 from tests.bench import machine
 from tests.bench.figures import say, table
 from tests.bench.follow import bench_followers
@@ -131,7 +131,7 @@ async def time_to_served(folder: Path, agents: int, singles: int) -> Figures:
         kept = _Kept()
         cluster.to_bao.observe = kept.observe
         hosts = [await stack.enter_async_context(await _host(folder, cluster, number)) for number in range(agents)]
-        services = await together(partial(_start, stack), hosts, at_once=_AT_ONCE)
+        services = await map_concurrently(partial(_start, stack), hosts, max_concurrency=_AT_ONCE)
         alone = [await _renew_one(node, host, kept) for node, host in zip(cycle(cluster.nodes), hosts[:singles])]
         before = {host: host.shown[-1].serial for host in hosts}
         leader = await cluster.wait_until_formed()

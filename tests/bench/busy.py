@@ -10,7 +10,7 @@ from pathlib import Path
 
 import trio
 
-from acme_manager.util.concurrency import background
+from acme_manager.util.concurrency import run_in_background
 from tests.bench import machine
 from tests.bench.figures import say, spread
 from tests.parts.cluster import Cluster, open_cluster
@@ -32,7 +32,7 @@ async def bench_busy(seconds: int) -> None:
         async with open_cluster(Path(name)) as cluster:
             before = _terms(cluster)
             spin = partial(trio.run_process, [sys.executable, "-c", _SPIN])
-            async with background(*[spin] * _PROGRAMS, partial(_write, cluster, took, failed)):
+            async with run_in_background(*[spin] * _PROGRAMS, partial(_write, cluster, took, failed)):
                 for passed in range(0, seconds, int(_EVERY)):
                     await trio.sleep(min(_EVERY, seconds - passed))
                     say(f"  {_terms(cluster) - before} changes of leader, load average {machine.load()}")

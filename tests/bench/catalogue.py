@@ -14,21 +14,21 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from acme_manager.config.model import Common, Config, IssuerConfig, VaultConfig
-from acme_manager.domain.access import EVERYTHING, Access
-from acme_manager.domain.certificate import Certificate, quoted
-from acme_manager.domain.discovery import Sighting
+from acme_manager.config.model import CommonConfig, Config, IssuerConfig, VaultConfig
+from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.certificate import Certificate, encode_quoted_text
+from acme_manager.domain.discovery import DiscoveredCertificate
 from acme_manager.domain.renewal_plan import RenewalState
-from acme_manager.domain.times import format_time, milliseconds
-from acme_manager.services.activity.host_reports import Reports
-from acme_manager.services.catalogue.catalogue import Catalogue, CurrentRows
+from acme_manager.domain.times import format_go_time, to_unix_milliseconds
+from acme_manager.services.activity.host_reports import HostReportRegistry
+from acme_manager.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
 from acme_manager.services.catalogue.row import SORT_KEYS
-from acme_manager.services.catalogue.views import CatalogueQuery, corrected
-from acme_manager.services.discovery.inventory import Sightings
-from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.catalogue.views import CatalogueQuery, correct_search_typos
+from acme_manager.services.discovery.inventory import DiscoveryInventory
+from acme_manager.services.renewal.plans import RenewalPlanner
+from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.settings import Settings
-from acme_manager.services.state.state import State
+from acme_manager.services.state.state import ClusterState
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.bench.large_requests import Holds
@@ -73,19 +73,21 @@ async def bench_catalogue(certificates: int, rounds: int) -> None:
     for what, value in machine.description().items():
         say(f"  {what}: {value}")
     clock, shared = _Clock(), SingleNode()
-    state = State(shared)
+    state = ClusterState(shared)
     vault = VaultConfig(url="http://127.0.0.1", role_id="", secret_id="", secret_engine="s", certificate_prefix="c")
-    settings = Settings(Config(common=Common(), issuers={one.name: one for one in _ISSUERS}, vault=vault))
+    settings = Settings(Config(common=CommonConfig(), issuers={one.name: one for one in _ISSUERS}, vault=vault))
     base = base_of(MemoryStorage(clock), shared, clock, settings, state)
-    catalogue = Catalogue(CurrentRows(base, Plans(state, settings, clock), Reports(shared, clock)))
+    catalogue = CertificateCatalogue(
+        CatalogueRowCache(base, RenewalPlanner(state, settings, clock), HostReportRegistry(shared, clock))
+    )
     state.loaded.set()
     chance, rows = random.Random(1), Rows()
-    with state.following(), catalogue.following():
+    with state.subscribed(), catalogue.watch_state():
         numbers = list(range(certificates))
         chance.shuffle(numbers)  # they come in no order
         for number in numbers:
             _add(state, number, chance.random())
-        rows.append(await _measured("first build", 1, lambda: catalogue.overview(EVERYTHING)))
+        rows.append(await _measured("first build", 1, lambda: catalogue.build_overview(ALL_CERTIFICATES)))
         for column in SORT_KEYS:
             rows.append(
                 await _measured(f"a page sorted by {column}", rounds, _asks(catalogue, CatalogueQuery(sort=column)))
@@ -98,11 +100,15 @@ async def bench_catalogue(certificates: int, rounds: int) -> None:
         }.items():
             rows.append(await _measured(what, rounds, _asks(catalogue, query)))
         rows.append(await _measured("a page of one owner", rounds, _asks(catalogue, CatalogueQuery(), "owner3")))
-        rows.append(await _measured("overview", rounds, lambda: catalogue.overview(EVERYTHING)))
-        rows.append(await _measured("overview of one owner", rounds, lambda: catalogue.overview(Access("owner3"))))
+        rows.append(await _measured("overview", rounds, lambda: catalogue.build_overview(ALL_CERTIFICATES)))
+        rows.append(
+            await _measured(
+                "overview of one owner", rounds, lambda: catalogue.build_overview(CertificateAccessFilter("owner3"))
+            )
+        )
         for text in ("host1 example", "example", "hsot"):
             rows.append(await _measured(f"find '{text}' from anywhere", rounds, _finds(catalogue, text)))
-        rows.append(await _measured("inventory", rounds, lambda: catalogue.inventory(EVERYTHING)))
+        rows.append(await _measured("inventory", rounds, lambda: catalogue.build_crypto_inventory(ALL_CERTIFICATES)))
         keys = [key for key, _ in state.certificates.items()]
 
         async def update() -> None:
@@ -110,7 +116,7 @@ async def bench_catalogue(certificates: int, rounds: int) -> None:
             found = state.certificates.get(key)
             assert found is not None
             state.certificates.put(key, replace(found, updated_at=found.updated_at + 1))
-            await catalogue.entry(found.id)
+            await catalogue.get_entry(found.id)
 
         rows.append(await _measured("one certificate changed and shown", 50 * rounds, update))
         size = await _add_others(base, certificates, rounds, rows)
@@ -120,34 +126,36 @@ async def bench_catalogue(certificates: int, rounds: int) -> None:
     say(f"memory of a leader for each certificate: {read} bytes; with what months leave: {lived}")
 
 
-async def _add_others(base: Base, number: int, rounds: int, rows: Rows) -> int:
+async def _add_others(base: NodeDeps, number: int, rounds: int, rows: Rows) -> int:
     """Measure what pages ask for about as many certificates of others, and return the bytes that each of them takes."""
-    sightings, (before, _) = Sightings(base), memory_of(os.getpid())
-    with sightings.following():
+    sightings, (before, _) = DiscoveryInventory(base), memory_of(os.getpid())
+    with sightings.watch_shared_map():
         for start in range(number):
             one = _SEEN | {"names": f"host{start}.example.com", "serial": f"{start:032x}", "place": f"host{start}:443"}
-            sighting = Sighting(certificate=f"{start:012}", **one)
+            sighting = DiscoveredCertificate(certificate=f"{start:012}", **one)
             base.ring.put(f"sighting/{sighting.key}", msgspec.json.encode(sighting))
-        await sightings.tell()
+        await sightings.refresh_notifications()
         size = round((memory_of(os.getpid())[0] - before) * 2**20 / number)
 
         async def change() -> None:
             base.ring.put(f"sighting/{sighting.key}", msgspec.json.encode(sighting))
-            await sightings.find(EVERYTHING)
+            await sightings.list_visible_certificates(ALL_CERTIFICATES)
 
         rows.append(await _measured("others' certificates, one of them new", rounds, change))
-        rows.append(await _measured("what is news about them", 1, sightings.tell))
+        rows.append(await _measured("what is news about them", 1, sightings.refresh_notifications))
     return size
 
 
-def _asks(catalogue: Catalogue, query: CatalogueQuery, owner: str | None = None) -> Callable[[], Awaitable[object]]:
-    return lambda: catalogue.rows(Access(owner), query)
+def _asks(
+    catalogue: CertificateCatalogue, query: CatalogueQuery, owner: str | None = None
+) -> Callable[[], Awaitable[object]]:
+    return lambda: catalogue.query_page(CertificateAccessFilter(owner), query)
 
 
-def _finds(catalogue: Catalogue, text: str) -> Callable[[], Awaitable[object]]:
+def _finds(catalogue: CertificateCatalogue, text: str) -> Callable[[], Awaitable[object]]:
     async def find() -> None:
-        if not (await catalogue.find(EVERYTHING, text, 8)).total:
-            corrected(text, await catalogue.words(EVERYTHING))
+        if not (await catalogue.search_certificates(ALL_CERTIFICATES, text, 8)).total:
+            correct_search_typos(text, await catalogue.get_search_vocabulary(ALL_CERTIFICATES))
 
     return find
 
@@ -166,7 +174,7 @@ async def _measured(what: str, rounds: int, ask: Callable[[], Awaitable[object]]
     return what, spread(spent, 1), f"{holds.longest * 1000:.1f}"
 
 
-def _add(state: State, number: int, share: float) -> None:
+def _add(state: ClusterState, number: int, share: float) -> None:
     start = _NOW - _LIFE * 0.66 * share
     certificate = Certificate(
         owner=f"owner{number % _OWNERS}",
@@ -177,13 +185,13 @@ def _add(state: State, number: int, share: float) -> None:
         fingerprint=f"{number:064x}",
         serial=f"{number:x}",
         encryption="ECDSA-256" if number % 4 else "RSA-2048",
-        expires=format_time(start + _LIFE),
-        issued_at=milliseconds(start),
+        expires=format_go_time(start + _LIFE),
+        issued_at=to_unix_milliseconds(start),
         days=90,
-        quoted_csr=quoted(f"{number:08}" * 110),  # as long as that of an EC key with a few names
+        quoted_csr=encode_quoted_text(f"{number:08}" * 110),  # as long as that of an EC key with a few names
     )
     key = certificate.id.key
-    state.publish(certificate)
+    state.publish_certificate(certificate)
     if number % 50 == 0:
         known = RenewalState(leaf=certificate.fingerprint, failures=2, error="no such name", cause="dns", cure="time")
         state.renewals.put(key, replace(known, retry_at=_NOW + _DAY))

@@ -26,20 +26,20 @@ from msgspec.structs import replace
 from prometheus_client import Counter
 
 from acme_manager import app
-from acme_manager.config.load import Sources
-from acme_manager.config.model import Common, Config, Flags, IssuerConfig
-from acme_manager.domain.access import EVERYTHING
-from acme_manager.domain.certificate import StoredCertificate, stored_to_json
-from acme_manager.domain.token import Scope, Token, bearer_value, hash_secret, token_to_secret
+from acme_manager.config.load import ConfigSources
+from acme_manager.config.model import CommonConfig, Config, Flags, IssuerConfig
+from acme_manager.domain.access import ALL_CERTIFICATES
+from acme_manager.domain.certificate import StoredCertificate, stored_certificate_to_json
+from acme_manager.domain.token import Scope, Token, encode_bearer_token, hash_secret, token_to_storage_record
 from acme_manager.errors import AcmeManagerError, StorageUnavailable
-from acme_manager.ports.challenges import Solver
-from acme_manager.ring.shared_map.store import TOMBSTONE_LIFE
-from acme_manager.services.issuers.issuers import ConfiguredIssuer, Issuers
+from acme_manager.ports.challenges import ChallengeSolver
+from acme_manager.ring.shared_map.store import TOMBSTONE_TTL_SECONDS
+from acme_manager.services.issuers.issuers import ConfiguredIssuer, IssuerRegistry
 from acme_manager.services.runtime.dependencies import NodeContext
 from acme_manager.storage import keys
-from acme_manager.storage.vault import DeletionNotices
+from acme_manager.storage.vault import AutoDeletionMonitor
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import Bell, Checkpoints, together
+from acme_manager.util.concurrency import PeriodicYielder, WakeupEvent, map_concurrently
 from tests.bench import machine
 from tests.bench.figures import say, table
 from tests.bench.large_requests import Holds
@@ -86,7 +86,7 @@ _OWNERS = (
 class Store(MemoryStorage):
     """What nodes need besides; and a list that is made in small steps, as it comes from a real server."""
 
-    deletions = DeletionNotices(Counter("deletions", "Never any", registry=None))
+    deletions = AutoDeletionMonitor(Counter("deletions", "Never any", registry=None))
     shown = bytes  # without TLS
 
     async def put(self, key: str, value: Mapping[str, Any], *, expected: int, **_: object) -> int:
@@ -114,23 +114,23 @@ class Store(MemoryStorage):
 
     async def list(self, prefix: str, *, skip: str = "") -> Sequence[str]:
         """The keys under a prefix."""
-        found, turns = list[str](), Checkpoints()
+        found, turns = list[str](), PeriodicYielder()
         for key in tuple(self._histories):
             if key.startswith(f"{prefix}/") and not (skip and key.startswith(f"{skip}/")):
                 found.append(key)
-            await turns.take()
+            await turns.yield_if_due()
         return found
 
     @asynccontextmanager
-    async def prepared(self, *_configs: object) -> AsyncIterator[Any]:
+    async def prepare_reconfiguration(self, *_configs: object) -> AsyncIterator[Any]:
         """The configuration does not change."""
         yield lambda: None
 
 
 @attrs.frozen
 class _Keeper:
-    issuers: Issuers
-    prepared = Store.prepared
+    issuers: IssuerRegistry
+    prepare_reconfiguration = Store.prepare_reconfiguration
 
     async def start(self, _config: Config) -> None:
         """There is only the one."""
@@ -166,7 +166,7 @@ async def longest_steps(number: int) -> dict[str, Holds]:
             node = await start(0)
             with watch.during("a first node starts"):
                 await _know(node, number)
-            owner, limited = ({"Authorization": f"Bearer {bearer_value(id, 's')}"} for id in ("t", "limited"))
+            owner, limited = ({"Authorization": f"Bearer {encode_bearer_token(id, 's')}"} for id in ("t", "limited"))
             for who, headers, paths in (
                 ("", owner, _OWNERS),
                 (" for a limited token", limited, reversed(_OWNERS)),
@@ -181,7 +181,9 @@ async def longest_steps(number: int) -> dict[str, Holds]:
                     await _ask(node.urls[0], ADMIN, "POST", "/api/v1/operations/renew", chosen)
             with watch.during("renewals and requests under way"):
                 order = partial(_ask, node.urls[0], owner, "POST", "/api/v1/certificate")
-                await together(order, [{"domain": f"new{one}.example", "issuer": _CA.name} for one in range(50)])
+                await map_concurrently(
+                    order, [{"domain": f"new{one}.example", "issuer": _CA.name} for one in range(50)]
+                )
             with watch.during("a comparison with storage"):
                 await _compare(node)
             other = await start(1)
@@ -194,7 +196,7 @@ async def longest_steps(number: int) -> dict[str, Holds]:
         write(copy, key, None)
     with watch.during("deletions are forgotten"):
         await trio.lowlevel.checkpoint()
-        assert copy.expire(TOMBSTONE_LIFE, leading=True)
+        assert copy.purge_expired_tombstones(TOMBSTONE_TTL_SECONDS, is_reconciled_leader=True)
         await trio.lowlevel.checkpoint()
     return watch.seen
 
@@ -205,33 +207,38 @@ async def _fill(store: Store, number: int) -> None:
         pem = self_signed(Path(folder))[0].read_text()
     for made in certificates(number, now):
         one = made if made.owner == _OTHER else replace(made, owner=_OWNER)
-        secret = stored_to_json(StoredCertificate(certificate=one, cert=pem, ca_issuer=pem))
-        await store.put(keys.certificate_key("certificates", one.id), secret, expected=0)
+        secret = stored_certificate_to_json(StoredCertificate(certificate=one, cert=pem, ca_issuer=pem))
+        await store.put(keys.build_certificate_path("certificates", one.id), secret, expected=0)
     token = Token(id="t", token_hash=hash_secret("s"), username=_OWNER, scope=tuple(Scope))
     limited = attrs.evolve(token, id="limited", domains=("host*",), issuers=("t*",), limits_reading=True)
     for each in (token, limited):
-        await store.put(keys.token_key("tokens", _OWNER, each.id), token_to_secret(each), expected=0)
+        await store.put(keys.build_token_path("tokens", _OWNER, each.id), token_to_storage_record(each), expected=0)
 
 
 @asynccontextmanager
-async def nodes(store: Store) -> AsyncIterator[Callable[[int], Awaitable[app.Running]]]:
+async def nodes(store: Store) -> AsyncIterator[Callable[[int], Awaitable[app.RunningServer]]]:
     """Yield what starts a node of a cluster."""
     port = free_port()
-    settings = settings_with(Common(api_key_hash=hash_secret("admin")), _CA)
+    settings = settings_with(CommonConfig(api_key_hash=hash_secret("admin")), _CA)
 
     @asynccontextmanager
     async def open_vault(*_: object, **__: object) -> AsyncIterator[Store]:
         yield store
 
     def make_issuers(
-        _context: NodeContext, _vault: object, _ring: object, _solvers: object, own: dict[str, Solver], _: object
+        _context: NodeContext,
+        _vault: object,
+        _ring: object,
+        _solvers: object,
+        own: dict[str, ChallengeSolver],
+        _: object,
     ) -> _Keeper:
         ca, challenges = MemoryCa(), own["kvring"]
         ca.now = SystemClock().now
         known = {_CA.name: ConfiguredIssuer(_CA, ca)}
-        return _Keeper(Issuers(known, http_solver=lambda *_: challenges, dns_solver=lambda *_: challenges))
+        return _Keeper(IssuerRegistry(known, http_solver=lambda *_: challenges, dns_solver=lambda *_: challenges))
 
-    async def run(number: int, *, task_status: trio.TaskStatus[app.Running]) -> None:  # noqa: ASYNC128 the node calls it
+    async def run(number: int, *, task_status: trio.TaskStatus[app.RunningServer]) -> None:  # noqa: ASYNC128 the node calls it
         flags = Flags(
             listen_address=f"{_HOSTS[number]}:0",
             advertise_url=f"http://{_HOSTS[number]}",
@@ -241,7 +248,7 @@ async def nodes(store: Store) -> AsyncIterator[Callable[[int], Awaitable[app.Run
             ring_join_members=",".join(f"{host}:{port}" for host in _HOSTS),
             check_config_interval=_DAY,
         )
-        context = NodeContext.of(settings.config, flags, Sources.of(flags, {}), Bell())
+        context = NodeContext.from_config(settings.config, flags, ConfigSources.from_flags(flags, {}), WakeupEvent())
         await app.run_node(context, trio.Event(), task_status.started)
 
     with patch.multiple(app, open_vault=open_vault, make_issuers=make_issuers):
@@ -250,16 +257,16 @@ async def nodes(store: Store) -> AsyncIterator[Callable[[int], Awaitable[app.Run
             nursery.cancel_scope.cancel()
 
 
-async def _know(node: app.Running, number: int) -> None:
+async def _know(node: app.RunningServer, number: int) -> None:
     """Wait until a node has all certificates, and rows for its pages."""
     while True:
         with suppress(StorageUnavailable):
-            if (await node.services.catalogue.overview(EVERYTHING)).total >= number:
+            if (await node.services.catalogue.build_overview(ALL_CERTIFICATES)).total >= number:
                 return
         await trio.sleep(_PAUSE)
 
 
-async def _compare(node: app.Running) -> None:
+async def _compare(node: app.RunningServer) -> None:
     with trio.fail_after(_PATIENCE):
         while True:
             with suppress(AcmeManagerError):  # there was no leader for a moment

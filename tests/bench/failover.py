@@ -16,7 +16,7 @@ import httpx
 import trio
 
 from acme_manager.ring.config import RingConfig
-from acme_manager.util.concurrency import background
+from acme_manager.util.concurrency import run_in_background
 from tests.bench import machine
 from tests.bench.failover_steps import Recorder, Steps, steps_table
 from tests.bench.figures import say, spread, table
@@ -90,7 +90,7 @@ async def _stop(cluster: Cluster, rng: random.Random) -> Stop:
         await leader.program.stop(signal.SIGTERM, within=_ENDED)
         times["ended"] = trio.current_time() - began
 
-    async with background(*(partial(_keep_asking, cluster.nodes, answers, rng) for _ in range(_CLIENTS))):
+    async with run_in_background(*(partial(_keep_asking, cluster.nodes, answers, rng) for _ in range(_CLIENTS))):
         await trio.sleep(_AROUND)
         async with _client(rng.choice(cluster.others(leader))) as client, trio.open_nursery() as nursery:
             began = trio.current_time()

@@ -57,7 +57,7 @@ class Recorder:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._reads, self._writes = _Stopwatch(), _Stopwatch()
-        key = re.escape(FENCE.at(CERTIFICATES))
+        key = re.escape(FENCE.build_path(CERTIFICATES))
         cluster.to_bao.plan(self._reads, on=f"^GET .*{key}", times=math.inf)
         cluster.to_bao.plan(self._writes, on=f"^(POST|PUT) .*/data/{key}", times=math.inf)
         self._others: list[Node] = []

@@ -18,9 +18,9 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.domain.keys import certificate_id
+from acme_manager.domain.keys import compute_ari_certificate_id
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import lone_error
+from acme_manager.util.concurrency import unwrap_single_exception
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.bench.parts import BenchFailed, Wedged, names, open_parts, still_issues
@@ -126,9 +126,9 @@ async def _one_run(folder: Path, certificates: int) -> Run:
         await store(bao, range(certificates), lambda number: record_of(there[number][1]))
         async with node(folder, ready=False, bao=bao, issuers={"pebble": issuer}, dns=parts.dns) as server:
             await ready(server)
-            windows.doomed |= {certificate_id(one.cert) for _, one in there}
+            windows.doomed |= {compute_ari_certificate_id(one.cert) for _, one in there}
             try:
-                with lone_error():
+                with unwrap_single_exception():
                     return await _replace_all(server, parts.ca, certificates)
             except _FAILED as error:
                 failure = error

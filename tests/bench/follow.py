@@ -24,12 +24,12 @@ import attrs
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import quoted
-from acme_manager.domain.times import format_time
-from acme_manager.domain.token import Scope, Token, bearer_value, hash_secret, token_to_secret
-from acme_manager.storage.keys import token_key
+from acme_manager.domain.certificate import encode_quoted_text
+from acme_manager.domain.times import format_go_time
+from acme_manager.domain.token import Scope, Token, encode_bearer_token, hash_secret, token_to_storage_record
+from acme_manager.storage.keys import build_token_path
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import together
+from acme_manager.util.concurrency import map_concurrently
 from tests.bench.figures import say, table
 from tests.bench.machine import cpu_of
 from tests.bench.parts import CHECKOUT, BenchFailed, kill
@@ -129,10 +129,10 @@ def _record(stock: Stock, number: int) -> Record:
         secret.certificate,
         owner=_OWNER,
         issuer=ISSUER,
-        quoted_csr=quoted(""),
+        quoted_csr=encode_quoted_text(""),
         domain=f"c{number % _EACH}.h{number // _EACH}.{ZONE}",
-        expires=format_time(now + timedelta(days=80)),
-        renewal_date=format_time(now + timedelta(days=50)),
+        expires=format_go_time(now + timedelta(days=80)),
+        renewal_date=format_go_time(now + timedelta(days=50)),
     )
     return record_of(attrs.evolve(secret, certificate=certificate))
 
@@ -146,7 +146,7 @@ def _host_of(domain: str) -> int:
 async def _follow(cluster: Cluster, leader: Node, agents: int) -> dict[str, str]:
     asked, other = cluster.others(leader)
     wanted = range(agents)
-    tokens = {number: bearer_value(f"h{number}", _SECRET) for number in wanted}
+    tokens = {number: encode_bearer_token(f"h{number}", _SECRET) for number in wanted}
     everything = {f"c{one}.h{number}.{ZONE}": 1 for number in wanted for one in range(_EACH)}
     mine = [f"c1.h{number}.{ZONE}" for number in wanted]
     figures: dict[str, str] = {}
@@ -222,7 +222,7 @@ def _token(number: int) -> Record:
         domains=(f"*.h{number}.{ZONE}",),
         limits_reading=True,
     )
-    return token_key(TOKENS, _OWNER, token.id), token_to_secret(token)
+    return build_token_path(TOKENS, _OWNER, token.id), token_to_storage_record(token)
 
 
 async def _idle(node: Node) -> float:
@@ -250,5 +250,5 @@ async def _change(
                 raise BenchFailed(f"{domain} was not changed: {answer.text}")
             return int(answer.json()["updated_at"])
 
-        changed = await together(change, domains, at_once=_AT_ONCE)
+        changed = await map_concurrently(change, domains, max_concurrency=_AT_ONCE)
     return dict(zip(domains, changed, strict=True)), _now()

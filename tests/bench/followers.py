@@ -19,16 +19,16 @@ import structlog
 import trio
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.daemon import follow
-from acme_manager.agent.run import LastList
-from acme_manager.agent.server.client import Access, Manager, open_manager
-from acme_manager.agent.server.report import Reporter
+from acme_manager.agent.daemon import watch_server_for_changes
+from acme_manager.agent.run import ServerListTracker
+from acme_manager.agent.server.client import ServerClient, ServerConnectionSettings, open_server_client
+from acme_manager.agent.server.report import HostReportSender
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.host_report import Installed, Report
-from acme_manager.domain.times import rfc3339
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import AcmeManagerError
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import Bell
+from acme_manager.util.concurrency import WakeupEvent
 
 _AGAIN, _MOST = 5.0, 300.0  # seconds until the next run of an agent that has found no server; doubled each time
 
@@ -39,22 +39,24 @@ async def main(order: Mapping[str, Any]) -> None:
     tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
     async with trio.open_nursery() as nursery:
         for number, token in order["tokens"].items():
-            await nursery.start(_host, number, Access(urls=tuple(order["urls"]), token=token, tls=tls))
+            await nursery.start(
+                _host, number, ServerConnectionSettings(urls=tuple(order["urls"]), token=token, tls=tls)
+            )
 
 
-async def _host(number: str, access: Access, task_status: trio.TaskStatus[None]) -> None:
+async def _host(number: str, access: ServerConnectionSettings, task_status: trio.TaskStatus[None]) -> None:
     """Follow for one host. It has started once it has its first list: so many can't share a processor at the start."""
-    last, bell, reporter, known = LastList(), Bell(), Reporter(), dict[str, int]()
+    last, bell, reporter, known = ServerListTracker(), WakeupEvent(), HostReportSender(), dict[str, int]()
     failures, started = 0, False
-    async with open_manager(access, CommonSection()) as manager, trio.open_nursery() as nursery:
-        nursery.start_soon(follow, manager.events, last, bell.ring)
+    async with open_server_client(access, CommonSection()) as manager, trio.open_nursery() as nursery:
+        nursery.start_soon(watch_server_for_changes, manager.wait_for_certificate_change, last, bell.notify)
         while True:
             try:
-                listed = await manager.certificates()
-                last.note(listed)
+                listed = await manager.list_certificates()
+                last.record_list_read(listed)
                 for one in listed:
                     if known.get(one.domain) not in {None, one.updated_at}:
-                        await manager.fetch(one)
+                        await manager.fetch_certificate(one)
                     known[one.domain] = one.updated_at
             except AcmeManagerError:
                 failures += 1
@@ -70,17 +72,21 @@ async def _host(number: str, access: Access, task_status: trio.TaskStatus[None])
             await bell.wait()
 
 
-async def _report(number: str, manager: Manager, reporter: Reporter, listed: Sequence[Certificate]) -> None:
+async def _report(
+    number: str, manager: ServerClient, reporter: HostReportSender, listed: Sequence[Certificate]
+) -> None:
     installed = [
-        Installed(issuer=one.issuer, domain=one.domain, fingerprint=one.fingerprint, installed_at=_time(one.updated_at))
+        InstalledCertificate(
+            issuer=one.issuer, domain=one.domain, fingerprint=one.fingerprint, installed_at=_time(one.updated_at)
+        )
         for one in listed
     ]
-    report = Report(host=f"h{number}", version="bench", certificates=tuple(installed))
-    await reporter.offer(manager, report, SystemClock().now().timestamp())
+    report = AgentHostReport(host=f"h{number}", version="bench", certificates=tuple(installed))
+    await reporter.send_report_if_due(manager, report, SystemClock().now().timestamp())
 
 
 def _time(milliseconds: int) -> str:
-    return rfc3339(datetime.fromtimestamp(milliseconds / 1000, UTC))
+    return format_rfc3339(datetime.fromtimestamp(milliseconds / 1000, UTC))
 
 
 if __name__ == "__main__":

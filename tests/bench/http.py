@@ -11,7 +11,7 @@ import h11
 import httpx
 import trio
 
-from acme_manager.net.pool import KeptConnections, body_of
+from acme_manager.net.pool import HttpConnectionPool, read_response_body
 from tests.bench.figures import ratio, say, spread, table
 from tests.parts.tls import client_context, server_context
 
@@ -30,7 +30,7 @@ async def bench_http(rounds: int) -> None:
     """Print the CPU time of whole requests, and that of nothing but writing and reading their octets."""
     say(f"http: {_REQUESTS} requests in each round, one after the other")
     transports = {
-        "a request": lambda: KeptConnections(client_context(), most=1, idle=60),
+        "a request": lambda: HttpConnectionPool(client_context(), max_connections=1, idle_timeout=60),
         "the same with httpx's transport": lambda: httpx.AsyncHTTPTransport(verify=client_context()),
     }
     parsers = {"of a request, reading and writing with h11": _with_h11}
@@ -56,7 +56,7 @@ async def _ask(transport: httpx.AsyncBaseTransport, port: int) -> float:
         for _ in range(_REQUESTS):
             request = httpx.Request("POST", f"https://127.0.0.1:{port}/order", headers=_FIELDS, content=_BODY)
             with trio.fail_after(60):
-                assert await body_of(await transport.handle_async_request(request), 1000)
+                assert await read_response_body(await transport.handle_async_request(request), 1000)
         return (time.thread_time() - began) / _REQUESTS * 1000
 
 

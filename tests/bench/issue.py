@@ -9,7 +9,7 @@ from pathlib import Path
 import attrs
 import trio
 
-from acme_manager.util.concurrency import lone_error
+from acme_manager.util.concurrency import unwrap_single_exception
 from tests.bench import machine
 from tests.bench.contenders import BARE, CERTBOT, CONTENDERS, LEGO, OURS, Contender, Run
 from tests.bench.figures import ratio, say, spread, table
@@ -76,7 +76,7 @@ async def _one_run(contender: Contender, count: int, in_flight: int, limit: floa
         async with open_parts(Path(folder)) as parts:
             failure: Exception
             try:
-                with lone_error(), trio.fail_after(limit):
+                with unwrap_single_exception(), trio.fail_after(limit):
                     return await contender(Path(folder), parts, count, in_flight)
             except trio.TooSlowError:
                 failure = BenchFailed(f"no end after {limit:.0f} s, and Pebble is well")

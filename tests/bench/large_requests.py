@@ -13,9 +13,16 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.domain.access import EVERYTHING
+from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.names import load_public_suffixes
-from acme_manager.domain.sizes import BODY, LIST, LIST_TEXT, NAMES, NAMES_TEXT, SERIALS
+from acme_manager.domain.sizes import (
+    MAX_BODY_BYTES,
+    MAX_LIST_BYTES,
+    MAX_LIST_ELEMENTS,
+    MAX_NAMES_BYTES,
+    MAX_NAMES_PER_CERTIFICATE,
+    MAX_SELECTED_SERIALS,
+)
 from acme_manager.domain.token import Scope
 from tests.bench import machine
 from tests.bench.figures import say, table
@@ -70,11 +77,11 @@ class Asked:
 def large(api: Api) -> Iterator[Asked]:
     """The largest requests of each kind, those that are refused included."""
     caller = api.token(username="team01")
-    domains = tuple(f"*.c{number}.example" for number in range(LIST - 1))
+    domains = tuple(f"*.c{number}.example" for number in range(MAX_LIST_ELEMENTS - 1))
     listed = api.token(Scope.CREATE, Scope.READ, username="team02", domains=(*domains, "*"))
-    names = [f"h{number}.customer{number % 97}.example.com" for number in range(NAMES)]
-    longest = NAMES_TEXT // NAMES - 1
-    umlauts = [f"hü{number}.example.com" for number in range(NAMES)]
+    names = [f"h{number}.customer{number % 97}.example.com" for number in range(MAX_NAMES_PER_CERTIFICATE)]
+    longest = MAX_NAMES_BYTES // MAX_NAMES_PER_CERTIFICATE - 1
+    umlauts = [f"hü{number}.example.com" for number in range(MAX_NAMES_PER_CERTIFICATE)]
     path = "/api/v1/certificate"
 
     def certificate(what: str, san: list[str], headers: dict[str, str] = caller, **more: Any) -> Asked:
@@ -87,19 +94,26 @@ def large(api: Api) -> Iterator[Asked]:
     yield certificate("the same for a token with the most domains", names, listed)
     yield attrs.evolve(certificate("the check of one", names, listed, csr=own), path=f"{path}/check")
     yield certificate("refused: 50,000 names", names * 33)
-    yield certificate("refused: a body of `!`", ["!"] * (BODY // 2 - 100))
+    yield certificate("refused: a body of `!`", ["!"] * (MAX_BODY_BYTES // 2 - 100))
     yield certificate("refused: a domain of 100,000 letters", [], domain="ü" * 100_000)
-    yield certificate("refused: many wrong names", [f"{secrets.token_hex(longest)[:20]}!" for _ in range(NAMES)])
+    yield certificate(
+        "refused: many wrong names", [f"{secrets.token_hex(longest)[:20]}!" for _ in range(MAX_NAMES_PER_CERTIFICATE)]
+    )
     yield Asked("refused: 60,000 unknown fields", "POST", path, caller, {f"k{number}": 1 for number in range(60_000)})
     yield Asked("refused: deep nesting", "POST", path, caller, content=b'{"a":' * 150_000)
     token = {"username": "web", "scope": ["read"]}
     yield Asked("a token with the most domains", "POST", "/api/v1/token", ADMIN, token | {"domains": domains})
-    size = LIST_TEXT // LIST - 1
-    patterns = [f"{secrets.token_hex(3)}-*.{'a' * (size - 9)}" for _ in range(LIST)]
+    size = MAX_LIST_BYTES // MAX_LIST_ELEMENTS - 1
+    patterns = [f"{secrets.token_hex(3)}-*.{'a' * (size - 9)}" for _ in range(MAX_LIST_ELEMENTS)]
     yield Asked("a token with the most patterns", "POST", "/api/v1/token", ADMIN, token | {"domains": patterns})
-    found = [one for _, one in api.world.state.certificates.items()][: SERIALS // 2]
-    serials = {"serials": [one.serial for one in found] + [secrets.token_hex(20) for _ in range(SERIALS // 2)]}
-    globs = {"names": [f"*.{one.domain}" for one in found[: LIST // 4]] + [one.domain for one in found[: LIST // 4]]}
+    found = [one for _, one in api.world.state.certificates.items()][: MAX_SELECTED_SERIALS // 2]
+    serials = {
+        "serials": [one.serial for one in found] + [secrets.token_hex(20) for _ in range(MAX_SELECTED_SERIALS // 2)]
+    }
+    globs = {
+        "names": [f"*.{one.domain}" for one in found[: MAX_LIST_ELEMENTS // 4]]
+        + [one.domain for one in found[: MAX_LIST_ELEMENTS // 4]]
+    }
     for what, selection in (("serials", serials), ("names", globs)):
         path = "/api/v1/operations/renew"
         yield Asked(f"a preview with the most {what}", "POST", path, ADMIN, selection | {"preview": True})
@@ -146,7 +160,7 @@ async def bench_requests(certificates: int) -> None:
     async with open_server(clock=clock) as server:
         seed(server.api, certificates)
         clock.at += timedelta(minutes=1)
-        await server.api.services.catalogue.overview(EVERYTHING)
+        await server.api.services.catalogue.build_overview(ALL_CERTIFICATES)
         gc.freeze()  # like a server that knows everything
         gc.set_threshold(*_THRESHOLDS)
         for asked in (*large(server.api), *reads(server.api), *reads(server.api)):

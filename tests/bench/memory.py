@@ -22,14 +22,14 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.app import Running
-from acme_manager.domain.certificate import Certificate, StoredCertificate, stored_to_json
-from acme_manager.domain.renewal_plan import RenewalState, Suggestion, renewal_date
-from acme_manager.domain.times import format_time, milliseconds
+from acme_manager.app import RunningServer
+from acme_manager.domain.certificate import Certificate, StoredCertificate, stored_certificate_to_json
+from acme_manager.domain.renewal_plan import AriRenewalWindow, RenewalState, compute_renewal_date
+from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError
-from acme_manager.ports.issuance import Step
-from acme_manager.ports.storage import Versioned
-from acme_manager.services.state.state import State
+from acme_manager.ports.issuance import IssuanceStep
+from acme_manager.ports.storage import VersionedValue
+from acme_manager.services.state.state import ClusterState
 from acme_manager.util.clock import SystemClock
 from tests.bench.event_loop import Store, nodes
 from tests.bench.figures import say
@@ -60,15 +60,15 @@ class _Endless(Store):
     def secret(self, number: int) -> StoredCertificate:
         """One that is 1 to 50 days old."""
         made, start = self._stock.secret(number), self._now - (1 + number % 50) * _DAY
-        at, end = milliseconds(start), format_time(start + 90 * _DAY)
+        at, end = to_unix_milliseconds(start), format_go_time(start + 90 * _DAY)
         one = replace(made.certificate, issuer="test", renewal_days="", expires=end, issued_at=at, updated_at=at)
-        return attrs.evolve(made, certificate=replace(one, renewal_date=renewal_date(one, "20-30")))
+        return attrs.evolve(made, certificate=replace(one, renewal_date=compute_renewal_date(one, "20-30")))
 
-    async def get(self, key: str, version: int | None = None) -> Versioned:
+    async def get(self, key: str, version: int | None = None) -> VersionedValue:
         if not key.startswith("certificates/team-"):
             return await super().get(key, version)
         await trio.lowlevel.checkpoint()
-        return Versioned(stored_to_json(self.secret(int(key[_NAME]))), 1)
+        return VersionedValue(stored_certificate_to_json(self.secret(int(key[_NAME]))), 1)
 
     async def put(self, key: str, value: Mapping[str, object], *, expected: int) -> int:
         in_picture = "/parts/" in key  # nobody reads it here
@@ -103,21 +103,29 @@ async def _resident() -> float:
     return memory_of(os.getpid())[0] * 2**20
 
 
-async def _live(certificates: Sequence[Certificate], leader: Running) -> None:
+async def _live(certificates: Sequence[Certificate], leader: RunningServer) -> None:
     """Leave what the CA says, agents fetch and orders note."""
-    services, state = leader.services, State(leader.services.cluster)
+    services, state = leader.services, ClusterState(leader.services.cluster)
     now = services.clock.now()
     for number, one in enumerate(certificates):
-        window = Suggestion(start=now + 30 * _DAY, end=now + 32 * _DAY)
+        window = AriRenewalWindow(start=now + 30 * _DAY, end=now + 32 * _DAY)
         known = RenewalState(leaf=one.fingerprint, ari=window, ask_at=now + _DAY / 4)
-        state.publish_renewal(one.key, known)
-        services.fetches.note(one.id, by="token 01234567", address="192.0.2.1", user_agent="acme-manager-client/1.0")
-        services.counters.add("renewed", one.id)
+        state.publish_renewal_state(one.key, known)
+        services.fetches.record_fetch(
+            one.id, by="token 01234567", address="192.0.2.1", user_agent="acme-manager-client/1.0"
+        )
+        services.counters.count_event("renewed", one.id)
         if number % 4 == 0:  # attempts are kept for two weeks
-            with services.attempts.noted(one.id, "20-30 days before expiry"):
-                for step in (Step.ORDERED, Step.PRESENTED, Step.VALIDATED, Step.FINALIZED, Step.ISSUED):
-                    services.progress.publish(one.id, step)
-    await services.fetches.look()
+            with services.attempts.record_attempt(one.id, "20-30 days before expiry"):
+                for step in (
+                    IssuanceStep.ORDERED,
+                    IssuanceStep.PRESENTED,
+                    IssuanceStep.VALIDATED,
+                    IssuanceStep.FINALIZED,
+                    IssuanceStep.ISSUED,
+                ):
+                    services.progress.publish_step(one.id, step)
+    await services.fetches.flush()
 
 
 async def _insist(work: Callable[[], Awaitable[object]]) -> None:

@@ -14,14 +14,14 @@ from pathlib import Path
 
 import trio
 
-from acme_manager.config.model import Common, Config, DnsConfig, Plugin, VaultConfig
+from acme_manager.config.model import CommonConfig, Config, DnsConfig, Plugin, VaultConfig
 from acme_manager.dns.challenge import TxtRecord
-from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.plugin import Descriptions, PluginProvider, PluginSource
-from acme_manager.dns.providers import PatientProvider, Source
-from acme_manager.dns.sources.builtin import BuiltIn
-from acme_manager.dns.sources.lego import LegoSource
-from acme_manager.dns.sources.shipped import ShippedSource
+from acme_manager.dns.lookup import DnsLookup
+from acme_manager.dns.plugin import ConfiguredPluginSource, DnsPluginDescriptionCache, PluginDnsProvider
+from acme_manager.dns.providers import DnsProviderSource, DnsProviderWithTiming
+from acme_manager.dns.sources.builtin import BuiltInProviderSource
+from acme_manager.dns.sources.lego import LegoProviderSource
+from acme_manager.dns.sources.shipped import ShippedPluginSource
 from tests.bench import machine
 from tests.bench.figures import say, table
 from tests.fakes.plugins import plugin, plugin_runner
@@ -45,7 +45,7 @@ async def bench_plugins(rounds: int) -> None:
     say(table(rows))
 
 
-async def _measure(provider: PatientProvider, rounds: int) -> tuple[str, str, str, str]:
+async def _measure(provider: DnsProviderWithTiming, rounds: int) -> tuple[str, str, str, str]:
     await _change(provider, 0)
     single, crowd = [], []
     for _ in range(rounds):
@@ -66,11 +66,11 @@ async def _measure(provider: PatientProvider, rounds: int) -> tuple[str, str, st
     )
 
 
-async def _change(provider: PatientProvider, number: int) -> None:
+async def _change(provider: DnsProviderWithTiming, number: int) -> None:
     domain, key = f"h{number}.{_ZONE}", f"token-{number}-{time.monotonic_ns()}.thumbprint"
     value = base64.urlsafe_b64encode(hashlib.sha256(key.encode()).digest()).decode().rstrip("=")
     name = f"_acme-challenge.{domain}"
-    if isinstance(provider, PluginProvider):
+    if isinstance(provider, PluginDnsProvider):
         record = TxtRecord("bench", name, value, domain=domain, key_authorization=key)
         provider = provider.knowing(record, lambda _name: False)
     await provider.put_txt(name, value)
@@ -78,22 +78,22 @@ async def _change(provider: PatientProvider, number: int) -> None:
 
 
 @asynccontextmanager
-async def _families(folder: Path) -> AsyncIterator[Mapping[str, PatientProvider]]:
+async def _families(folder: Path) -> AsyncIterator[Mapping[str, DnsProviderWithTiming]]:
     runner = plugin_runner()
     idle = [plugin(folder, "", "sh"), plugin(folder, "import json", "python", first=f"#!{sys.executable} -I")]
-    own = PluginSource(runner, Descriptions(runner)).at(_config(*idle))
-    shipped, lego = ShippedSource(runner), LegoSource(runner)
+    own = ConfiguredPluginSource(runner, DnsPluginDescriptionCache(runner)).with_config(_config(*idle))
+    shipped, lego = ShippedPluginSource(runner), LegoProviderSource(runner)
     async with AsyncExitStack() as stack:
         dns = await stack.enter_async_context(bind(folder, {_ZONE: "zonesub ANY"}))
-        lookup = Lookup(DnsConfig(resolvers=(dns.at,), timeout=5.0, authoritative_port=dns.port))
-        found: dict[str, PatientProvider] = {}
+        lookup = DnsLookup(DnsConfig(resolvers=(dns.at,), timeout=5.0, authoritative_port=dns.port))
+        found: dict[str, DnsProviderWithTiming] = {}
 
-        def add(family: str, source: Source, name: str, variables: Mapping[str, str]) -> None:
-            provider = source.provider(name, variables, lookup)
+        def add(family: str, source: DnsProviderSource, name: str, variables: Mapping[str, str]) -> None:
+            provider = source.create_provider(name, variables, lookup)
             if provider is not None:  # an extra that is not installed
                 found[family] = provider
 
-        add("rfc2136, in process", BuiltIn(), "rfc2136", environ(dns))
+        add("rfc2136, in process", BuiltInProviderSource(), "rfc2136", environ(dns))
         add("plugin in sh that does nothing", own, "sh", {})
         add("plugin in Python that does nothing", own, "python", {})
         for name in ("cloudflare", "httpreq", "exec"):
@@ -108,4 +108,4 @@ async def _variables(stack: AsyncExitStack, dns: DnsServer, name: str, folder: P
 
 def _config(*plugins: Plugin) -> Config:
     vault = VaultConfig(url="http://127.0.0.1", role_id="", secret_id="", secret_engine="s", certificate_prefix="c")
-    return Config(common=Common(plugins=plugins), issuers={}, vault=vault)
+    return Config(common=CommonConfig(plugins=plugins), issuers={}, vault=vault)

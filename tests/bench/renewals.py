@@ -11,10 +11,10 @@ import trio
 from trio.testing import MockClock
 
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.renewal_plan import RenewalState, draw, parse_window
-from acme_manager.domain.times import format_time, milliseconds
-from acme_manager.services.renewal.renewals import Renewals
-from acme_manager.services.state.state import State
+from acme_manager.domain.renewal_plan import RenewalState, parse_renewal_window, pick_renewal_time
+from acme_manager.domain.times import format_go_time, to_unix_milliseconds
+from acme_manager.services.renewal.renewals import RenewalScheduler
+from acme_manager.services.state.state import ClusterState
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.unit.services.renewing import open_renewing
@@ -40,7 +40,7 @@ async def _measure(clock: MockClock, certificates: int, rounds: int) -> None:
         for number in range(certificates):
             _add(state, number, certificates)
         gc.collect()
-        async with renewals.open():
+        async with renewals.leadership_term():
             stock = [await _round(renewals, state)]
             idle, busy = [], []
             for _ in range(rounds):
@@ -52,33 +52,33 @@ async def _measure(clock: MockClock, certificates: int, rounds: int) -> None:
     say(table([("what", "due", "CPU ms"), *rows]))
 
 
-async def _round(renewals: Renewals, state: State) -> tuple[int, float]:
+async def _round(renewals: RenewalScheduler, state: ClusterState) -> tuple[int, float]:
     """How many came to be due, and CPU milliseconds. Collections of garbage would come on top."""
     before, heard = time.process_time(), set[str]()
     gc.disable()
-    with state.renewals.watched_by(heard.add):
+    with state.renewals.watch_changes(heard.add):
         await renewals.run_once()
     spent = (time.process_time() - before) * 1000
     gc.enable()
     return len(heard), spent
 
 
-def _add(state: State, number: int, count: int) -> None:
+def _add(state: ClusterState, number: int, count: int) -> None:
     start = NOW - _LIFE * 0.75 * (number / count)
     key = f"owner/test/host{number}.example.com"
-    due = draw(start, start + _LIFE, parse_window("20-30"), key).at
+    due = pick_renewal_time(start, start + _LIFE, parse_renewal_window("20-30"), key).at
     while due <= NOW:  # it would have been renewed
         start += timedelta(days=7)
-        due = draw(start, start + _LIFE, parse_window("20-30"), key).at
+        due = pick_renewal_time(start, start + _LIFE, parse_renewal_window("20-30"), key).at
     certificate = Certificate(
         owner="owner",
         issuer="test",
         domain=f"host{number}.example.com",
         fingerprint=f"{number:064x}",
         serial=f"{number:x}",
-        expires=format_time(start + _LIFE),
-        renewal_date=format_time(due),
-        issued_at=milliseconds(start),
+        expires=format_go_time(start + _LIFE),
+        renewal_date=format_go_time(due),
+        issued_at=to_unix_milliseconds(start),
     )
     state.certificates.put(key, certificate)
     asked = NOW + timedelta(hours=6) + timedelta(seconds=number % 3600)

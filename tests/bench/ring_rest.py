@@ -12,9 +12,9 @@ from contextlib import ExitStack
 import trio
 
 from acme_manager.ring.node import Ring
-from acme_manager.ring.shared_map.entries import ENTRIES, encode, parse_untrusted
+from acme_manager.ring.shared_map.entries import ENTRIES_DECODER, encode_map_message, parse_map_message_untrusted
 from acme_manager.ring.shared_map.store import ReplicatedMap
-from acme_manager.ring.shared_map.sync import MAX_ENTRIES
+from acme_manager.ring.shared_map.sync import MAX_ENTRIES_PER_MESSAGE
 from tests.bench import machine
 from tests.bench.figures import say, table
 from tests.parts.copies import everything, write
@@ -54,7 +54,7 @@ async def _spread(rings: Sequence[Ring], values: Sequence[tuple[str, bytes]]) ->
         rings[0].put(key, value)
     expected = len(values)
     with trio.fail_after(120):
-        while any(ring.statistics()["map"]["keys"].get("certificate") != expected for ring in rings):  # noqa: ASYNC110
+        while any(ring.get_statistics()["map"]["keys"].get("certificate") != expected for ring in rings):  # noqa: ASYNC110
             await trio.sleep(0.02)
     return time.perf_counter() - began
 
@@ -68,7 +68,7 @@ async def _at_rest(rings: Sequence[Ring], meter: Meter, seconds: int) -> tuple[s
 
 
 def _sent(ring: Ring) -> int:
-    return int(ring.statistics()["traffic"]["bytes_out"])
+    return int(ring.get_statistics()["traffic"]["bytes_out"])
 
 
 def _full(values: Sequence[tuple[str, bytes]]) -> tuple[str, str]:
@@ -78,9 +78,12 @@ def _full(values: Sequence[tuple[str, bytes]]) -> tuple[str, str]:
         write(copy, key, value)
     began = time.process_time()
     entries = everything(copy)
-    state = [encode(entries[at : at + MAX_ENTRIES]) for at in range(0, len(entries), MAX_ENTRIES)]
+    state = [
+        encode_map_message(entries[at : at + MAX_ENTRIES_PER_MESSAGE])
+        for at in range(0, len(entries), MAX_ENTRIES_PER_MESSAGE)
+    ]
     for part in state:
-        copy.merge(parse_untrusted(ENTRIES, part), 0.0)
+        copy.merge_entries(parse_map_message_untrusted(ENTRIES_DECODER, part), 0.0)
     took = time.process_time() - began
     return f"{2 * sum(map(len, state)) / _PUSH_PULL:.0f}", f"{1000 * 2 * took / _PUSH_PULL:.2f}"
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 import trio
 
-from acme_manager.storage.keys import FENCE, PICTURE
+from acme_manager.storage.keys import FENCE, INDEX_SNAPSHOT
 from tests.bench.figures import ratio, say, spread, table
 from tests.bench.machine import cpu_of
 from tests.parts.cluster import ring_flags
@@ -123,7 +123,7 @@ async def _one_round(folder: Path, bao: OpenBao) -> list[tuple[float, float, flo
         for node in nodes:
             node.program.kill()
         with trio.move_on_after(5, shield=True):  # or the next first node had no majority, and a picture
-            for key in (FENCE.at(CERTIFICATES), f"{PICTURE.at(CERTIFICATES)}/head"):
+            for key in (FENCE.build_path(CERTIFICATES), f"{INDEX_SNAPSHOT.build_path(CERTIFICATES)}/head"):
                 await bao.api("DELETE", f"{ENGINE}/metadata/{key}")
 
 

@@ -6,9 +6,9 @@ import gc
 import time
 import tracemalloc
 
-from acme_manager.ring.shared_map.entries import encode
+from acme_manager.ring.shared_map.entries import encode_map_message
 from acme_manager.ring.shared_map.store import ReplicatedMap
-from acme_manager.ring.shared_map.sync import summary
+from acme_manager.ring.shared_map.sync import summarize_map
 from tests.bench.figures import say, table
 from tests.parts.copies import assert_equal, everything, filled, sync, write
 
@@ -26,13 +26,13 @@ def bench_map() -> None:
 def _digests(count: int) -> tuple[str, ...]:
     copy = filled(count)
     started = time.perf_counter()
-    body = encode(summary(copy))
+    body = encode_map_message(summarize_map(copy))
     return "summary of an idle node", str(count), "0", f"{len(body) / 1000:.3f}", "", _since(started)
 
 
 def _difference(count: int, changed: int) -> tuple[str, ...]:
     one, other = filled(count), ReplicatedMap()
-    other.merge(everything(one), 0.0)
+    other.merge_entries(everything(one), 0.0)
     for entry in everything(one)[:: count // changed if changed else count + 1][:changed]:
         write(one, entry.key, b"n" * 600, term=2)
     return _measured(f"sync, {changed} differ", one, other)

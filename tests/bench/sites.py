@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 import trio
 
-from acme_manager.util.concurrency import background
+from acme_manager.util.concurrency import run_in_background
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.bench.parts import BenchFailed
@@ -111,7 +111,7 @@ async def _longest_pause(cluster: Embedded, leader: Node, fail: Callable[[Node],
                     pass
                 await trio.sleep(_PAUSE)
 
-    async with background(keep_writing):
+    async with run_in_background(keep_writing):
         await trio.sleep(_CALM)
         failed = trio.current_time()
         await fail(leader)

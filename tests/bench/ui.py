@@ -21,7 +21,7 @@ import httpx
 import trio
 from playwright.sync_api import Browser, sync_playwright
 
-from acme_manager.util.concurrency import lone_error
+from acme_manager.util.concurrency import unwrap_single_exception
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.bench.parts import BenchFailed
@@ -96,7 +96,7 @@ def _row(words: str, number: int, page: Fetched) -> tuple[str, str, str, str]:
 @asynccontextmanager
 async def _serving(number: int, situation: str) -> AsyncIterator[str]:
     command = [sys.executable, "-m", "tests.bench.ui_server", str(number), situation]
-    with lone_error():
+    with unwrap_single_exception():
         async with trio.open_nursery() as nursery:
             start = partial(trio.run_process, command, stdout=subprocess.PIPE, check=False)
             process = await nursery.start(start)

@@ -17,11 +17,11 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.budget import WantedOrder
-from acme_manager.domain.bulk_operation import Operation, OperationKind, Selector
+from acme_manager.domain.budget import PlannedOrder
+from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationKind, CertificateSelector
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.renewal_plan import RenewalState, renewal_date
-from acme_manager.domain.times import format_time, milliseconds, parse_time, rfc3339
+from acme_manager.domain.renewal_plan import RenewalState, compute_renewal_date
+from acme_manager.domain.times import format_go_time, format_rfc3339, parse_go_time, to_unix_milliseconds
 from acme_manager.errors import IssuerUnavailable
 from acme_manager.services.activity.attempts import PREFIX
 from tests.bench.figures import say
@@ -53,14 +53,14 @@ def certificates(number: int, now: datetime) -> Iterator[Certificate]:
                 labels=f"env={rng.choice(('prod', 'test'))},app=a{one % 50}",
             ),
         )
-        age = (parse_time(made.renewal_date) - now) * rng.random()
+        age = (parse_go_time(made.renewal_date) - now) * rng.random()
         yield _issued_at(now - age, days, made)
 
 
 def _issued_at(at: datetime, days: int, one: Certificate) -> Certificate:
-    expires, issued = format_time(at + timedelta(days=days)), milliseconds(at)
+    expires, issued = format_go_time(at + timedelta(days=days)), to_unix_milliseconds(at)
     made = replace(one, expires=expires, issued_at=issued, updated_at=issued)
-    return replace(made, renewal_date=renewal_date(made, _WINDOW))
+    return replace(made, renewal_date=compute_renewal_date(made, _WINDOW))
 
 
 def seed(api: Api, number: int) -> None:
@@ -92,7 +92,7 @@ def disturb(api: Api) -> None:
         else:
             break
         state.renewals.put(one.id.key, known)
-    old = replace(found[46], expires=format_time(NOW - timedelta(hours=3)), renewal_date="")
+    old = replace(found[46], expires=format_go_time(NOW - timedelta(hours=3)), renewal_date="")
     state.certificates.put(old.id.key, old)
     state.certificates.put(found[47].id.key, replace(found[47], expires="never"))
     lost = replace(found[48], issuer="gone")
@@ -102,33 +102,35 @@ def disturb(api: Api) -> None:
         _attempt(api, one, outcome="running", steps=("ordered", "challenge presented"))
     asked = Certificate(owner="team01", issuer="test", domain="new.shop.example")
     _attempt(api, asked, outcome="failed", error="new.shop.example: the DNS provider refused the credentials")
-    api.world.findings.note("test", IssuerUnavailable("https://ca.test/dir does not answer: connection refused"))
+    api.world.findings.record_check(
+        "test", IssuerUnavailable("https://ca.test/dir does not answer: connection refused")
+    )
     api.services.health.latest = {"storage": "Vault is sealed (https://vault.example:8200)"}
-    api.services.settings.refused = "issuer.le.dns_challenge: there is no provider 'rout53'"
+    api.services.settings.reload_error = "issuer.le.dns_challenge: there is no provider 'rout53'"
     with_limits(api.services.settings, "letsencrypt")
-    operation = Operation(
+    operation = BulkOperation(
         id="3",
-        kind=OperationKind.REPLACE,
-        selector=Selector(owners=("team05", "team06")),
-        started_at=milliseconds(NOW - timedelta(minutes=20)),
-        since=milliseconds(NOW - timedelta(minutes=20)),
+        kind=BulkOperationKind.REPLACE,
+        selector=CertificateSelector(owners=("team05", "team06")),
+        started_at=to_unix_milliseconds(NOW - timedelta(minutes=20)),
+        since=to_unix_milliseconds(NOW - timedelta(minutes=20)),
         total=max(60, len(found) // 5),
     )
     state.operations.put("3", operation)
     for _ in range(300):
-        api.world.budgets.spend("test", WantedOrder(identifiers=found[0].identifiers))
+        api.world.budgets.spend("test", PlannedOrder(identifiers=found[0].identifiers))
     cluster.put("pass/renewal", json.dumps(_round("node-1", "")).encode())
     cluster.put("pass/cleanup", json.dumps(_round("node-1", "the store does not answer")).encode())
 
 
 def _round(node: str, error: str) -> dict[str, object]:
-    at = milliseconds(NOW - timedelta(minutes=4))
+    at = to_unix_milliseconds(NOW - timedelta(minutes=4))
     run = {"node": node, "interval": 600.0, "began": at, "ended": at, "error": error, "failures": int(bool(error))}
     return run if error else run | {"succeeded": at}
 
 
 def _attempt(api: Api, one: Certificate, steps: tuple[str, ...] = (), **facts: str) -> None:
-    began = rfc3339(NOW - timedelta(minutes=2))
+    began = format_rfc3339(NOW - timedelta(minutes=2))
     record = {
         "began": began,
         "reason": "renewal",

@@ -14,7 +14,7 @@ import httpx
 import yaml
 
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.times import format_time, milliseconds
+from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from tests.browser.stage import Stage, open_stage
 from tests.fakes.secrets import DAY, pem, secret
 from tests.integration.site import eventually
@@ -101,8 +101,8 @@ async def _prepare(directories: Mapping[str, str], cluster: Cluster) -> None:
             "encryption": "ECDSA-256",
             **_OF_CLIENTS.get(name, {}),
         }
-        facts["issued_at"] = milliseconds(now + (left - life) * DAY)
-        facts["renewal_date"] = format_time(now + (left - 0.28 * life) * DAY)
+        facts["issued_at"] = to_unix_milliseconds(now + (left - life) * DAY)
+        facts["renewal_date"] = format_go_time(now + (left - 0.28 * life) * DAY)
         cert = pem(left * DAY, life * DAY, now=now)
         id = CertificateId(owner, issuer, name, facts.get("name", ""))
         await cluster.bao.write(f"certificates/{id.key}", secret(left, now=now, cert=cert, **facts))

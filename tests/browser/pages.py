@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 import attrs
 import httpx
 
-from acme_manager.domain.discovery import facts_of
+from acme_manager.domain.discovery import extract_discovery_fields
 from tests.browser.stage import Stage
 from tests.parts.node import AS_ADMINISTRATOR
 from tests.unit.domain.test_pem_files import made, pem
@@ -115,7 +115,7 @@ def of_owner() -> dict[str, str]:
         "certificate-delete": f"certificate-delete?{shop}",
         "findings": "findings",
         "no finding": "findings?q=nothing",
-        "finding": f"finding?id={facts_of(STRANGER)['certificate']}",
+        "finding": f"finding?id={extract_discovery_fields(STRANGER)['certificate']}",
         "findings-add": "findings-add",
         "hosts": "hosts",
         "no host": "hosts?q=nothing",

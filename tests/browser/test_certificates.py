@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 
 from playwright.sync_api import FilePayload, Page, Route, expect
 
-from acme_manager.web.templates import SAID
+from acme_manager.web.templates import FLASH_MESSAGES
 from tests.browser.axe import violations
 from tests.browser.backstage import Backstage
 from tests.browser.pages import CERTIFICATES, NOWHERE, SHOP, Furniture
@@ -31,7 +31,7 @@ def test_a_certificate_is_requested_renewed_and_revoked_with_every_step_seen_as_
     fill_in_while_it_is_looked_at(page)
     with finalizing_waits(behind):
         page.get_by_role("button", name="Request certificate").click()
-        expect(page.get_by_text(SAID["requested"])).to_be_visible()
+        expect(page.get_by_text(FLASH_MESSAGES["requested"])).to_be_visible()
         assert alice.clicks() == 3
         alice.stay()
         expect(page.locator("#attempts [aria-current=step]")).to_contain_text("finalized")
@@ -99,7 +99,7 @@ def test_a_first_certificate_gets_from_an_empty_form_onto_a_host(
     settings = dict(line.split("=", 1) for line in lines("nginx", 3).splitlines())
     token = (tmp_path / "token").read_text().strip()
     agent = Agent(url=settings["ACME_MANAGER_URL"], token=token, folder=tmp_path)
-    assert behind.call(agent.once, settings["FLAGS"]).code == 0
+    assert behind.call(agent.once, settings["FLAGS"]).exit_code == 0
     chain, key = (line.split()[1].rstrip(";") for line in lines("nginx", 5).splitlines()[-2:])
     assert Path(key).read_text().split() == (tmp_path / "host.example.test.key").read_text().split()
     assert Path(chain).read_text().split() == (tmp_path / "host.example.test.fullchain.pem").read_text().split()
@@ -218,7 +218,7 @@ def revoke(person: Person) -> None:
     expect(page.get_by_label("No longer in use")).to_be_checked()
     name.fill("shop.example.test")
     page.get_by_role("button", name="Revoke and delete").click()
-    expect(page.get_by_text(SAID["deleting"])).to_be_visible()
+    expect(page.get_by_text(FLASH_MESSAGES["deleting"])).to_be_visible()
 
 
 def test_what_is_ticked_and_what_has_the_focus_survive_an_update(

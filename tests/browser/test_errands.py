@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from playwright.sync_api import Page, expect
 
 from acme_manager.domain.renewal_plan import RenewalState
-from acme_manager.domain.times import format_time
+from acme_manager.domain.times import format_go_time
 from acme_manager.errors import IssuanceFailed
-from acme_manager.web.templates import SAID
+from acme_manager.web.templates import FLASH_MESSAGES
 from tests.browser.backstage import Backstage, backstage
 from tests.browser.conftest import NewPerson
 from tests.browser.person import PHONE, Person
@@ -50,7 +50,7 @@ async def open_office() -> AsyncIterator[Server]:
             made = await world.certificates.request(ALICE, wish(domain=domain, labels="env=prod"))
             left = {"late": timedelta(hours=-3), "soon": timedelta(days=5)}.get(domain.partition(".")[0])
             if left is not None:
-                changed = replace(made.certificate, expires=format_time(NOW + left))
+                changed = replace(made.certificate, expires=format_go_time(NOW + left))
                 world.state.certificates.put(changed.id.key, changed)
                 failing = RenewalState(
                     leaf=changed.fingerprint, failures=3, error="no", retry_at=NOW + timedelta(hours=1)
@@ -137,7 +137,7 @@ def test_many_certificates_get_a_label_and_are_replaced_where_they_were_ticked(a
         else:
             page.get_by_label("Type the number").fill(str(MANY))
             page.get_by_role("button", name=f"Replace {MANY} certificates").click()
-            expect(page.get_by_text(SAID["started"])).to_be_visible()
+            expect(page.get_by_text(FLASH_MESSAGES["started"])).to_be_visible()
         assert anna.clicks() == 3
     anna.go("certificates?label=team%3Dshop")
     expect(page.locator("#found tbody tr")).to_have_count(MANY)
@@ -212,10 +212,10 @@ def test_a_deletion_is_regretted_with_a_click_and_the_log_knows_whose_it_was(ann
     page.get_by_role("link", name="Delete…").click()
     page.get_by_label("Type gone.example.com to confirm").fill("gone.example.com")
     page.get_by_role("button", name="Delete").click()
-    expect(page.get_by_text(SAID["deleted"])).to_be_visible()
+    expect(page.get_by_text(FLASH_MESSAGES["deleted"])).to_be_visible()
     assert anna.clicks() == 3
     page.get_by_role("button", name="Undo").click()
-    expect(page.get_by_text(SAID["restored"])).to_be_visible()
+    expect(page.get_by_text(FLASH_MESSAGES["restored"])).to_be_visible()
     page.locator("#facts > summary").click()
     page.get_by_role("link", name="View changes in the audit log").click()
     expect(page.get_by_role("row").filter(has_text="Deleted a certificate")).to_contain_text("API key")
@@ -228,7 +228,7 @@ def test_two_tabs_edit_one_certificate_and_a_session_ends_and_nothing_is_lost(an
     anna.go(address)
     other.goto(page.url)
     save(other, "env=test")
-    expect(other.get_by_text(SAID["changed"])).to_be_visible()
+    expect(other.get_by_text(FLASH_MESSAGES["changed"])).to_be_visible()
     with anna.foreseeing(412):
         save(page, "env=prod,team=web")
         expect(page.get_by_role("alert")).to_contain_text("env=test")
@@ -240,7 +240,7 @@ def test_two_tabs_edit_one_certificate_and_a_session_ends_and_nothing_is_lost(an
     expect(page.get_by_label("Labels")).to_have_value("env=prod,team=web")
     anna.clicks()
     page.get_by_role("button", name="Save changes").click()
-    expect(page.get_by_text(SAID["changed"])).to_be_visible()
+    expect(page.get_by_text(FLASH_MESSAGES["changed"])).to_be_visible()
     assert anna.clicks() == 1
 
 
@@ -298,7 +298,7 @@ def test_a_page_that_comes_too_early_opens_by_itself_once_all_is_read(anna: Pers
 
     def begin() -> None:
         state.loaded = trio.Event()
-        state.expect(10_000, range(3_283))
+        state.set_expected_certificate_count(10_000, range(3_283))
 
     office.run(begin)
     try:

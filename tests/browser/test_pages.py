@@ -16,7 +16,7 @@ import pytest
 from playwright.sync_api import Route, ViewportSize, expect
 from quart import Quart
 
-from acme_manager.web.site import PAGES
+from acme_manager.web.site import UI_BLUEPRINTS
 from tests.browser.axe import check_many, violations
 from tests.browser.backstage import Backstage
 from tests.browser.conftest import NewPerson
@@ -220,7 +220,7 @@ def test_nothing_is_wrong_with_what_tells_of_errors(new_person: NewPerson, furni
 
 def test_no_page_is_forgotten(furniture: Furniture) -> None:
     site = Quart("site")
-    for routes in PAGES:
+    for routes in UI_BLUEPRINTS:
         site.register_blueprint(routes)
     there = {rule.rule.removeprefix("/ui/") for rule in site.url_map.iter_rules() if "GET" in (rule.methods or ())}
     there = {name for name in there if "/" not in name}

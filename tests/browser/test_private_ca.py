@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from playwright.sync_api import expect
 
-from acme_manager.domain.ca_hierarchy import to_pem
-from acme_manager.web.templates import SAID
+from acme_manager.domain.ca_hierarchy import certificate_to_pem
+from acme_manager.web.templates import FLASH_MESSAGES
 from tests.browser.axe import violations
 from tests.browser.backstage import backstage
 from tests.browser.test_pages import too_wide_for_phone
@@ -24,19 +24,19 @@ def test_administrator_revokes_a_certificate_and_rotates_the_root(new_person, tm
         person.log_in(API_KEY)
         person.go("issuers")
         page.get_by_role("link", name="Revoke a certificate, or rotate the root").first.click()
-        page.get_by_role("textbox", name="Certificate").last.fill(to_pem(client.leaf))
+        page.get_by_role("textbox", name="Certificate").last.fill(certificate_to_pem(client.leaf))
         page.get_by_role("button", name="Revoke certificate").click()
-        expect(page.get_by_text(SAID["serial-revoked"])).to_be_visible()
+        expect(page.get_by_text(FLASH_MESSAGES["serial-revoked"])).to_be_visible()
         expect(page.get_by_text("1 revoked certificate;")).to_be_visible()
 
         page.get_by_role("button", name="Create a new root").click()
-        expect(page.get_by_text(SAID["root-added"])).to_be_visible()
+        expect(page.get_by_text(FLASH_MESSAGES["root-added"])).to_be_visible()
         assert violations(page, contrast=True) + too_wide_for_phone(person) == []
         page.get_by_role("link", name="Retire").first.click()
         assert violations(page, contrast=True) + too_wide_for_phone(person) == []
         page.get_by_label("Type “retire” to confirm").fill("retire")
         page.get_by_label("Retire the root even if").check()
         page.get_by_role("button", name="Retire root").click()
-        expect(page.get_by_text(SAID["root-retired"])).to_be_visible()
+        expect(page.get_by_text(FLASH_MESSAGES["root-retired"])).to_be_visible()
         expect(page.get_by_text("Retired", exact=True)).to_be_visible()
         page.close()

@@ -9,7 +9,7 @@ from typing import Any
 import attrs
 from playwright.sync_api import expect
 
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.times import to_unix_milliseconds
 from tests.browser.backstage import Backstage
 from tests.browser.pages import CERTIFICATES
 from tests.browser.person import Person
@@ -28,7 +28,7 @@ async def neglect(stage: Stage) -> None:
     for names, left in ((LOST, 4), (SERVED, 60)):
         for name in names:
             facts: dict[str, Any] = {"issuer": "pebble", "domain": name, "fingerprint": f"new {name}"}
-            facts["issued_at"] = milliseconds(now + (left - 90) * DAY)
+            facts["issued_at"] = to_unix_milliseconds(now + (left - 90) * DAY)
             await stage.cluster.bao.write(f"certificates/alice/pebble/{name}", secret(left, now=now, **facts))
     async with stage.leader.anonymous(**AS_ADMINISTRATOR) as client:
         for one in (await client.get("/api/v1/operations")).json():  # of other tests: they would replace these, too

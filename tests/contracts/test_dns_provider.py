@@ -11,11 +11,11 @@ import attrs
 import pytest
 
 from acme_manager.config.model import DnsConfig
-from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.rate_limiter import DnsPace
-from acme_manager.dns.rfc2136 import Rfc2136, read_settings
+from acme_manager.dns.lookup import DnsLookup
+from acme_manager.dns.rate_limiter import DnsProviderRateLimiter
+from acme_manager.dns.rfc2136 import Rfc2136DnsProvider, read_rfc2136_settings
 from acme_manager.ports.challenges import DnsProvider
-from acme_manager.util.concurrency import together
+from acme_manager.util.concurrency import map_concurrently
 from tests.integration.dns.servers import environ
 from tests.integration.dns.shipped import in_front_of, shipped_source
 from tests.parts.bind import bind
@@ -53,19 +53,19 @@ async def zone(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
             yield Zone(_shipped("pdns", {"PDNS_API_URL": power.url, "PDNS_API_KEY": power.key}, power.at), power.txt, 4)
         elif which == "rfc2136 on Knot":
             dns = await enter(knot(tmp_path, [ZONE]))
-            yield Zone(Rfc2136(read_settings(environ(dns))), dns.txt)
+            yield Zone(Rfc2136DnsProvider(read_rfc2136_settings(environ(dns))), dns.txt)
         else:
             dns = await enter(bind(tmp_path, {ZONE: "zonesub TXT"}))
             if which == "rfc2136 on BIND":
-                yield Zone(Rfc2136(read_settings(environ(dns))), dns.txt)
+                yield Zone(Rfc2136DnsProvider(read_rfc2136_settings(environ(dns))), dns.txt)
             else:
                 variables = await enter(in_front_of(dns, which, tmp_path))
                 yield Zone(_shipped(which, variables, dns.at), dns.txt, 4)
 
 
 def _shipped(name: str, variables: Mapping[str, str], at: Address) -> DnsProvider:
-    lookup = Lookup(DnsConfig(resolvers=(at,), authoritative_port=at[1]))
-    provider = shipped_source().provider(name, variables, lookup)
+    lookup = DnsLookup(DnsConfig(resolvers=(at,), authoritative_port=at[1]))
+    provider = shipped_source().create_provider(name, variables, lookup)
     assert provider is not None
     return provider
 
@@ -88,16 +88,16 @@ async def test_other_values_of_the_name_stay(zone: Zone) -> None:
 
 
 async def test_many_at_once_do_not_hinder_each_other(zone: Zone) -> None:
-    pace = DnsPace()  # a provider may refuse some of them for the moment
+    pace = DnsProviderRateLimiter()  # a provider may refuse some of them for the moment
 
     async def put(value: str) -> None:
-        await pace.make(partial(zone.provider.put_txt, NAME, value), 60)
+        await pace.run_change_with_retries(partial(zone.provider.put_txt, NAME, value), 60)
 
     async def remove(value: str) -> None:
-        await pace.make(partial(zone.provider.remove_txt, NAME, value), 60)
+        await pace.run_change_with_retries(partial(zone.provider.remove_txt, NAME, value), 60)
 
     values = [f"value-{number}" for number in range(zone.many)]
-    await together(put, values)
+    await map_concurrently(put, values)
     assert await zone.values(NAME) == set(values)
-    await together(remove, values[1:])
+    await map_concurrently(remove, values[1:])
     assert await zone.values(NAME) == {"value-0"}

@@ -10,10 +10,17 @@ import attrs
 import pytest
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.domain.keys import KeyType, belong_together, certificate_id, describe, key_to_pem, make_key
+from acme_manager.domain.keys import (
+    KeyType,
+    compute_ari_certificate_id,
+    generate_private_key,
+    key_to_pem,
+    leaf_matches_csr_key,
+    parse_leaf_certificate,
+)
 from acme_manager.errors import IssuanceFailed
-from acme_manager.ports.challenges import Challenge, Trace
-from acme_manager.ports.issuance import Issuer, PlacedOrder, Step
+from acme_manager.ports.challenges import Challenge, ChallengeRecord
+from acme_manager.ports.issuance import IssuanceStep, Issuer, PlacedOrder
 from tests.contracts.conftest import held
 from tests.fakes.ca import MemoryCa
 from tests.fakes.order import obtain
@@ -31,26 +38,26 @@ class Diary:
     lines: list[str] = attrs.field(factory=list)
     placed: list[PlacedOrder] = attrs.field(factory=list)
 
-    async def plan(self, challenges: Sequence[Challenge]) -> Sequence[Trace]:
+    async def plan_records(self, challenges: Sequence[Challenge]) -> Sequence[ChallengeRecord]:
         self.lines.append("plan")
         return [{"name": one.identifier.value, "token": one.token} for one in challenges]
 
     @asynccontextmanager
-    async def presented(self, traces: Sequence[Trace]) -> AsyncIterator[Sequence[Trace]]:
+    async def present(self, records: Sequence[ChallengeRecord]) -> AsyncIterator[Sequence[ChallengeRecord]]:
         self.lines.append("present")
         try:
             yield ()
         finally:
             self.lines.append("take away")
 
-    async def remove(self, traces: Sequence[Trace]) -> None:
+    async def remove_records(self, records: Sequence[ChallengeRecord]) -> None:
         self.lines.append("take away")
 
     async def on_placed(self, order: PlacedOrder) -> None:
         self.lines.append("placed")
         self.placed.append(order)
 
-    def on_step(self, step: Step) -> None:
+    def on_step(self, step: IssuanceStep) -> None:
         self.lines.append(step)
 
 
@@ -94,8 +101,8 @@ async def url_scheme(issuer):
 async def test_the_chain_begins_with_a_leaf_for_the_key_and_the_names(issuer: Issuer) -> None:
     request, diary = make_request("a.example.test", "b.example.test"), Diary()
     issued = await obtain(issuer, request, diary, placed=diary.on_placed, step=diary.on_step)
-    assert belong_together(issued.chain, request.csr)
-    assert set(describe(issued.chain).names) == set(request.identifiers)
+    assert leaf_matches_csr_key(issued.chain, request.csr)
+    assert set(parse_leaf_certificate(issued.chain).names) == set(request.identifiers)
     assert issued.chain.count("BEGIN CERTIFICATE") >= 2
     assert issued.url.startswith(await url_scheme(issuer))
 
@@ -103,11 +110,11 @@ async def test_the_chain_begins_with_a_leaf_for_the_key_and_the_names(issuer: Is
 async def test_an_order_is_told_before_anything_of_it_is_visible(issuer: Issuer) -> None:
     diary = Diary()
     await obtain(issuer, make_request("a.example.test"), diary, placed=diary.on_placed, step=diary.on_step)
-    told = [line for line in diary.lines if line in {"plan", "placed", "present", "take away", Step.ISSUED}]
+    told = [line for line in diary.lines if line in {"plan", "placed", "present", "take away", IssuanceStep.ISSUED}]
     (order,) = diary.placed
     assert order.url.startswith(await url_scheme(issuer))
-    if (await issuer.facts()).private_ca:  # it asks for no proof
-        assert (told, order.traces) == (["placed", Step.ISSUED], ())
+    if (await issuer.fetch_metadata()).private_ca:  # it asks for no proof
+        assert (told, order.traces) == (["placed", IssuanceStep.ISSUED], ())
         return
     assert told[:3] == ["plan", "placed", "present"]
     assert "take away" in told
@@ -128,8 +135,8 @@ async def test_an_order_that_another_process_placed_is_taken_up_and_cleaned_up_a
         await obtain(issuer, request, first, placed=die, step=first.on_step)
     (order,) = first.placed
     issued = await obtain(issuer, request, second, placed=second.on_placed, step=second.on_step, resume=order)
-    assert belong_together(issued.chain, request.csr)
-    if not (await issuer.facts()).private_ca:  # that keeps no orders, and leaves nothing to clean up
+    assert leaf_matches_csr_key(issued.chain, request.csr)
+    if not (await issuer.fetch_metadata()).private_ca:  # that keeps no orders, and leaves nothing to clean up
         assert {one.url for one in second.placed} <= {order.url}
         assert "take away" in second.lines
 
@@ -139,9 +146,9 @@ async def test_a_finished_order_gives_the_same_certificate_again(issuer: Issuer)
     issued = await obtain(issuer, request, diary, placed=diary.on_placed, step=diary.on_step)
     (order,) = diary.placed
     repeated = await obtain(issuer, request, again, placed=again.on_placed, step=again.on_step, resume=order)
-    if (await issuer.facts()).private_ca:  # it keeps no orders, and signs the same request again
-        assert belong_together(repeated.chain, request.csr)
-        assert describe(repeated.chain).names == describe(issued.chain).names
+    if (await issuer.fetch_metadata()).private_ca:  # it keeps no orders, and signs the same request again
+        assert leaf_matches_csr_key(repeated.chain, request.csr)
+        assert parse_leaf_certificate(repeated.chain).names == parse_leaf_certificate(issued.chain).names
     else:
         assert repeated == issued
 
@@ -152,33 +159,33 @@ async def test_an_order_may_name_a_certificate_that_it_replaces_whatever_the_ca_
     for _ in range(2):  # the second time it has been replaced already
         request = make_request("a.example.test", replaces=first.chain)
         issued = await obtain(issuer, request, diary, placed=diary.on_placed, step=diary.on_step)
-        assert belong_together(issued.chain, request.csr)
+        assert leaf_matches_csr_key(issued.chain, request.csr)
 
 
 async def test_a_ca_says_who_we_are_and_whether_it_can_be_asked_about_renewal(issuer: Issuer) -> None:
     diary = Diary()
     issued = await obtain(issuer, make_request("a.example.test"), diary, placed=diary.on_placed, step=diary.on_step)
-    facts = await issuer.facts()
-    assert facts == await issuer.facts()
+    facts = await issuer.fetch_metadata()
+    assert facts == await issuer.fetch_metadata()
     assert facts.account.startswith(await url_scheme(issuer))
-    info = await issuer.renewal_info(certificate_id(issued.chain))
+    info = await issuer.fetch_renewal_info(compute_ari_certificate_id(issued.chain))
     assert info is None or (facts.renewal_info and info.start < info.end)
-    assert await issuer.renewal_info(certificate_id(make_foreign_leaf())) is None
+    assert await issuer.fetch_renewal_info(compute_ari_certificate_id(make_foreign_leaf())) is None
 
 
 async def test_a_certificate_is_revoked_with_its_own_key_and_with_no_other(issuer: Issuer) -> None:
-    diary, key, other = Diary(), make_key(KeyType.EC256), make_key(KeyType.EC256)
+    diary, key, other = Diary(), generate_private_key(KeyType.EC256), generate_private_key(KeyType.EC256)
     request = make_request("a.example.test", key=key)
     issued = await obtain(issuer, request, diary, placed=diary.on_placed, step=diary.on_step)
     with pytest.raises(IssuanceFailed, match="does not belong to the certificate"):
-        await issuer.revoke(issued.chain, 1, private_key=key_to_pem(other))
-    await issuer.revoke(issued.chain, 1, private_key=key_to_pem(key))
-    await issuer.revoke(issued.chain, 1, private_key=key_to_pem(key))
+        await issuer.revoke_certificate(issued.chain, 1, private_key=key_to_pem(other))
+    await issuer.revoke_certificate(issued.chain, 1, private_key=key_to_pem(key))
+    await issuer.revoke_certificate(issued.chain, 1, private_key=key_to_pem(key))
 
 
 async def test_revoking_twice_is_as_good_as_once(issuer: Issuer) -> None:
     diary = Diary()
     issued = await obtain(issuer, make_request("a.example.test"), diary, placed=diary.on_placed, step=diary.on_step)
-    assert await issuer.revoke(issued.chain, 4) is True
-    assert await issuer.revoke(issued.chain, 4) is False
-    await issuer.check()
+    assert await issuer.revoke_certificate(issued.chain, 4) is True
+    assert await issuer.revoke_certificate(issued.chain, 4) is False
+    await issuer.check_account()

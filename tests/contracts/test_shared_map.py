@@ -12,7 +12,7 @@ import trio.testing
 from acme_manager.errors import NotFound
 from acme_manager.ring.node import Ring, open_ring
 from acme_manager.ring.settings import RingAddress, RingSettings
-from acme_manager.ring.shared_map.large_values import orphans
+from acme_manager.ring.shared_map.large_values import find_orphaned_part_keys
 from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork
 from tests.fakes.single_node import SingleNode
@@ -36,7 +36,7 @@ async def node(
             rng=random.Random(1),
         ) as ring:
             with trio.fail_after(60):
-                while not ring.leads():  # noqa: ASYNC110 nothing else happens in this world
+                while not ring.is_leader():  # noqa: ASYNC110 nothing else happens in this world
                     await trio.sleep(0.1)
             yield ring
 
@@ -78,7 +78,7 @@ async def test_many_values_are_written_like_single_ones(node: SingleNode | Ring)
         node.put_all(values)  # nothing is new
         assert sorted(told[1:]) == sorted(node.items("certificate/")) == list(values.items())
         node.remove("certificate/b")
-        assert not isinstance(node, Ring) or not orphans(node.replica.copy.items())
+        assert not isinstance(node, Ring) or not find_orphaned_part_keys(node.replica.local_map.items())
 
 
 async def test_a_value_of_a_megabyte_is_one_value(node: SingleNode | Ring) -> None:
@@ -98,15 +98,15 @@ async def test_a_value_of_a_megabyte_is_one_value(node: SingleNode | Ring) -> No
 
 
 async def test_the_leader_knows_that_it_leads_and_has_its_own_writes(node: SingleNode | Ring) -> None:
-    assert node.leads()
-    assert node.leader() == node.name == "n1"
-    await node.confirm()
+    assert node.is_leader()
+    assert node.get_leader_name() == node.name == "n1"
+    await node.confirm_leadership()
     node.put("certificate/a", b"1")
     with trio.fail_after(1):
-        await node.wait_for(node.stamp())
-    assert [(member["name"], member["state"]) for member in node.members()] == [("n1", "ACTIVE")]
+        await node.wait_for_stamp(node.get_latest_stamp())
+    assert [(member["name"], member["state"]) for member in node.describe_members()] == [("n1", "ACTIVE")]
 
 
 async def test_nobody_can_give_up_a_member_that_does_not_exist(node: SingleNode | Ring) -> None:
     with pytest.raises(NotFound):
-        node.forget("n9")
+        node.forget_member("n9")

@@ -16,11 +16,11 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.http_stores import HttpStoreConfig, MemcachedConfig, S3Config, WebrootConfig
 from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.solver import DnsSolvers
+from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import ChallengeNotFound
-from acme_manager.ports.challenges import Challenge, Solver
-from acme_manager.services.issuers.solvers import HttpChallenges, TlsChallenges, store_solver
+from acme_manager.ports.challenges import Challenge, ChallengeSolver
+from acme_manager.services.issuers.solvers import BuiltinHttpSolver, TlsAlpnSolver, build_store_solver
 from tests.fakes.single_node import SingleNode
 from tests.integration.dns.servers import config, environ
 from tests.integration.issuance.helpers import SystemClock
@@ -35,7 +35,7 @@ Getter = Callable[[str], Awaitable[str | None]]
 class Stage:
     """A solver, and what the world sees of a challenge."""
 
-    solver: Solver
+    solver: ChallengeSolver
     visible: Callable[[Challenge], Awaitable[bool]]
 
     def challenge(self, host: str, secret: str) -> Challenge:
@@ -44,11 +44,11 @@ class Stage:
 
 @asynccontextmanager
 async def kvring(_folder: Path) -> AsyncIterator[Stage]:
-    http = HttpChallenges(SingleNode(), lambda: True)
+    http = BuiltinHttpSolver(SingleNode(), lambda: True)
 
     async def served(challenge: Challenge) -> bool:
         try:
-            return await http.answer(challenge.token) == challenge.key_authorization
+            return await http.get_key_authorization(challenge.token) == challenge.key_authorization
         except ChallengeNotFound:
             return False
 
@@ -57,11 +57,11 @@ async def kvring(_folder: Path) -> AsyncIterator[Stage]:
 
 @asynccontextmanager
 async def tls_alpn(_folder: Path) -> AsyncIterator[Stage]:
-    tls = TlsChallenges(SingleNode(), lambda: True)
+    tls = TlsAlpnSolver(SingleNode(), lambda: True)
 
     async def shown(challenge: Challenge) -> bool:
         try:
-            certificate = load_pem_x509_certificate(await tls.certificate(challenge.identifier.value))
+            certificate = load_pem_x509_certificate(await tls.get_validation_certificate(challenge.identifier.value))
         except ChallengeNotFound:
             return False
         proof = certificate.extensions.get_extension_for_oid(ObjectIdentifier("1.3.6.1.5.5.7.1.31"))
@@ -75,7 +75,7 @@ def stored(name: str, config: HttpStoreConfig, environ: Mapping[str, str], get: 
     async def visible(challenge: Challenge) -> bool:
         return await get(f".well-known/acme-challenge/{challenge.token}") == challenge.key_authorization
 
-    return Stage(store_solver(name, config, environ, SystemClock()), visible)
+    return Stage(build_store_solver(name, config, environ, SystemClock()), visible)
 
 
 @asynccontextmanager
@@ -114,7 +114,10 @@ async def dns01(folder: Path) -> AsyncIterator[Stage]:
             value = base64.urlsafe_b64encode(digest).decode().rstrip("=")
             return value in await dns.txt(f"_acme-challenge.{challenge.identifier.value}")
 
-        yield Stage(DnsSolvers(config(dns), environ(dns), DnsMetrics(CollectorRegistry())).solver("rfc2136"), written)
+        yield Stage(
+            DnsSolverFactory(config(dns), environ(dns), DnsMetrics(CollectorRegistry())).create_solver("rfc2136"),
+            written,
+        )
 
 
 @pytest.fixture(params=[kvring, tls_alpn, webroot, in_memcached, in_s3, dns01], ids=lambda make: make.__name__)
@@ -133,9 +136,9 @@ async def stage(opened: AbstractAsyncContextManager[Stage]) -> AsyncIterator[Sta
 
 async def test_nothing_is_visible_before_or_after_the_block_and_everything_inside(stage: Stage) -> None:
     challenges = [stage.challenge("a", "one"), stage.challenge("b", "two")]
-    traces = await stage.solver.plan(challenges)
+    traces = await stage.solver.plan_records(challenges)
     assert [await stage.visible(one) for one in challenges] == [False, False]
-    async with stage.solver.presented(traces):
+    async with stage.solver.present(traces):
         assert [await stage.visible(one) for one in challenges] == [True, True]
     assert [await stage.visible(one) for one in challenges] == [False, False]
 
@@ -143,10 +146,10 @@ async def test_nothing_is_visible_before_or_after_the_block_and_everything_insid
 @pytest.mark.parametrize("how", ["error", "cancelled"])
 async def test_nothing_stays_however_the_block_ends(stage: Stage, how: str) -> None:
     challenge = stage.challenge("a", "one")
-    traces = await stage.solver.plan([challenge])
+    traces = await stage.solver.plan_records([challenge])
 
     async def use() -> None:
-        async with stage.solver.presented(traces):
+        async with stage.solver.present(traces):
             if how == "error":
                 raise LookupError
             scope.cancel()
@@ -165,8 +168,8 @@ async def test_two_challenges_for_one_name_do_not_take_each_other_away(stage: St
     if stage.solver.type == "tls-alpn-01":
         pytest.skip("they take turns: tests/unit/services/issuers/test_solvers.py")
     first, second = stage.challenge("a", "one"), stage.challenge("a", "two")
-    async with stage.solver.presented(await stage.solver.plan([first])):
-        async with stage.solver.presented(await stage.solver.plan([second])):
+    async with stage.solver.present(await stage.solver.plan_records([first])):
+        async with stage.solver.present(await stage.solver.plan_records([second])):
             assert await stage.visible(first)
             assert await stage.visible(second)
         assert await stage.visible(first)
@@ -174,10 +177,10 @@ async def test_two_challenges_for_one_name_do_not_take_each_other_away(stage: St
 
 async def test_traces_that_were_stored_are_enough_to_clean_up_and_may_be_removed_twice(stage: Stage) -> None:
     challenge = stage.challenge("a", "one")
-    traces = [dict(trace) for trace in await stage.solver.plan([challenge])]
+    traces = [dict(trace) for trace in await stage.solver.plan_records([challenge])]
     assert all(isinstance(text, str) for trace in traces for text in [*trace, *trace.values()])
-    async with stage.solver.presented(traces):
+    async with stage.solver.present(traces):
         pass
-    await stage.solver.remove(traces)
-    await stage.solver.remove(traces)
+    await stage.solver.remove_records(traces)
+    await stage.solver.remove_records(traces)
     assert not await stage.visible(challenge)

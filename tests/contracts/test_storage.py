@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from acme_manager.errors import InvalidRequest, StaleVersion
-from acme_manager.ports.storage import Storage, Versioned
+from acme_manager.ports.storage import Storage, VersionedValue
 
 ODD_NAMES = [
     "*.example.com",
@@ -33,15 +33,15 @@ async def put_all(storage: Storage, keys: list[str]) -> None:
 
 
 async def test_a_key_that_was_never_written_has_version_0_and_no_value(storage: Storage, folder: str) -> None:
-    assert await storage.get(f"{folder}/never") == Versioned(None, 0)
-    assert await storage.get(f"{folder}/never", 3) == Versioned(None, 0)
-    assert list(await storage.versions(f"{folder}/never")) == []
+    assert await storage.get(f"{folder}/never") == VersionedValue(None, 0)
+    assert await storage.get(f"{folder}/never", 3) == VersionedValue(None, 0)
+    assert list(await storage.list_versions(f"{folder}/never")) == []
 
 
 async def test_what_was_written_is_read_back_with_types(storage: Storage, folder: str) -> None:
     value = {"text": "ü\n", "number": 3, "large": 1_770_635_341_123, "flag": True, "list": ["a", 1], "map": {"x": {}}}
     assert await storage.put(f"{folder}/types", value, expected=0) == 1
-    assert await storage.get(f"{folder}/types") == Versioned(value, 1)
+    assert await storage.get(f"{folder}/types") == VersionedValue(value, 1)
 
 
 async def test_a_writer_that_read_an_old_version_is_turned_away(storage: Storage, folder: str) -> None:
@@ -51,7 +51,7 @@ async def test_a_writer_that_read_an_old_version_is_turned_away(storage: Storage
     for stale in (0, 1, 3):
         with pytest.raises(StaleVersion, match=f"'{key}' .* version {stale} "):
             await storage.put(key, {"n": 99}, expected=stale)
-    assert await storage.get(key) == Versioned({"n": 2}, 2)
+    assert await storage.get(key) == VersionedValue({"n": 2}, 2)
 
 
 async def test_writing_what_is_there_already_from_a_stale_version_is_a_conflict_too(
@@ -77,16 +77,16 @@ async def test_one_of_many_writers_with_the_same_expectation_wins(storage: Stora
         for n in range(20):
             nursery.start_soon(write, n)
     assert (len(won), len(lost)) == (1, 19)
-    assert await storage.get(f"{folder}/race") == Versioned({"n": won[0]}, 1)
+    assert await storage.get(f"{folder}/race") == VersionedValue({"n": won[0]}, 1)
 
 
 async def test_older_versions_stay_readable(storage: Storage, folder: str) -> None:
     for n in range(3):
         await storage.put(f"{folder}/history", {"n": n}, expected=n)
-    assert await storage.get(f"{folder}/history", 1) == Versioned({"n": 0}, 1)
-    assert await storage.get(f"{folder}/history", 3) == Versioned({"n": 2}, 3)
-    assert await storage.get(f"{folder}/history", 4) == Versioned(None, 0)
-    versions = await storage.versions(f"{folder}/history")
+    assert await storage.get(f"{folder}/history", 1) == VersionedValue({"n": 0}, 1)
+    assert await storage.get(f"{folder}/history", 3) == VersionedValue({"n": 2}, 3)
+    assert await storage.get(f"{folder}/history", 4) == VersionedValue(None, 0)
+    versions = await storage.list_versions(f"{folder}/history")
     assert [(one.version, one.deleted, one.destroyed) for one in versions] == [
         (1, False, False),
         (2, False, False),
@@ -99,9 +99,9 @@ async def test_older_versions_stay_readable(storage: Storage, folder: str) -> No
 async def test_the_newest_ten_versions_are_kept(storage: Storage, folder: str) -> None:
     for n in range(12):
         await storage.put(f"{folder}/long", {"n": n}, expected=n)
-    assert [one.version for one in await storage.versions(f"{folder}/long")] == list(range(3, 13))
-    assert await storage.get(f"{folder}/long", 2) == Versioned(None, 0)
-    assert await storage.get(f"{folder}/long", 3) == Versioned({"n": 2}, 3)
+    assert [one.version for one in await storage.list_versions(f"{folder}/long")] == list(range(3, 13))
+    assert await storage.get(f"{folder}/long", 2) == VersionedValue(None, 0)
+    assert await storage.get(f"{folder}/long", 3) == VersionedValue({"n": 2}, 3)
 
 
 async def test_deletion_hides_the_newest_version_and_counting_goes_on(storage: Storage, folder: str) -> None:
@@ -109,13 +109,13 @@ async def test_deletion_hides_the_newest_version_and_counting_goes_on(storage: S
     await storage.put(key, {"n": 1}, expected=0)
     await storage.put(key, {"n": 2}, expected=1)
     await storage.delete(key)
-    assert await storage.get(key) == Versioned(None, 2)
-    assert await storage.get(key, 1) == Versioned({"n": 1}, 1)
-    assert [one.deleted for one in await storage.versions(key)] == [False, True]
+    assert await storage.get(key) == VersionedValue(None, 2)
+    assert await storage.get(key, 1) == VersionedValue({"n": 1}, 1)
+    assert [one.deleted for one in await storage.list_versions(key)] == [False, True]
     with pytest.raises(StaleVersion):
         await storage.put(key, {"n": 3}, expected=0)
     assert await storage.put(key, {"n": 3}, expected=2) == 3
-    assert await storage.get(key) == Versioned({"n": 3}, 3)
+    assert await storage.get(key) == VersionedValue({"n": 3}, 3)
 
 
 async def test_a_deletion_can_be_taken_back_unless_the_version_is_destroyed(storage: Storage, folder: str) -> None:
@@ -125,28 +125,28 @@ async def test_a_deletion_can_be_taken_back_unless_the_version_is_destroyed(stor
     await storage.delete(key)
     await storage.undelete(key, 2)
     await storage.undelete(key, 7)
-    assert await storage.get(key) == Versioned({"n": 2}, 2)
-    assert [one.deleted for one in await storage.versions(key)] == [False, False]
+    assert await storage.get(key) == VersionedValue({"n": 2}, 2)
+    assert [one.deleted for one in await storage.list_versions(key)] == [False, False]
     await storage.delete(key)
-    await storage.destroy(key, [2])
+    await storage.destroy_versions(key, [2])
     await storage.undelete(key, 2)
     await storage.undelete(f"{folder}/nothing", 1)
-    assert await storage.get(key) == Versioned(None, 2)
+    assert await storage.get(key) == VersionedValue(None, 2)
 
 
 async def test_destroyed_versions_are_gone_and_the_others_stay(storage: Storage, folder: str) -> None:
     key = f"{folder}/destroyed"
     for n in range(3):
         await storage.put(key, {"n": n}, expected=n)
-    await storage.destroy(key, [1, 3])
-    await storage.destroy(key, [99])
-    await storage.destroy(key, [])
-    assert await storage.get(key, 1) == Versioned(None, 1)
-    assert await storage.get(key) == Versioned(None, 3)
-    assert await storage.get(key, 2) == Versioned({"n": 1}, 2)
-    assert [one.destroyed for one in await storage.versions(key)] == [True, False, True]
+    await storage.destroy_versions(key, [1, 3])
+    await storage.destroy_versions(key, [99])
+    await storage.destroy_versions(key, [])
+    assert await storage.get(key, 1) == VersionedValue(None, 1)
+    assert await storage.get(key) == VersionedValue(None, 3)
+    assert await storage.get(key, 2) == VersionedValue({"n": 1}, 2)
+    assert [one.destroyed for one in await storage.list_versions(key)] == [True, False, True]
     await storage.delete(key)
-    assert [one.deleted for one in await storage.versions(key)] == [False, False, False]
+    assert [one.deleted for one in await storage.list_versions(key)] == [False, False, False]
     assert await storage.put(key, {"n": 3}, expected=3) == 4
 
 
@@ -155,20 +155,20 @@ async def test_a_purged_key_is_as_if_it_had_never_been(storage: Storage, folder:
     await storage.put(key, {"n": 1}, expected=0)
     await storage.put(key, {"n": 2}, expected=1)
     await storage.purge(key)
-    assert await storage.get(key) == Versioned(None, 0)
-    assert list(await storage.versions(key)) == []
+    assert await storage.get(key) == VersionedValue(None, 0)
+    assert list(await storage.list_versions(key)) == []
     assert list(await storage.list(folder)) == []
     assert await storage.put(key, {"n": 1}, expected=0) == 1
 
 
 async def test_removing_what_is_not_there_is_no_error(storage: Storage, folder: str) -> None:
     await storage.delete(f"{folder}/nothing")
-    await storage.destroy(f"{folder}/nothing", [1, 2])
+    await storage.destroy_versions(f"{folder}/nothing", [1, 2])
     await storage.purge(f"{folder}/nothing")
     await storage.put(f"{folder}/twice", {}, expected=0)
     await storage.delete(f"{folder}/twice")
     await storage.delete(f"{folder}/twice")
-    assert await storage.get(f"{folder}/twice") == Versioned(None, 1)
+    assert await storage.get(f"{folder}/twice") == VersionedValue(None, 1)
 
 
 async def test_listing_finds_keys_at_any_depth_sorted_and_whole(storage: Storage, folder: str) -> None:
@@ -193,7 +193,7 @@ async def test_listing_leaves_out_a_folder_that_is_to_be_skipped(storage: Storag
 async def test_listing_has_deleted_and_destroyed_keys_but_no_prefix_of_a_name(storage: Storage, folder: str) -> None:
     await put_all(storage, [f"{folder}/x/deleted", f"{folder}/x/destroyed", f"{folder}/xy/other"])
     await storage.delete(f"{folder}/x/deleted")
-    await storage.destroy(f"{folder}/x/destroyed", [1])
+    await storage.destroy_versions(f"{folder}/x/destroyed", [1])
     assert list(await storage.list(f"{folder}/x")) == [f"{folder}/x/deleted", f"{folder}/x/destroyed"]
 
 
@@ -215,8 +215,8 @@ async def test_paths_that_would_mean_something_else_are_refused(storage: Storage
         lambda: storage.put(key, {}, expected=0),
         lambda: storage.delete(key),
         lambda: storage.undelete(key, 1),
-        lambda: storage.versions(key),
-        lambda: storage.destroy(key, [1]),
+        lambda: storage.list_versions(key),
+        lambda: storage.destroy_versions(key, [1]),
         lambda: storage.purge(key),
     ]
     for attempt in attempts:

@@ -13,8 +13,19 @@ from typing import Any
 
 import attrs
 
-from acme_manager.ring.protocol.envelope import Envelope, Keyring
-from acme_manager.ring.protocol.messages import Ack, Alive, Dead, Err, IndirectPing, Nack, Ping, PushNode, Suspect, User
+from acme_manager.ring.protocol.envelope import GossipEnvelope, Keyring
+from acme_manager.ring.protocol.messages import (
+    Ack,
+    AliveMessage,
+    DeadMessage,
+    Err,
+    IndirectPing,
+    Nack,
+    Ping,
+    PushPullNodeState,
+    SuspectMessage,
+    User,
+)
 from acme_manager.ring.protocol.streams import PushPull
 from acme_manager.ring.types import Address, MemberStatus
 
@@ -25,7 +36,7 @@ class Vector:
 
     name: str
     stream: bool
-    envelope: Envelope
+    envelope: GossipEnvelope
     octets: bytes
     messages: Sequence[Any]
 
@@ -51,8 +62,8 @@ def _node(fields: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _push_node(fields: dict[str, Any]) -> PushNode:
-    return PushNode(name=_text(fields["Name"]), status=MemberStatus(fields["State"]), **_node(fields))
+def _push_node(fields: dict[str, Any]) -> PushPullNodeState:
+    return PushPullNodeState(name=_text(fields["Name"]), status=MemberStatus(fields["State"]), **_node(fields))
 
 
 def _source(fields: dict[str, Any]) -> dict[str, Any]:
@@ -79,9 +90,9 @@ def _message(kind: str, fields: dict[str, Any]) -> object:
                 **_source(fields),
             )
         case "alive":
-            return Alive(node=_text(fields["Node"]), **_node(fields))
+            return AliveMessage(node=_text(fields["Node"]), **_node(fields))
         case "suspect" | "dead":
-            claim = Suspect if kind == "suspect" else Dead
+            claim = SuspectMessage if kind == "suspect" else DeadMessage
             return claim(incarnation=fields["Incarnation"], node=_text(fields["Node"]), by=_text(fields["From"]))
         case "user":
             return User(_octets(fields["Payload"]))
@@ -97,7 +108,7 @@ def _vector(entry: dict[str, Any]) -> Vector:
     return Vector(
         name=entry["name"],
         stream=entry["stream"],
-        envelope=Envelope(label=entry["label"].encode(), keyring=keyring),
+        envelope=GossipEnvelope(label=entry["label"].encode(), keyring=keyring),
         octets=_octets(entry["hex"]),
         messages=[_message(message["type"], message["fields"]) for message in entry["messages"]],
     )

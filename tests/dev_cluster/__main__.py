@@ -14,7 +14,7 @@ from pathlib import Path
 import structlog
 import trio
 
-from acme_manager.util.concurrency import lone_error
+from acme_manager.util.concurrency import unwrap_single_exception
 from tests.bench.figures import say
 from tests.dev_cluster.looks import describe, look_at_all
 from tests.parts.cluster import Cluster, open_cluster
@@ -63,7 +63,7 @@ def main(arguments: list[str]) -> int:
 
 async def run_until_signal(count: int) -> None:
     """Run a cluster until SIGINT, SIGTERM or SIGHUP comes."""
-    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals, lone_error():
+    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals, unwrap_single_exception():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_run, count, nursery.cancel_scope)
             async for _ in signals:

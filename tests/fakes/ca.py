@@ -17,13 +17,13 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from cryptography.x509.oid import NameOID
 from msgspec.structs import replace
 
-from acme_manager.acme_server.lineage import serial_in
-from acme_manager.domain.keys import read_csr
+from acme_manager.acme_server.lineage import extract_serial_from_ari_id
+from acme_manager.domain.keys import load_der_csr
 from acme_manager.domain.names import IdentifierType
 from acme_manager.domain.order import AcmeStatus, CaOrder
 from acme_manager.errors import IssuanceFailed
 from acme_manager.ports.challenges import Challenge
-from acme_manager.ports.issuance import IssuedChain, IssuerFacts, OrderRequest, PlacedOrder, RenewalInfo, Trust
+from acme_manager.ports.issuance import IssuedChain, IssuerMetadata, OrderRequest, PlacedOrder, RenewalInfo, TrustBundle
 
 
 class MemoryCa:
@@ -43,69 +43,73 @@ class MemoryCa:
         self.crl_url = ""  # that certificates name
         self.purposes: list[x509.ObjectIdentifier] = []
         self.next_serial: Callable[[], int] = x509.random_serial_number
-        self.said = IssuerFacts(renewal_info=True, account="https://ca.test/account/1")
+        self.said = IssuerMetadata(renewal_info=True, account="https://ca.test/account/1")
         self.slots = trio.CapacityLimiter(1000)
-        self.at_once = 8
+        self.max_concurrent_orders = 8
         self._before = before or _nothing
         self._numbers = itertools.count(1)
         self._key = ec.generate_private_key(ec.SECP256R1())
         self.name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Memory CA")])
 
-    def slot(self) -> AbstractAsyncContextManager[object]:
+    def acquire_order_slot(self) -> AbstractAsyncContextManager[object]:
         return self.slots
 
-    def counted(self) -> AbstractContextManager[None]:
+    def count_order_outcome(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    async def place(self, request: OrderRequest, until: float) -> CaOrder:
+    async def place_order(self, request: OrderRequest, deadline: float) -> CaOrder:
         self.requests.append(request)
         await self._before("order")
         self.placed.append(PlacedOrder(f"https://ca.test/order/{next(self._numbers)}"))
         return CaOrder(url=self.placed[-1].url, status=AcmeStatus.PENDING)
 
-    async def find(self, url: str, request: OrderRequest, until: float) -> CaOrder | None:
+    async def find_order(self, url: str, request: OrderRequest, deadline: float) -> CaOrder | None:
         self.requests.append(request)
         self.resumed.append(PlacedOrder(url))
         return self._valid(url) if url in self.issued else CaOrder(url=url, status=AcmeStatus.PENDING)
 
-    def reserve(self, order: CaOrder) -> AbstractContextManager[None]:
+    def reserve_order(self, order: CaOrder) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def is_awaited(self, order: CaOrder) -> bool:
+    def is_order_awaited(self, order: CaOrder) -> bool:
         return False
 
-    async def challenges(self, order: CaOrder, request: OrderRequest, type: str, until: float) -> Sequence[Challenge]:
-        return [Challenge(one, type, f"token-{order.url[-1]}-{one.base}", "auth") for one in request.identifiers]
+    async def get_pending_challenges(
+        self, order: CaOrder, request: OrderRequest, challenge_type: str, deadline: float
+    ) -> Sequence[Challenge]:
+        return [
+            Challenge(one, challenge_type, f"token-{order.url[-1]}-{one.base}", "auth") for one in request.identifiers
+        ]
 
-    async def answer(self, order: CaOrder, challenges: Sequence[Challenge], until: float) -> CaOrder:
+    async def answer_challenges(self, order: CaOrder, challenges: Sequence[Challenge], deadline: float) -> CaOrder:
         await self._before("validate")
         return replace(order, status=AcmeStatus.READY)
 
-    async def look(self, order: CaOrder, until: float) -> CaOrder:
+    async def poll_order(self, order: CaOrder, deadline: float) -> CaOrder:
         return order
 
-    async def finalize(self, order: CaOrder, request: OrderRequest, until: float) -> CaOrder:
+    async def finalize_order(self, order: CaOrder, request: OrderRequest, deadline: float) -> CaOrder:
         await self._before("finalize")
         self.issued[order.url] = IssuedChain(self._sign(request), order.url.replace("order", "cert"))
         return self._valid(order.url)
 
-    async def download(self, order: CaOrder, request: OrderRequest, until: float) -> IssuedChain:
+    async def download_certificate(self, order: CaOrder, request: OrderRequest, deadline: float) -> IssuedChain:
         await self._before("download")
         return self.issued[order.url]
 
-    async def give_up(self, challenges: Sequence[Challenge]) -> None: ...
+    async def abandon_challenges(self, challenges: Sequence[Challenge]) -> None: ...
 
     def _valid(self, url: str) -> CaOrder:
         return CaOrder(url=url, status=AcmeStatus.VALID, certificate=self.issued[url].url)
 
-    async def check(self, until: float = math.inf) -> None:
+    async def check_account(self, deadline: float = math.inf) -> None:
         await self._before("check")
 
-    async def read_account(self) -> None:
+    async def check_stored_account(self) -> None:
         await self._before("read account")
 
-    async def revoke(
-        self, certificate: str, reason: int | None = None, *, private_key: str = "", until: float = math.inf
+    async def revoke_certificate(
+        self, certificate: str, reason: int | None = None, *, private_key: str = "", deadline: float = math.inf
     ) -> bool:
         await self._before("revoke")
         leaf = x509.load_pem_x509_certificate(certificate.encode())
@@ -119,19 +123,19 @@ class MemoryCa:
         leaf = x509.load_pem_x509_certificate(certificate.encode())
         return any(x509.load_pem_x509_certificate(one.encode()) == leaf for one, _ in self.revoked)
 
-    async def renewal_info(self, certificate_id: str, until: float = math.inf) -> RenewalInfo | None:
+    async def fetch_renewal_info(self, certificate_id: str, deadline: float = math.inf) -> RenewalInfo | None:
         await self._before("renewal info")
-        return self.windows.get(serial_in(certificate_id))
+        return self.windows.get(extract_serial_from_ari_id(certificate_id))
 
-    async def facts(self, until: float = math.inf) -> IssuerFacts:
+    async def fetch_metadata(self, deadline: float = math.inf) -> IssuerMetadata:
         await self._before("facts")
         return self.said
 
-    async def trust(self) -> Trust:
+    async def fetch_trust_bundle(self) -> TrustBundle:
         """As a CA of the house, beside another one."""
         lists = MemoryCa().crl(), self.crl(*(one for one, _ in self.revoked))
         found = [x509.load_der_x509_crl(one).public_bytes(Encoding.PEM).decode() for one in lists]
-        return Trust(roots="", revoked="".join(found))
+        return TrustBundle(roots="", revoked="".join(found))
 
     def crl(
         self, *revoked: str, age: timedelta = timedelta(), reason: x509.ReasonFlags = x509.ReasonFlags.superseded
@@ -148,7 +152,7 @@ class MemoryCa:
         return builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.DER)
 
     def _sign(self, request: OrderRequest) -> str:
-        csr = read_csr(request.csr)
+        csr = load_der_csr(request.csr)
         start = self.now()
         names = [
             x509.DNSName(one.value) if one.type is IdentifierType.DNS else x509.IPAddress(ip_address(one.value))

@@ -12,17 +12,17 @@ from dns.rdatatype import to_text as type_text
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import DnsConfig
-from acme_manager.dns.challenge import enclosing
-from acme_manager.dns.lookup import Lookup, Primary, Records
+from acme_manager.dns.challenge import list_name_and_parent_domains
+from acme_manager.dns.lookup import DnsLookup, PrimaryCnameQuery, ResolvedRecords
 from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.query import Server
-from acme_manager.dns.registry import Registry
-from acme_manager.dns.solver import DnsSolvers
-from acme_manager.dns.sources.builtin import BuiltIn, Factory
+from acme_manager.dns.query import DnsServer
+from acme_manager.dns.registry import DnsProviderRegistry
+from acme_manager.dns.solver import DnsSolverFactory
+from acme_manager.dns.sources.builtin import BuiltInProviderSource, ProviderFactory
 from acme_manager.errors import DnsFailed
 
 
-class MemoryLookup(Lookup):
+class MemoryLookup(DnsLookup):
     """`records` is {"name TYPE": values}; a name in `failing` can't be looked up, one in `silent` is not answered;
     resolvers reject the signatures of one in `bogus`."""
 
@@ -34,16 +34,18 @@ class MemoryLookup(Lookup):
         self.bogus: set[str] = set()
         self.asked: list[str] = []
 
-    async def records(self, name: str, kind: RdataType) -> Records:
+    async def fetch_records(self, name: str, record_type: RdataType) -> ResolvedRecords:
         end = await self.follow(name)
-        self.asked.append(f"{end} {type_text(kind)}")
-        texts = self.records_of.get(f"{end} {type_text(kind)}", ())
-        return Records(end, tuple(dns.rdata.from_text(IN, kind, text) for text in texts))
+        self.asked.append(f"{end} {type_text(record_type)}")
+        texts = self.records_of.get(f"{end} {type_text(record_type)}", ())
+        return ResolvedRecords(end, tuple(dns.rdata.from_text(IN, record_type, text) for text in texts))
 
-    async def resolved_records(self, name: str, kind: RdataType) -> tuple[dns.rdata.Rdata, ...]:
-        return (await self.records(name, kind)).data
+    async def fetch_records_from_resolvers(self, name: str, record_type: RdataType) -> tuple[dns.rdata.Rdata, ...]:
+        return (await self.fetch_records(name, record_type)).data
 
-    async def places(self, name: str, primary: Primary | None = None) -> tuple[str, ...]:
+    async def find_txt_record_targets(
+        self, name: str, query_primary: PrimaryCnameQuery | None = None
+    ) -> tuple[str, ...]:
         return (await self.follow(name),)
 
     async def follow(self, name: str) -> str:
@@ -55,22 +57,24 @@ class MemoryLookup(Lookup):
         alias = self.records_of.get(f"{name} CNAME")
         return await self.follow(alias[0]) if alias else name
 
-    async def check_signatures(self, name: str) -> None:
+    async def check_dnssec_signatures(self, name: str) -> None:
         await trio.lowlevel.checkpoint()
         if name in self.bogus:
             raise DnsFailed("the resolver rejects the DNSSEC signatures", cause="dnssec")
 
-    async def authoritative(self, name: str) -> tuple[Server, ...]:
+    async def find_authoritative_servers(self, name: str) -> tuple[DnsServer, ...]:
         """None: the real method would ask the resolvers of this machine."""
         await trio.lowlevel.checkpoint()
         return ()
 
-    async def zone_of(self, name: str) -> str:
+    async def find_zone(self, name: str) -> str:
         await trio.lowlevel.checkpoint()
-        return next((zone for zone in enclosing(name) if zone in self.zones), "")
+        return next((zone for zone in list_name_and_parent_domains(name) if zone in self.zones), "")
 
 
-def memory_dns(lookup: Lookup, factories: Mapping[str, Factory] | None = None) -> DnsSolvers:
-    solvers = DnsSolvers(DnsConfig(), {}, DnsMetrics(CollectorRegistry()), Registry([BuiltIn(factories or {})]))
+def memory_dns(lookup: DnsLookup, factories: Mapping[str, ProviderFactory] | None = None) -> DnsSolverFactory:
+    solvers = DnsSolverFactory(
+        DnsConfig(), {}, DnsMetrics(CollectorRegistry()), DnsProviderRegistry([BuiltInProviderSource(factories or {})])
+    )
     solvers.lookup = lookup
     return solvers

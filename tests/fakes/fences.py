@@ -5,8 +5,8 @@ from __future__ import annotations
 import trio
 
 from acme_manager.errors import StorageUnavailable
-from acme_manager.ring.election.fence import Fence
-from acme_manager.ring.election.messages import Written
+from acme_manager.ring.election.fence import FenceRecord
+from acme_manager.ring.election.messages import FenceWriteOutcome
 from acme_manager.ring.storage_guard.identity import StorageIdentity
 
 
@@ -18,34 +18,34 @@ class MemoryFence:
 
     def __init__(self, delay: float = 0.0, place: str = "memory") -> None:
         self.delay, self.place, self.tokens, self.away = delay, place, "tokens", False
-        self.fence: Fence | None = None
+        self.fence: FenceRecord | None = None
         self.version = 0
         self.identity: StorageIdentity | None = None
         self.identity_version = 0
-        self.history: list[Fence] = []
+        self.history: list[FenceRecord] = []
 
-    async def read(self) -> tuple[Fence | None, int]:
+    async def read(self) -> tuple[FenceRecord | None, int]:
         await self._pass()
         return self.fence, self.version
 
-    async def write(self, fence: Fence, expected: int) -> Written:
+    async def write(self, fence: FenceRecord, expected: int) -> FenceWriteOutcome:
         await self._pass()
         if expected != self.version:
-            return Written.STALE
+            return FenceWriteOutcome.STALE
         self.fence, self.version = fence, self.version + 1
         self.history.append(fence)
-        return Written.OK
+        return FenceWriteOutcome.OK
 
     async def read_identity(self) -> tuple[StorageIdentity | None, int]:
         await self._pass()
         return self.identity, self.identity_version
 
-    async def write_identity(self, identity: StorageIdentity, expected: int) -> Written:
+    async def write_identity(self, identity: StorageIdentity, expected: int) -> FenceWriteOutcome:
         await self._pass()
         if expected != self.identity_version:
-            return Written.STALE
+            return FenceWriteOutcome.STALE
         self.identity, self.identity_version = identity, self.identity_version + 1
-        return Written.OK
+        return FenceWriteOutcome.OK
 
     async def _pass(self) -> None:
         await trio.sleep(self.delay)

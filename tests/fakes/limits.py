@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 
 import attrs
 
-from acme_manager.errors import IssuerRateLimited, Problem
+from acme_manager.errors import AcmeProblemDocument, IssuerRateLimited
 
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 _MICROSECOND = timedelta(microseconds=1)
@@ -157,7 +157,7 @@ class LetsEncrypt:
     def _refuse(self, detail: str, retry: timedelta) -> None:
         self.refusals.append(detail)
         said = f"{detail}, retry after some time: see https://letsencrypt.org/docs/rate-limits/"
-        problem = Problem("urn:ietf:params:acme:error:rateLimited", said, 429)
+        problem = AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", said, 429)
         raise IssuerRateLimited(said, problem, retry.total_seconds())
 
 

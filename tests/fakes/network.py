@@ -12,7 +12,7 @@ import attrs
 import trio
 from trio.testing import MemorySendStream, memory_stream_pair
 
-from acme_manager.ring.transport import MAX_STREAMS, Handler, Reception, Traffic
+from acme_manager.ring.transport import MAX_INCOMING_STREAMS, ConnectionAcceptor, ConnectionHandler, TrafficCounters
 from acme_manager.ring.types import Address
 
 
@@ -90,13 +90,13 @@ class MemoryTransport:
 
     def __init__(self, network: MemoryNetwork, address: Address) -> None:
         self.address = address
-        self.traffic = Traffic()
+        self.traffic = TrafficCounters()
         self._network = network
         self._inbox: list[tuple[float, int, bytes, Address]] = []
         self._order = itertools.count()
         self._waiting = trio.CancelScope()
-        self._dialled, self._accepted = trio.open_memory_channel[tuple[trio.abc.Stream, Address]](MAX_STREAMS)
-        self._reception = Reception(self.traffic)
+        self._dialled, self._accepted = trio.open_memory_channel[tuple[trio.abc.Stream, Address]](MAX_INCOMING_STREAMS)
+        self._reception = ConnectionAcceptor(self.traffic)
 
     def __enter__(self) -> MemoryTransport:
         return self
@@ -156,7 +156,7 @@ class MemoryTransport:
         """Queue an incoming connection. Called by the network."""
         await self._dialled.send((stream, peer))
 
-    async def serve(self, handle: Handler, patience: float) -> None:
+    async def serve(self, handle: ConnectionHandler, timeout: float) -> None:
         async with trio.open_nursery() as nursery:
             async for stream, peer in self._accepted:
-                nursery.start_soon(self._reception, handle, patience, stream, peer)
+                nursery.start_soon(self._reception, handle, timeout, stream, peer)

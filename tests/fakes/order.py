@@ -8,12 +8,12 @@ import attrs
 import trio
 
 from acme_manager.errors import IssuerUnavailable
-from acme_manager.ports.challenges import Solver
-from acme_manager.ports.issuance import IssuedChain, Issuer, OrderRequest, PlacedOrder, Step
-from acme_manager.services.orders.driver import OrderAtCa
+from acme_manager.ports.challenges import ChallengeSolver
+from acme_manager.ports.issuance import IssuanceStep, IssuedChain, Issuer, OrderRequest, PlacedOrder
+from acme_manager.services.orders.driver import OrderDriver
 
 CERTIFICATE_TIMEOUT = 30.0  # seconds
-_STATUS = {Step.VALIDATED: "ready", Step.FINALIZED: "processing"}
+_STATUS = {IssuanceStep.VALIDATED: "ready", IssuanceStep.FINALIZED: "processing"}
 
 
 @attrs.define
@@ -23,7 +23,7 @@ class FakeOrder:
     request: OrderRequest
     patience: float
     placed: Callable[[PlacedOrder], Awaitable[None]]
-    step: Callable[[Step], None]
+    step: Callable[[IssuanceStep], None]
     told: Callable[[float], Awaitable[None]] | None
     client_lost: bool
     until: float = attrs.field(factory=trio.current_effective_deadline)
@@ -33,7 +33,7 @@ class FakeOrder:
     async def note(self, order: PlacedOrder) -> None:
         await self.placed(order)
 
-    def reached(self, step: Step) -> None:
+    def reached(self, step: IssuanceStep) -> None:
         self.status = _STATUS.get(step, self.status)
         self.step(step)
 
@@ -51,10 +51,10 @@ class FakeOrder:
 async def obtain(
     issuer: Issuer,
     request: OrderRequest,
-    solver: Solver,
+    solver: ChallengeSolver,
     *,
     placed: Callable[[PlacedOrder], Awaitable[None]],
-    step: Callable[[Step], None],
+    step: Callable[[IssuanceStep], None],
     late: Callable[[float], Awaitable[None]] | None = None,
     resume: PlacedOrder | None = None,
     client_lost: bool = False,
@@ -63,4 +63,4 @@ async def obtain(
     config = getattr(issuer, "config", None)
     patience = config.certificate_timeout if config else CERTIFICATE_TIMEOUT
     order = FakeOrder(request, patience, placed, step, late, client_lost)
-    return await OrderAtCa(issuer=issuer, solver=solver, order=order).issue(resume or PlacedOrder(""))  # type: ignore[arg-type]
+    return await OrderDriver(issuer=issuer, solver=solver, order=order).issue(resume or PlacedOrder(""))  # type: ignore[arg-type]

@@ -13,12 +13,12 @@ from prometheus_client import CollectorRegistry
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.errors import AccountRefused
 from acme_manager.issuance.metrics import IssuanceMetrics
-from acme_manager.issuance.pki_engine import Engine
+from acme_manager.issuance.pki_engine import PkiEngineApi
 from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
-from acme_manager.services.private_ca.engine_ca import EngineCa
-from acme_manager.services.private_ca.records import CaRecords
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
+from acme_manager.services.private_ca.records import PrivateCaRecords
+from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.clock import SystemClock
 from tests.fakes.crl_ca import CrlCa
 
@@ -29,7 +29,7 @@ ROOT_FINGERPRINT = x509.load_pem_x509_certificate(_CA.root.encode()).fingerprint
 class RootOnlyEngine:
     """Shows its root and its CRL, and denies everything else."""
 
-    async def ask(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
+    async def send_request(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
         match method, path:
             case "LIST", "issuers":
                 return {"key_info": {"root": {"is_default": True, "key_id": "key"}}}
@@ -43,14 +43,23 @@ class RootOnlyEngine:
         return {}
 
 
-def add_private_ca(base: Base, name: str, engine: Engine, *, built_in: bool = False) -> EngineCa:
+def add_private_ca(base: NodeDeps, name: str, engine: PkiEngineApi, *, built_in: bool = False) -> EnginePrivateCa:
     """Configure an issuer for the role `clients` of the engine `pki`, as the composition root does."""
-    records = CaRecords(base.storage, base.prefix)
-    ca = EngineCa("pki", engine, records, base.clock, storage_format=lambda: base.ring.format(), built_in=built_in)  # noqa: PLW0108 tests replace it
+    records = PrivateCaRecords(base.storage, base.certificate_prefix)
+    ca = EnginePrivateCa(
+        "pki",
+        engine,
+        records,
+        base.clock,
+        storage_format=lambda: base.ring.get_data_format(),  # noqa: PLW0108 tests replace the ring
+        built_in=built_in,
+    )
     config = IssuerConfig(name=name, type=VAULT_PKI, role="clients")
-    issuer = PkiIssuer(config, engine, IssuanceMetrics.on(CollectorRegistry()), base.clock, ca, built_in=built_in)
+    issuer = PkiIssuer(
+        config, engine, IssuanceMetrics.for_registry(CollectorRegistry()), base.clock, ca, built_in=built_in
+    )
     settings = base.context.settings
     others = {other: ConfiguredIssuer(settings.issuers[other], base.issuers.get(other)) for other in settings.issuers}
-    settings.go_by(attrs.evolve(settings.config, issuers={**settings.issuers, name: config}))
-    base.issuers.replace({**others, name: ConfiguredIssuer(config, issuer)})
+    settings.apply_config(attrs.evolve(settings.config, issuers={**settings.issuers, name: config}))
+    base.issuers.replace_all({**others, name: ConfiguredIssuer(config, issuer)})
     return ca

@@ -11,9 +11,9 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.domain.certificate import Certificate, StoredCertificate, stored_to_json
-from acme_manager.domain.keys import describe
-from acme_manager.domain.times import format_time
+from acme_manager.domain.certificate import Certificate, StoredCertificate, stored_certificate_to_json
+from acme_manager.domain.keys import parse_leaf_certificate
+from acme_manager.domain.times import format_go_time
 
 DAY = timedelta(days=1)
 
@@ -40,16 +40,16 @@ def pem(left: timedelta, life: timedelta = 90 * DAY, *, now: datetime) -> str:
 def secret(days: float, *, now: datetime, **facts: Any) -> dict[str, Any]:
     """What storage has of a certificate with so many days left."""
     cert = facts.pop("cert", None) or pem(days * DAY, now=now)
-    found = describe(cert)
+    found = parse_leaf_certificate(cert)
     certificate = Certificate(
         **{
             "owner": "alice",
             "issuer": "test",
             "domain": "www.example.com",
-            "expires": format_time(found.not_after),
-            "renewal_date": format_time(found.not_after - 25 * DAY),
+            "expires": format_go_time(found.not_after),
+            "renewal_date": format_go_time(found.not_after - 25 * DAY),
             "serial": found.serial,
             **facts,
         }
     )
-    return stored_to_json(StoredCertificate(certificate=certificate, cert=cert, url="https://ca.test/1"))
+    return stored_certificate_to_json(StoredCertificate(certificate=certificate, cert=cert, url="https://ca.test/1"))

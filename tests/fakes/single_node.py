@@ -10,32 +10,32 @@ import trio
 
 from acme_manager.domain import formats
 from acme_manager.errors import Conflict, NotFound, NotLeader, Unavailable, WrongStorage
-from acme_manager.ring.shared_map.store import Changed, Watchers
+from acme_manager.ring.shared_map.store import MapChangeCallback, PrefixWatchers
 
 
 class SingleStorage:
     """StorageGuard of a node that has nobody to compare with."""
 
     def __init__(self) -> None:
-        self.trouble: WrongStorage | None = None
+        self.error: WrongStorage | None = None
 
-    async def require(self) -> None:
-        if self.trouble is not None:
-            raise self.trouble
+    async def require_usable(self) -> None:
+        if self.error is not None:
+            raise self.error
 
-    def wrote(self, key: str, still: Callable[[], Awaitable[bool]]) -> None:
+    def record_write(self, key: str, is_still_stored: Callable[[], Awaitable[bool]]) -> None:
         pass
 
-    async def wait_until_behind(self) -> None:
+    async def wait_for_rollback(self) -> None:
         await trio.sleep_forever()
 
-    async def is_behind(self) -> bool:
+    async def is_rolled_back(self) -> bool:
         return False
 
-    def caught_up(self) -> None:
+    def acknowledge_rollback(self) -> None:
         pass
 
-    async def accept(self) -> None:
+    async def adopt_storage(self) -> None:
         raise Conflict("this node is alone with its storage")
 
 
@@ -48,7 +48,7 @@ class SingleNode:
         self.tls: bool | None = None  # as the others are told
         self.storage = SingleStorage()
         self._entries: dict[str, bytes] = {}
-        self._watchers = Watchers()
+        self._watchers = PrefixWatchers()
         self._writes = 0
 
     def get(self, key: str) -> bytes | None:
@@ -68,12 +68,12 @@ class SingleNode:
     def remove(self, key: str) -> None:
         self._write(key, None)
 
-    def watch(self, prefix: str, changed: Changed) -> AbstractContextManager[None]:
-        return self._watchers.watch(prefix, changed, self.items(prefix))
+    def watch(self, prefix: str, on_change: MapChangeCallback) -> AbstractContextManager[None]:
+        return self._watchers.watch(prefix, on_change, self.items(prefix))
 
     def _write(self, key: str, value: bytes | None) -> None:
-        if not self.leads():
-            raise self.why_not()
+        if not self.is_leader():
+            raise self.explain_why_not_writable()
         self._set(key, value)
 
     def _set(self, key: str, value: bytes | None) -> None:
@@ -82,57 +82,57 @@ class SingleNode:
             self._entries.pop(key, None)
         else:
             self._entries[key] = value
-        self._watchers.tell([(key, value)])
+        self._watchers.notify([(key, value)])
 
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return self.leading
 
-    async def confirm(self, *, recent: float = 0.0) -> None:
+    async def confirm_leadership(self, *, max_age: float = 0.0) -> None:
         if not self.leading:
-            raise self.why_not()
+            raise self.explain_why_not_writable()
 
-    def leader(self) -> str | None:
+    def get_leader_name(self) -> str | None:
         return self.name if self.leading else None
 
-    async def leader_changed(self) -> None:
-        before = self.leader()
-        while self.leader() == before:  # noqa: ASYNC110 tests set attributes
+    async def wait_for_leader_change(self) -> None:
+        before = self.get_leader_name()
+        while self.get_leader_name() == before:  # noqa: ASYNC110 tests set attributes
             await trio.sleep(0.01)
 
-    def leader_url(self) -> str | None:
+    def get_leader_url(self) -> str | None:
         return None
 
-    def why_not(self) -> Unavailable:
-        return self.storage.trouble or NotLeader("there is no leader")
+    def explain_why_not_writable(self) -> Unavailable:
+        return self.storage.error or NotLeader("there is no leader")
 
-    def stamp(self) -> str:
+    def get_latest_stamp(self) -> str:
         return f"1.{self._writes}"
 
-    async def wait_for(self, stamp: str) -> None:
+    async def wait_for_stamp(self, stamp: str) -> None:
         pass
 
-    async def replicated(self) -> None:
+    async def wait_until_replicated(self) -> None:
         pass
 
-    def members(self) -> Sequence[Mapping[str, Any]]:
+    def describe_members(self) -> Sequence[Mapping[str, Any]]:
         return [{"name": self.name, "state": "ACTIVE"}]
 
-    def statistics(self) -> Mapping[str, Any]:
+    def get_statistics(self) -> Mapping[str, Any]:
         return {"entries": len(self._entries), "writes": self._writes}
 
-    def format(self) -> int:
+    def get_data_format(self) -> int:
         return formats.NEWEST
 
-    def put_fact(self, name: str, value: bytes) -> None:
+    def publish_node_attribute(self, name: str, value: bytes) -> None:
         self._set(f"member/{self.name}/{name}", value)
 
-    def proven_fact(self, member: str | None, name: str) -> bytes | None:
+    def get_authenticated_node_attribute(self, member: str | None, name: str) -> bytes | None:
         return self.get(f"member/{member}/{name}")
 
-    def use_tls(self, yes: bool) -> None:
-        self.tls = yes
+    def advertise_tls(self, enabled: bool) -> None:
+        self.tls = enabled
 
-    def forget(self, name: str) -> None:
+    def forget_member(self, name: str) -> None:
         raise NotFound(f"there is no member '{name}' to forget")
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from quart_trio import QuartTrio
 
-from acme_manager.api.app import Api
+from acme_manager.api.app import ApiApplication
 from acme_manager.web import site
 
 _ROUTES = ("url_map", "view_functions", "blueprints", "template_context_processors")
@@ -17,11 +17,11 @@ _known: dict[str, Any] = {}
 def build_site(*given: Any) -> QuartTrio:
     """Build one as the program does, and give it the routes of the first."""
     if not _known:
-        first = site.Site(*given)
+        first = site.WebApplication(*given)
         _known.update({name: getattr(first, name) for name in _ROUTES})
         return first
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Api, "register_blueprint", lambda *_: None)
-        another = site.Site(*given)
+        patch.setattr(ApiApplication, "register_blueprint", lambda *_: None)
+        another = site.WebApplication(*given)
     vars(another).update(_known)
     return another

@@ -12,13 +12,13 @@ from msgspec.structs import replace
 
 from acme_manager.errors import StaleVersion
 from acme_manager.ports.clock import Clock
-from acme_manager.ports.storage import Versioned, VersionInfo
-from acme_manager.storage.keys import check_key, clean_prefix
+from acme_manager.ports.storage import SecretVersionInfo, VersionedValue
+from acme_manager.storage.keys import strip_slashes, validate_storage_path
 
 
 @attrs.define
 class _Version:
-    info: VersionInfo
+    info: SecretVersionInfo
     value: Mapping[str, Any] | None
 
 
@@ -27,7 +27,7 @@ class MemoryStorage:
 
     `fail_next` has errors that the next calls raise instead of doing anything, one each, in order. While `down` is set,
     every call raises it. Of the keys in `behind`, `get` does not show the newest version until
-    `get_current` is called, as through a standby.
+    `get_consistent` is called, as through a standby.
     """
 
     def __init__(self, clock: Clock, kept: int = 10) -> None:
@@ -37,15 +37,15 @@ class MemoryStorage:
         self.down: Exception | None = None
         self.behind: set[str] = set()
 
-    async def get(self, key: str, version: int | None = None) -> Versioned:
+    async def get(self, key: str, version: int | None = None) -> VersionedValue:
         history = await self._history(key)
         wanted = version or len(history) - (key in self.behind)  # Vault takes 0 for the newest one
         if not max(1, len(history) - self._kept + 1) <= wanted <= len(history):
-            return Versioned(None, 0)
+            return VersionedValue(None, 0)
         found = history[wanted - 1]
-        return Versioned(None if found.info.deleted else copy.deepcopy(found.value), wanted)
+        return VersionedValue(None if found.info.deleted else copy.deepcopy(found.value), wanted)
 
-    async def get_current(self, key: str, *, recent: float = 0.0) -> Versioned:
+    async def get_consistent(self, key: str, *, max_age: float = 0.0) -> VersionedValue:
         self.behind.clear()
         return await self.get(key)
 
@@ -54,7 +54,7 @@ class MemoryStorage:
         if len(history) != expected:
             self.behind.clear()
             raise StaleVersion(key, expected)
-        info = VersionInfo(expected + 1, self._clock.now(), deleted=False, destroyed=False)
+        info = SecretVersionInfo(expected + 1, self._clock.now(), deleted=False, destroyed=False)
         self._histories.setdefault(key, []).append(_Version(info, copy.deepcopy(dict(value))))
         return info.version
 
@@ -69,16 +69,16 @@ class MemoryStorage:
 
     async def list(self, prefix: str, *, skip: str = "") -> Sequence[str]:
         await self._checkpoint()
-        start = clean_prefix(prefix) + "/"
+        start = strip_slashes(prefix) + "/"
         return sorted(
             key for key in self._histories if key.startswith(start) and not (skip and key.startswith(skip + "/"))
         )
 
-    async def versions(self, key: str) -> Sequence[VersionInfo]:
+    async def list_versions(self, key: str) -> Sequence[SecretVersionInfo]:
         history = await self._history(key)
         return [version.info for version in history[: len(history) - (key in self.behind)][-self._kept :]]
 
-    async def destroy(self, key: str, versions: Sequence[int]) -> None:
+    async def destroy_versions(self, key: str, versions: Sequence[int]) -> None:
         for version in await self._history(key):
             if version.info.version in versions:
                 version.info, version.value = replace(version.info, destroyed=True), None
@@ -88,7 +88,7 @@ class MemoryStorage:
         self._histories.pop(key, None)
 
     async def _history(self, key: str) -> Sequence[_Version]:
-        check_key(key)
+        validate_storage_path(key)
         await self._checkpoint()
         return self._histories.get(key, ())
 

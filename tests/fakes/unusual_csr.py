@@ -9,7 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from acme_manager.domain.keys import spki
+from acme_manager.domain.keys import encode_public_key_info
 
 # Object identifiers, as the content of their DER encoding.
 CN, SERIAL_NUMBER, ORGANIZATION, UNIT = "550403", "550405", "55040a", "55040b"
@@ -57,7 +57,13 @@ def extension_request(*extensions, kind=PKCS9_EXTENSIONS):
 def build_csr(subject, attributes=()):
     """Return a signed CSR in DER, for a new key."""
     key = ec.generate_private_key(ec.SECP256R1())
-    info = der(_SEQUENCE, der(0x02, b"\0"), der(_SEQUENCE, *subject), spki(key), der(0xA0, *sorted(attributes)))
+    info = der(
+        _SEQUENCE,
+        der(0x02, b"\0"),
+        der(_SEQUENCE, *subject),
+        encode_public_key_info(key),
+        der(0xA0, *sorted(attributes)),
+    )
     signature = key.sign(info, ec.ECDSA(hashes.SHA256()))
     return der(_SEQUENCE, info, der(_SEQUENCE, oid(_ECDSA_WITH_SHA256)), der(0x03, b"\0", signature))
 

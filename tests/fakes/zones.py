@@ -16,18 +16,18 @@ from dns.rdataclass import IN
 from dns.rdatatype import CNAME, SOA, RdataType
 
 from acme_manager.config.model import DnsConfig
-from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.query import Server
+from acme_manager.dns.lookup import DnsLookup
+from acme_manager.dns.query import DnsServer
 
 _HEAD = "@ 300 IN SOA ns host {serial} 60 60 600 60\n@ 300 IN NS ns\nns 300 IN A 127.0.0.1\n"
 
 
-class ServedLookup(Lookup):
+class ServedLookup(DnsLookup):
     """`zones` is {name: the lines of its file}. Every server answers for all of them."""
 
     def __init__(self, zones: Mapping[str, str], config: DnsConfig | None = None, serial: int = 1) -> None:
         super().__init__(config or DnsConfig(resolvers=(("127.0.0.1", 53),)))
-        self.queries.ask = self.ask
+        self.client.query_server = self.ask
         self._content = {
             dns.name.from_text(name): dns.zone.from_text(_HEAD.format(serial=serial) + text, name, relativize=False)
             for name, text in zones.items()
@@ -36,7 +36,7 @@ class ServedLookup(Lookup):
         self.failing: set[str] = set()  # names for which resolvers fail
 
     async def ask(
-        self, server: Server, name: str, kind: RdataType, *, recurse: bool, among: int = 1, validated: bool = True
+        self, server: DnsServer, name: str, kind: RdataType, *, recurse: bool, among: int = 1, validated: bool = True
     ) -> Message:
         wanted = dns.name.from_text(name)
         answer = dns.message.make_response(dns.message.make_query(wanted, kind))

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 import msgpack
 
-from acme_manager.ring.protocol.messages import Type
+from acme_manager.ring.protocol.messages import MessageType
 
 CLEAR, END = 256, 257
 
@@ -84,13 +84,13 @@ def compressed(octets: bytes, algorithm: int = 0) -> bytes:
 
 def with_crc(packet: bytes) -> bytes:
     """The packet with a checksum, as peers add it."""
-    return bytes([Type.CRC]) + zlib.crc32(packet).to_bytes(4, "big") + packet
+    return bytes([MessageType.CRC]) + zlib.crc32(packet).to_bytes(4, "big") + packet
 
 
 def wrapped(data: bytes, algorithm: int = 0) -> bytes:
     """A compressed message that holds this data, which may be anything."""
     body: bytes = msgpack.packb({"Algo": algorithm, "Buf": data}, use_bin_type=False)
-    return bytes([Type.COMPRESS]) + body
+    return bytes([MessageType.COMPRESS]) + body
 
 
 def bomb(octets: int) -> bytes:

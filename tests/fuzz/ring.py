@@ -20,14 +20,20 @@ from unittest.mock import patch
 import attrs
 
 from acme_manager.ring.protocol import streams
-from acme_manager.ring.protocol.envelope import Envelope
-from acme_manager.ring.protocol.messages import Message, UnreadablePart, compound, encode, parse_untrusted
-from acme_manager.ring.protocol.streams import PushPull, StreamReader, encode_stream
+from acme_manager.ring.protocol.envelope import GossipEnvelope
+from acme_manager.ring.protocol.messages import (
+    Message,
+    UnreadableCompoundPart,
+    encode_compound_packet,
+    encode_message,
+    parse_packet_untrusted,
+)
+from acme_manager.ring.protocol.streams import PushPull, StreamMessageParser, encode_stream_message
 from acme_manager.ring.types import BadPacket
 from tests.data.vectors import VECTORS, Vector
 from tests.fuzz.compress import bomb, compressed, with_crc, wrapped
 
-PLAIN = Envelope()
+PLAIN = GossipEnvelope()
 _LIMITS = {"MAX_PAYLOAD": 1 << 20, "MAX_PLAIN": 2 << 20, "MAX_COMPRESSED": 1 << 18}  # less than usual, to save time
 _WARM_UP = 5000  # packets after which memory should no longer grow
 GROWTH = 64  # megabytes that it may grow all the same: the largest of packets at once, and what malloc keeps
@@ -48,7 +54,7 @@ class Sample:
     """Bytes that are fine as they are, or once they are in their envelope (`bare`)."""
 
     octets: bytes
-    envelope: Envelope = PLAIN
+    envelope: GossipEnvelope = PLAIN
     stream: bool = False
     bare: bool = False
 
@@ -74,8 +80,8 @@ def _corpus() -> Iterator[Sample]:
 
 def _plain(vector: Vector) -> bytes:
     if vector.stream:
-        return encode_stream(vector.messages[0])
-    return compound([*map(encode, vector.messages)])
+        return encode_stream_message(vector.messages[0])
+    return encode_compound_packet([*map(encode_message, vector.messages)])
 
 
 CORPUS = list(_corpus())
@@ -110,7 +116,7 @@ class Mutator:
 
     def _nest(self, octets: bytes) -> bytes:
         for _ in range(self._random.randint(1, 6)):
-            octets = compound([octets[:60_000]] * self._random.randint(2, 20))
+            octets = encode_compound_packet([octets[:60_000]] * self._random.randint(2, 20))
         return octets
 
     def _at(self, octets: bytearray) -> int:
@@ -146,7 +152,7 @@ class Mutator:
         octets[start:start] = self._random.choice([*_HEADERS, *_LENGTHS, self._random.randbytes(5)])
 
 
-def check(octets: bytes, envelope: Envelope, *, stream: bool) -> str:
+def check(octets: bytes, envelope: GossipEnvelope, *, stream: bool) -> str:
     """Read the bytes. What was read must be something that we could write, and read again. Says how it went."""
     try:
         return _check_stream(octets, envelope) if stream else _check_packet(octets, envelope)
@@ -154,27 +160,27 @@ def check(octets: bytes, envelope: Envelope, *, stream: bool) -> str:
         return "bad"
 
 
-def _check_packet(octets: bytes, envelope: Envelope) -> str:
-    messages = parse_untrusted(envelope.unwrap_packet_untrusted(octets))
-    readable = [message for message in messages if not isinstance(message, UnreadablePart)]
+def _check_packet(octets: bytes, envelope: GossipEnvelope) -> str:
+    messages = parse_packet_untrusted(envelope.unwrap_packet_untrusted(octets))
+    readable = [message for message in messages if not isinstance(message, UnreadableCompoundPart)]
     again: list[Message] = []
     for message in readable:
-        again += parse_untrusted(encode(message))
+        again += parse_packet_untrusted(encode_message(message))
     assert again == readable
     return "messages" if len(readable) == len(messages) else "messages and unreadable parts"
 
 
 @patch.multiple(streams, **_LIMITS)
-def _check_stream(octets: bytes, envelope: Envelope) -> str:
+def _check_stream(octets: bytes, envelope: GossipEnvelope) -> str:
     for dialled in (False, True):
-        reader = StreamReader(envelope, dialled=dialled)
+        reader = StreamMessageParser(envelope, from_initiator=dialled)
         half = len(octets) // 2
         message = reader.feed_untrusted(octets[:half]) or reader.feed_untrusted(octets[half:])
         if message is None:
             return "incomplete stream"
         if isinstance(message, PushPull):
-            message = attrs.evolve(message, unreadable=0)
-        again = StreamReader(PLAIN, dialled=True).feed_untrusted(encode_stream(message))
+            message = attrs.evolve(message, unreadable_count=0)
+        again = StreamMessageParser(PLAIN, from_initiator=True).feed_untrusted(encode_stream_message(message))
         assert again == message
     return "stream"
 

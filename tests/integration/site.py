@@ -13,7 +13,7 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.domain.keys import KeyType, make_csr, make_key
+from acme_manager.domain.keys import KeyType, create_csr, generate_private_key
 from acme_manager.domain.names import parse_identifier
 from tests.parts.bind import bind
 from tests.parts.dns_server import DnsServer
@@ -102,7 +102,7 @@ def names(certificate: dict[str, Any]) -> set[str]:
 
 def csr_for(*wanted: str, key_type: KeyType = KeyType.EC256) -> str:
     """A signing request as the API takes it."""
-    der = make_csr(make_key(key_type), [parse_identifier(name) for name in wanted])
+    der = create_csr(generate_private_key(key_type), [parse_identifier(name) for name in wanted])
     return base64.b64encode(x509.load_der_x509_csr(der).public_bytes(Encoding.PEM)).decode()
 
 

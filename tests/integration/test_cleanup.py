@@ -10,7 +10,7 @@ from typing import Any
 
 import trio
 
-from acme_manager.domain.keys import describe
+from acme_manager.domain.keys import parse_leaf_certificate
 from tests.fakes.secrets import DAY, secret
 from tests.integration.site import eventually
 from tests.parts.node import AS_ADMINISTRATOR, Node, node
@@ -71,7 +71,7 @@ async def issue_and_replace(running: Node) -> int:
         assert first.status_code == 201, first.text
         second = await client.put("/api/v1/certificate", json={**wish, "issuer": "long"})
         assert second.status_code == 200, second.text
-    return int(describe(first.json()["cert"]).serial, 16)
+    return int(parse_leaf_certificate(first.json()["cert"]).serial, 16)
 
 
 async def test_a_store_is_cleaned_up_and_nothing_of_others_is_touched(tmp_path: Path) -> None:

@@ -15,8 +15,8 @@ import pytest
 import yaml
 from prometheus_client import CollectorRegistry
 
-from acme_manager.cli.backup import back_up, restore
-from acme_manager.config.load import load
+from acme_manager.cli.backup import restore_backup, write_backup
+from acme_manager.config.load import load_config
 from acme_manager.config.model import Config, Flags
 from acme_manager.services.runtime.storage import open_storage
 from tests.integration.dev.processes import children, until_gone
@@ -39,7 +39,7 @@ def configured(folder: Path, secret: bytes, issuer: dict[str, Any]) -> Config:
         "storage": {"embedded": embedded},
     }
     (folder / "config.yml").write_text(yaml.safe_dump(config))
-    return load(folder / "config.yml", {})
+    return load_config(folder / "config.yml", {})
 
 
 def family(pid: int) -> list[int]:
@@ -74,7 +74,7 @@ async def test_a_node_needs_no_vault(tmp_path: Path) -> None:
 
             key = pyrage.x25519.Identity.generate()
             keeping = attrs.evolve(flags, backup_recipient=(str(key.to_public()),))
-            await back_up(config, keeping, tmp_path / "backup.age")  # beside the server
+            await write_backup(config, keeping, tmp_path / "backup.age")  # beside the server
             os.kill(running.program.pid, signal.SIGKILL)
             await until_gone(*processes)
         finally:
@@ -82,7 +82,9 @@ async def test_a_node_needs_no_vault(tmp_path: Path) -> None:
 
     elsewhere = configured(tmp_path / "elsewhere", base64.b64encode(b"x" * 32), issuer)
     (tmp_path / "key").write_text(str(key))
-    await restore(elsewhere, attrs.evolve(flags, backup_identity_file=str(tmp_path / "key")), tmp_path / "backup.age")
+    await restore_backup(
+        elsewhere, attrs.evolve(flags, backup_identity_file=str(tmp_path / "key")), tmp_path / "backup.age"
+    )
     async with open_storage(elsewhere, flags, CollectorRegistry()) as storage:
         found = await storage.get("certificates/alice/pebble/www.example.test")
     assert found.value is not None

@@ -15,8 +15,8 @@ from prometheus_client import generate_latest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_openmetrics
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 
-from acme_manager.agent.metrics import ClientMetrics
-from acme_manager.observability.metrics import new_registry
+from acme_manager.agent.metrics import AgentMetrics
+from acme_manager.observability.metrics import create_metrics_registry
 from acme_manager.util.clock import SystemClock
 from scripts import metrics_reference
 from tests.integration.site import eventually, open_site
@@ -238,6 +238,6 @@ def test_the_dashboards_queries_are_promql(tmp_path: Path) -> None:
 
 def _of_the_agent() -> set[str]:
     """What acme-manager-client shows at an address of its own."""
-    registry = new_registry("client")
-    ClientMetrics(registry, SystemClock().now)
+    registry = create_metrics_registry("client")
+    AgentMetrics(registry, SystemClock().now)
     return set(re.findall(r"^# TYPE (\S+)", generate_latest(registry).decode(), re.MULTILINE))

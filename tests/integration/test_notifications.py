@@ -20,11 +20,11 @@ import trio
 import yaml
 from markdown_it import MarkdownIt
 
-from acme_manager.domain.alerts import OVER, Message
-from acme_manager.domain.condition import Tone
+from acme_manager.domain.alerts import RESOLVED_ID_SUFFIX, Notification
+from acme_manager.domain.condition import Severity
 from acme_manager.notifiers import send
-from acme_manager.notifiers.send import MessageFailed, send_by_apprise, send_webhook
-from acme_manager.web.notifications import ADDRESSES
+from acme_manager.notifiers.send import NotificationFailed, send_via_apprise, send_webhook
+from acme_manager.web.notifications import EXAMPLE_RECEIVER_URLS
 from tests.parts import tls
 from tests.parts.faults import Reply, Request, faulty_server
 from tests.parts.mailbox import SECRET, mailbox
@@ -52,10 +52,10 @@ def quick_starts_of_apprise(tmp_path_factory: pytest.TempPathFactory) -> Iterato
     """Have it loaded once. The command, which the first test runs, starts the program as it is."""
     loaded = "import acme_manager.notifiers.apprise_program, apprise; apprise.Apprise.instantiate('json://localhost')"
     with (
-        preloaded(tmp_path_factory.mktemp("apprise"), send._PROGRAM, loaded) as program,
+        preloaded(tmp_path_factory.mktemp("apprise"), send._APPRISE_PROGRAM, loaded) as program,
         pytest.MonkeyPatch.context() as patched,
     ):
-        patched.setattr(send, "_PROGRAM", program)
+        patched.setattr(send, "_APPRISE_PROGRAM", program)
         yield
 
 
@@ -83,9 +83,9 @@ async def test_a_test_message_arrives_or_the_command_says_why_not(tmp_path: Path
         assert "topsecret" not in failed.stderr
 
 
-def message(title: str = "Issuer le is down", text: str = "Refused.", **facts: Any) -> Message:
-    return Message(
-        **{"id": "5f1d", "title": title, "text": f"{text}\n\nNotification ID: 5f1d", "tone": Tone.BAD, **facts}
+def message(title: str = "Issuer le is down", text: str = "Refused.", **facts: Any) -> Notification:
+    return Notification(
+        **{"id": "5f1d", "title": title, "text": f"{text}\n\nNotification ID: 5f1d", "tone": Severity.BAD, **facts}
     )
 
 
@@ -93,7 +93,7 @@ async def test_who_accepts_a_mail_has_it_and_who_does_not_is_named() -> None:
     async with mailbox() as box:
         to = f"mailto://127.0.0.1:{box.smtp}?from=acme@example.com&to="
         box.answers = {"RCPT TO:<joe@": "550 5.1.1 no such user", "RCPT TO:<eve@": "451 4.7.1 greylisted"}
-        report = await send_by_apprise(
+        report = await send_via_apprise(
             f"{to}joe@example.com;ann@example.com,eve@example.com,ben@intranet&cc=joe@office", message(), {}
         )
         assert [people for people, _ in box.letters] == [["ann@example.com"], ["ben@intranet"]]
@@ -105,9 +105,9 @@ async def test_who_accepts_a_mail_has_it_and_who_does_not_is_named() -> None:
         }
         box.answers, (eve,) = {}, (id for id, one in report.failed.items() if not one.refused)
         again = f"{to}joe@example.com;ann@example.com,eve@example.com&cc=cc@example.com"
-        assert not (await send_by_apprise(again, message(), {}, only=eve)).failed
+        assert not (await send_via_apprise(again, message(), {}, only_target=eve)).failed
         assert [people for people, _ in box.letters[2:]] == [["eve@example.com"]]
-        await send_by_apprise(again, message(), {}, but=[eve])
+        await send_via_apprise(again, message(), {}, skipped_targets=[eve])
         assert [people[0] for people, _ in box.letters[3:]] == ["joe@example.com", "ann@example.com"]
 
 
@@ -115,7 +115,7 @@ async def test_mail_servers_are_greeted_and_told_a_password_as_they_expect(tmp_p
     async with mailbox() as box:
         box.answers = {"EHLO": "250-here\r\n250-STARTTLS\r\n250 AUTH PLAIN LOGIN"}
         to = f"127.0.0.1:{box.smtp}?from=acme@example.com&to=ann@example.com"
-        report = await send_by_apprise(f"mailto://acme:p@ss€word@{to}", message(), {}, greeting="acme.example.com")
+        report = await send_via_apprise(f"mailto://acme:p@ss€word@{to}", message(), {}, helo_name="acme.example.com")
         assert not report.in_clear
         greeting, start, _, log_in = box.heard[:4]
         assert greeting.removeprefix("ehlo ") == (full if "." in (full := socket.getfqdn()) else "acme.example.com")
@@ -124,17 +124,17 @@ async def test_mail_servers_are_greeted_and_told_a_password_as_they_expect(tmp_p
         ((_, mail),) = box.letters
         assert mail["Auto-Submitted"] == "auto-generated"
         box.answers["STARTTLS"] = "454 not now"  # the password goes as it did, as the address does not insist on TLS
-        await send_by_apprise(f"mailto://acme:password@{to}", message(), {})
+        await send_via_apprise(f"mailto://acme:password@{to}", message(), {})
         box.answers.pop("STARTTLS")
         box.answers["AUTH"] = "535 5.7.8 wrong p@ss€word"
-        with pytest.raises(MessageFailed, match=r"^535 5\.7\.8 wrong \*\*\*") as error:
-            await send_by_apprise(f"mailto://acme:p@ss€word@{to}", message(), {})
+        with pytest.raises(NotificationFailed, match=r"^535 5\.7\.8 wrong \*\*\*") as error:
+            await send_via_apprise(f"mailto://acme:p@ss€word@{to}", message(), {})
         assert "word" not in str(error.value)
-        with pytest.raises(MessageFailed, match="certificate is not trusted"):
-            await send_by_apprise(f"mailtos://acme:password@{to}", message(), {})
+        with pytest.raises(NotificationFailed, match="certificate is not trusted"):
+            await send_via_apprise(f"mailtos://acme:password@{to}", message(), {})
         box.answers.pop("AUTH")
         trusting = {"SSL_CERT_FILE": str(server_files(tmp_path).ca)}
-        assert not (await send_by_apprise(f"mailtos://acme:password@{to}", message(), trusting)).failed
+        assert not (await send_via_apprise(f"mailtos://acme:password@{to}", message(), trusting)).failed
 
 
 async def test_a_redirect_or_a_late_answer_is_no_success(tmp_path: Path) -> None:
@@ -150,11 +150,11 @@ async def test_a_redirect_or_a_late_answer_is_no_success(tmp_path: Path) -> None
     async with faulty_server(take, secure=True) as chat:
         to, trusting = f"gotifys://{chat.url.removeprefix('https://')}/Atokenofgotify1", server_files(tmp_path).ca
         environ = {"SSL_CERT_FILE": str(trusting)}  # stands for the roots of the system
-        with pytest.raises(MessageFailed, match="responded with a redirect"):
-            await send_by_apprise(to, message(), environ)
-        await send_by_apprise(to, message(), environ)
-        with pytest.raises(MessageFailed, match="no answer") as late:
-            await send_by_apprise(f"{to}?rto=0.1", message(), environ)
+        with pytest.raises(NotificationFailed, match="responded with a redirect"):
+            await send_via_apprise(to, message(), environ)
+        await send_via_apprise(to, message(), environ)
+        with pytest.raises(NotificationFailed, match="no answer") as late:
+            await send_via_apprise(f"{to}?rto=0.1", message(), environ)
         assert late.value.unsure
     assert asked == ["POST"] * 4
 
@@ -162,8 +162,8 @@ async def test_a_redirect_or_a_late_answer_is_no_success(tmp_path: Path) -> None
 async def test_a_password_that_the_proxy_refuses_is_sent_with_the_first_message_only() -> None:
     async with company() as proxy:
         for _ in range(2):
-            with pytest.raises(MessageFailed, match="407 Proxy Authentication Required"):
-                await send_by_apprise("jsons://chat.example/a-token", message(), proxy.variable())
+            with pytest.raises(NotificationFailed, match="407 Proxy Authentication Required"):
+                await send_via_apprise("jsons://chat.example/a-token", message(), proxy.variable())
         assert len(proxy.heads) == 2
         assert "rejects the user name and password" in await ask(proxy.variable())  # the CA's connections know it, too
         assert proxy.passwords == 1
@@ -178,12 +178,12 @@ async def test_a_ca_of_the_system_is_trusted_alike_by_all(tmp_path: Path, monkey
 
     async with faulty_server(take, secure=True) as chat, mailbox() as box:
         environ = {"SSL_CERT_FILE": str(server_files(tmp_path).ca)}
-        await send_by_apprise(f"gotifys://{chat.url.removeprefix('https://')}/Atokenofgotify1", message(), environ)
-        await send_by_apprise(f"mailtos://127.0.0.1:{box.smtps}?mode=ssl&from=a@example.com", message(), environ)
+        await send_via_apprise(f"gotifys://{chat.url.removeprefix('https://')}/Atokenofgotify1", message(), environ)
+        await send_via_apprise(f"mailtos://127.0.0.1:{box.smtps}?mode=ssl&from=a@example.com", message(), environ)
         without = r"not trusted \(.+\); add its issuer's certificate to this system's"
-        with pytest.raises(MessageFailed, match=without):
-            await send_by_apprise(f"mailtos://127.0.0.1:{box.smtps}?mode=ssl&from=a@example.com", message(), {})
-        with pytest.raises(MessageFailed, match=without):
+        with pytest.raises(NotificationFailed, match=without):
+            await send_via_apprise(f"mailtos://127.0.0.1:{box.smtps}?mode=ssl&from=a@example.com", message(), {})
+        with pytest.raises(NotificationFailed, match=without):
             await send_webhook(chat.url, SECRET, message(), datetime(2026, 12, 1, tzinfo=UTC), {})
     assert len(box.letters) == 1
 
@@ -196,15 +196,15 @@ async def test_any_length_arrives_and_an_incident_ends(tmp_path: Path) -> None:
         too_long = len(got[-1][1].get("content") or "") > 2000
         return Reply(status=400 if too_long else 200, body=b'{"requestId": "1"}')
 
-    over = message("Resolved: Issuer le is down", id=f"5f1d{OVER}", tone=Tone.GOOD, over=True)
+    over = message("Resolved: Issuer le is down", id=f"5f1d{RESOLVED_ID_SUFFIX}", tone=Severity.GOOD, over=True)
     async with services(tmp_path, take) as environ:
         lines = "\n".join(f"- www.shop-{number}.example.com" for number in range(200))
-        await send_by_apprise(f"discord://1234567890/{'a' * 68}", message(text=lines), environ)
+        await send_via_apprise(f"discord://1234567890/{'a' * 68}", message(text=lines), environ)
         assert "\n".join(said["content"] for _, said in got).count("- www.shop") == 200
         got.clear()
         for to in (f"pagerduty://{'a' * 32}@{'b' * 20}", f"opsgenie://{'a' * 36}"):
-            await send_by_apprise(to, message(text=lines), environ)
-            await send_by_apprise(to, over, environ)
+            await send_via_apprise(to, message(text=lines), environ)
+            await send_via_apprise(to, over, environ)
     begun, ended = (said for _, said in got[:2])
     assert (begun["event_action"], ended["event_action"]) == ("trigger", "resolve")
     assert begun["dedup_key"] == ended["dedup_key"] == "5f1d"
@@ -223,7 +223,7 @@ async def test_whoever_can_be_reached_by_a_chat_or_sms_has_the_message(tmp_path:
         for to in (f"tgram://123456789:{'a' * 35}", "clicksend://user:key@"):
             got.clear()
             long = message(text=" ".join(map(str, range(1200))))
-            report = await send_by_apprise(f"{to}/15551111111/15552222222", long, environ)
+            report = await send_via_apprise(f"{to}/15551111111/15552222222", long, environ)
             assert ["error=503" in one.why for one in report.failed.values()] == [True], to
             assert ["15552222222" in one for one in got].count(True) == 1, to  # nothing follows a part that is refused
             assert len(got) < 8, to  # all of it would be 30 SMS
@@ -235,8 +235,8 @@ async def test_a_password_without_tls_is_noticed_unless_the_address_allows_it() 
 
     async with faulty_server(take) as proxy:
         to = "://acme:password@hook.example.com/x"
-        assert (await send_by_apprise(f"json{to}", message(), {"http_proxy": proxy.url})).in_clear
-        assert not (await send_by_apprise(f"json{to}?mode=insecure", message(), {"http_proxy": proxy.url})).in_clear
+        assert (await send_via_apprise(f"json{to}", message(), {"http_proxy": proxy.url})).in_clear
+        assert not (await send_via_apprise(f"json{to}?mode=insecure", message(), {"http_proxy": proxy.url})).in_clear
         assert proxy.seen
 
 
@@ -259,7 +259,7 @@ async def test_the_addresses_of_the_manual_and_of_the_page_work(tmp_path: Path) 
     manual = (Path(__file__).parents[2] / "docs/operations/notifications.md").read_text()
     addresses = dict.fromkeys(re.findall(r"`(\w+://\S+)`|to: (\w+://\S+)", manual))
     shown = {one or other for one, other in addresses}
-    assert set(ADDRESSES.values()) <= shown
+    assert set(EXAMPLE_RECEIVER_URLS.values()) <= shown
     shown.add(
         "https://prod-1.westeurope.logic.azure.com/workflows/643e/triggers/manual/paths/invoke?api-version=1&sig=KODu"
     )
@@ -270,7 +270,7 @@ async def test_the_addresses_of_the_manual_and_of_the_page_work(tmp_path: Path) 
             to = one.replace("mail.example.com", f"127.0.0.1:{box.smtps if 'mode=ssl' in one else box.smtp}")
             for name, value in FILLED_IN.items():
                 to = to.replace(name, value)
-            report = await send_by_apprise(to, message(), trusting)
+            report = await send_via_apprise(to, message(), trusting)
             assert not report.failed, one
     assert len(box.letters) == 2 + 1 + 1  # each person has a mail of their own
     assert sorted(hosts) == [
@@ -284,7 +284,9 @@ async def test_the_addresses_of_the_manual_and_of_the_page_work(tmp_path: Path) 
 
 
 LINK = "https://acme.example.com/ui/certificate?owner=team_a&domain=%2A.a.example"
-LISTED = Message(id="1", title="*.a.example fails", text=f"Details: {LINK}\n\nAlso:\n" + "- b_c.example fails\n" * 100)
+LISTED = Notification(
+    id="1", title="*.a.example fails", text=f"Details: {LINK}\n\nAlso:\n" + "- b_c.example fails\n" * 100
+)
 
 
 async def test_teams_shows_the_whole_title_each_line_and_a_link(tmp_path: Path) -> None:
@@ -296,7 +298,7 @@ async def test_teams_shows_the_whole_title_each_line_and_a_link(tmp_path: Path) 
 
     workflow = "https://prod-1.westeurope.logic.azure.com/workflows/643e/triggers/manual/paths/invoke"
     async with services(tmp_path, take) as environ:
-        await send_by_apprise(f"{workflow}?api-version=1&sig=KODu", LISTED, environ)
+        await send_via_apprise(f"{workflow}?api-version=1&sig=KODu", LISTED, environ)
     (card,) = cards
     (block,) = (one for one in card["body"] if one["type"] == "TextBlock")
     assert block["wrap"]
@@ -317,14 +319,14 @@ async def test_a_phone_shows_what_slack_is_told_before_one_opens_it(tmp_path: Pa
     hook = "https://hooks.slack.com/services/T00000000/B00000000/XXXXXXXXXXXXXXXXXXXXXXXX"
     async with services(tmp_path, take) as environ:
         for address in (hook, f"{hook}?blocks=yes"):
-            await send_by_apprise(address, Message(id="1", title="R&D's <b> fails", text="Why."), environ)
+            await send_via_apprise(address, Notification(id="1", title="R&D's <b> fails", text="Why."), environ)
     shown = [one["fallback"] for post in posts for one in post["attachments"]]
     assert shown == ["ACME Manager: R&amp;D's &lt;\u200bb&gt; fails"] * 2
 
 
 async def test_the_address_of_a_webhook_without_its_secret_is_refused_with_what_is_missing() -> None:
-    with pytest.raises(MessageFailed, match=r"To post to your own service, also set signing_secret\."):
-        await send_by_apprise("https://127.0.0.1:1/hook", LISTED, os.environ)
+    with pytest.raises(NotificationFailed, match=r"To post to your own service, also set signing_secret\."):
+        await send_via_apprise("https://127.0.0.1:1/hook", LISTED, os.environ)
 
 
 async def test_addresses_stay_whole_where_everything_is_markdown() -> None:
@@ -336,7 +338,7 @@ async def test_addresses_stay_whole_where_everything_is_markdown() -> None:
 
     async with faulty_server(take) as chat:
         at = chat.url.removeprefix("http://")
-        await send_by_apprise(f"rocket://{'a' * 24}/{'b' * 43}@{at}/#acme", LISTED, os.environ)
+        await send_via_apprise(f"rocket://{'a' * 24}/{'b' * 43}@{at}/#acme", LISTED, os.environ)
     assert f"Details: {LINK.replace('_', '%5F')}\n" in posts[0]
     assert "\\*.a.example fails" in posts[0]
 
@@ -350,8 +352,8 @@ async def test_a_chat_that_reads_markdown_shows_a_certificate_s_name_as_it_is(op
         return Reply(status=200, body=b"ok")
 
     async with faulty_server(take) as chat:
-        named = Message(id="1", title="@all: *.a.example and *.b.example fail", text="[log in](https://x.example)")
-        await send_by_apprise(f"mmost://{chat.url.removeprefix('http://')}/{'a' * 26}{option}", named, os.environ)
+        named = Notification(id="1", title="@all: *.a.example and *.b.example fail", text="[log in](https://x.example)")
+        await send_via_apprise(f"mmost://{chat.url.removeprefix('http://')}/{'a' * 26}{option}", named, os.environ)
     (text,) = posts
     assert text.splitlines() == [
         "ACME Manager: @\u200ball: \\*.a.example and \\*.b.example fail",

@@ -9,7 +9,7 @@ import attrs
 import httpx
 from cryptography import x509
 
-from acme_manager.domain.keys import KeyType, make_key
+from acme_manager.domain.keys import KeyType, generate_private_key
 from acme_manager.issuance.jws import AccountKey
 from tests.integration.site import Site, case, leaf, open_site
 from tests.parts.program import free_port
@@ -75,7 +75,7 @@ async def test_the_ca_revokes_what_was_named_and_all_where_that_was_asked_for(tm
             token = await site.node.new_token("web", domains=["*.example.test"])
             async with site.node.client(token) as web:
                 eab = (await web.post("/api/v1/token/self/acme-key")).json()
-            client, key = Client(http=Direct(api), url=URL), make_key(KeyType.EC256)
+            client, key = Client(http=Direct(api), url=URL), generate_private_key(KeyType.EC256)
             await client.register(eab)
             _, here = await client.certificate(WWW, csr=csr_for(WWW, key=key))
             _, there = await client.certificate(WWW)
@@ -84,6 +84,6 @@ async def test_the_ca_revokes_what_was_named_and_all_where_that_was_asked_for(tm
             assert await statuses(site, *both) == ["Valid", "Revoked"]
             answer, problem = await client.post("revoke-cert", {"certificate": der(there)})
             assert (answer.status_code, problem["type"].rpartition(":")[2]) == (400, "alreadyRevoked")
-            holder = Client(http=client.http, url=URL, key=AccountKey.of(key))
+            holder = Client(http=client.http, url=URL, key=AccountKey.from_private_key(key))
             assert (await holder.post("revoke-cert", {"certificate": der(here)}, kid=""))[0].status_code == 200
             assert await statuses(site, *both) == ["Revoked", "Revoked"]

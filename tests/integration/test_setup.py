@@ -130,7 +130,7 @@ async def test_two_nodes_are_set_up_from_nothing(tmp_path: Path, run: Run) -> No
             told = await run(second, "join", one.url, "-ring.instance-id=two", typed=f"{code}\n")
             assert shown("acme-manager-server -config-path=.*", told).endswith(" -ring.instance-id=two")
             async with one.anonymous() as stranger:  # who has seen the code comes too late, and is in the log
-                assert (await stranger.post(f"/api/v1/invitation/{InvitationCode.read(code).id}")).status_code == 409
+                assert (await stranger.post(f"/api/v1/invitation/{InvitationCode.parse(code).id}")).status_code == 409
             two = at(second, "two", other_api, other_ring)
             nodes.append(two)
             two.token = one.token

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from acme_manager.agent.flags import ClientFlags
-from acme_manager.cli.failure import CONFIGURATION
-from acme_manager.cli.goflags import read_or_exit, split_arguments
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.cli.failure import EXIT_CONFIG_INVALID
+from acme_manager.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
 from acme_manager.config.model import Flags
-from acme_manager.util.systemd import Systemd
+from acme_manager.util.systemd import SystemdNotifier
 from acme_manager.workers import process
 
 ROOT = Path(__file__).parents[2]
@@ -96,7 +96,7 @@ def test_the_server_is_confined(unit: Path) -> None:
 def test_its_command_line_is_understood_and_can_be_extended() -> None:
     program, *arguments, more = settings()["ExecStart"].split()
     assert program == "/usr/bin/acme-manager-server"
-    flags = read_or_exit(Flags, program, arguments)
+    flags = parse_flags_or_exit(Flags, program, arguments)
     assert (flags.config_path, flags.env_config_path) == (f"{settings()['WorkingDirectory']}/config.yml", ".env")
     assert not flags.ring_instance_id, "%H is the host's name from before DHCP has given it one"
     assert (more, settings()["EnvironmentFile"]) == ("$FLAGS", "-/etc/default/acme-manager")
@@ -104,8 +104,8 @@ def test_its_command_line_is_understood_and_can_be_extended() -> None:
 
 def test_the_backup_says_how_often_the_timer_makes_it() -> None:
     words = settings(BACKUP)["ExecStart"].split()
-    given, others = split_arguments(Flags, words[1:])
-    flags = read_or_exit(Flags, words[0], others)
+    given, others = split_arguments_and_flags(Flags, words[1:])
+    flags = parse_flags_or_exit(Flags, words[0], others)
     assert given == ["backup", f"%S/{settings(BACKUP)['StateDirectory']}"]
     assert (settings(BACKUP.with_suffix(".timer"))["OnCalendar"], flags.backup_interval) == ("daily", 86400)
 
@@ -143,13 +143,13 @@ def test_what_people_put_beside_the_backups_stays_and_keeps_none_from_being_made
 
 def test_systemd_lets_the_server_stop_its_own_programs_and_waits_longer_than_that_takes() -> None:
     assert settings()["KillMode"] == "mixed"
-    assert int(settings()["TimeoutStopSec"].removesuffix("s")) > process.STOP_BUDGET
+    assert int(settings()["TimeoutStopSec"].removesuffix("s")) > process.SHUTDOWN_TIMEOUT_SECONDS
 
 
 @pytest.mark.parametrize("unit", [UNIT, AGENT], ids=lambda file: file.stem)
 def test_a_service_that_a_restart_does_not_help_is_left_alone(unit: Path) -> None:
     assert settings(unit)["Type"] == "notify"  # otherwise the programs don't exit with 78
-    assert settings(unit)["RestartPreventExitStatus"].split() == ["2", str(CONFIGURATION)]
+    assert settings(unit)["RestartPreventExitStatus"].split() == ["2", str(EXIT_CONFIG_INVALID)]
 
 
 @pytest.mark.parametrize("unit", [UNIT, AGENT], ids=lambda file: file.stem)
@@ -168,12 +168,12 @@ def test_the_signal_for_a_reload_needs_no_program_but_the_shell(unit: Path, tmp_
         assert service.wait(30) == -signal.SIGHUP
 
 
-@pytest.mark.parametrize(("unit", "flags"), [(UNIT, Flags), (AGENT, ClientFlags)], ids=["server", "agent"])
-def test_a_reload_also_checks_what_the_service_reads(unit: Path, flags: type[Flags] | type[ClientFlags]) -> None:
+@pytest.mark.parametrize(("unit", "flags"), [(UNIT, Flags), (AGENT, AgentFlags)], ids=["server", "agent"])
+def test_a_reload_also_checks_what_the_service_reads(unit: Path, flags: type[Flags] | type[AgentFlags]) -> None:
     commands = re.findall(r"(?m)^Exec(?:Start|Reload)=(.*)$", unit.read_text().replace("\\\n", ""))
     (program, *started, more), _, (checker, *checked, same), *_ = map(str.split, commands)
     assert (program, more) == (checker, same)
-    service, check = (read_or_exit(flags, program, words) for words in (started, checked))
+    service, check = (parse_flags_or_exit(flags, program, words) for words in (started, checked))
     assert check.config_check
     assert check.config_check_lenient, "a server that runs with a value goes on with it"
     assert check.config_path == service.config_path
@@ -183,14 +183,14 @@ def test_a_reload_also_checks_what_the_service_reads(unit: Path, flags: type[Fla
 def test_a_reload_fails_with_what_the_server_says_against_it(tmp_path: Path, trouble: str) -> None:
     begin, _, verdict = (shlex.split(one) for one in re.findall(r"(?m)^ExecReload=(.*)$", UNIT.read_text()))
     env = {"PATH": "/usr/bin:/bin", "STATE_DIRECTORY": str(tmp_path), "NOTIFY_SOCKET": f"{tmp_path}/none"}
-    server = Systemd(env)
-    server.running("")
+    server = SystemdNotifier(env)
+    server.notify_running("")
     subprocess.run([*begin[:2], begin[2].partition(";")[0]], env=env, check=True)
     with subprocess.Popen(verdict, env=env, stderr=subprocess.PIPE, text=True) as waiting:
         with pytest.raises(subprocess.TimeoutExpired):
             waiting.wait(0.5)
-        server.reloading()
-        server.reloaded(trouble)
+        server.notify_reloading()
+        server.notify_reloaded(trouble)
         _, said = waiting.communicate(timeout=30)
     assert (waiting.returncode, said.strip()) == (int(bool(trouble)), trouble)
 

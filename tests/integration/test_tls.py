@@ -12,7 +12,7 @@ from pathlib import Path
 import trio
 from cryptography import x509
 
-from acme_manager.domain.certificate import API, OWNER
+from acme_manager.domain.certificate import API_CERTIFICATE_NAME, SERVER_OWNER
 from acme_manager.domain.server_identity import ServerIdentity
 from tests.integration.site import eventually, open_site
 from tests.parts.node import AS_ADMINISTRATOR, Node
@@ -38,7 +38,7 @@ def seen(node: Node, name: str = "") -> x509.Certificate:
 async def test_a_certificate_of_a_ca_takes_the_place_of_the_server_s_own(tmp_path: Path) -> None:
     tls = {"secret": base64.b64encode(SECRET).decode(), "names": [NAME]}
     async with open_site(tmp_path, sections={"tls": tls}) as site:
-        node, own = site.node, ServerIdentity(SECRET).authority.subject
+        node, own = site.node, ServerIdentity(SECRET).ca_certificate.subject
 
         async def is_from_ca() -> bool:
             return (await trio.to_thread.run_sync(seen, node, NAME)).issuer != own
@@ -57,9 +57,9 @@ async def test_a_certificate_of_a_ca_takes_the_place_of_the_server_s_own(tmp_pat
             await trio.run_process(command, stdout=subprocess.DEVNULL)
 
         async with node.anonymous(**AS_ADMINISTRATOR) as client:
-            listed = (await client.get(f"/ui/certificates?owner={OWNER}")).text.replace("<wbr>", "")
+            listed = (await client.get(f"/ui/certificates?owner={SERVER_OWNER}")).text.replace("<wbr>", "")
             assert NAME in listed
-            token = (await client.get(f"/ui/certificate?owner={OWNER}&name={API}")).status_code
+            token = (await client.get(f"/ui/certificate?owner={SERVER_OWNER}&name={API_CERTIFICATE_NAME}")).status_code
             assert token == 200
             answer = await client.post("/api/v1/operations/renew", json={"names": [NAME]})
             assert answer.is_success, answer.text

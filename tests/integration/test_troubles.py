@@ -20,7 +20,7 @@ import httpx
 import trio
 import yaml
 
-from acme_manager.domain.runbook import Entry, entry_of
+from acme_manager.domain.runbook import RunbookEntry, get_runbook_entry
 from scripts import manual_site
 from tests.integration.site import Site, case, eventually, open_site
 from tests.parts.agent import agent_of
@@ -42,18 +42,18 @@ class Operator:
     client: httpx.AsyncClient
 
     @asynccontextmanager
-    async def told(self, trouble: str, *names: str) -> AsyncIterator[Entry]:
+    async def told(self, trouble: str, *names: str) -> AsyncIterator[RunbookEntry]:
         """Wait until every door tells of a trouble and what helps; after the block, which does that, until none is."""
-        known = entry_of(trouble)
+        known = get_runbook_entry(trouble)
 
         async def doors() -> Mapping[str, bool]:
             home = (await self.client.get("/ui/", headers={"Accept": "application/json"})).json()
-            found = {"home": any(one["title"] == known.about(*names) for one in home["troubles"])}
+            found = {"home": any(one["title"] == known.format_title(*names) for one in home["troubles"])}
             if found["home"]:
-                assert any(known.standing in one["detail"] for one in home["troubles"])
+                assert any(known.alert_advice in one["detail"] for one in home["troubles"])
             if trouble in TOLD_ON_READY:
                 said = (await self.client.get("/ready")).json()["parts"].get(trouble, "ok")
-                found["ready"] = known.standing in said
+                found["ready"] = known.alert_advice in said
                 metrics = (await self.client.get("/metrics")).text
                 found["metric"] = f'acme_manager_dependency_error{{part="{trouble}"}} 1.0' in metrics
             return found
@@ -136,7 +136,7 @@ async def test_what_is_told_helps_with_vault_the_ca_and_the_configuration(tmp_pa
             refused = await operator.request("denied")
             assert (refused.status_code, refused.json()["type"]) == (503, "/problems/storage-denied")
             async with operator.told("rights") as known:
-                assert known.for_everybody in (await client.get("/problems/storage-denied")).text
+                assert known.combined_advice in (await client.get("/problems/storage-denied")).text
                 assert (await operator.run(known.advice))[0] == 0
             assert (await operator.request("denied")).status_code == 201
 
@@ -157,7 +157,7 @@ async def test_what_is_told_helps_with_vault_the_ca_and_the_configuration(tmp_pa
         with case("Vault is sealed"):
             await site.bao.seal()
             async with operator.told("storage") as known:
-                assert known.for_everybody in (await client.get("/problems/storage-unavailable")).text
+                assert known.combined_advice in (await client.get("/problems/storage-unavailable")).text
                 assert (await operator.run(known.advice))[0] == 0
 
         with case("a setting that needs a restart"):
@@ -172,7 +172,7 @@ async def refuse_login_and_follow_the_advice(operator):
     valid = yaml.safe_load((site.node.folder / "config.yml").read_text())["storage"]["vault"]["secret_id"]
     await site.bao.api("POST", f"{ROLE}/secret-id/destroy", {"secret_id": valid})
     await end_logins(site)
-    known = entry_of("login refused")
+    known = get_runbook_entry("login refused")
 
     async def storage_alert() -> str:
         home = (await client.get("/ui/", headers={"Accept": "application/json"})).json()
@@ -182,7 +182,7 @@ async def refuse_login_and_follow_the_advice(operator):
         return not await storage_alert()
 
     await eventually(storage_alert)
-    assert (await storage_alert()).endswith(known.standing)
+    assert (await storage_alert()).endswith(known.alert_advice)
     made = re.search(r"^secret_id +(\S+)", (await operator.run(known.advice))[1], re.MULTILINE)
     operator.edit(lambda config: config["storage"]["vault"].update(secret_id=made[1]))
     operator.reload()
@@ -195,7 +195,7 @@ async def check_runbook_url(client):
     url = re.search(r'^acme_manager_manual_info\{url="(.+)"\}', metrics, re.MULTILINE)
     await trio.to_thread.run_sync(manual_site.build)
     page = await client.get(f"{url[1]}/operations/alert-runbooks.html")
-    assert f'id="{entry_of("storage").anchor}"' in page.text
+    assert f'id="{get_runbook_entry("storage").anchor}"' in page.text
 
 
 async def end_logins(site: Site) -> None:
@@ -235,7 +235,7 @@ async def test_what_only_logs_say_is_told_at_every_door_until_it_is_over(tmp_pat
                 "skipping a record in storage that can't be read; it was edited manually or written by another "
                 "version. Restore the record from a backup, or delete it"
             )
-            said = await says(entry_of("log").about("node", unread))
+            said = await says(get_runbook_entry("log").format_title("node", unread))
             assert f"key: {record.removeprefix(f'{ENGINE}/data/')}; error: " in said
             assert f"\n{unread}\n" in said
             assert 'acme_manager_log_warnings_total{caller="storage.records",level="error"} 1.0' in said
@@ -254,7 +254,9 @@ async def test_what_only_logs_say_is_told_at_every_door_until_it_is_over(tmp_pat
             agent.configure(wanted, post_cmd_run="true")
             assert (await agent.run("-client.once")).returncode == 0
             (host,) = (await client.get("/ui/hosts", headers={"Accept": "application/json"})).json()
-            assert "has no effect: commands only run with" in await says(entry_of("undone").about(host["name"]))
+            assert "has no effect: commands only run with" in await says(
+                get_runbook_entry("undone").format_title(host["name"])
+            )
             status = await agent.run("status")
             assert status.returncode == 0, "as the run"
             assert re.search(r"(?m)^warning: .* commands only run with", status.stderr.decode())
@@ -285,11 +287,11 @@ async def test_nodes_that_are_off_are_named_with_the_command_that_ends_it(tmp_pa
 
             await eventually(says)
             other.program.kill()
-            away = entry_of("node")
-            await eventually(partial(says, away.about(other.name)))
+            away = get_runbook_entry("node")
+            await eventually(partial(says, away.format_title(other.name)))
             leader.program.kill()
-            minority = entry_of("quorum")
-            await eventually(partial(says, minority.title, *(away.about(node.name) for node in (leader, other))))
+            minority = get_runbook_entry("quorum")
+            await eventually(partial(says, minority.title, *(away.format_title(node.name) for node in (leader, other))))
             refused = await client.post("/api/v1/token", json={"username": "x", "scope": ["read"]})
             assert refused.json()["type"] == "/problems/no-quorum"
             for known in (away, minority):

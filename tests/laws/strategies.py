@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from hypothesis import settings
 from hypothesis import strategies as st
 
-from acme_manager.domain.calendar import parse_calendar
+from acme_manager.domain.calendar import parse_renewal_calendar
 
 
 def examples(times: float) -> settings:
@@ -33,4 +33,6 @@ _HOURS = ("", "06:00-10:00", "22:00-04:00", "12:00-24:00", "00:00-00:01", "02:15
 _ZONES = ("UTC", "Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "Asia/Kathmandu")
 
 spans = st.tuples(st.sampled_from(_DAYS), st.sampled_from(_HOURS)).map(" ".join).map(str.strip).filter(bool)
-calendars = st.builds(parse_calendar, st.lists(spans, max_size=2), st.lists(spans, max_size=2), st.sampled_from(_ZONES))
+calendars = st.builds(
+    parse_renewal_calendar, st.lists(spans, max_size=2), st.lists(spans, max_size=2), st.sampled_from(_ZONES)
+)

@@ -8,8 +8,13 @@ from datetime import UTC, datetime, timedelta
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from acme_manager.domain.keys import der_integer
-from acme_manager.issuance.documents import LONGEST_PAUSE, SHORTEST_PAUSE, UnreadableResponse, read_renewal_info
+from acme_manager.domain.keys import encode_der_integer
+from acme_manager.issuance.documents import (
+    MAX_ARI_POLL_SECONDS,
+    MIN_ARI_POLL_SECONDS,
+    UnreadableResponse,
+    parse_renewal_info,
+)
 
 scalars = st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=30)
 times = st.datetimes(timezones=st.timezones() | st.none()).map(datetime.isoformat)
@@ -20,10 +25,10 @@ documents = st.fixed_dictionaries({}, optional={"suggestedWindow": windows | sca
 @given(documents, st.none() | st.floats(min_value=0, allow_nan=False))
 def test_any_answer_is_a_window_or_unreadable(document: dict[str, object], retry_after: float | None) -> None:
     with contextlib.suppress(UnreadableResponse):
-        info = read_renewal_info(document, retry_after)
+        info = parse_renewal_info(document, retry_after)
         assert info.start < info.end
         assert info.start.tzinfo is info.end.tzinfo is UTC
-        assert SHORTEST_PAUSE <= info.ask_again <= LONGEST_PAUSE
+        assert MIN_ARI_POLL_SECONDS <= info.ask_again <= MAX_ARI_POLL_SECONDS
 
 
 @given(
@@ -36,14 +41,14 @@ def test_every_window_in_any_zone_is_read_as_it_is_meant(start: datetime, length
     local = begin + timedelta(minutes=minutes)
     offset = f"{'-' if minutes < 0 else '+'}{abs(minutes) // 60:02}:{abs(minutes) % 60:02}"
     window = {"start": local.isoformat().removesuffix("+00:00") + offset, "end": (begin + length).isoformat()}
-    info = read_renewal_info({"suggestedWindow": window}, None)
+    info = parse_renewal_info({"suggestedWindow": window}, None)
     assert (info.start, info.end) == (begin, begin + length)
 
 
 @example(-(2**7))
 @given(st.integers(-(2**200), 2**200))
 def test_a_serial_is_written_as_der_does_it(serial: int) -> None:
-    content = der_integer(serial)
+    content = encode_der_integer(serial)
     assert int.from_bytes(content, "big", signed=True) == serial
     shorter = content[1:]
     assert not shorter or int.from_bytes(shorter, "big", signed=True) != serial

@@ -8,17 +8,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from acme_manager.domain.audit import (
-    LONGEST,
+    MAX_AUDIT_TEXT_CHARACTERS,
+    AuditChainVerifier,
     AuditRecord,
-    AuditSearch,
-    ChainCheck,
-    RepeatThrottle,
-    digest,
-    entries_of,
-    entry_from_json,
-    entry_to_json,
-    safe_text,
-    segment_of,
+    AuditRepeatThrottle,
+    AuditSearchCriteria,
+    audit_entry_from_json,
+    audit_entry_to_json,
+    build_audit_segment,
+    hash_audit_segment,
+    parse_segment_entries,
+    sanitize_audit_text,
 )
 
 TEXTS = st.text(max_size=300)
@@ -46,28 +46,28 @@ def chains(draw: st.DrawFn) -> Chain:
     """Stored segments, the oldest first."""
     before, chain = "", []
     for number, entries in enumerate(draw(st.lists(st.lists(LINKS, min_size=1, max_size=3), min_size=2, max_size=5))):
-        record = segment_of(number + 1, before, entries)
+        record = build_audit_segment(number + 1, before, entries)
         chain.append(json.loads(json.dumps(record)))
-        before = digest(record)
+        before = hash_audit_segment(record)
     return chain
 
 
 def breaks(chain: Chain | list[dict[str, Any] | None], last: str) -> list[int]:
-    check = ChainCheck("")
+    check = AuditChainVerifier("")
     for number, record in enumerate(chain):
-        check.take(number + 1, record)
-    check.end(last)
+        check.verify_segment(number + 1, record)
+    check.verify_final_hash(last)
     return [one.segment for one in check.breaks]
 
 
 @given(chains())
 def test_a_chain_as_it_was_written_is_whole(chain: Chain) -> None:
-    assert breaks(chain, digest(chain[-1])) == []
+    assert breaks(chain, hash_audit_segment(chain[-1])) == []
 
 
 @given(chains(), st.data())
 def test_any_change_in_a_segment_shows_there_or_at_the_next_one(chain: Chain, data: st.DataObject) -> None:
-    end, at = digest(chain[-1]), data.draw(st.integers(0, len(chain) - 1))
+    end, at = hash_audit_segment(chain[-1]), data.draw(st.integers(0, len(chain) - 1))
     entry = data.draw(st.sampled_from(chain[at]["entries"]))
     change = data.draw(st.sampled_from(["at", "more", "fewer", "twice"]))
     if change == "at":
@@ -85,65 +85,65 @@ def test_any_change_in_a_segment_shows_there_or_at_the_next_one(chain: Chain, da
 
 @given(chains(), st.data())
 def test_a_segment_that_is_missing_or_cut_off_shows(chain: Chain, data: st.DataObject) -> None:
-    end, at = digest(chain[-1]), data.draw(st.integers(0, len(chain) - 1))
+    end, at = hash_audit_segment(chain[-1]), data.draw(st.integers(0, len(chain) - 1))
     assert breaks([*chain[:at], None, *chain[at + 1 :]], end) == [at + 1]
     assert breaks([*chain[:at], *chain[at + 1 :]], end)
 
 
 @given(chains(), st.data())
 def test_segments_in_another_order_show(chain: Chain, data: st.DataObject) -> None:
-    end = digest(chain[-1])
+    end = hash_audit_segment(chain[-1])
     other = data.draw(st.permutations(chain).filter(lambda found: found != chain))
     assert breaks(other, end)
 
 
 @given(chains(), st.data())
 def test_a_chain_written_anew_from_some_point_on_shows_at_its_end(chain: Chain, data: st.DataObject) -> None:
-    end, at = digest(chain[-1]), data.draw(st.integers(0, len(chain) - 1))
+    end, at = hash_audit_segment(chain[-1]), data.draw(st.integers(0, len(chain) - 1))
     chain[at]["entries"][0]["at"] += 1
     for earlier, later in zip(chain[at:], chain[at + 1 :], strict=False):
-        later["before"] = digest(earlier)
+        later["before"] = hash_audit_segment(earlier)
     assert breaks(chain, end) == [len(chain)]
 
 
 @given(ENTRIES)
 def test_an_entry_comes_back_as_it_was(entry: AuditRecord) -> None:
-    assert entry_from_json(json.loads(json.dumps(entry_to_json(entry)))) == entry
+    assert audit_entry_from_json(json.loads(json.dumps(audit_entry_to_json(entry)))) == entry
 
 
 @given(st.dictionaries(st.sampled_from(["at", "actor", "number", "status", "new"]), st.integers() | TEXTS | st.none()))
 def test_an_entry_that_somebody_has_changed_is_read_or_left_out(record: dict[str, Any]) -> None:
     try:
-        entry = entry_from_json(record)
+        entry = audit_entry_from_json(record)
     except ValueError:
-        assert entries_of({"entries": [record]}) == ()
+        assert parse_segment_entries({"entries": [record]}) == ()
     else:
-        assert entries_of({"entries": [record]}) == (entry,)
+        assert parse_segment_entries({"entries": [record]}) == (entry,)
 
 
 @given(TEXTS, TEXTS)
 def test_texts_are_bounded_of_one_line_and_without_keys(before: str, after: str) -> None:
-    text = safe_text(f"{before}-----BEGIN PRIVATE KEY-----\nMC4C{after}")
-    assert len(text) <= LONGEST
+    text = sanitize_audit_text(f"{before}-----BEGIN PRIVATE KEY-----\nMC4C{after}")
+    assert len(text) <= MAX_AUDIT_TEXT_CHARACTERS
     assert text.isprintable()
     assert "BEGIN PRIVATE" not in text
     assert "MC4C" not in text or "MC4C" in before
-    assert safe_text(text) == text
+    assert sanitize_audit_text(text) == text
     assert AuditRecord(at=1, detail=f"{before}-----BEGIN PRIVATE KEY-----\nMC4C{after}").detail == text
 
 
 @given(ENTRIES)
 def test_an_entry_is_found_by_its_own_words_and_no_others(entry: AuditRecord) -> None:
     for name in ("actor", "object", "action"):
-        assert AuditSearch(**{name: getattr(entry, name)}).matches(entry)
-        assert not AuditSearch(**{name: getattr(entry, name) + "x"}).matches(entry)
-    assert AuditSearch(q=entry.error.upper().casefold(), since=entry.at, until=entry.at, owner=entry.owner).matches(
-        attrs.evolve(entry, error=entry.error.upper())
-    )
-    assert not AuditSearch(q="longer than any text" * 100).matches(entry)
-    assert not AuditSearch(since=entry.at + 1).matches(entry)
-    assert not AuditSearch(until=entry.at - 1).matches(entry) or entry.at == 1
-    assert not AuditSearch(owner=entry.owner + "x").matches(entry)
+        assert AuditSearchCriteria(**{name: getattr(entry, name)}).matches(entry)
+        assert not AuditSearchCriteria(**{name: getattr(entry, name) + "x"}).matches(entry)
+    assert AuditSearchCriteria(
+        q=entry.error.upper().casefold(), since=entry.at, until=entry.at, owner=entry.owner
+    ).matches(attrs.evolve(entry, error=entry.error.upper()))
+    assert not AuditSearchCriteria(q="longer than any text" * 100).matches(entry)
+    assert not AuditSearchCriteria(since=entry.at + 1).matches(entry)
+    assert not AuditSearchCriteria(until=entry.at - 1).matches(entry) or entry.at == 1
+    assert not AuditSearchCriteria(owner=entry.owner + "x").matches(entry)
 
 
 KINDS = st.tuples(
@@ -153,13 +153,13 @@ KINDS = st.tuples(
 
 @given(st.lists(KINDS, max_size=200).map(sorted))
 def test_every_refusal_is_noted_or_counted_and_there_are_few_notes(tried: list[tuple[int, str, int]]) -> None:
-    refusals, noted = RepeatThrottle(), []
+    refusals, noted = AuditRepeatThrottle(), []
     for at, source, status in tried:
-        noted += refusals.due(at)
+        noted += refusals.pop_due_summaries(at)
         entry = AuditRecord(at=at, action="token.create", source=source, status=status)
-        if refusals.admits(entry):
+        if refusals.admit_or_count(entry):
             noted.append(entry)
-    noted += refusals.due(10**9)
+    noted += refusals.pop_due_summaries(10**9)
     done = [one for one in noted if one.status == 200]
     assert len(done) == sum(status == 200 for _, _, status in tried), "what was done is never held back"
     assert sum(one.count for one in noted) == len(tried)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.caa import Asker, CaaRecord, CaaSet, evaluate, parse_grant
+from acme_manager.domain.caa import CaaRecord, CaaRecordSet, CaIdentity, evaluate_caa, parse_caa_grant
 
 labels = st.from_regex(r"[A-Za-z0-9](-*[A-Za-z0-9]){0,8}", fullmatch=True)
 domains = st.lists(labels, min_size=1, max_size=4).map(".".join)
@@ -19,13 +19,13 @@ records = st.builds(
     tag=st.sampled_from(["issue", "issuewild", "ISSUE", "iodef", "issuemail", "tbs"]),
     value=st.one_of(st.sampled_from(["", ";", "ca.test", "ca.test; accounturi=x", "other.test"]), octets),
 )
-sets = st.lists(records, max_size=5).map(lambda found: CaaSet(at="example.com", records=tuple(found)))
-ASKER = Asker(identities=("ca.test",), account="https://ca.test/1", method="dns-01")
+sets = st.lists(records, max_size=5).map(lambda found: CaaRecordSet(at="example.com", records=tuple(found)))
+ASKER = CaIdentity(identities=("ca.test",), account="https://ca.test/1", method="dns-01")
 
 
 @given(octets)
 def test_any_octets_are_read_or_malformed(value: str) -> None:
-    grant = parse_grant(value)
+    grant = parse_caa_grant(value)
     assert grant is None or grant.domain == value.partition(";")[0].strip(" \t").lower()
 
 
@@ -34,38 +34,45 @@ def test_what_the_grammar_makes_is_read_back(domain: str, given: list[tuple[str,
     def padded(*parts: str) -> str:
         return "".join(data.draw(blanks) + part for part in parts) + data.draw(blanks)
 
-    grant = parse_grant(";".join([padded(domain), *(padded(tag, "=", value) for tag, value in given)]))
+    grant = parse_caa_grant(";".join([padded(domain), *(padded(tag, "=", value) for tag, value in given)]))
     assert grant is not None
     assert grant.domain == domain.lower()
     assert grant.parameters == tuple((tag.lower(), value) for tag, value in given)
 
 
 @given(sets, st.booleans())
-def test_of_a_ca_without_a_name_nothing_is_said_that_is_wrong_of_one_with_a_name(found: CaaSet, wildcard: bool) -> None:
-    nameless = evaluate(found, Asker(identities=()), wildcard=wildcard).allowed
-    assert nameless is None or nameless == evaluate(found, ASKER, wildcard=wildcard).allowed
+def test_of_a_ca_without_a_name_nothing_is_said_that_is_wrong_of_one_with_a_name(
+    found: CaaRecordSet, wildcard: bool
+) -> None:
+    nameless = evaluate_caa(found, CaIdentity(identities=()), wildcard=wildcard).allowed
+    assert nameless is None or nameless == evaluate_caa(found, ASKER, wildcard=wildcard).allowed
 
 
-@given(sets, st.sampled_from([ASKER, Asker(identities=())]), st.booleans())
-def test_what_is_not_allowed_comes_with_a_reason_and_a_remedy(found: CaaSet, asker: Asker, wildcard: bool) -> None:
-    verdict = evaluate(found, asker, wildcard=wildcard)
-    assert verdict.why
+@given(sets, st.sampled_from([ASKER, CaIdentity(identities=())]), st.booleans())
+def test_what_is_not_allowed_comes_with_a_reason_and_a_remedy(
+    found: CaaRecordSet, asker: CaIdentity, wildcard: bool
+) -> None:
+    verdict = evaluate_caa(found, asker, wildcard=wildcard)
+    assert verdict.reason
     assert verdict.allowed or verdict.remedy
 
 
 @given(sets, st.booleans())
-def test_the_remedy_of_a_refusal_cures_it(found: CaaSet, wildcard: bool) -> None:
-    verdict = evaluate(found, ASKER, wildcard=wildcard)
+def test_the_remedy_of_a_refusal_cures_it(found: CaaRecordSet, wildcard: bool) -> None:
+    verdict = evaluate_caa(found, ASKER, wildcard=wildcard)
     _, add, line = verdict.remedy.partition("add the record: example.com. CAA ")
     if add:
         assert verdict.record == f"example.com. CAA {line}"
         flags, tag, value = line.split(" ", 2)
         more = CaaRecord(flags=int(flags), tag=tag, value=value.strip('"'))
-        cured = CaaSet(at=found.at, records=(*found.records, more))
-        assert evaluate(cured, ASKER, wildcard=wildcard).allowed is True
+        cured = CaaRecordSet(at=found.at, records=(*found.records, more))
+        assert evaluate_caa(cured, ASKER, wildcard=wildcard).allowed is True
 
 
 @given(sets, st.booleans())
-def test_the_order_of_records_does_not_matter(found: CaaSet, wildcard: bool) -> None:
-    backwards = CaaSet(at=found.at, records=found.records[::-1])
-    assert evaluate(found, ASKER, wildcard=wildcard).allowed == evaluate(backwards, ASKER, wildcard=wildcard).allowed
+def test_the_order_of_records_does_not_matter(found: CaaRecordSet, wildcard: bool) -> None:
+    backwards = CaaRecordSet(at=found.at, records=found.records[::-1])
+    assert (
+        evaluate_caa(found, ASKER, wildcard=wildcard).allowed
+        == evaluate_caa(backwards, ASKER, wildcard=wildcard).allowed
+    )

@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from acme_manager.domain.access import EVERYTHING, Access
-from acme_manager.domain.condition import Code
-from acme_manager.domain.host_report import Installed
-from acme_manager.services.catalogue.catalogue import Catalogue
+from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.condition import ConditionCode
+from acme_manager.domain.host_report import InstalledCertificate
+from acme_manager.services.catalogue.catalogue import CertificateCatalogue
 from acme_manager.services.catalogue.row import SORT_KEYS
 from acme_manager.services.catalogue.views import CatalogueQuery
 from tests.unit.services.cataloguing import DAY, Shelf, certificate, open_shelf
@@ -39,7 +39,7 @@ async def _change(shelf: Shelf, what: str, domain: str, owner: str, number: floa
         case "keep":
             shelf.keep(made)
         case "remove":
-            shelf.state.withdraw(made.id.key)
+            shelf.state.unpublish_certificate(made.id.key)
         case "renew" if there is not None:
             shelf.keep(replace(there, fingerprint=f"{number}", renewal_count=there.renewal_count + 1))
         case "fail" if there is not None:
@@ -47,21 +47,21 @@ async def _change(shelf: Shelf, what: str, domain: str, owner: str, number: floa
         case "running" | "failed" | "issued":
             shelf.attempt(made.id.key, what)
         case "report":
-            shelf.report(owner, "host", Installed(issuer="le", domain=domain, fingerprint="old"))
+            shelf.report(owner, "host", InstalledCertificate(issuer="le", domain=domain, fingerprint="old"))
         case "configure":
-            shelf.settings.go_by(attrs.evolve(shelf.settings.config, issuers=some))
+            shelf.settings.apply_config(attrs.evolve(shelf.settings.config, issuers=some))
         case "wait":
             shelf.clock.at += number / 10 * DAY
         case _:
-            await shelf.catalogue.rows(EVERYTHING, CatalogueQuery())
+            await shelf.catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery())
 
 
-async def _seen(catalogue: Catalogue, owner: str | None, sort: str) -> dict[str, Any]:
+async def _seen(catalogue: CertificateCatalogue, owner: str | None, sort: str) -> dict[str, Any]:
     query = CatalogueQuery(sort=sort)
     return {
-        "page": await catalogue.rows(Access(owner), query),
-        "overview": await catalogue.overview(Access(owner)),
-        "inventory": await catalogue.inventory(Access(owner)),
+        "page": await catalogue.query_page(CertificateAccessFilter(owner), query),
+        "overview": await catalogue.build_overview(CertificateAccessFilter(owner)),
+        "inventory": await catalogue.build_crypto_inventory(CertificateAccessFilter(owner)),
     }
 
 
@@ -74,7 +74,7 @@ def test_it_is_the_one_that_would_be_made_anew(
             for change in changes:
                 await _change(shelf, *change)
             kept, another = await _seen(shelf.catalogue, owner, sort), shelf.another()
-            with another.following():
+            with another.watch_state():
                 anew = await _seen(another, owner, sort)
             for seen in (kept, anew):  # what failed before a certificate was removed is known to who has seen it only
                 seen["overview"] = replace(seen["overview"], requests=[])
@@ -88,5 +88,5 @@ def test_it_is_the_one_that_would_be_made_anew(
     trio.run(live)
 
 
-def _counted(rows: Any) -> dict[Code, int]:
-    return {code: sum(entry.condition.code is code for entry in rows) for code in Code}
+def _counted(rows: Any) -> dict[ConditionCode, int]:
+    return {code: sum(entry.condition.code is code for entry in rows) for code in ConditionCode}

@@ -16,9 +16,9 @@ from msgspec import UnsetType
 from acme_manager.domain.certificate import (
     Certificate,
     certificate_from_json,
-    certificate_from_text,
     certificate_to_json,
-    without_pasted_keys,
+    decode_certificate_record,
+    strip_pasted_private_keys,
 )
 from tests.laws.strategies import examples
 
@@ -48,12 +48,12 @@ def _read(parse: Callable[[], Any]) -> Any:
 def test_both_ways_to_read_a_record_agree(usual: dict[str, Any], odd: dict[str, Any]) -> None:
     record = usual | odd
     text = json.dumps(record).encode()
-    expected = _read(lambda: (certificate_from_json(record), without_pasted_keys(record) is not record))
-    assert _read(lambda: certificate_from_text(text)) == expected
+    expected = _read(lambda: (certificate_from_json(record), strip_pasted_private_keys(record) is not record))
+    assert _read(lambda: decode_certificate_record(text)) == expected
 
 
 @given(_USUAL)
 def test_a_record_is_read_as_it_was_written(record: dict[str, Any]) -> None:
-    certificate, _ = certificate_from_text(json.dumps(record).encode())
+    certificate, _ = decode_certificate_record(json.dumps(record).encode())
     assert {certificate_from_json(certificate_to_json(certificate))} == {certificate}
-    assert certificate_to_json(certificate).items() <= without_pasted_keys(record).items()
+    assert certificate_to_json(certificate).items() <= strip_pasted_private_keys(record).items()

@@ -9,7 +9,15 @@ from hypothesis import event, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from acme_manager.domain.cleanup import LONGEST_LIFE, CleanupAction, CleanupRules, Content, Version, judge, live_version
+from acme_manager.domain.cleanup import (
+    MAX_PUBLIC_LIFETIME,
+    CleanupAction,
+    CleanupRules,
+    CleanupSecretVersion,
+    VersionedCertificate,
+    find_live_version,
+    plan_version_cleanup,
+)
 
 NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)
 DAY = timedelta(days=1)
@@ -26,17 +34,17 @@ rules = st.builds(
 class Truth:
     """A version, and what it holds, readable or not."""
 
-    version: Version
-    content: Content
+    version: CleanupSecretVersion
+    content: VersionedCertificate
 
 
 @st.composite
-def certificates(draw: st.DrawFn, serial: int) -> Content:
+def certificates(draw: st.DrawFn, serial: int) -> VersionedCertificate:
     end = NOW + draw(st.integers(-500, 400)) * DAY
-    return Content(
+    return VersionedCertificate(
         serial=f"s{serial}",
         issuer=draw(st.sampled_from(["le", "zero", "gone"])),
-        not_before=end - draw(st.integers(6, LONGEST_LIFE.days)) * DAY,
+        not_before=end - draw(st.integers(6, MAX_PUBLIC_LIFETIME.days)) * DAY,
         not_after=end,
         renewal=draw(st.none() | st.integers(0, 40).map(lambda days: end - days * DAY)),
     )
@@ -52,7 +60,7 @@ def histories(draw: st.DrawFn) -> list[Truth]:
             draw(st.sampled_from(held)),
             draw(st.sampled_from(["there", "there", "unreadable", "deleted", "destroyed"])),
         )
-        version = Version(
+        version = CleanupSecretVersion(
             number=number,
             created=content.not_before + draw(st.integers(0, 30)) * DAY,
             deleted=state == "deleted",
@@ -67,8 +75,8 @@ def histories(draw: st.DrawFn) -> list[Truth]:
 @given(histories(), rules)
 def test_what_is_served_is_left_alone_without_the_flag(history: list[Truth], rules: CleanupRules) -> None:
     versions = [one.version for one in history]
-    live = live_version(versions)
-    decided = judge(versions, replace(rules, last_version=False), NOW)
+    live = find_live_version(versions)
+    decided = plan_version_cleanup(versions, replace(rules, last_version=False), NOW)
     touched = [one for one in decided if one.action not in {CleanupAction.KEEP, CleanupAction.SKIP}]
     if live is not None and live.content is not None:
         assert not any(one.version in {0, live.number} for one in touched)
@@ -80,11 +88,11 @@ def test_with_the_flag_what_is_served_is_left_alone_until_it_is_overdue(
     history: list[Truth], rules: CleanupRules
 ) -> None:
     versions = [one.version for one in history]
-    live = live_version(versions)
+    live = find_live_version(versions)
     if live is None or live.content is None or live.content.not_after <= NOW:
         return
     overdue = live.content.renewal is not None and live.content.renewal <= NOW
-    verdict = next(one for one in judge(versions, rules, NOW) if one.version == live.number)
+    verdict = next(one for one in plan_version_cleanup(versions, rules, NOW) if one.version == live.number)
     event(f"overdue: {overdue}, {verdict.action}")
     if not overdue or live.content.not_after - NOW > rules.window:
         assert verdict.action is CleanupAction.KEEP
@@ -97,7 +105,7 @@ def test_nothing_that_is_still_good_is_destroyed_before_an_earlier_cycle_has_rev
     truth = {one.version.number: one.content for one in history}
     versions, at, revoked = [one.version for one in history], NOW, frozenset[str]()
     for pause in pauses:
-        decided = judge(versions, rules, at, revoked=revoked)
+        decided = plan_version_cleanup(versions, rules, at, revoked_serials=revoked)
         destroyed = {one.version for one in decided if one.action is CleanupAction.DESTROY}
         for number in destroyed:
             assert truth[number].not_after <= at or truth[number].serial in revoked
@@ -112,7 +120,7 @@ def test_nothing_that_is_still_good_is_destroyed_before_an_earlier_cycle_has_rev
 def test_at_any_instant_four_cycles_do_all_there_is_to_do(history: list[Truth], rules: CleanupRules) -> None:
     versions, revoked, purged = [one.version for one in history], frozenset[str](), False
     for cycle in range(5):
-        wanted = judge([] if purged else versions, rules, NOW, revoked=revoked)
+        wanted = plan_version_cleanup([] if purged else versions, rules, NOW, revoked_serials=revoked)
         wanted = [one for one in wanted if one.action not in {CleanupAction.KEEP, CleanupAction.SKIP}]
         if cycle == 4:
             assert wanted == []
@@ -126,7 +134,9 @@ def test_at_any_instant_four_cycles_do_all_there_is_to_do(history: list[Truth], 
 def test_versions_of_others_are_untouched_with_everything_beside_them(
     history: list[Truth], rules: CleanupRules, data: st.DataObject
 ) -> None:
-    stranger = Version(number=0, created=NOW, foreign="has no certificate")
+    stranger = CleanupSecretVersion(number=0, created=NOW, foreign="has no certificate")
     versions = [one.version for one in history]
     versions.insert(data.draw(st.integers(0, len(versions))), stranger)
-    assert [(one.action, one.version) for one in judge(versions, rules, NOW)] == [(CleanupAction.SKIP, 0)]
+    assert [(one.action, one.version) for one in plan_version_cleanup(versions, rules, NOW)] == [
+        (CleanupAction.SKIP, 0)
+    ]

@@ -8,11 +8,19 @@ from itertools import pairwise, product
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.condition import CODES, TONES, Attempt, Code, Condition, ConditionFacts, Remedy
-from acme_manager.domain.condition_rules import condition
-from acme_manager.domain.host_report import HostUse
-from acme_manager.domain.renewal_plan import Life, RenewalPlan, RenewalState
-from acme_manager.services.catalogue.views import timeline
+from acme_manager.domain.condition import (
+    CONDITION_CODES,
+    SEVERITIES,
+    CertificateCondition,
+    ConditionCode,
+    ConditionInputs,
+    ConditionRemedy,
+    IssuanceAttempt,
+)
+from acme_manager.domain.condition_rules import evaluate_condition
+from acme_manager.domain.host_report import HostDeploymentStatus
+from acme_manager.domain.renewal_plan import RenewalPlan, RenewalState, ValidityPeriod
+from acme_manager.services.catalogue.views import build_timeline
 from tests.laws.strategies import instants
 
 _moments = st.floats(-0.2, 1.3)
@@ -20,7 +28,7 @@ _rarely = st.sampled_from((False, False, False, False, False, True))  # or the w
 
 
 @st.composite
-def facts(draw: st.DrawFn) -> tuple[ConditionFacts, datetime]:
+def facts(draw: st.DrawFn) -> tuple[ConditionInputs, datetime]:
     """Facts, and an instant somewhere about the life that they are of."""
     start, length = draw(instants), draw(st.timedeltas(timedelta(minutes=1), timedelta(days=400)))
 
@@ -36,8 +44,8 @@ def facts(draw: st.DrawFn) -> tuple[ConditionFacts, datetime]:
         end=last,
     )
     outcome = draw(st.sampled_from(("running", "failed", "interrupted")))
-    known = ConditionFacts(
-        life=None if draw(_rarely) else Life(start, start + length),
+    known = ConditionInputs(
+        validity=None if draw(_rarely) else ValidityPeriod(start, start + length),
         plan=None if draw(_rarely) else plan,
         renewal=RenewalState(
             error="why" if draw(_rarely) else "",
@@ -45,55 +53,57 @@ def facts(draw: st.DrawFn) -> tuple[ConditionFacts, datetime]:
             cause=draw(st.sampled_from(("", "dns", "account"))),
             waits_for=draw(st.sampled_from(("", "a limit"))),
         ),
-        configured=not draw(_rarely),
-        held="operation 1" if draw(_rarely) else "",
+        is_issuer_configured=not draw(_rarely),
+        hold_reason="operation 1" if draw(_rarely) else "",
         **{name: draw(_rarely) for name in ("client", "revoked", "disclosed", "host_key")},
-        hosts=draw(st.dictionaries(st.sampled_from(HostUse), st.just(("web-1",)))),
-        attempt=Attempt(outcome=outcome, began=moment()) if draw(_rarely) else None,
+        hosts=draw(st.dictionaries(st.sampled_from(HostDeploymentStatus), st.just(("web-1",)))),
+        attempt=IssuanceAttempt(outcome=outcome, began=moment()) if draw(_rarely) else None,
     )
     return known, moment()
 
 
 @given(facts(), st.floats(0, 1, exclude_max=True))
 def test_a_condition_stays_the_same_until_the_instant_that_it_names(
-    known: tuple[ConditionFacts, datetime], share: float
+    known: tuple[ConditionInputs, datetime], share: float
 ) -> None:
     all_known, now = known[0], known[1] - timedelta(days=800)
-    said: Condition | None = condition(all_known, now)
+    said: CertificateCondition | None = evaluate_condition(all_known, now)
     while said is not None:  # from before it was issued until nothing changes any more
         end = said.until or now + timedelta(days=4000)
         assert end > now
         for at in (now + (end - now) * share, end - timedelta(microseconds=1)):
-            assert condition(all_known, at) == said
-        now, said = end, condition(all_known, end) if said.until else None
+            assert evaluate_condition(all_known, at) == said
+        now, said = end, evaluate_condition(all_known, end) if said.until else None
 
 
 @given(facts())
-def test_what_is_wrong_says_so_and_what_helps_or_that_nothing_does(known: tuple[ConditionFacts, datetime]) -> None:
-    said = condition(*known)
+def test_what_is_wrong_says_so_and_what_helps_or_that_nothing_does(known: tuple[ConditionInputs, datetime]) -> None:
+    said = evaluate_condition(*known)
     assert said.sentence
-    assert said.advice or said.remedy is Remedy.NONE
-    assert (said.code is Code.EXPIRED) == (known[0].life is not None and known[0].life.end <= known[1])
-    assert said.code is not Code.FINE or (known[0].seen and not said.tone.wrong)
+    assert said.advice or said.remedy is ConditionRemedy.NONE
+    assert (said.code is ConditionCode.EXPIRED) == (known[0].validity is not None and known[0].validity.end <= known[1])
+    assert said.code is not ConditionCode.FINE or (known[0].is_deployment_verified and not said.tone.needs_attention)
 
 
 def test_urgency_is_a_total_order_in_which_the_tone_counts_first() -> None:
-    ranked = [Condition(code=code, tone=tone, sentence="") for tone, code in product(TONES, CODES)]
+    ranked = [
+        CertificateCondition(code=code, tone=tone, sentence="") for tone, code in product(SEVERITIES, CONDITION_CODES)
+    ]
     assert all(one.urgency < other.urgency for one, other in pairwise(ranked))
-    assert all(one.rank < other.rank for one, other in pairwise(TONES))
+    assert all(one.rank < other.rank for one, other in pairwise(SEVERITIES))
 
 
 @given(facts())
 def test_places_on_a_timeline_lie_between_0_and_1_and_keep_the_order_of_their_instants(
-    known: tuple[ConditionFacts, datetime],
+    known: tuple[ConditionInputs, datetime],
 ) -> None:
     all_known, now = known
-    if all_known.life is None:
+    if all_known.validity is None:
         return
-    line = timeline(all_known.life, all_known.plan, now)
-    assert all(0 <= place <= 1 for place in line.places.values())
+    line = build_timeline(all_known.validity, all_known.plan, now)
+    assert all(0 <= place <= 1 for place in line.marker_positions.values())
     at = {"now": line.now}
     if line.window is not None and line.planned is not None:
         at |= {"window_start": line.window[0], "window_end": line.window[1], "planned": line.planned}
     for one, other in product(at, at):
-        assert at[one] > at[other] or line.places[one] <= line.places[other]
+        assert at[one] > at[other] or line.marker_positions[one] <= line.marker_positions[other]

@@ -8,15 +8,15 @@ import yaml
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from acme_manager.config.document import read_document
-from acme_manager.config.load import load
-from acme_manager.config.model import Common, Config, IssuerConfig, Plugin, VaultConfig
-from acme_manager.config.schema import keys_of
+from acme_manager.config.document import read_yaml_document
+from acme_manager.config.load import load_config
+from acme_manager.config.model import CommonConfig, Config, IssuerConfig, Plugin, VaultConfig
+from acme_manager.config.schema import list_section_keys
 from acme_manager.errors import ConfigInvalid
 
 _keys = st.sampled_from(
     ["common", "issuer", "storage", "vault", "le"]
-    + [key for section in (Common, IssuerConfig, Plugin, VaultConfig) for key in keys_of(section)]
+    + [key for section in (CommonConfig, IssuerConfig, Plugin, VaultConfig) for key in list_section_keys(section)]
 )
 _scalars = (
     st.none()
@@ -38,13 +38,13 @@ _garbage = st.recursive(
 
 
 def _section(section: type) -> st.SearchStrategy[Any]:
-    return st.dictionaries(st.sampled_from(keys_of(section)), _garbage, max_size=8)
+    return st.dictionaries(st.sampled_from(list_section_keys(section)), _garbage, max_size=8)
 
 
 _nearly = st.fixed_dictionaries(
     {},
     optional={
-        "common": _section(Common) | _garbage,
+        "common": _section(CommonConfig) | _garbage,
         "issuer": st.dictionaries(st.text(max_size=5), _section(IssuerConfig), max_size=3) | _garbage,
         "storage": st.fixed_dictionaries({"vault": _section(VaultConfig)}) | _garbage,
     },
@@ -56,13 +56,13 @@ def _load(content: bytes, environ: dict[str, str]) -> Config | ConfigInvalid:
         path = Path(folder) / "config.yml"
         path.write_bytes(content)
         try:
-            return load(path, environ)
+            return load_config(path, environ)
         except ConfigInvalid as error:
             return error
 
 
 def _whole(result: Config | ConfigInvalid) -> bool:
-    return isinstance(result, Config) or bool(result.complaints)
+    return isinstance(result, Config) or bool(result.validation_errors)
 
 
 @given(_garbage | _nearly)
@@ -109,7 +109,7 @@ def test_any_variables_are_settings_or_are_refused_with_reasons(environ: dict[st
     result = _load(yaml.safe_dump(content).encode(), environ)
     assert _whole(result)
     if isinstance(result, ConfigInvalid):
-        assert {complaint.where for complaint in result.complaints} <= set(environ)
+        assert {complaint.where for complaint in result.validation_errors} <= set(environ)
 
 
 @given(
@@ -119,6 +119,6 @@ def test_every_key_has_the_line_it_stands_on(values: dict[str, int]) -> None:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "config.yml"
         path.write_text("".join(f'"{key}": {value}\n' for key, value in values.items()), encoding="utf-8")
-        document = read_document(path, "config-path")
-    assert document.lines == {(key,): number for number, key in enumerate(values, 1)}
+        document = read_yaml_document(path, "config-path")
+    assert document.line_numbers == {(key,): number for number, key in enumerate(values, 1)}
     assert (document.content or {}) == values

@@ -12,8 +12,15 @@ import dns.rrset
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.dns.challenge import TxtRecord, challenge_name, challenge_value, enclosing, record_of, within
-from acme_manager.dns.responses import see
+from acme_manager.dns.challenge import (
+    TxtRecord,
+    compute_challenge_txt_value,
+    get_challenge_record_name,
+    is_within_zone,
+    list_name_and_parent_domains,
+    parse_txt_challenge_record,
+)
+from acme_manager.dns.responses import evaluate_txt_response
 from acme_manager.domain.names import Identifier, IdentifierType
 from acme_manager.ports.challenges import Challenge
 
@@ -30,7 +37,7 @@ def challenge(name: str, key: str) -> Challenge:
 
 @given(keys)
 def test_a_value_is_43_characters_that_decode_to_the_digest(key: str) -> None:
-    value = challenge_value(challenge("example.test", key))
+    value = compute_challenge_txt_value(challenge("example.test", key))
     assert re.fullmatch(r"[A-Za-z0-9_-]{43}", value)
     assert base64.urlsafe_b64decode(value + "=") == hashlib.sha256(key.encode()).digest()
 
@@ -38,30 +45,32 @@ def test_a_value_is_43_characters_that_decode_to_the_digest(key: str) -> None:
 @given(names, keys)
 def test_a_wildcard_and_its_base_have_one_name(name: str, key: str) -> None:
     assert (
-        challenge_name(challenge(f"*.{name}", key)) == challenge_name(challenge(name, key)) == f"_acme-challenge.{name}"
+        get_challenge_record_name(challenge(f"*.{name}", key))
+        == get_challenge_record_name(challenge(name, key))
+        == f"_acme-challenge.{name}"
     )
 
 
 @given(texts, texts, texts)
 def test_a_trace_is_text_that_leads_back_to_the_record(provider: str, name: str, value: str) -> None:
     record = TxtRecord(provider, name, value)
-    trace = record.trace()
+    trace = record.to_challenge_record()
     assert all(isinstance(part, str) for part in trace.values())
-    assert record_of(dict(trace)) == record
+    assert parse_txt_challenge_record(dict(trace)) == record
 
 
 @given(names)
 def test_every_enclosing_name_encloses_and_they_get_shorter(name: str) -> None:
-    found = enclosing(name)
+    found = list_name_and_parent_domains(name)
     assert found[0] == name
     assert len(found) == name.count(".") + 1
-    assert all(within(name, zone) for zone in found)
+    assert all(is_within_zone(name, zone) for zone in found)
     assert all(len(parent) < len(child) for child, parent in pairwise(found))
 
 
 @given(names, names)
 def test_within_goes_by_whole_labels(name: str, zone: str) -> None:
-    assert within(name, zone) == (zone in enclosing(name))
+    assert is_within_zone(name, zone) == (zone in list_name_and_parent_domains(name))
 
 
 @given(values, values)
@@ -71,4 +80,4 @@ def test_a_sight_is_complete_exactly_when_nothing_wanted_is_missing(shown: set[s
         message.answer.append(
             dns.rrset.from_text("a.test.", 5, "IN", "TXT", *(f'"{value}"' for value in sorted(shown)))
         )
-    assert see(message, wanted).complete == (wanted <= shown)
+    assert evaluate_txt_response(message, wanted).has_all_values == (wanted <= shown)

@@ -6,9 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from acme_manager.config.model import AUTO, DnsConfig, DnsCredentials, DnsZone
-from acme_manager.dns.challenge import within
-from acme_manager.dns.credentials import Choice, allowed, choose
-from acme_manager.dns.lookup import ZoneRules
+from acme_manager.dns.challenge import is_within_zone
+from acme_manager.dns.credentials import DnsProviderBinding, can_owner_use_credentials, select_provider_bindings
+from acme_manager.dns.lookup import ZoneQuerySettingsTable
 from acme_manager.errors import DnsFailed
 
 LABELS = st.sampled_from(["a", "b", "ab"])  # few, so that names are within each other, and ends of each other
@@ -33,24 +33,24 @@ def test_the_chosen_set_fits_and_none_that_fits_has_a_longer_zone(
 ) -> None:
     def fits(one: DnsCredentials) -> int:
         """The length of its longest zone that the name is in, 0 where it must not be chosen."""
-        if wanted not in {AUTO, one.provider} or not allowed(one, owner):
+        if wanted not in {AUTO, one.provider} or not can_owner_use_credentials(one, owner):
             return 0
-        return max((len(zone) for zone in one.zones if within(name, zone)), default=0)
+        return max((len(zone) for zone in one.zones if is_within_zone(name, zone)), default=0)
 
     best = max(map(fits, sets.values()), default=0)
     try:
-        chosen, *others = choose(sets, wanted, name, owner)
+        chosen, *others = select_provider_bindings(sets, wanted, name, owner)
     except DnsFailed:
         assert (wanted, best) == (AUTO, 0)
         return
     if not best:
-        assert chosen == Choice(wanted)
+        assert chosen == DnsProviderBinding(wanted)
         return
     for one in (chosen, *others):
         assert fits(sets[one.credentials]) == best
         assert one.provider == sets[one.credentials].provider
     shuffled = dict(reversed(sets.items()))
-    assert choose(shuffled, wanted, name, owner) == [chosen, *others]
+    assert select_provider_bindings(shuffled, wanted, name, owner) == [chosen, *others]
 
 
 @given(SETS, NAMES, OWNERS)
@@ -58,9 +58,9 @@ def test_a_set_that_is_named_is_used_inside_its_zones_and_nowhere_else(
     sets: dict[str, DnsCredentials], name: str, owner: str
 ) -> None:
     for one in sets.values():
-        inside = not one.zones or any(within(name, zone) for zone in one.zones)
+        inside = not one.zones or any(is_within_zone(name, zone) for zone in one.zones)
         try:
-            assert choose(sets, one.name, name, owner) == [Choice(one.provider, one.name)]
+            assert select_provider_bindings(sets, one.name, name, owner) == [DnsProviderBinding(one.provider, one.name)]
             assert inside
         except DnsFailed:
             assert not inside
@@ -69,5 +69,5 @@ def test_a_set_that_is_named_is_used_inside_its_zones_and_nowhere_else(
 @given(st.lists(NAMES, max_size=4, unique=True), NAMES)
 def test_the_longest_zone_that_a_name_is_in_has_the_say(zones: list[str], name: str) -> None:
     config = DnsConfig(zones={zone: DnsZone(name=zone, timeout=float(len(zone))) for zone in zones})
-    longest = max((len(zone) for zone in zones if within(name, zone)), default=0)
-    assert ZoneRules(config).of(name).timeout == longest
+    longest = max((len(zone) for zone in zones if is_within_zone(name, zone)), default=0)
+    assert ZoneQuerySettingsTable(config).get_settings_for_name(name).timeout == longest

@@ -13,7 +13,7 @@ _awkward = st.text(alphabet=st.sampled_from("AB=:#\"'\\$ {}\n\r\texport_.-1é"),
 def test_any_text_gives_variables_or_dotenv_invalid(text: str) -> None:
     line = 1
     try:
-        values = dotenv.parse(text)
+        values = dotenv.parse_dotenv(text)
     except dotenv.DotenvInvalid as error:
         values, line = {}, error.line
     assert all(values)
@@ -24,4 +24,4 @@ def test_any_text_gives_variables_or_dotenv_invalid(text: str) -> None:
 def test_double_quotes_can_carry_any_value(values: dict[str, str]) -> None:
     escaped = {key: value.replace("\\", "\\\\").replace('"', '\\"') for key, value in values.items()}
     text = "".join('{}="{}"\n'.format(key, value.replace("$", "\\$")) for key, value in escaped.items())
-    assert dotenv.parse(text) == values
+    assert dotenv.parse_dotenv(text) == values

@@ -6,7 +6,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 
-from acme_manager.services.catalogue.certificate_metrics import Family, label_text, with_user_labels
+from acme_manager.services.catalogue.certificate_metrics import (
+    MetricFamily,
+    format_prometheus_labels,
+    merge_user_labels,
+)
 
 TEXT = st.text(max_size=40)
 USUAL = st.sampled_from(["issuer", "name", "job", "__name__", "env", "a_1", "label_issuer", "le"])
@@ -15,9 +19,11 @@ LABELS = st.lists(st.tuples(USUAL | TEXT, TEXT), max_size=6).map(lambda pairs: "
 
 @given(issuer=TEXT, name=TEXT, labels=LABELS)
 def test_one_certificate_is_one_sample_with_its_own_identity(issuer: str, name: str, labels: str) -> None:
-    family = Family("acme_manager_x", "gauge", "x")
-    line = f"{family.name}{{{label_text(with_user_labels({'issuer': issuer, 'name': name}, labels))}}} 1\n"
-    text = family.header(openmetrics=False) + line
+    family = MetricFamily("acme_manager_x", "gauge", "x")
+    line = (
+        f"{family.name}{{{format_prometheus_labels(merge_user_labels({'issuer': issuer, 'name': name}, labels))}}} 1\n"
+    )
+    text = family.format_header(openmetrics=False) + line
     (found,) = text_string_to_metric_families(text.encode(errors="replace").decode())
     (sample,) = found.samples
     assert sample.value == 1

@@ -8,9 +8,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.budget import KEPT_FOR_PEOPLE
-from acme_manager.domain.forecast import HORIZON, NEVER, Forecast, Outage, Term, has_room, order_times
-from acme_manager.domain.rate_limits import Limit
+from acme_manager.domain.budget import INTERACTIVE_RESERVE_SHARE
+from acme_manager.domain.forecast import (
+    FORECAST_HORIZON_SECONDS,
+    NEVER,
+    CertificateRenewalCycle,
+    OutageForecast,
+    PredictedOutage,
+    can_renew_all_in_time,
+    simulate_rate_limited_orders,
+)
+from acme_manager.domain.rate_limits import TokenBucketLimit
 
 DAY = 86400.0
 ENDS = st.one_of(st.just(NEVER), st.floats(-5 * DAY, 100 * DAY))  # of what has to work; seen from now, which is 0
@@ -20,39 +28,39 @@ ENDS = st.one_of(st.just(NEVER), st.floats(-5 * DAY, 100 * DAY))  # of what has 
 def terms(draw):
     life = draw(st.sampled_from([DAY, 6 * DAY, 47 * DAY, 90 * DAY, 398 * DAY]))
     due = draw(st.floats(-0.4, 0.66)) * life
-    return Term(expires=due + life / draw(st.sampled_from([2, 3, 3, 6])), due=due, life=life)
+    return CertificateRenewalCycle(expires=due + life / draw(st.sampled_from([2, 3, 3, 6])), due=due, lifetime=life)
 
 
-def next_age(term: Term) -> float:
+def next_age(term: CertificateRenewalCycle) -> float:
     """Return at which age those that follow are renewed: as long before their end as this one, or earlier."""
-    return term.life - min(term.expires - term.due, term.life / 3)
+    return term.lifetime - min(term.expires - term.due, term.lifetime / 3)
 
 
-def first_error(term: Term, works: float, back: float) -> float:
+def first_error(term: CertificateRenewalCycle, works: float, back: float) -> float:
     """Live on, with deliveries that take as long as they may. What doesn't work now comes `back`; later, it doesn't."""
     expires, due = term.expires, max(term.due, 0.0)
-    while expires < HORIZON:
+    while expires < FORECAST_HORIZON_SECONDS:
         at = due if due + term.slack < works else max(due, back) if works <= 0 else NEVER
         if at + term.slack >= expires:
             return expires
-        expires, due = at + term.life, at + next_age(term)
+        expires, due = at + term.lifetime, at + next_age(term)
     return NEVER
 
 
 @given(terms(), ENDS, st.floats(0, 100 * DAY))
 def test_visitors_see_no_error_before_the_time_that_was_forecast(term, works, back) -> None:
-    assert first_error(term, works, back) >= min(term.lasts(works, 0.0), HORIZON) - 1
+    assert first_error(term, works, back) >= min(term.predict_expiry(works, 0.0), FORECAST_HORIZON_SECONDS) - 1
 
 
 @given(terms(), st.floats(0.1, 1) | st.integers(1, 50))
 def test_a_forecast_is_exact_if_nothing_works_any_more_just_before_a_renewal(term, ages) -> None:
     works = max(term.due, 0.0) + ages * next_age(term) + term.slack - 0.01
-    assert term.lasts(works, 0.0) == pytest.approx(first_error(term, works, NEVER), abs=1)
+    assert term.predict_expiry(works, 0.0) == pytest.approx(first_error(term, works, NEVER), abs=1)
 
 
 @given(terms())
 def test_no_error_is_forecast_where_nothing_is_in_the_way(term) -> None:
-    assert term.lasts(NEVER, 0.0) == NEVER or term.expires < term.life / 20 + max(0.0, term.due)
+    assert term.predict_expiry(NEVER, 0.0) == NEVER or term.expires < term.life / 20 + max(0.0, term.due)
 
 
 @st.composite
@@ -61,7 +69,7 @@ def fleets(draw):
 
     None is due in the very moment in which there is room: then a rounding error decides who is next.
     """
-    limit = Limit(draw(st.integers(1, 20)), draw(st.sampled_from([1.03 * DAY, 7.07 * DAY, 101 * DAY])))
+    limit = TokenBucketLimit(draw(st.integers(1, 20)), draw(st.sampled_from([1.03 * DAY, 7.07 * DAY, 101 * DAY])))
     return draw(st.lists(terms(), min_size=1, max_size=30)), limit, draw(st.floats(0, 7 * DAY))
 
 
@@ -71,46 +79,51 @@ def test_no_certificate_expires_in_a_queue_before_the_time_that_was_forecast(fle
     found = [one for one in found if one.expires - one.slack > 0]
     start = datetime(2026, 1, 1, tzinfo=UTC)
     full = start + timedelta(seconds=min(used, limit.period))
-    promised = HORIZON
-    for at, error, _ in order_times(found, limit, (full - start).total_seconds(), 0.0):
+    promised = FORECAST_HORIZON_SECONDS
+    for at, error, _ in simulate_rate_limited_orders(found, limit, (full - start).total_seconds(), 0.0):
         promised = min(promised, error)
         if at >= promised:
             break
-    if found and has_room(len(found), min(one.expires - max(one.due, 0.0) for one in found), limit):
-        assert promised == HORIZON
+    if found and can_renew_all_in_time(len(found), min(one.expires - max(one.due, 0.0) for one in found), limit):
+        assert promised == FORECAST_HORIZON_SECONDS
     # The same with the limit itself.
     lives, now = [[one.expires, one.due, one] for one in found], 0.0
     while now < promised:
         one = min((one for one in lives if one[1] <= now), key=itemgetter(0), default=None)
         if one is None:
-            now = min(map(itemgetter(1), lives), default=HORIZON)
-        elif wait := limit.wait(full, start + timedelta(seconds=now), keep=KEPT_FOR_PEOPLE):
+            now = min(map(itemgetter(1), lives), default=FORECAST_HORIZON_SECONDS)
+        elif wait := limit.wait(full, start + timedelta(seconds=now), keep=INTERACTIVE_RESERVE_SHARE):
             now += wait.total_seconds()
             assert one[0] > min(now, promised - 1)
         else:
             full = limit.spend(full, start + timedelta(seconds=now))
-            one[:2] = now + one[2].life, now + one[2].age
+            one[:2] = now + one[2].life, now + one[2].renewal_age
 
 
 def test_orders_leave_a_tenth_of_a_limit_to_people_and_half_a_day_for_each_delivery() -> None:
-    few, many = Limit(10, 100 * DAY), Limit(300, 3 * 3600.0)
-    orders = order_times([Term(expires=30 * DAY, due=0.0, life=90 * DAY)] * 10, few, 0.0, 0.0)
+    few, many = TokenBucketLimit(10, 100 * DAY), TokenBucketLimit(300, 3 * 3600.0)
+    orders = simulate_rate_limited_orders(
+        [CertificateRenewalCycle(expires=30 * DAY, due=0.0, lifetime=90 * DAY)] * 10, few, 0.0, 0.0
+    )
     assert [round(at / DAY, 3) for at, *_ in islice(orders, 10)] == [0] * 8 + [0.003, 10.003], "the CA may count later"
-    assert has_room(1000, 1.1 * DAY, many)
-    assert not has_room(1000, DAY, many)
+    assert can_renew_all_in_time(1000, 1.1 * DAY, many)
+    assert not can_renew_all_in_time(1000, DAY, many)
 
 
 OUTAGES = st.builds(
-    Outage, at=st.floats(0, HORIZON), certificate=st.sampled_from("ab"), obstacle=st.sampled_from(["", "x", "y"])
+    PredictedOutage,
+    at=st.floats(0, FORECAST_HORIZON_SECONDS),
+    certificate=st.sampled_from("ab"),
+    obstacle=st.sampled_from(["", "x", "y"]),
 )
 
 
 @given(st.lists(OUTAGES))
 def test_everything_leads_to_the_first_of_its_outages(outages) -> None:
-    forecast = Forecast.of(0.0, outages, 7)
-    assert (forecast.unseen, forecast.by()) == (7, None)
+    forecast = OutageForecast.from_outages(0.0, outages, 7)
+    assert (forecast.unseen, forecast.find_first_outage_time()) == (7, None)
     assert forecast.first == min(outages, key=lambda one: one.at, default=None)
     for name in ("x", "y", "z", "a", "b"):
         times = [one.at for one in outages if name == (one.obstacle or one.certificate)]
         first = datetime.fromtimestamp(min(times), UTC) if times else None
-        assert forecast.by([name] if name > "c" else (), [name]) == first
+        assert forecast.find_first_outage_time([name] if name > "c" else (), [name]) == first

@@ -8,7 +8,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.go_json import encode, extend, join
+from acme_manager.domain.go_json import append_json_members, encode_go_json, stream_json_array
 
 _TEXTS = st.text(max_size=3) | st.text("<>&é\u2028\u2029", max_size=3)
 _OBJECTS = st.dictionaries(_TEXTS, _TEXTS | st.integers(-9, 9), min_size=1, max_size=2)
@@ -18,11 +18,11 @@ _OBJECTS = st.dictionaries(_TEXTS, _TEXTS | st.integers(-9, 9), min_size=1, max_
 def test_a_list_of_extended_objects_is_what_python_reads_in_the_form_that_go_writes(
     found: list[tuple[dict[str, Any], dict[str, Any]]], times: int
 ) -> None:
-    lines = [extend((encode(one)[:1], encode(one)[1:]), more) for one, more in found]
-    text = b"".join(join(lines * times))
+    lines = [append_json_members((encode_go_json(one)[:1], encode_go_json(one)[1:]), more) for one, more in found]
+    text = b"".join(stream_json_array(lines * times))
     assert json.loads(text) == [one | more for one, more in found] * times
     assert not {"<", ">", "&", "\u2028", "\u2029"} & set(text.decode())
 
 
 def test_a_long_list_is_sent_in_parts_of_some_dozen() -> None:
-    assert 10 <= len([*join([(b"1",)] * 1000)]) <= 30
+    assert 10 <= len([*stream_json_array([(b"1",)] * 1000)]) <= 30

@@ -5,11 +5,11 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.cli.goflags import UsageError, format_value, parse
-from acme_manager.config.flag_types import Flag, FlagType, FlagValue, flags_of
+from acme_manager.cli.goflags import UsageError, format_flag_value, parse_flags
+from acme_manager.config.flag_types import Flag, FlagType, FlagValue, list_declared_flags
 from acme_manager.config.model import Flags
 
-FLAGS = flags_of(Flags)
+FLAGS = list_declared_flags(Flags)
 _numbers = {
     FlagType.INT: st.integers(-(2**63), 2**63 - 1),
     FlagType.DURATION: st.integers(0, 2**50).map(lambda nanoseconds: nanoseconds / 10**9),
@@ -38,12 +38,12 @@ def test_what_is_written_in_any_of_the_forms_is_read_back(pairs: list[tuple[Flag
     words: list[str] = []
     for flag, value in pairs:
         dashes = random.choice(("-", "--"))
-        text = format_value(flag.kind, value)
+        text = format_flag_value(flag.kind, value)
         if flag.kind is not FlagType.BOOL and random.choice((True, False)):
             words += [f"{dashes}{flag.name}", text]
         else:
             words.append(f"{dashes}{flag.name}={text}")
-    assert parse(FLAGS, words) == {flag.name: value for flag, value in pairs}
+    assert parse_flags(FLAGS, words) == {flag.name: value for flag, value in pairs}
 
 
 _word = st.sampled_from(["-", "--", "-cleanup", "true", "-log.level", "=", "-x", "-h", ""]) | st.text(max_size=12)
@@ -52,7 +52,7 @@ _word = st.sampled_from(["-", "--", "-cleanup", "true", "-log.level", "=", "-x",
 @given(st.lists(_word, max_size=6))
 def test_any_words_are_a_command_line_or_a_usage_error(words: list[str]) -> None:
     try:
-        given_values = parse(FLAGS, words)
+        given_values = parse_flags(FLAGS, words)
     except UsageError:
         return
     assert set(given_values) <= {flag.name for flag in FLAGS}

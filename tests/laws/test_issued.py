@@ -17,20 +17,20 @@ from msgspec.structs import replace
 
 from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.issued import (
-    ROOM,
-    ClientOrder,
+    MAX_PREVIOUS_CERTIFICATES_BYTES,
+    AcmeClientOrderIdentity,
     IssuedCertificate,
-    continued,
-    others_in,
-    others_in_use,
-    others_of,
-    serials_of,
-    with_others,
-    with_serial,
+    attach_previous_certificates,
+    find_previous_serials_in_use,
+    find_record_renewed_by_order,
+    get_metadata_for_serial,
+    iter_previous_certificates,
+    list_current_and_previous_serials,
+    parse_stored_previous_certificates,
 )
-from acme_manager.domain.keys import describe
-from acme_manager.domain.names import names_at_once
-from acme_manager.domain.times import format_time, milliseconds
+from acme_manager.domain.keys import parse_leaf_certificate
+from acme_manager.domain.names import collect_certificate_names
+from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 
 DAY = 86_400_000
 NAMES = (frozenset({"www"}), frozenset({"www", "shop"}), frozenset({"shop"}))
@@ -57,13 +57,17 @@ class Server:
 
     def find(self, serial: str) -> Certificate | None:
         record = self.records.get(self.index.get(serial, ""))
-        return record.certificate if record is not None and serial in serials_of(record.certificate) else None
+        return (
+            record.certificate
+            if record is not None and serial in list_current_and_previous_serials(record.certificate)
+            else None
+        )
 
     def order(self, host: Host, replaces: str, now: int) -> str:
-        wanted = ClientOrder(account=host.account, names=host.names, key=host.key, replaces=replaces)
+        wanted = AcmeClientOrderIdentity(account=host.account, names=host.names, key=host.key, replaces=replaces)
         known = [one.certificate for one in self.records.values()]
-        same = [one for one in known if names_at_once(one.domain, one.san) == host.names]
-        found = continued(wanted, same, self.find(replaces), now)
+        same = [one for one in known if collect_certificate_names(one.domain, one.san) == host.names]
+        found = find_record_renewed_by_order(wanted, same, self.find(replaces), now)
         name, serial = found.name if found else f"n{len(self.issued)}", f"{len(self.issued) + 1:x}"
         new = Certificate(
             name=name,
@@ -74,12 +78,12 @@ class Server:
             acme_account=host.account,
             acme_replaces=replaces,
             issued_at=now,
-            expires=format_time(datetime.fromtimestamp((now + 90 * DAY) / 1000, UTC)),
+            expires=format_go_time(datetime.fromtimestamp((now + 90 * DAY) / 1000, UTC)),
         )
         before = self.records.get(name)
-        others = [*others_in(before), self.issued[before.certificate.serial]] if before else []
+        others = [*parse_stored_previous_certificates(before), self.issued[before.certificate.serial]] if before else []
         valid = [one for one in others if one.expires_at > now and one.serial not in self.revoked]
-        self.records[name], left = with_others(StoredCertificate(certificate=new), valid)
+        self.records[name], left = attach_previous_certificates(StoredCertificate(certificate=new), valid)
         assert not left
         self.index[serial] = name
         self.issued[serial] = IssuedCertificate(
@@ -97,7 +101,9 @@ class Server:
     def must_renew(self, serial: str, began: int) -> bool:
         """What renewal information says: after a revocation, or if an operation wants another certificate."""
         found = self.find(serial)
-        return serial in self.revoked or (found is not None and with_serial(found, serial).issued_at < began)
+        return serial in self.revoked or (
+            found is not None and get_metadata_for_serial(found, serial).issued_at < began
+        )
 
 
 @attrs.define
@@ -144,8 +150,12 @@ class World:
 
     def revoke_replaced(self) -> None:
         for record in self.server.records.values():
-            self.most = max(self.most, len(serials_of(record.certificate)))
-            said = {one.serial for one in others_of(record.certificate) if one.replaced and one.issued_at < self.began}
+            self.most = max(self.most, len(list_current_and_previous_serials(record.certificate)))
+            said = {
+                one.serial
+                for one in iter_previous_certificates(record.certificate)
+                if one.replaced and one.issued_at < self.began
+            }
             self.bulk |= said - self.server.revoked
             self.server.revoked |= said
 
@@ -155,7 +165,7 @@ class World:
             return
         its = self.server.find(host.serves)
         assert its, "renewal information would be missing"
-        shown = names_at_once(its.domain, its.san), its.encryption, its.acme_account
+        shown = collect_certificate_names(its.domain, its.san), its.encryption, its.acme_account
         assert shown == (host.names, f"{host.key}-256", host.account), "the inventory shows something else"
 
 
@@ -196,18 +206,25 @@ def test_of_a_certificate_that_is_not_the_current_one_a_record_says_only_its_dat
         revoked_at=7,
     )
     only = Certificate(name="n", serial="a1", issued_at=1000, expires="1970-01-01 00:00:02 +0000 UTC")
-    assert with_serial(record, "a1") == only
-    assert with_serial(record, "b2") is record
-    assert (serials_of(record), serials_of(Certificate())) == (["b2", "a1"], [])
+    assert get_metadata_for_serial(record, "a1") == only
+    assert get_metadata_for_serial(record, "b2") is record
+    assert (list_current_and_previous_serials(record), list_current_and_previous_serials(Certificate())) == (
+        ["b2", "a1"],
+        [],
+    )
 
 
 def test_only_what_a_client_may_still_have_is_in_use_and_only_its_own_record_goes_on() -> None:
-    assert others_in_use(Certificate(others="a1:1:2,b1:1:9:replaced,c1:1:9"), 5) == {"c1"}
+    assert find_previous_serials_in_use(Certificate(others="a1:1:2,b1:1:9:replaced,c1:1:9"), 5) == {"c1"}
     record = Certificate(domain="a.example", serial="a1", acme_account="7", encryption="ECDSA-256")
-    order = ClientOrder(account="7", names={"a.example"}, replaces="a1")
-    assert continued(order, [], record, 0) is continued(replace(order, key="ECDSA"), [record], None, 0) is record
+    order = AcmeClientOrderIdentity(account="7", names={"a.example"}, replaces="a1")
+    assert (
+        find_record_renewed_by_order(order, [], record, 0)
+        is find_record_renewed_by_order(replace(order, key="ECDSA"), [record], None, 0)
+        is record
+    )
     for other in (replace(order, account="8"), replace(order, key="RSA", replaces="")):
-        assert continued(other, [record], record, 0) is None
+        assert find_record_renewed_by_order(other, [record], record, 0) is None
 
 
 def test_a_certificate_that_was_replaced_is_told_as_when_it_was_the_current_one() -> None:
@@ -215,7 +232,7 @@ def test_a_certificate_that_was_replaced_is_told_as_when_it_was_the_current_one(
     leaf, chain = (
         pem.bytes().decode() for pem in (ca.issue_cert("a.example", "b.example").cert_chain_pems[0], ca.cert_pem)
     )
-    facts = describe(leaf)
+    facts = parse_leaf_certificate(leaf)
     for id, domain, san in (
         (CertificateId("eve", name="web"), "a.example", "b.example"),
         (CertificateId("eve", "le", "b.example"), "b.example", "a.example"),
@@ -226,7 +243,7 @@ def test_a_certificate_that_was_replaced_is_told_as_when_it_was_the_current_one(
             issuer=id.issuer or "zero",
             domain=domain,
             san=san,
-            expires=format_time(facts.not_after),
+            expires=format_go_time(facts.not_after),
             fingerprint="f",
             serial=facts.serial,
             issued_at=7,
@@ -235,19 +252,21 @@ def test_a_certificate_that_was_replaced_is_told_as_when_it_was_the_current_one(
             acme_replaces="a1",
         )
         stored = StoredCertificate(certificate=was, cert=leaf)
-        one = IssuedCertificate.of(attrs.evolve(stored, cert=leaf + chain), 3)
-        assert (one.version, one.as_stored(id)) == (3, stored)
+        one = IssuedCertificate.from_stored_certificate(attrs.evolve(stored, cert=leaf + chain), 3)
+        assert (one.version, one.to_stored_certificate(id)) == (3, stored)
         undated = attrs.evolve(stored, certificate=replace(was, issued_at=0))
-        assert IssuedCertificate.of(undated, 3).issued_at == milliseconds(facts.not_before)
+        assert IssuedCertificate.from_stored_certificate(undated, 3).issued_at == to_unix_milliseconds(facts.not_before)
 
 
 def test_a_client_that_orders_each_hour_does_not_fill_its_record() -> None:
     one = IssuedCertificate(serial="a", issuer="ca", issued_at=0, expires_at=DAY, version=1, cert="x" * 1600)
     many = [replace(one, serial=f"{number:x}", issued_at=number) for number in range(100)]
-    record, left = with_others(StoredCertificate(certificate=Certificate(serial="f00")), many)
-    assert [*reversed(left), *reversed(others_in(record))] == many
-    assert 20 < len(others_in(record)) < 60
-    assert serials_of(record.certificate)[:2] == ["f00", "63"]
-    full = replace(one, cert="x" * (ROOM - len(msgspec.json.encode([replace(one, cert="")]))))
-    assert not with_others(record, [full])[1]
-    assert with_others(record, [replace(full, cert=f"{full.cert}x")])[1]
+    record, left = attach_previous_certificates(StoredCertificate(certificate=Certificate(serial="f00")), many)
+    assert [*reversed(left), *reversed(parse_stored_previous_certificates(record))] == many
+    assert 20 < len(parse_stored_previous_certificates(record)) < 60
+    assert list_current_and_previous_serials(record.certificate)[:2] == ["f00", "63"]
+    full = replace(
+        one, cert="x" * (MAX_PREVIOUS_CERTIFICATES_BYTES - len(msgspec.json.encode([replace(one, cert="")])))
+    )
+    assert not attach_previous_certificates(record, [full])[1]
+    assert attach_previous_certificates(record, [replace(full, cert=f"{full.cert}x")])[1]

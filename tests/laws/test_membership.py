@@ -12,22 +12,30 @@ from hypothesis import strategies as st
 from hypothesis.strategies import SearchStrategy
 
 from acme_manager.ring.config import RingConfig
-from acme_manager.ring.members.membership import Incompatible, Membership
-from acme_manager.ring.members.rules import HIGHEST
+from acme_manager.ring.members.membership import IncompatibleProtocol, SwimMembership
+from acme_manager.ring.members.rules import MAX_INCARNATION
 from acme_manager.ring.protocol.messages import (
     Ack,
-    Alive,
-    Dead,
+    AliveMessage,
+    DeadMessage,
     IndirectPing,
     Nack,
     Ping,
-    PushNode,
-    Suspect,
-    UnreadablePart,
+    PushPullNodeState,
+    SuspectMessage,
+    UnreadableCompoundPart,
     User,
-    parse_untrusted,
+    parse_packet_untrusted,
 )
-from acme_manager.ring.types import Address, Effect, Member, MemberStatus, SendPacket, StartPushPull, StatusChanged
+from acme_manager.ring.types import (
+    Address,
+    Effect,
+    Member,
+    MemberStatus,
+    MemberStatusChanged,
+    SendPacket,
+    StartPushPull,
+)
 from tests.laws.strategies import examples
 from tests.simulation.membership.ring import Ring
 from tests.simulation.network import Network, Weather
@@ -40,7 +48,7 @@ THERE: Address = ("10.0.0.2", 7946)
 # Few names, addresses and numbers, so that claims meet; some are there to be refused.
 names = st.sampled_from([US, "b", "b", "b", "c", "c", "ü\n", "x" * 255])
 addresses = st.tuples(st.sampled_from(["10.0.0.2", "10.0.0.2", "10.0.0.1", "::1"]), st.sampled_from([7946, 7946, 0, 1]))
-numbers = st.sampled_from([0, 1, 1, 2, 2, 3, 4, HIGHEST - 1, HIGHEST, HIGHEST + 1, 2**32 - 1])
+numbers = st.sampled_from([0, 1, 1, 2, 2, 3, 4, MAX_INCARNATION - 1, MAX_INCARNATION, MAX_INCARNATION + 1, 2**32 - 1])
 sequences = st.integers(0, 4) | st.just(2**32 - 1)
 vsns = st.sampled_from([VSN, VSN, VSN, bytes((1, 3, 2, 0, 9, 0)), bytes((1, 5, 2, 2, 5, 5)), bytes(6), b"\xff" * 6])
 metas = st.sampled_from([b"", b"x", bytes(512)])
@@ -56,9 +64,9 @@ def life(kind: type[Any], **more: SearchStrategy[Any]) -> SearchStrategy[Any]:
 
 source = st.none() | addresses.filter(lambda address: address[1] > 0)
 claims = st.one_of(
-    life(Alive, node=names),
-    built(Suspect, incarnation=numbers, node=names, by=names),
-    built(Dead, incarnation=numbers, node=names, by=names),
+    life(AliveMessage, node=names),
+    built(SuspectMessage, incarnation=numbers, node=names, by=names),
+    built(DeadMessage, incarnation=numbers, node=names, by=names),
 )
 others = st.one_of(
     built(Ping, sequence=sequences, node=names | st.just(""), source=source),
@@ -66,9 +74,9 @@ others = st.one_of(
     built(Ack, sequence=sequences),
     built(Nack, sequence=sequences),
     st.builds(User, st.binary(max_size=9)),
-    st.builds(UnreadablePart, st.text(max_size=5)),
+    st.builds(UnreadableCompoundPart, st.text(max_size=5)),
 )
-states = st.lists(life(PushNode, name=names, status=st.sampled_from(MemberStatus)), max_size=4)
+states = st.lists(life(PushPullNodeState, name=names, status=st.sampled_from(MemberStatus)), max_size=4)
 steps = st.one_of(
     st.tuples(st.just("packet"), claims, addresses),
     st.tuples(st.just("packet"), claims, addresses),
@@ -88,15 +96,15 @@ scripts = st.lists(steps, min_size=10, max_size=50)
 class Walk:
     """One core on its way through whatever comes."""
 
-    core: Membership
+    core: SwimMembership
     now: float = 0.0
     effects: list[Effect] = attrs.field(factory=list)
 
     @classmethod
     def begin(cls, **knobs: Any) -> Walk:
-        walk = cls(Membership(RingConfig(**knobs), US, HERE, b"x", random.Random(1), 0.0))
-        known = Alive(incarnation=1, node="b", address=THERE, vsn=VSN)
-        walk.effects += walk.core.receive(known, THERE, 0.0)
+        walk = cls(SwimMembership(RingConfig(**knobs), US, HERE, b"x", random.Random(1), 0.0))
+        known = AliveMessage(incarnation=1, node="b", address=THERE, vsn=VSN)
+        walk.effects += walk.core.handle_message(known, THERE, 0.0)
         return walk
 
     def take(self, step: tuple[str, Any, Any]) -> list[Effect]:
@@ -104,22 +112,22 @@ class Walk:
         core, now = self.core, self.now
         match what:
             case "packet":
-                return core.receive(value, more, now)
+                return core.handle_message(value, more, now)
             case "merge":
                 try:
-                    return core.merge(value, now, join=more)
-                except Incompatible:
+                    return core.merge_remote_state(value, now, join=more)
+                except IncompatibleProtocol:
                     return []
             case "time":
                 return self.pass_time(value)
             case "pong":
-                return core.stream_pong(value, now)
+                return core.handle_tcp_ack(value, now)
             case "meta":
                 return core.update_meta(value, now)
             case "tell":
                 core.broadcast("key", value, now)
             case "forget":
-                return core.forget(value, now)
+                return core.forget_dead_member(value, now)
             case "seeds":
                 return core.set_seeds(value, now)
         return []
@@ -128,7 +136,7 @@ class Walk:
         effects: list[Effect] = []
         self.now += seconds
         for _ in range(50):  # an hour in one leap is a pause; what is due after it is not all there is
-            if self.core.deadline() > self.now:
+            if self.core.next_deadline() > self.now:
                 break
             effects += self.core.tick(self.now)
         return effects
@@ -140,7 +148,9 @@ def test_nothing_that_comes_makes_it_raise_and_all_that_it_sends_can_be_read(scr
     for step in script:
         for effect in walk.take(step):
             if isinstance(effect, SendPacket):
-                assert not any(isinstance(message, UnreadablePart) for message in parse_untrusted(effect.payload))
+                assert not any(
+                    isinstance(message, UnreadableCompoundPart) for message in parse_packet_untrusted(effect.payload)
+                )
 
 
 @given(scripts)
@@ -149,7 +159,7 @@ def test_an_incarnation_never_decreases(script: list[Any]) -> None:
     highest: dict[str, int] = {}
     for step in script:
         walk.take(step)
-        for member in walk.core.members():
+        for member in walk.core.list_members():
             assert member.incarnation >= highest.get(member.name, 0)
             highest[member.name] = member.incarnation
 
@@ -159,7 +169,7 @@ def test_we_are_alive_at_our_address_whatever_they_say(script: list[Any]) -> Non
     walk = Walk.begin()
     for step in script:
         walk.take(step)
-        own = walk.core.member(US)
+        own = walk.core.get_member(US)
         assert own is not None
         assert (own.status, own.address) == (MemberStatus.ALIVE, HERE)
 
@@ -169,13 +179,13 @@ def test_no_table_outgrows_its_bound(script: list[Any]) -> None:
     walk = Walk.begin(max_members=3, max_queued=2, max_relays=2)
     for step in script:
         walk.take(step)
-        common = walk.core._common
-        assert len(walk.core.members()) <= 3
+        common = walk.core._state
+        assert len(walk.core.list_members()) <= 3
         assert len(common.broadcasts.members) <= 3
         assert len(common.broadcasts.user) <= 2
         assert len(walk.core._prober._relays) <= 2
-        assert len(walk.core._claims._suspicions) <= 3
-        assert len(common.timers._actions) <= 3 + 2 + 8
+        assert len(walk.core._rules._suspicions) <= 3
+        assert len(common.timers._timers) <= 3 + 2 + 8
 
 
 @given(scripts)
@@ -184,13 +194,13 @@ def test_every_change_is_told_and_told_once(script: list[Any]) -> None:
     told: dict[str, Member] = {}
     for effects in itertools.chain([walk.effects], map(walk.take, script)):
         for effect in effects:
-            if isinstance(effect, StatusChanged):
+            if isinstance(effect, MemberStatusChanged):
                 before = told.get(effect.member.name)
                 if effect.member.name != US:
-                    assert (before.status if before else None) == effect.before
+                    assert (before.status if before else None) == effect.previous_status
                 assert before is None or view(before) != view(effect.member)
                 told[effect.member.name] = effect.member
-        for member in walk.core.members():
+        for member in walk.core.list_members():
             if member.name in told:
                 assert view(told[member.name]) == view(member)
 
@@ -199,13 +209,16 @@ def view(member: Member) -> tuple[object, ...]:
     return member.name, member.status, member.address, member.meta
 
 
-@given(st.lists(st.sampled_from([Suspect, Dead]), min_size=1, max_size=6), st.lists(numbers, min_size=6, max_size=6))
+@given(
+    st.lists(st.sampled_from([SuspectMessage, DeadMessage]), min_size=1, max_size=6),
+    st.lists(numbers, min_size=6, max_size=6),
+)
 def test_two_nodes_that_hear_the_same_of_a_third_in_any_order_agree(kinds: list[Any], incarnations: list[int]) -> None:
     claims: list[Any] = [
         kind(incarnation=incarnation, node="b", by="c") for kind, incarnation in zip(kinds, incarnations, strict=False)
     ]
     claims += [
-        Alive(incarnation=incarnation, node="b", address=THERE, vsn=VSN, meta=b"%d" % incarnation)
+        AliveMessage(incarnation=incarnation, node="b", address=THERE, vsn=VSN, meta=b"%d" % incarnation)
         for incarnation in incarnations
     ]
     outcomes = set()
@@ -214,11 +227,11 @@ def test_two_nodes_that_hear_the_same_of_a_third_in_any_order_agree(kinds: list[
         shuffled = list(claims)
         random.Random(seed).shuffle(shuffled)
         for claim in shuffled:
-            walk.core.receive(claim, HERE, 0.0)
+            walk.core.handle_message(claim, HERE, 0.0)
         for _ in range(2):  # who knew too little when a claim first came hears it again
             for claim in shuffled:
-                walk.core.receive(claim, HERE, 0.0)
-        member = walk.core.member("b")
+                walk.core.handle_message(claim, HERE, 0.0)
+        member = walk.core.get_member("b")
         assert member is not None
         outcomes.add((member.incarnation, member.status))
     assert len(outcomes) == 1
@@ -267,8 +280,8 @@ def test_the_words_that_come_are_varied_enough_to_reach_every_rule() -> None:
         walk = Walk.begin()
         for step in script:
             seen.update(type(effect) for effect in walk.take(step))
-            statuses.update(member.status for member in walk.core.members() if member.name != US)
+            statuses.update(member.status for member in walk.core.list_members() if member.name != US)
 
     collect()
-    assert {SendPacket, StatusChanged, StartPushPull} <= seen
+    assert {SendPacket, MemberStatusChanged, StartPushPull} <= seen
     assert statuses == set(MemberStatus)

@@ -7,38 +7,46 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.alerts import Ledger, Message, Trouble, advance, arrived, attempted, due
-from acme_manager.domain.condition import Tone
+from acme_manager.domain.alerts import (
+    Alert,
+    Notification,
+    NotificationState,
+    list_due_notifications,
+    mark_notification_delivered,
+    mark_notifications_attempted,
+    track_active_alerts,
+)
+from acme_manager.domain.condition import Severity
 
 _PATIENCE = 900.0
-_TROUBLES = {"x": Trouble(key="x", tone=Tone.BAD, title="It is broken")}
+_TROUBLES = {"x": Alert(key="x", tone=Severity.BAD, title="It is broken")}
 _DAY = 86400.0
 
 # Seconds until the next look, whether the problem is there, whether a message arrives, and whether we hear of that.
 _looks = st.tuples(st.floats(1, _PATIENCE / 2), st.booleans(), st.booleans(), st.booleans())
 
 
-def follow(looks: list[tuple[float, bool, bool, bool]]) -> list[tuple[float, Message]]:
+def follow(looks: list[tuple[float, bool, bool, bool]]) -> list[tuple[float, Notification]]:
     """All messages that arrive, with the times. A leader that hears nothing of it has died: the next one has only the
     ledger from before."""
-    ledger, now, sent = Ledger(), 1e9, []
+    ledger, now, sent = NotificationState(), 1e9, []
     for pause, there, arrives, heard in looks:
         now += pause
         troubles = _TROUBLES if there else {}
-        ledger = advance(ledger, troubles, now, _PATIENCE)
-        messages = due(ledger, troubles, now, _PATIENCE)
-        ledger = attempted(ledger, messages, now)
+        ledger = track_active_alerts(ledger, troubles, now, _PATIENCE)
+        messages = list_due_notifications(ledger, troubles, now, _PATIENCE)
+        ledger = mark_notifications_attempted(ledger, messages, now)
         for message in messages:
             if arrives:
                 sent.append((now, message))
             if arrives and heard:
-                ledger = arrived(ledger, message, now)
+                ledger = mark_notification_delivered(ledger, message, now)
     for _ in range(4):
         now += _DAY
-        ledger = advance(ledger, {}, now, _PATIENCE)
-        for message in due(ledger, {}, now, _PATIENCE):
-            ledger = arrived(ledger, message, now)
-    assert ledger == Ledger(), "once all is over, nothing is left"
+        ledger = track_active_alerts(ledger, {}, now, _PATIENCE)
+        for message in list_due_notifications(ledger, {}, now, _PATIENCE):
+            ledger = mark_notification_delivered(ledger, message, now)
+    assert ledger == NotificationState(), "once all is over, nothing is left"
     return sent
 
 

@@ -11,11 +11,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 from joserfc.jwk import ECKey, RSAKey
 
-from acme_manager.errors import LoginFailed, ProviderUnavailable
-from acme_manager.oidc.id_token import UnknownKey, read_keys, read_metadata, signed_claims
+from acme_manager.errors import IdentityProviderUnavailable, LoginFailed
+from acme_manager.oidc.id_token import (
+    UnknownSigningKey,
+    parse_discovery_document,
+    parse_signing_keys,
+    verify_and_decode_jwt,
+)
 
 EC, RSA = (key.as_dict(private=False) for key in (ECKey.generate_key("P-256"), RSAKey.generate_key(2048)))
-KEYS = read_keys({"keys": [{**EC, "kid": "e"}, {**RSA, "kid": "r"}]})
+KEYS = parse_signing_keys({"keys": [{**EC, "kid": "e"}, {**RSA, "kid": "r"}]})
 ANYTHING = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=8),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=8), inner, max_size=3),
@@ -36,10 +41,10 @@ def part(value: object) -> str:
 
 @given(ANYTHING | st.lists(damaged(dict(EC)) | damaged(dict(RSA)) | ANYTHING, max_size=3))
 def test_of_any_set_of_keys_those_are_used_that_can_be(keys: Any) -> None:
-    found = read_keys({"keys": keys})
+    found = parse_signing_keys({"keys": keys})
     assert len(list(found)) <= (len(keys) if isinstance(keys, list) else 0)
-    with suppress(LoginFailed, UnknownKey):
-        signed_claims(f"{part({'alg': 'ES256', 'kid': 'e'})}.{part({})}.AAAA", found)
+    with suppress(LoginFailed, UnknownSigningKey):
+        verify_and_decode_jwt(f"{part({'alg': 'ES256', 'kid': 'e'})}.{part({})}.AAAA", found)
 
 
 HEADER = st.fixed_dictionaries(
@@ -62,8 +67,8 @@ HEADER = st.fixed_dictionaries(
 )
 def test_no_text_passes_for_a_token_that_a_key_has_signed(token: str) -> None:
     try:
-        signed_claims(token, KEYS)
-    except (LoginFailed, UnknownKey):
+        verify_and_decode_jwt(token, KEYS)
+    except (LoginFailed, UnknownSigningKey):
         return
     raise AssertionError("nobody has signed that")
 
@@ -72,5 +77,5 @@ def test_no_text_passes_for_a_token_that_a_key_has_signed(token: str) -> None:
 def test_any_discovery_document_is_read_or_refused(document: dict[str, Any], more: Any) -> None:
     issuer = "https://login.example"
     other = more if isinstance(more, dict) else {"scopes_supported": more, "code_challenge_methods_supported": more}
-    with suppress(ProviderUnavailable):
-        assert read_metadata({**other, **document, "issuer": issuer}, issuer).issuer == issuer
+    with suppress(IdentityProviderUnavailable):
+        assert parse_discovery_document({**other, **document, "issuer": issuer}, issuer).issuer == issuer

@@ -8,19 +8,19 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from acme_manager.domain.order import (
-    PAUSES,
+    POLL_BACKOFF,
+    AbandonOrderStep,
     AcmeStatus,
-    AnswerChallenges,
+    AnswerChallengesStep,
     CaOrder,
-    Download,
-    Finalize,
-    GiveUp,
-    WaitUntil,
-    next_step,
-    pause,
-    seen,
+    DownloadCertificateStep,
+    FinalizeOrderStep,
+    WaitForOrderStep,
+    choose_next_order_step,
+    compute_poll_delay,
+    merge_order_response,
 )
-from acme_manager.issuance.rate_limiter import Pace
+from acme_manager.issuance.rate_limiter import AdaptiveRateLimiter
 
 times = st.floats(0, 1e9)
 orders = st.builds(
@@ -31,7 +31,7 @@ orders = st.builds(
     certificate=st.sampled_from(["", "https://ca.test/certificate/1"]),
     answered=st.booleans(),
     finalized=st.booleans(),
-    looks=st.integers(0, 10_000),
+    poll_count=st.integers(0, 10_000),
     retry_at=times,
 )
 
@@ -40,71 +40,77 @@ def test_an_order_goes_from_its_challenges_to_its_certificate() -> None:
     order = CaOrder(url="u", status=AcmeStatus.PENDING)
     steps = [order, replace(order, status=AcmeStatus.READY)]
     steps.append(replace(order, status=AcmeStatus.VALID, certificate="c"))
-    assert [next_step(one) for one in steps] == [AnswerChallenges(), Finalize(), Download()]
+    assert [choose_next_order_step(one) for one in steps] == [
+        AnswerChallengesStep(),
+        FinalizeOrderStep(),
+        DownloadCertificateStep(),
+    ]
 
 
 @given(orders, times)
 def test_a_wait_lies_ahead_and_keeps_to_what_the_ca_asks(order: CaOrder, now: float) -> None:
-    what = next_step(order, now)
-    if isinstance(what, WaitUntil):
+    what = choose_next_order_step(order, now)
+    if isinstance(what, WaitForOrderStep):
         assert what.at > now
         assert what.at >= order.retry_at
-        assert what.at <= max(order.retry_at, now + PAUSES.most)
+        assert what.at <= max(order.retry_at, now + POLL_BACKOFF.max_delay)
 
 
 @given(orders, times)
 def test_nothing_is_done_twice(order: CaOrder, now: float) -> None:
     for status in AcmeStatus:
         done = replace(order, status=status, answered=True, finalized=True)
-        assert not isinstance(next_step(done, now), AnswerChallenges | Finalize)
+        assert not isinstance(choose_next_order_step(done, now), AnswerChallengesStep | FinalizeOrderStep)
 
 
 @given(orders)
 def test_an_order_that_is_taken_has_no_use_for_another_csr(order: CaOrder) -> None:
-    assert not order.taken or not isinstance(next_step(order), Finalize | AnswerChallenges | GiveUp)
-    assert order.taken is (order.status in {"processing", "valid"})
+    assert not order.is_csr_accepted or not isinstance(
+        choose_next_order_step(order), FinalizeOrderStep | AnswerChallengesStep | AbandonOrderStep
+    )
+    assert order.is_csr_accepted is (order.status in {"processing", "valid"})
 
 
 @given(orders, times)
 def test_states_that_lead_nowhere_are_given_up_and_no_others(order: CaOrder, now: float) -> None:
     hopeful = {AcmeStatus.PENDING, AcmeStatus.READY, AcmeStatus.PROCESSING, AcmeStatus.VALID}
-    assert isinstance(next_step(order, now), GiveUp) is (order.status not in hopeful)
+    assert isinstance(choose_next_order_step(order, now), AbandonOrderStep) is (order.status not in hopeful)
 
 
 @given(orders, times)
 def test_a_certificate_is_fetched_only_from_a_valid_order(order: CaOrder, now: float) -> None:
     expected = order.status is AcmeStatus.VALID and bool(order.certificate)
-    assert isinstance(next_step(order, now), Download) is expected
+    assert isinstance(choose_next_order_step(order, now), DownloadCertificateStep) is expected
 
 
 @given(st.lists(orders, min_size=1, max_size=30), times)
 def test_whatever_the_ca_says_we_neither_forget_what_we_did_nor_ask_without_pause(
     answers: list[CaOrder], now: float
 ) -> None:
-    order = replace(answers[0], answered=False, finalized=False, looks=0)
-    counts = {AnswerChallenges: 0, Finalize: 0}
+    order = replace(answers[0], answered=False, finalized=False, poll_count=0)
+    counts = {AnswerChallengesStep: 0, FinalizeOrderStep: 0}
     for answer in answers:
-        what = next_step(order, now)
+        what = choose_next_order_step(order, now)
         match what:
-            case WaitUntil(at):
+            case WaitForOrderStep(at):
                 now = at
-                order = seen(order, answer)
-            case AnswerChallenges():
-                counts[AnswerChallenges] += 1
+                order = merge_order_response(order, answer)
+            case AnswerChallengesStep():
+                counts[AnswerChallengesStep] += 1
                 order = replace(order, answered=True)
-            case Finalize():
-                counts[Finalize] += 1
-                order = replace(seen(order, answer), finalized=True)
-            case Download() | GiveUp():
+            case FinalizeOrderStep():
+                counts[FinalizeOrderStep] += 1
+                order = replace(merge_order_response(order, answer), finalized=True)
+            case DownloadCertificateStep() | AbandonOrderStep():
                 break
     assert max(counts.values()) <= 1
 
 
 def test_what_a_ca_leaves_out_of_a_later_answer_is_not_forgotten() -> None:
     """OpenBao and Vault leave out authorizations that have failed."""
-    first = CaOrder(url="u", status=AcmeStatus.PENDING, authorizations=("a", "b"), finalize="f", looks=7)
-    later = seen(first, CaOrder(url="u", status=AcmeStatus.INVALID, authorizations=("b",)))
-    assert (later.authorizations, later.finalize, later.looks) == (("a", "b"), "f", 0)
+    first = CaOrder(url="u", status=AcmeStatus.PENDING, authorizations=("a", "b"), finalize="f", poll_count=7)
+    later = merge_order_response(first, CaOrder(url="u", status=AcmeStatus.INVALID, authorizations=("b",)))
+    assert (later.authorizations, later.finalize, later.poll_count) == (("a", "b"), "f", 0)
 
 
 @given(st.sampled_from([AcmeStatus.PENDING, AcmeStatus.PROCESSING]), st.integers(1, 600))
@@ -112,19 +118,19 @@ def test_a_ca_that_takes_its_time_is_asked_ever_less_often(status: AcmeStatus, s
     answer, now, asked = CaOrder(url="", status=status), 0.0, 0
     order = replace(answer, answered=True)
     while now < seconds:
-        what = next_step(order, now)
-        assert isinstance(what, WaitUntil)
-        order, now, asked = seen(order, answer), what.at, asked + 1
-    assert seconds / PAUSES.most <= asked <= seconds / PAUSES.most + 12
+        what = choose_next_order_step(order, now)
+        assert isinstance(what, WaitForOrderStep)
+        order, now, asked = merge_order_response(order, answer), what.at, asked + 1
+    assert seconds / POLL_BACKOFF.max_delay <= asked <= seconds / POLL_BACKOFF.max_delay + 12
 
 
 def test_a_ca_is_asked_at_once_and_then_after_a_tenth_of_a_second() -> None:
-    assert [pause(looks) for looks in range(3)] == [0.01, 0.1, pytest.approx(0.15)]
+    assert [compute_poll_delay(looks) for looks in range(3)] == [0.01, 0.1, pytest.approx(0.15)]
 
 
 @given(st.integers(0, 10_000))
 def test_pauses_never_shrink_and_never_pass_the_longest(looks: int) -> None:
-    assert 0 < pause(looks) <= pause(looks + 1) <= PAUSES.most
+    assert 0 < compute_poll_delay(looks) <= compute_poll_delay(looks + 1) <= POLL_BACKOFF.max_delay
 
 
 @given(st.text())
@@ -135,13 +141,13 @@ def test_a_status_that_a_ca_invents_is_unknown_and_given_up(text: str) -> None:
 
 @given(st.integers(1, 50), st.lists(st.floats(0, 3), max_size=200))
 def test_in_no_second_more_than_a_burst_and_the_rate_go_out(rate: int, gaps: list[float]) -> None:
-    pace, now, sent = Pace(rate=rate, most=rate), 0.0, []
+    pace, now, sent = AdaptiveRateLimiter(rate=rate, max_rate=rate), 0.0, []
     for gap in gaps:
         now += gap
-        while wait := pace.take(now):
+        while wait := pace.try_acquire(now):
             now += wait
         sent.append(now)
-        pace.answered(now, others_wait=True)
+        pace.record_success(now, requests_queued=True)
     for index, first in enumerate(sent):
         within = [at for at in sent[index:] if at < first + 1 - 1e-6]
         assert len(within) <= rate + max(1, rate / 8)
@@ -149,14 +155,14 @@ def test_in_no_second_more_than_a_burst_and_the_rate_go_out(rate: int, gaps: lis
 
 @given(st.floats(1, 1000), st.lists(st.tuples(st.floats(0, 5), st.booleans(), st.floats(0, 10**6)), max_size=100))
 def test_whatever_a_ca_answers_its_requests_go_on(most: float, answers: list[tuple[float, bool, float]]) -> None:
-    pace, now = Pace(rate=min(18, most), most=most), 0.0
+    pace, now = AdaptiveRateLimiter(rate=min(18, most), max_rate=most), 0.0
     for gap, busy, wait in answers:
         now += gap
-        while pause := pace.take(now):
+        while pause := pace.try_acquire(now):
             assert 0 <= pause <= 11
             now += pause
         if busy:
-            pace.refused(now, wait)
+            pace.record_overload(now, wait)
         else:
-            pace.answered(now, others_wait=True)
+            pace.record_success(now, requests_queued=True)
         assert 1 <= pace.rate <= most

@@ -8,19 +8,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from acme_manager.domain.calendar import Calendar
-from acme_manager.domain.causes import backoff
+from acme_manager.domain.calendar import RenewalCalendar
+from acme_manager.domain.causes import compute_renewal_retry_delay
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.renewal_plan import (
-    Policy,
+    AriRenewalWindow,
+    RenewalPolicy,
     RenewalState,
-    Suggestion,
-    life_of,
-    plan,
+    get_validity_period,
+    plan_renewal,
     renewal_state_from_json,
     renewal_state_to_json,
 )
-from acme_manager.domain.times import format_time, milliseconds
+from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from tests.laws.strategies import calendars, instants
 
 _SECOND = timedelta(seconds=1)
@@ -29,14 +29,18 @@ _SECOND = timedelta(seconds=1)
 @st.composite
 def certificates(draw: st.DrawFn) -> Certificate:
     start, life = draw(instants), draw(st.timedeltas(timedelta(hours=1), timedelta(days=400)))
-    dates = ["", "2026-11-24 12:00:00.0 +0000 UTC m=+0.001 garbage", format_time(start + life * draw(st.floats(0, 1)))]
+    dates = [
+        "",
+        "2026-11-24 12:00:00.0 +0000 UTC m=+0.001 garbage",
+        format_go_time(start + life * draw(st.floats(0, 1))),
+    ]
     return Certificate(
         owner="o",
         issuer="i",
         domain=draw(st.sampled_from(("a.example", "b.example", "c.example"))),
         fingerprint="f",
-        issued_at=milliseconds(start),
-        expires=format_time(start + life),
+        issued_at=to_unix_milliseconds(start),
+        expires=format_go_time(start + life),
         renewal_days=draw(st.sampled_from(("", "20-30", "7", "0-1", "nonsense"))),
         renewal_date=draw(st.sampled_from(dates)),
     )
@@ -44,10 +48,10 @@ def certificates(draw: st.DrawFn) -> Certificate:
 
 @st.composite
 def states(draw: st.DrawFn, certificate: Certificate) -> RenewalState:
-    life = life_of(certificate)
+    life = get_validity_period(certificate)
     assert life is not None
     at = life.start + life.length * draw(st.floats(-0.1, 1.2))
-    ari = Suggestion(
+    ari = AriRenewalWindow(
         start=at, end=at + draw(st.timedeltas(_SECOND, timedelta(days=9))), explanation="https://ca.test/why"
     )
     return RenewalState(leaf=draw(st.sampled_from(("f", "f", "another"))), ari=draw(st.sampled_from((None, ari))))
@@ -55,43 +59,45 @@ def states(draw: st.DrawFn, certificate: Certificate) -> RenewalState:
 
 @given(st.data(), certificates(), calendars, st.floats(-0.1, 1.2))
 def test_a_plan_is_never_too_late_and_in_a_welcome_time_unless_it_says_so(
-    data: st.DataObject, certificate: Certificate, calendar: Calendar, share: float
+    data: st.DataObject, certificate: Certificate, calendar: RenewalCalendar, share: float
 ) -> None:
-    state, life = data.draw(states(certificate)), life_of(certificate)
+    state, life = data.draw(states(certificate)), get_validity_period(certificate)
     assert life is not None
     now = life.start + life.length * share
-    policy = Policy(window="20-30", calendar=calendar)
-    planned = plan(certificate, state, policy, now)
+    policy = RenewalPolicy(window="20-30", calendar=calendar)
+    planned = plan_renewal(certificate, state, policy, now)
     assert planned is not None
-    assert planned == plan(certificate, state, policy, now)
-    assert planned.due <= life.last_moment
+    assert planned == plan_renewal(certificate, state, policy, now)
+    assert planned.due <= life.latest_first_attempt
     at = max(planned.due, now)
-    assert calendar.against(at) is None or planned.code == "overridden"
+    assert calendar.describe_restriction_at(at) is None or planned.code == "overridden"
     if planned.code == "calendar":  # put off no further than is safe, and not behind what the CA asks for
-        unmoved, ari = plan(certificate, state, Policy(window="20-30"), now), state.of("f").ari
+        unmoved, ari = plan_renewal(certificate, state, RenewalPolicy(window="20-30"), now), state.of("f").ari
         assert unmoved is not None
-        assert planned.due <= max(unmoved.due, life.safe if ari is None else min(life.safe, ari.end))
+        assert planned.due <= max(
+            unmoved.due, life.calendar_deadline if ari is None else min(life.calendar_deadline, ari.end)
+        )
     if planned.due > now:  # it does not wander off as one waits for it; what is late may come as soon as it is welcome
         later = now + (planned.due - now) / 2
-        again = plan(certificate, state, policy, later)
+        again = plan_renewal(certificate, state, policy, later)
         assert again is not None
         same = (again.due, again.code) == (planned.due, planned.code)  # another thing may be in the way by then
-        assert same or (again.due <= now and calendar.against(later) is None)
+        assert same or (again.due <= now and calendar.describe_restriction_at(later) is None)
 
 
 @given(st.data(), certificates())
 def test_a_ca_that_wants_it_earlier_gets_it_earlier(data: st.DataObject, certificate: Certificate) -> None:
-    state, life = data.draw(states(certificate)), life_of(certificate)
+    state, life = data.draw(states(certificate)), get_validity_period(certificate)
     assert life is not None
-    without = plan(certificate, RenewalState(), Policy(window="20-30"), life.start)
-    planned = plan(certificate, state, Policy(window="20-30"), life.start)
+    without = plan_renewal(certificate, RenewalState(), RenewalPolicy(window="20-30"), life.start)
+    planned = plan_renewal(certificate, state, RenewalPolicy(window="20-30"), life.start)
     assert planned is not None
     assert without is not None
     ari = state.of("f").ari
     if ari is None:
         assert planned == without
     else:
-        assert planned.due <= max(without.due, life.backstop)
+        assert planned.due <= max(without.due, life.ari_deadline)
         assert planned.code in {"ari", "ari_late", "last_moment"}
         assert planned.code != "ari" or ari.start <= planned.due <= ari.end
 
@@ -102,7 +108,7 @@ def test_a_state_survives_its_way_to_the_other_nodes(
 ) -> None:
     state = RenewalState(leaf=text, error=text, cause="caa", failures=number, retry_at=at if some else None, ask_at=at)
     state = replace(
-        state, ari=Suggestion(start=at, end=at + _SECOND, explanation=text, revoked=number > 4) if some else None
+        state, ari=AriRenewalWindow(start=at, end=at + _SECOND, explanation=text, revoked=number > 4) if some else None
     )
     assert renewal_state_from_json(renewal_state_to_json(state)) == state
 
@@ -111,9 +117,9 @@ def test_a_state_survives_its_way_to_the_other_nodes(
 def test_a_wait_is_what_the_ca_asks_but_at_most_half_of_what_is_left_and_else_a_tenth(
     failures: int, left: float, retry_after: float | None, key: str
 ) -> None:
-    wait, asked = backoff(failures, left, retry_after, key), min(retry_after or 0, abs(left) / 2)
+    wait, asked = compute_renewal_retry_delay(failures, left, retry_after, key), min(retry_after or 0, abs(left) / 2)
     assert wait >= max(asked, 60)
     assert wait <= max(abs(left) / 10, 3600, asked)
     assert wait <= max(86400 * 1.2, asked)
     assert wait < left or left <= 900  # not after the expiry, unless that is minutes away
-    assert backoff(failures + 1, left, retry_after, key) >= wait * 0.8
+    assert compute_renewal_retry_delay(failures + 1, left, retry_after, key) >= wait * 0.8

@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 from acme_manager.errors import AcmeManagerError
 from acme_manager.issuance.documents import (
     UnreadableResponse,
-    error_for,
-    in_words,
+    build_ca_error,
+    format_problem,
+    parse_authorization,
+    parse_error_body,
+    parse_order,
+    parse_order_identifiers,
     parse_problem,
-    read_authorization,
-    read_names,
-    read_order,
-    read_problem,
 )
 
 scalars = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text(max_size=20)
@@ -32,23 +32,23 @@ documents = st.recursive(
 @given(documents, st.integers(100, 599))
 def test_any_document_is_read_or_is_none(document: object, status: int) -> None:
     problem = parse_problem(document, status)
-    assert isinstance(error_for("ca", "new order", status, problem, None), AcmeManagerError)
+    assert isinstance(build_ca_error("ca", "new order", status, problem, None), AcmeManagerError)
     if problem is not None:
-        assert in_words(problem)
+        assert format_problem(problem)
         assert str(problem)
 
 
 @given(st.binary(max_size=200), st.integers(400, 599))
 def test_any_body_is_read_or_is_none(body: bytes, status: int) -> None:
-    read_problem(body, status)
+    parse_error_body(body, status)
 
 
 @given(st.dictionaries(names, documents))
 def test_any_resource_is_read_or_unreadable(document: dict[str, object]) -> None:
     for read in (
-        lambda: read_order(document, "u"),
-        lambda: read_names(document),
-        lambda: read_authorization(document, "u"),
+        lambda: parse_order(document, "u"),
+        lambda: parse_order_identifiers(document),
+        lambda: parse_authorization(document, "u"),
     ):
         with contextlib.suppress(UnreadableResponse):
             read()
@@ -56,7 +56,7 @@ def test_any_resource_is_read_or_unreadable(document: dict[str, object]) -> None
 
 def test_subproblems_without_end_are_cut_off() -> None:
     wide = {"type": "x", "detail": "d" * 10_000, "subproblems": [{"type": "y"}] * 1000}
-    problem = read_problem(json.dumps(wide).encode(), 400)
+    problem = parse_error_body(json.dumps(wide).encode(), 400)
     assert problem is not None
     assert len(problem.subproblems) == 100
     assert len(problem.detail) == 2000
@@ -66,4 +66,4 @@ def test_subproblems_without_end_are_cut_off() -> None:
     found = parse_problem(deep)
     assert found is not None
     assert found.subproblems[0].subproblems[0].subproblems[0].subproblems == ()
-    assert read_problem(b'{"type":' * 100_000, 400) is None
+    assert parse_error_body(b'{"type":' * 100_000, 400) is None

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.errors import RateLimited
-from acme_manager.services.limits.rate_limits import RequestLimit, Usage, give_back, spend
+from acme_manager.services.limits.rate_limits import RequestLimit, Usage, count_order, refund_order
 
 ID = CertificateId("alice", "test", "example.com")
 START = datetime(2026, 11, 24, 12, tzinfo=UTC)
@@ -25,10 +25,10 @@ def test_no_window_has_more_orders_than_places_and_who_waits_as_told_gets_one(
     for pause in pauses:
         at += timedelta(milliseconds=pause)
         try:
-            usage = spend(usage, ID, limit, at)
+            usage = count_order(usage, ID, limit, at)
         except RateLimited as refused:
             later = at + timedelta(seconds=refused.retry_after, milliseconds=1)
-            assert spend(usage, ID, limit, later).request_count == 1
+            assert count_order(usage, ID, limit, later).request_count == 1
         else:
             taken.append(at)
             assert sum(usage.start <= one <= usage.end() for one in taken) == usage.request_count <= limit.max_requests
@@ -41,9 +41,9 @@ def test_a_place_that_is_given_back_is_as_if_never_taken(limit: RequestLimit, pa
     for pause in pauses:
         at += timedelta(milliseconds=pause)
         try:
-            spent = spend(usage, ID, limit, at)
+            spent = count_order(usage, ID, limit, at)
         except RateLimited:
             continue
-        left = give_back(spent, spent)
+        left = refund_order(spent, spent)
         assert left == (usage if spent.request_count > 1 else None)
         usage = spent

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.renewal_plan import RenewalWindow, draw, parse_window
+from acme_manager.domain.renewal_plan import RenewalWindow, parse_renewal_window, pick_renewal_time
 from acme_manager.errors import InvalidRequest
 
 instants = st.datetimes(datetime(2024, 1, 1), datetime(2030, 1, 1), timezones=st.just(UTC))  # noqa: DTZ001 hypothesis wants naive bounds
@@ -20,15 +20,15 @@ windows = st.tuples(st.integers(0, 120), st.integers(0, 120)).map(lambda pair: R
 def test_it_lies_within_the_lifetime_and_is_the_same_at_every_scan(
     start: datetime, lifetime: timedelta, window: RenewalWindow, key: str
 ) -> None:
-    at = draw(start, start + lifetime, window, key).at
+    at = pick_renewal_time(start, start + lifetime, window, key).at
     assert start < at <= start + lifetime
-    assert at == draw(start, start + lifetime, window, key).at
+    assert at == pick_renewal_time(start, start + lifetime, window, key).at
 
 
 @given(instants, st.integers(60, 398), st.text(max_size=20))
 def test_it_lies_in_a_window_that_fits_and_on_the_nearest_weekday(start: datetime, days: int, key: str) -> None:
     end = start + timedelta(days=days)
-    found = draw(start, end, RenewalWindow(20, 30), key)
+    found = pick_renewal_time(start, end, RenewalWindow(20, 30), key)
     near = (found.drawn + timedelta(days=offset) for offset in range(-3, 4))
     fit = [one for one in near if 20 <= (end - one) / timedelta(days=1) <= 30 and one.weekday() < 5]
     assert found.at == min(fit, key=lambda one: abs(one - found.drawn))
@@ -37,7 +37,7 @@ def test_it_lies_in_a_window_that_fits_and_on_the_nearest_weekday(start: datetim
 @given(instants, st.integers(1, 29), st.text(max_size=20))
 def test_a_window_longer_than_the_life_becomes_a_share_of_it(start: datetime, days: int, key: str) -> None:
     lifetime = timedelta(days=days)
-    at = draw(start, start + lifetime, RenewalWindow(20, 30), key).at
+    at = pick_renewal_time(start, start + lifetime, RenewalWindow(20, 30), key).at
     assert at >= start + lifetime * (0.5 if days < 10 else 2 / 3)
     assert at < start + lifetime
 
@@ -47,17 +47,17 @@ def test_a_fleet_spreads_over_the_window() -> None:
     end = start + timedelta(days=90)
     per_day = [0] * 11
     for number in range(2000):
-        per_day[(draw(start, end, RenewalWindow(20, 30), f"host{number}").at - end).days + 30] += 1
+        per_day[(pick_renewal_time(start, end, RenewalWindow(20, 30), f"host{number}").at - end).days + 30] += 1
     busiest = max(per_day)
     assert busiest < 2000 * 0.3  # a weekend's share may fall on the days around it, no more
 
 
 @pytest.mark.parametrize(("text", "window"), [("30", RenewalWindow(30, 30)), ("20-30", RenewalWindow(20, 30))])
 def test_a_window_is_one_number_or_two(text: str, window: RenewalWindow) -> None:
-    assert parse_window(text) == window
+    assert parse_renewal_window(text) == window
 
 
 @pytest.mark.parametrize("text", ["", "-", "a", "30-20", "1-2-3", "10-", "-5", "36501", "1-99999999999999"])
 def test_any_other_window_is_refused(text: str) -> None:
     with pytest.raises(InvalidRequest, match="cert_days_renewal"):
-        parse_window(text)
+        parse_renewal_window(text)

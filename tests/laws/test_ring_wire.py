@@ -6,25 +6,25 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from acme_manager.ring.protocol.envelope import Envelope, Keyring
+from acme_manager.ring.protocol.envelope import GossipEnvelope, Keyring
 from acme_manager.ring.protocol.lzw import decompress_untrusted
 from acme_manager.ring.protocol.messages import (
     Ack,
-    Alive,
-    Dead,
+    AliveMessage,
+    DeadMessage,
     Err,
     IndirectPing,
-    Mapped,
+    MsgpackMessage,
     Nack,
     Ping,
-    PushNode,
-    Suspect,
+    PushPullNodeState,
+    SuspectMessage,
     User,
-    compound,
-    encode,
-    parse_untrusted,
+    encode_compound_packet,
+    encode_message,
+    parse_packet_untrusted,
 )
-from acme_manager.ring.protocol.streams import PushPull, StreamMessage, StreamReader, encode_stream
+from acme_manager.ring.protocol.streams import PushPull, StreamMessage, StreamMessageParser, encode_stream_message
 from acme_manager.ring.types import Address, MemberStatus
 from tests.fuzz.compress import compressed, lzw, with_crc
 from tests.fuzz.ring import CORPUS, GROWTH, Mutator, Sample, campaign, check, megabytes
@@ -45,17 +45,17 @@ _known = {"incarnation": _u32, "address": _addresses, "meta": _meta, "vsn": _vsn
 
 _pings = st.builds(Ping, **_asked)
 _acks = st.builds(Ack, sequence=_u32, payload=st.binary(max_size=300))
-_mapped: st.SearchStrategy[Mapped] = st.one_of(
+_mapped: st.SearchStrategy[MsgpackMessage] = st.one_of(
     _pings,
     _acks,
     st.builds(IndirectPing, target=_addresses, nack=st.booleans(), **_asked),
     st.builds(Nack, sequence=_u32),
-    st.builds(Suspect, **_claimed),
-    st.builds(Dead, **_claimed),
-    st.builds(Alive, node=_names, **_known),
+    st.builds(SuspectMessage, **_claimed),
+    st.builds(DeadMessage, **_claimed),
+    st.builds(AliveMessage, node=_names, **_known),
 )
-_messages: st.SearchStrategy[Mapped | User] = _mapped | st.builds(User, st.binary(max_size=300))
-_nodes = st.builds(PushNode, name=_names, status=st.sampled_from(MemberStatus), **_known)
+_messages: st.SearchStrategy[MsgpackMessage | User] = _mapped | st.builds(User, st.binary(max_size=300))
+_nodes = st.builds(PushPullNodeState, name=_names, status=st.sampled_from(MemberStatus), **_known)
 _streams: st.SearchStrategy[StreamMessage] = st.one_of(
     st.builds(PushPull, st.lists(_nodes, max_size=5), st.binary(max_size=100), st.booleans()),
     st.builds(User, st.binary(max_size=300)),
@@ -64,20 +64,20 @@ _streams: st.SearchStrategy[StreamMessage] = st.one_of(
     _acks,
 )
 _envelopes = st.builds(
-    Envelope,
+    GossipEnvelope,
     label=st.binary(max_size=20),
     keyring=st.builds(Keyring, st.none() | st.binary(min_size=16, max_size=16)),
 )
 
 
 @given(_messages)
-def test_what_is_encoded_is_parsed_the_same(message: Mapped | User) -> None:
-    assert parse_untrusted(encode(message)) == [message]
+def test_what_is_encoded_is_parsed_the_same(message: MsgpackMessage | User) -> None:
+    assert parse_packet_untrusted(encode_message(message)) == [message]
 
 
 @given(st.lists(_messages, min_size=1, max_size=255))
-def test_messages_come_out_of_packets_complete_and_in_order(messages: list[Mapped | User]) -> None:
-    assert parse_untrusted(with_crc(compound([*map(encode, messages)]))) == messages
+def test_messages_come_out_of_packets_complete_and_in_order(messages: list[MsgpackMessage | User]) -> None:
+    assert parse_packet_untrusted(with_crc(encode_compound_packet([*map(encode_message, messages)]))) == messages
 
 
 @given(st.binary(max_size=5000) | st.builds(bytes.__mul__, st.binary(max_size=5), st.integers(0, 3000)))
@@ -88,11 +88,11 @@ def test_decompression_undoes_compression(data: bytes) -> None:
 
 @given(_streams, _envelopes, st.booleans(), st.lists(st.integers(1, 50), max_size=20))
 def test_streams_come_through_however_they_are_cut(
-    message: StreamMessage, envelope: Envelope, pressed: bool, cuts: list[int]
+    message: StreamMessage, envelope: GossipEnvelope, pressed: bool, cuts: list[int]
 ) -> None:
-    plain = encode_stream(message)
+    plain = encode_stream_message(message)
     octets = envelope.wrap_stream(compressed(plain) if pressed else plain)
-    reader = StreamReader(envelope, dialled=True)
+    reader = StreamMessageParser(envelope, from_initiator=True)
     for cut in cuts:
         if len(octets) > cut:
             assert reader.feed_untrusted(octets[:cut]) is None
@@ -101,7 +101,7 @@ def test_streams_come_through_however_they_are_cut(
 
 
 @given(_envelopes, st.binary(max_size=100))
-def test_envelopes_come_off_as_they_were_put_on(envelope: Envelope, payload: bytes) -> None:
+def test_envelopes_come_off_as_they_were_put_on(envelope: GossipEnvelope, payload: bytes) -> None:
     assume(envelope.keyring.encrypts or envelope.label or payload[:1] != b"\xf4")
     assert envelope.unwrap_packet_untrusted(envelope.wrap_packet(payload)) == payload
 

@@ -9,15 +9,15 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.access import EVERYTHING
+from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.condition import Code, Tone
-from acme_manager.domain.host_report import Installed, Served
-from acme_manager.domain.renewal_plan import life_of
-from acme_manager.domain.times import rfc3339
-from acme_manager.services.alerts.grouping import host_troubles
-from acme_manager.services.catalogue.hosts import Hosts
-from acme_manager.services.renewal.plans import Plans
+from acme_manager.domain.condition import ConditionCode, Severity
+from acme_manager.domain.host_report import InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.renewal_plan import get_validity_period
+from acme_manager.domain.times import format_rfc3339
+from acme_manager.services.alerts.grouping import compute_host_alerts
+from acme_manager.services.catalogue.hosts import HostCatalogue
+from acme_manager.services.renewal.plans import RenewalPlanner
 from tests.unit.services.cataloguing import DAY, NOW, Shelf, certificate, open_shelf
 
 _HOSTS = ("web-1", "web-2", "mail-1")
@@ -43,20 +43,20 @@ class Machine:
         """Whether a visitor sees an error."""
         return self.shown is None or _end(self.shown) <= now
 
-    def report(self, now: datetime) -> Installed:
+    def report(self, now: datetime) -> InstalledCertificate:
         """What its agent says."""
-        served = Served(why="no answer", at=rfc3339(now + self.ahead))
+        served = ServedCertificateProbe(why="no answer", at=format_rfc3339(now + self.ahead))
         if (shown := self.shown) is not None:
             served = attrs.evolve(served, ok=shown == self.installed, why="", serial=shown.serial)
-            served = attrs.evolve(served, not_after=rfc3339(_end(shown)))
+            served = attrs.evolve(served, not_after=format_rfc3339(_end(shown)))
         has = self.installed
-        return Installed(
+        return InstalledCertificate(
             issuer="le", domain=self.domain, fingerprint=has.fingerprint, serial=has.serial, check="x:1", served=served
         )
 
 
 def _end(one: Certificate) -> datetime:
-    life = life_of(one)
+    life = get_validity_period(one)
     assert life is not None
     return life.end
 
@@ -72,24 +72,28 @@ def _agents_run(shelf: Shelf, machines: dict[str, Machine]) -> None:
             one.installed = shelf.state.certificates.get(one.installed.key) or one.installed
             shelf.report("alice", name, one.report(shelf.clock.now()))
             one.reported = shelf.clock.now()
-    shelf.reports.notice_silence()
+    shelf.reports.mark_offline_hosts()
 
 
 async def _check(shelf: Shelf, machines: dict[str, Machine]) -> None:
     now = shelf.clock.now()
-    plans = Plans(shelf.state, shelf.settings, shelf.clock)
-    hosts = Hosts(state=shelf.state, catalogue=shelf.catalogue, reports=shelf.reports, plans=plans, clock=shelf.clock)
-    overview = await shelf.catalogue.overview(EVERYTHING)
-    served = overview.seen == overview.total and not host_troubles(await hosts.wrong(EVERYTHING))
-    shown = {one.name: one for one in await hosts.all(EVERYTHING)}
+    plans = RenewalPlanner(shelf.state, shelf.settings, shelf.clock)
+    hosts = HostCatalogue(
+        state=shelf.state, catalogue=shelf.catalogue, reports=shelf.reports, plans=plans, clock=shelf.clock
+    )
+    overview = await shelf.catalogue.build_overview(ALL_CERTIFICATES)
+    served = overview.seen == overview.total and not compute_host_alerts(
+        await hosts.list_hosts_needing_attention(ALL_CERTIFICATES)
+    )
+    shown = {one.name: one for one in await hosts.list_hosts(ALL_CERTIFICATES)}
     for name, one in machines.items():
         known = shelf.state.certificates.get(one.installed.key)
         retired = known is None and one.shown is None
         if one.fails(now) and not retired and (not one.silent or now - one.reported > DAY):
             assert not (served and not overview.wrong_total), "the home page says that all are served"
-            assert shown[name].tone is not Tone.GOOD
+            assert shown[name].tone is not Severity.GOOD
             if known is not None:
-                assert (await shelf.catalogue.entry(known.id)).condition.code is not Code.FINE
+                assert (await shelf.catalogue.get_entry(known.id)).condition.code is not ConditionCode.FINE
 
 
 @given(st.lists(_steps, max_size=25), st.integers(-3000, 3000))
@@ -109,7 +113,7 @@ def test_nothing_is_called_served_while_a_visitor_sees_an_error_that_an_agent_co
                     case "renew":
                         shelf.keep(_issued(shelf, one.domain, number))
                     case "delete":
-                        shelf.state.withdraw(one.installed.key)
+                        shelf.state.unpublish_certificate(one.installed.key)
                     case "reload":
                         one.shown = one.installed
                     case "stop":

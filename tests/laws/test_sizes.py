@@ -7,25 +7,35 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from acme_manager.domain import sizes
-from acme_manager.domain.sizes import check_sizes, shortened, shortened_but_links, text, texts
+from acme_manager.domain.sizes import (
+    limited_list_field,
+    limited_text_field,
+    truncate_keeping_final_link,
+    truncate_text,
+    validate_field_sizes,
+)
 from acme_manager.errors import InvalidRequest
 
 
 @attrs.frozen
 class Request:
-    note: str = text(20)
-    names: str = text(20, 3)
-    parts: tuple[str, ...] = texts(20, 3)
+    note: str = limited_text_field(20)
+    names: str = limited_text_field(20, 3)
+    parts: tuple[str, ...] = limited_list_field(20, 3)
     usual: str = ""
     number: int = 0
 
 
 def test_what_a_certificate_may_have_fits_into_what_it_is_sent_and_stored_in() -> None:
-    csr = sizes.NAMES_TEXT * (4 / 3) ** 2  # base64 of PEM
-    assert csr + 8 * sizes.KIB < sizes.CSR
-    assert sizes.CSR + 3 * sizes.NAMES_TEXT + sizes.LABELS < sizes.SECRET < sizes.BODY
-    assert max(sizes.LIST_TEXT, sizes.SELECTION_TEXT) < sizes.SECRET
-    assert sizes.CERTIFICATE_KEY < sizes.KEY
+    csr = sizes.MAX_NAMES_BYTES * (4 / 3) ** 2  # base64 of PEM
+    assert csr + 8 * sizes.KIB < sizes.MAX_CSR_BYTES
+    assert (
+        sizes.MAX_CSR_BYTES + 3 * sizes.MAX_NAMES_BYTES + sizes.MAX_LABELS_BYTES
+        < sizes.MAX_SECRET_BYTES
+        < sizes.MAX_BODY_BYTES
+    )
+    assert max(sizes.MAX_LIST_BYTES, sizes.MAX_SELECTION_BYTES) < sizes.MAX_SECRET_BYTES
+    assert sizes.MAX_CERTIFICATE_KEY_BYTES < sizes.MAX_MAP_KEY_BYTES
 
 
 @example("a" * 20)
@@ -40,21 +50,21 @@ def test_a_field_takes_so_many_bytes_and_elements_and_what_is_stored_already(sen
     }
     request, found = Request(sent, sent, parts, sent), list[str]()
     try:
-        check_sizes(request)
+        validate_field_sizes(request)
     except InvalidRequest as error:
-        found = [one.where for one in error.complaints]
+        found = [one.where for one in error.validation_errors]
     assert found == [name for name, too_much in wrong.items() if too_much]
-    check_sizes(request, stored=request)
+    validate_field_sizes(request, stored=request)
 
 
 @given(st.text(max_size=9), st.text("a ", max_size=9), st.integers(1, 9))
 def test_a_text_is_cut_only_if_it_is_too_long_and_a_link_at_its_end_never(before: str, after: str, most: int) -> None:
-    cut = shortened(before, most)
+    cut = truncate_text(before, most)
     assert cut == before if len(before) <= most else (len(cut), cut[:-1], cut[-1]) == (most, before[: most - 1], "…")
-    assert shortened_but_links(before, most) == cut
-    assert len(shortened_but_links(f"{before} https://{'x' * 5000}", most)) == most, "what is no link of any CA"
+    assert truncate_keeping_final_link(before, most) == cut
+    assert len(truncate_keeping_final_link(f"{before} https://{'x' * 5000}", most)) == most, "what is no link of any CA"
     link = f"https://{'x' * len(after)}"
     told = f"{before}{after} {link}"
-    assert shortened_but_links(told, most) == (
-        told if len(told) <= most else f"{shortened(before + after, most)} {link}"
+    assert truncate_keeping_final_link(told, most) == (
+        told if len(told) <= most else f"{truncate_text(before + after, most)} {link}"
     )

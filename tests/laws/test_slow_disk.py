@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 from acme_manager.ring.election.leases import LeaseConfig
-from acme_manager.storage.embedded.timeouts import ANSWER, PULSE, SILENCE, VOUCHED, WRITE
+from acme_manager.storage.embedded.timeouts import (
+    DISK_PROBE_INTERVAL_SECONDS,
+    DISK_PROBE_TIMEOUT_SECONDS,
+    REQUEST_TIMEOUT_SECONDS,
+    UNRESPONSIVE_TIMEOUT_SECONDS,
+    WATCHDOG_TIMEOUT_SECONDS,
+)
 
 
 def test_a_disk_that_goes_on_in_time_costs_no_leader() -> None:
     ring = LeaseConfig()
-    assert ring.storage_patience > WRITE
-    assert ring.sign_every + ring.write_patience < ring.storage_patience  # one sign of life may be lost
+    assert ring.storage_outage_timeout > DISK_PROBE_TIMEOUT_SECONDS
+    assert (
+        ring.fence_heartbeat_interval + ring.fence_write_timeout < ring.storage_outage_timeout
+    )  # one sign of life may be lost
 
 
 def test_a_node_whose_disk_goes_on_in_time_is_vouched_for_again_before_its_storage_ends() -> None:
-    assert PULSE + ANSWER + WRITE < VOUCHED
+    assert DISK_PROBE_INTERVAL_SECONDS + REQUEST_TIMEOUT_SECONDS + DISK_PROBE_TIMEOUT_SECONDS < WATCHDOG_TIMEOUT_SECONDS
 
 
 def test_another_node_leads_the_storage_before_one_that_does_not_answer_is_started_again() -> None:
-    assert VOUCHED < SILENCE
+    assert WATCHDOG_TIMEOUT_SECONDS < UNRESPONSIVE_TIMEOUT_SECONDS

@@ -10,82 +10,87 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule
 
 from acme_manager.ring.shared_map import sync as sync_module
-from acme_manager.ring.shared_map.entries import Digest, Entry, Stamp, is_fact
-from acme_manager.ring.shared_map.store import TOMBSTONE_LIFE, ReplicatedMap, counts
+from acme_manager.ring.shared_map.entries import SharedMapDigest, SharedMapEntry, Stamp, is_member_key
+from acme_manager.ring.shared_map.store import TOMBSTONE_TTL_SECONDS, ReplicatedMap, is_included_in_digest
 from tests.laws.strategies import examples
 from tests.parts.copies import assert_equal, everything, sync, write
 
 stamps = st.builds(Stamp, st.integers(0, 3), st.integers(0, 5))
 keys = st.sampled_from(["certificate/a", "certificate/b", "token/a", "leader", "member/a/url", "member/b/url"])
-entries = st.builds(Entry, keys, stamps, st.none() | st.binary(max_size=2))
+entries = st.builds(SharedMapEntry, keys, stamps, st.none() | st.binary(max_size=2))
 batches = st.lists(entries, max_size=12)
 horizons = st.just(Stamp(0, 0)) | stamps
 
 
-def copy_of(*batches: list[Entry], horizon: Stamp = Stamp(0, 0)) -> ReplicatedMap:  # noqa: B008 it is frozen
+def copy_of(*batches: list[SharedMapEntry], horizon: Stamp = Stamp(0, 0)) -> ReplicatedMap:  # noqa: B008 it is frozen
     copy = ReplicatedMap()
-    copy.adopt(horizon)
+    copy.adopt_horizon(horizon)
     for batch in batches:
-        copy.merge(batch, 0.0)
+        copy.merge_entries(batch, 0.0)
     return copy
 
 
-def content(copy: ReplicatedMap) -> set[Entry]:
+def content(copy: ReplicatedMap) -> set[SharedMapEntry]:
     return set(everything(copy))
 
 
 @given(batches, horizons)
-def test_merging_twice_changes_nothing(batch: list[Entry], horizon: Stamp) -> None:
+def test_merging_twice_changes_nothing(batch: list[SharedMapEntry], horizon: Stamp) -> None:
     copy = copy_of(batch, horizon=horizon)
-    version, root = copy.version, copy.root()
-    assert copy.merge(batch, 1.0) == []
-    assert copy.merge(everything(copy), 1.0) == []
-    assert (copy.version, copy.root()) == (version, root)
+    version, root = copy.version, copy.compute_root_hash()
+    assert copy.merge_entries(batch, 1.0) == []
+    assert copy.merge_entries(everything(copy), 1.0) == []
+    assert (copy.version, copy.compute_root_hash()) == (version, root)
 
 
 @given(batches, st.randoms(use_true_random=False), horizons)
-def test_the_order_of_entries_does_not_matter(batch: list[Entry], random: object, horizon: Stamp) -> None:
+def test_the_order_of_entries_does_not_matter(batch: list[SharedMapEntry], random: object, horizon: Stamp) -> None:
     shuffled = list(batch)
     random.shuffle(shuffled)  # type: ignore[attr-defined]
     assert content(copy_of(batch, horizon=horizon)) == content(copy_of(shuffled, horizon=horizon))
 
 
 @given(batches, batches, batches)
-def test_merging_is_associative(one: list[Entry], two: list[Entry], three: list[Entry]) -> None:
+def test_merging_is_associative(
+    one: list[SharedMapEntry], two: list[SharedMapEntry], three: list[SharedMapEntry]
+) -> None:
     left = copy_of(everything(copy_of(one, two)), three)
     right = copy_of(one, everything(copy_of(two, three)))
     assert content(left) == content(right)
-    assert left.root() == right.root()
+    assert left.compute_root_hash() == right.compute_root_hash()
 
 
 @given(batches)
-def test_the_change_is_all_that_another_copy_needs(batch: list[Entry]) -> None:
+def test_the_change_is_all_that_another_copy_needs(batch: list[SharedMapEntry]) -> None:
     copy = ReplicatedMap()
-    assert content(copy_of(copy.merge(batch, 0.0))) == content(copy)
+    assert content(copy_of(copy.merge_entries(batch, 0.0))) == content(copy)
 
 
 @given(entries, entries)
-def test_of_two_writes_to_one_key_exactly_one_wins(one: Entry, other: Entry) -> None:
-    other = Entry(one.key, other.stamp, other.value)
+def test_of_two_writes_to_one_key_exactly_one_wins(one: SharedMapEntry, other: SharedMapEntry) -> None:
+    other = SharedMapEntry(one.key, other.stamp, other.value)
     assert [one.supersedes(other), other.supersedes(one)].count(True) == (one != other)
 
 
 @given(st.lists(batches, max_size=4))
-def test_the_digest_follows_every_change(steps: list[list[Entry]]) -> None:
+def test_the_digest_follows_every_change(steps: list[list[SharedMapEntry]]) -> None:
     copy = copy_of(*steps)
-    fresh = Digest()
-    for entry in filter(counts, everything(copy)):
+    fresh = SharedMapDigest()
+    for entry in filter(is_included_in_digest, everything(copy)):
         fresh.add(entry)
-    assert fresh.buckets() == copy.digest.buckets()
+    assert fresh.encode_bucket_sums() == copy.digest.encode_bucket_sums()
     assert len(copy) == len(everything(copy))
 
 
 @given(batches, batches, st.sampled_from([120, 300, 10_000]), st.lists(st.integers(1, 4), max_size=3))
 def test_any_two_copies_are_equal_after_a_sync_however_often_it_broke_off(
-    mine: list[Entry], theirs: list[Entry], batch: int, breaks: list[int]
+    mine: list[SharedMapEntry], theirs: list[SharedMapEntry], batch: int, breaks: list[int]
 ) -> None:
     one, other = copy_of(mine), copy_of(theirs)
-    with mock.patch.object(sync_module, "BATCH", batch), mock.patch.object(sync_module, "MAX_ENTRIES", 2):
+    with (
+        mock.patch.object(sync_module, "MAX_BATCH_BYTES", batch),
+        mock.patch.object(sync_module, "MAX_ENTRIES_PER_MESSAGE", 2),
+    ):
         for requests in breaks:
             sync(one, other, cut_after=requests)
         sync(one, other)
@@ -138,22 +143,22 @@ class Ring(RuleBasedStateMachine):
     def _write(self, key: str, value: bytes | None, heard: set[int]) -> None:
         self._gossip(self.leader, heard, [write(self.copies[self.leader], key, value, self.term, self.now)])
 
-    def _gossip(self, teller: int, hearers: set[int], entries: list[Entry]) -> None:
+    def _gossip(self, teller: int, hearers: set[int], entries: list[SharedMapEntry]) -> None:
         for hearer in hearers:
             if self.away not in {teller, hearer}:
-                self.copies[hearer].merge(entries, self.now)
+                self.copies[hearer].merge_entries(entries, self.now)
 
     @rule(node=nodes, heard=groups)
     def tell_a_fact(self, node: int, heard: set[int]) -> None:
         self.writes += 1
         key, copy = f"member/{node}/url", self.copies[node]
-        stamp = copy.next_fact_stamp(key, self.starts[node])
+        stamp = copy.next_member_stamp(key, self.starts[node])
         self._gossip(node, heard, [copy.put(key, b"%d" % self.writes, stamp, self.now)])
 
     @rule(node=nodes, heard=groups)
     def remove_a_fact(self, node: int, heard: set[int]) -> None:
         key, copy = f"member/{node}/url", self.copies[self.leader]
-        self._gossip(self.leader, heard, [copy.put(key, None, copy.next_fact_stamp(key, 0), self.now)])
+        self._gossip(self.leader, heard, [copy.put(key, None, copy.next_member_stamp(key, 0), self.now)])
 
     @rule(teller=nodes, hearers=groups)
     def gossip_again(self, teller: int, hearers: set[int]) -> None:
@@ -162,7 +167,7 @@ class Ring(RuleBasedStateMachine):
     @rule(one=nodes, other=nodes, requests=st.sampled_from([1, 2, 100, 100]))
     def sync(self, one: int, other: int, requests: int) -> None:
         if self.away not in {one, other}:
-            with mock.patch.object(sync_module, "BATCH", 120):
+            with mock.patch.object(sync_module, "MAX_BATCH_BYTES", 120):
                 sync(self.copies[one], self.copies[other], self.now, cut_after=requests)
 
     @rule(hours=st.sampled_from([1, 25]), limit=st.sampled_from([1, 100]), reconciled=st.booleans())
@@ -171,7 +176,9 @@ class Ring(RuleBasedStateMachine):
         if reconciled:
             self._reconcile()
         for number, copy in enumerate(self.copies):
-            copy.expire(self.now, leading=reconciled and number == self.leader, limit=limit)
+            copy.purge_expired_tombstones(
+                self.now, is_reconciled_leader=reconciled and number == self.leader, limit=limit
+            )
 
     @rule(node=nodes, key=names)
     def be_away_for_a_day(self, node: int, key: str) -> None:
@@ -191,7 +198,7 @@ class Ring(RuleBasedStateMachine):
             write(copy, key, value, self.term, self.now)
 
     def _held(self, copy: ReplicatedMap) -> dict[str, bytes]:
-        return {key: value for key, value in copy.items() if not is_fact(key)}
+        return {key: value for key, value in copy.items() if not is_member_key(key)}
 
     def teardown(self) -> None:
         self._all_talk()
@@ -235,11 +242,11 @@ def test_a_node_that_was_away_for_days_brings_nothing_back() -> None:
     write(here, "certificate/deleted", b"1")
     sync(away, here)
     write(here, "certificate/deleted", None)
-    assert here.expire(TOMBSTONE_LIFE, leading=True) == 1
+    assert here.purge_expired_tombstones(TOMBSTONE_TTL_SECONDS, is_reconciled_leader=True) == 1
     assert len(here) == 1
 
-    assert here.merge(everything(away), TOMBSTONE_LIFE) == []
-    assert sync(here, away, TOMBSTONE_LIFE).here == []
-    assert [entry.key for entry in sync(away, here, TOMBSTONE_LIFE).here] == ["certificate/deleted"]
+    assert here.merge_entries(everything(away), TOMBSTONE_TTL_SECONDS) == []
+    assert sync(here, away, TOMBSTONE_TTL_SECONDS).here == []
+    assert [entry.key for entry in sync(away, here, TOMBSTONE_TTL_SECONDS).here] == ["certificate/deleted"]
     assert_equal(here, away)
     assert away.horizon == here.horizon

@@ -15,10 +15,10 @@ import trio
 import yaml
 from prometheus_client import CollectorRegistry
 
-from acme_manager.agent.flags import ClientFlags
-from acme_manager.agent.metrics import ClientMetrics
-from acme_manager.agent.run import Runner, RunResult
-from acme_manager.cli.goflags import read_or_exit
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.metrics import AgentMetrics
+from acme_manager.agent.run import AgentRunner, AgentRunResult
+from acme_manager.cli.goflags import parse_flags_or_exit
 from acme_manager.util.clock import SystemClock
 from tests.parts.program import Program, new_folder
 from tests.parts.zygote import OurProgram, completed
@@ -60,22 +60,22 @@ class Agent:
         argv = (*arguments, *self._flags)
         return await completed(argv, folder=self.folder, env=self._environment, program="client")
 
-    def runner(self, *flags: str) -> Runner:
+    def runner(self, *flags: str) -> AgentRunner:
         """What makes runs, here: starting a program takes longer than most of them."""
-        given = read_or_exit(ClientFlags, "agent", [*self._flags, *flags])
+        given = parse_flags_or_exit(AgentFlags, "agent", [*self._flags, *flags])
         clock = SystemClock()
-        metrics = ClientMetrics(CollectorRegistry(), clock.now)
-        return Runner(flags=given, environ=self._environment, metrics=metrics, clock=clock)
+        metrics = AgentMetrics(CollectorRegistry(), clock.now)
+        return AgentRunner(flags=given, environ=self._environment, metrics=metrics, clock=clock)
 
-    async def once(self, *flags: str, forced: bool = False) -> RunResult:
+    async def once(self, *flags: str, forced: bool = False) -> AgentRunResult:
         """One run."""
         with trio.fail_after(_PATIENCE):
-            return await self.runner(*flags).run(forced=forced)
+            return await self.runner(*flags).plan_and_apply(forced=forced)
 
     async def plan(self) -> dict[str, str]:
         """What it would do, by certificate."""
         with trio.fail_after(_PATIENCE):
-            async with self.runner().view() as view:
+            async with self.runner().prepare_run() as view:
                 return {step.identity: str(step.action) for step in view.steps}
 
     @contextmanager

@@ -18,10 +18,10 @@ import yaml
 
 from acme_manager.config.embedded import StorageSecret
 from acme_manager.config.model import VaultConfig
-from acme_manager.storage.embedded.admin_client import Keeper
-from acme_manager.storage.embedded.administration import read_state
+from acme_manager.storage.embedded.admin_client import BaoAdminClient
+from acme_manager.storage.embedded.administration import fetch_raft_state
 from acme_manager.storage.embedded.decisions import RaftServer
-from acme_manager.storage.errors import ErrorResponse, NoResponse
+from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
 from tests.parts.cluster import ring_flags
 from tests.parts.go_clock import set_clock
 from tests.parts.hosts import Network
@@ -84,23 +84,23 @@ class Embedded:
         file.write_text(yaml.safe_dump({**config, "storage": storage}))
         return before
 
-    def keeper(self, node: Node, secret: str = "secret") -> Keeper:
+    def keeper(self, node: Node, secret: str = "secret") -> BaoAdminClient:
         """Ask a node's OpenBao as its supervisor does."""
         known = StorageSecret(_KEPT[secret]).secret_id("keeper")
-        return Keeper(VaultConfig.embedded(self.path(node) / "api.sock", "keeper", known))
+        return BaoAdminClient(VaultConfig.for_embedded_storage(self.path(node) / "api.sock", "keeper", known))
 
     async def servers(self, node: Node, secret: str = "secret") -> Mapping[str, RaftServer]:
         """The members of the storage, by host, as a node sees them; none while it sees no leader."""
         try:
             async with self.keeper(node, secret) as keeper:
-                return {one.host: one for one in (await read_state(keeper)).servers.values()}
-        except (NoResponse, ErrorResponse):
+                return {one.host: one for one in (await fetch_raft_state(keeper)).servers.values()}
+        except (VaultNoResponseError, VaultResponseError):
             return {}
 
     async def identity(self, node: Node) -> str:
         """The cluster to which a node's storage belongs."""
         async with self.keeper(node) as keeper:
-            return (await keeper.health()).cluster_id
+            return (await keeper.fetch_health()).cluster_id
 
     async def until_whole(self, voters: int = 3, *, within: float = 90.0, secret: str = "secret") -> None:
         """Wait until all nodes that run see the same healthy members, so many of which vote."""
@@ -109,7 +109,7 @@ class Embedded:
         with trio.move_on_after(within):
             while True:
                 seen = [await self.servers(node, secret) for node in running]
-                votes = [sum(one.votes for one in servers.values()) for servers in seen]
+                votes = [sum(one.is_voter for one in servers.values()) for servers in seen]
                 healthy = all(server.healthy for servers in seen for server in servers.values())
                 if healthy and set(votes) == {voters} and all(len(one) == len(running) for one in seen):
                     return

@@ -19,8 +19,8 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.net.pool import KeptConnections, body_of, parse_url
-from acme_manager.util.concurrency import background
+from acme_manager.net.pool import HttpConnectionPool, parse_url, read_response_body
+from acme_manager.util.concurrency import run_in_background
 from tests.parts import tls
 from tests.parts.place import here
 from tests.parts.program import LOOPBACK, PATIENCE
@@ -239,7 +239,7 @@ async def faulty_server(answer: Answering, *, secure: bool = False) -> AsyncIter
     listeners = await trio.open_tcp_listeners(0, host=address)
     host = f"{'localhost' if address == LOOPBACK else address}:{listeners[0].socket.getsockname()[1]}"
     proxy = FaultProxy(url=f"https://{host}" if secure else f"http://{host}")
-    async with background(partial(_serve, proxy, answer, listeners, secure)):
+    async with run_in_background(partial(_serve, proxy, answer, listeners, secure)):
         yield proxy
 
 
@@ -288,12 +288,12 @@ async def _receive(arrived: bytearray, stream: trio.abc.Stream) -> Request | Non
     return Request(method=method, target=target, headers=headers, body=body)
 
 
-def _connections() -> KeptConnections:
+def _connections() -> HttpConnectionPool:
     """Ours take half of the CPU time of httpx's, and there are hundreds of requests in a test."""
-    return KeptConnections(tls.client_context(), most=sys.maxsize, idle=math.inf)
+    return HttpConnectionPool(tls.client_context(), max_connections=sys.maxsize, idle_timeout=math.inf)
 
 
-async def _forward(pool: KeptConnections, upstream: str, request: Request) -> Reply:
+async def _forward(pool: HttpConnectionPool, upstream: str, request: Request) -> Reply:
     """Let the server answer."""
     kept = (one for one in request.headers if one[0] not in _HOP_BY_HOP)
     headers = [*kept, (b"Content-Length", b"%d" % len(request.body))]
@@ -301,7 +301,7 @@ async def _forward(pool: KeptConnections, upstream: str, request: Request) -> Re
     asked = httpx.Request(request.method, url, headers=headers, stream=body, extensions=_PATIENCE)
     asked.read()
     answer = await pool.handle_async_request(asked)
-    content = await body_of(answer, sys.maxsize)
+    content = await read_response_body(answer, sys.maxsize)
     fields = tuple((k, v) for k, v in answer.headers.raw if k.lower() not in _HOP_BY_HOP)
     return Reply(status=answer.status_code, headers=fields, body=content or b"")
 

@@ -16,8 +16,8 @@ from typing import Any
 import attrs
 import trio
 
-from acme_manager.notifiers.send import signature
-from acme_manager.util.concurrency import background
+from acme_manager.notifiers.send import compute_webhook_signature
+from acme_manager.util.concurrency import run_in_background
 from tests.parts.faults import HungUp, Reply, Request, faulty_server
 from tests.parts.program import LOOPBACK
 from tests.parts.tls import server_context
@@ -91,7 +91,7 @@ class Mailbox:
         """Take one request, and check its signature."""
         headers = {name.lower().decode(): value.decode() for name, value in request.headers}
         id, at = headers["webhook-id"], int(headers["webhook-timestamp"])
-        assert headers["webhook-signature"] == signature(SECRET, id, at, request.body)
+        assert headers["webhook-signature"] == compute_webhook_signature(SECRET, id, at, request.body)
         title = json.loads(request.body)["data"]["title"]
         if title.startswith(self.refused):
             return Reply(status=413)
@@ -118,7 +118,9 @@ async def mailbox() -> AsyncIterator[Mailbox]:
     box.smtp, box.smtps = (one.socket.getsockname()[1] for one in (plain, secure))
     async with (
         faulty_server(box.take_post) as hook,
-        background(partial(trio.serve_listeners, box.take_mail, [plain, trio.SSLListener(secure, server_context())])),
+        run_in_background(
+            partial(trio.serve_listeners, box.take_mail, [plain, trio.SSLListener(secure, server_context())])
+        ),
     ):
         box.hook = f"{hook.url}/hook"
         yield box

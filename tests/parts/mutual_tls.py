@@ -27,9 +27,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.agent.run import OK
-from acme_manager.domain.keys import KeyType, PrivateKey, key_to_pem, make_csr, make_key
+from acme_manager.domain.keys import KeyType, PrivateKey, create_csr, generate_private_key, key_to_pem
 from acme_manager.domain.names import parse_identifier
-from acme_manager.domain.private_ca import REVOKED
+from acme_manager.domain.private_ca import CRL_PEM_BLOCK
 from tests.parts.agent import Agent, agent_of
 from tests.parts.embedded import Embedded, open_embedded_cluster
 from tests.parts.nginx import nginx
@@ -99,13 +99,13 @@ class MutualTls:
 
     def installed_crls(self) -> list[x509.CertificateRevocationList]:
         """Return the CRLs that the agent has installed."""
-        return [x509.load_pem_x509_crl(pem.encode()) for pem in REVOKED.findall(self.crl_file.read_text())]
+        return [x509.load_pem_x509_crl(pem.encode()) for pem in CRL_PEM_BLOCK.findall(self.crl_file.read_text())]
 
     async def issue(
         self, name: str, *, issuer: str = CLIENT_ISSUER, key_type: KeyType = KeyType.EC256, **fields: Any
     ) -> ClientCertificate:
         """Issue a certificate through the API. `fields` are added to the request, for example `san` or `days`."""
-        key = make_key(key_type)
+        key = generate_private_key(key_type)
         request = {"issuer": issuer, "domain": name, "csr": _csr(key, name, fields.get("san", "")), **fields}
         answer = await self.api.post("/api/v1/certificate", json=request)
         assert answer.is_success, answer.text
@@ -174,7 +174,7 @@ async def mutual_tls(folder: Path, *, embedded: bool = False, **node_options: An
         agent = agent_of(folder, server.url, server.token)
         agent.configure(trust=[CLIENT_ISSUER])
         result = await agent.once()
-        assert result.code == OK, result
+        assert result.exit_code == OK, result
         yield MutualTls(folder=folder, node=server, api=api, agent=agent, bao=bao, cluster=cluster)
 
 
@@ -212,5 +212,5 @@ async def _wait_for_healthy_issuers(api: httpx.AsyncClient) -> None:
 def _csr(key: PrivateKey, name: str, san: str) -> str:
     """Return a signing request as the API takes it."""
     names = [name, *filter(None, san.split(","))]
-    der = make_csr(key, [parse_identifier(name) for name in names])
+    der = create_csr(key, [parse_identifier(name) for name in names])
     return b64encode(x509.load_der_x509_csr(der).public_bytes(Encoding.PEM)).decode()

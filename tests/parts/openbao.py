@@ -20,7 +20,7 @@ from typing import Any
 import attrs
 import httpx
 
-from acme_manager.storage.embedded.program import find_binary
+from acme_manager.storage.embedded.program import find_openbao_binary
 from tests.parts.kept import lent
 from tests.parts.place import trusting
 from tests.parts.program import LOOPBACK, PATIENCE, Address, Program, free_port, new_folder
@@ -49,7 +49,7 @@ def product() -> Product:
     """HashiCorp Vault, if that was chosen, or OpenBao. Raises EmbeddedStorageUnusable if that is not installed."""
     if Path(_CHOSEN).name == "vault":
         return Product(_CHOSEN, disk="file", namespaces=False, counts_strings=False, standbys_read=False)
-    return Product(_CHOSEN or find_binary())
+    return Product(_CHOSEN or find_openbao_binary())
 
 
 @attrs.frozen(kw_only=True)

@@ -86,10 +86,10 @@ async def open_rings(count: int, meter: Meter) -> AsyncIterator[Sequence[Ring]]:
         for number in range(count):
             rings.append(await nursery.start(run, number))
             with trio.fail_after(PATIENCE):
-                while not rings[0].leads():  # noqa: ASYNC110 an election sets no event here
+                while not rings[0].is_leader():  # noqa: ASYNC110 an election sets no event here
                     await trio.sleep(0.01)
         with trio.fail_after(PATIENCE):
-            while any(len(ring.statistics()["voters"]) < count for ring in rings):  # noqa: ASYNC110 the same
+            while any(len(ring.get_statistics()["voters"]) < count for ring in rings):  # noqa: ASYNC110 the same
                 await trio.sleep(0.05)
         yield rings
         nursery.cancel_scope.cancel()

@@ -10,13 +10,13 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.domain.keys import common_name, key_to_pem, make_key, parse_key_type
+from acme_manager.domain.keys import build_x509_name, generate_private_key, key_to_pem, parse_key_type
 from acme_manager.util.clock import SystemClock
 
 
 @cache
 def _key(algorithm: str):
-    return make_key(parse_key_type({"RSA": "rsa2048", "ECDSA": "ec256"}[algorithm]))
+    return generate_private_key(parse_key_type({"RSA": "rsa2048", "ECDSA": "ec256"}[algorithm]))
 
 
 def write_certificate(file: Path, algorithm: str, names: list[str], *, days: int = 30) -> bytes:
@@ -24,8 +24,8 @@ def write_certificate(file: Path, algorithm: str, names: list[str], *, days: int
     key, now = _key(algorithm), SystemClock().now()
     certificate = (
         x509.CertificateBuilder()
-        .subject_name(common_name(names[0]))
-        .issuer_name(common_name(names[0]))
+        .subject_name(build_x509_name(names[0]))
+        .issuer_name(build_x509_name(names[0]))
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - timedelta(days=90))

@@ -22,7 +22,7 @@ from quart import Blueprint, Quart
 
 import acme_manager
 from acme_manager.api import openapi
-from acme_manager.domain.audit import EVENTS
+from acme_manager.domain.audit import AUDIT_ACTIONS
 
 SNAPSHOT = Path(__file__).parents[1] / "data" / "serialized-names.txt"
 UPDATE_COMMAND = ".venv/bin/python -m tests.parts.serialized_names"
@@ -69,7 +69,7 @@ def find_names():
             elif module.__name__.endswith("storage.keys") and isinstance(value, msgspec.Struct):
                 for path_template in msgspec.structs.astuple(value):
                     places[f"storage-path {path_template}"] = [module.__name__]
-    places |= {f"audit-action {action}": ["the table of audit events"] for action in EVENTS}
+    places |= {f"audit-action {action}": ["the table of audit events"] for action in AUDIT_ACTIONS}
     places |= {line: ["the OpenAPI document"] for line in _describe_openapi(blueprints.values())}
     return places
 
@@ -188,7 +188,7 @@ def _describe_openapi(blueprints):
     app = Quart(__name__)
     for blueprint in blueprints:
         app.register_blueprint(blueprint)
-    document = openapi.document(app)
+    document = openapi.build_openapi_document(app)
     for name in document["components"]["schemas"]:
         yield f"openapi-schema {name}"
     for path, operations in document["paths"].items():

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import trio
 
-from acme_manager.util.concurrency import background
+from acme_manager.util.concurrency import run_in_background
 from tests.parts import tls
 from tests.parts.faults import Answering, FaultProxy, converse
 from tests.parts.program import LOOPBACK
@@ -31,5 +31,5 @@ async def services(folder: Path, answer: Answering) -> AsyncIterator[Mapping[str
     (listener,) = await trio.open_tcp_listeners(0, host=LOOPBACK)
     at = "http://{}:{}".format(*listener.socket.getsockname())
     roots = tls.server_files(folder).ca
-    async with background(partial(trio.serve_listeners, take, [listener])):
+    async with run_in_background(partial(trio.serve_listeners, take, [listener])):
         yield {"http_proxy": at, "https_proxy": at, "REQUESTS_CA_BUNDLE": str(roots)}

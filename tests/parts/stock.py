@@ -14,11 +14,17 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from acme_manager.domain.certificate import Certificate, StoredCertificate, certificate_to_json, quoted, stored_to_json
-from acme_manager.domain.keys import fingerprint
-from acme_manager.domain.times import format_time, milliseconds
-from acme_manager.storage.keys import PICTURE, certificate_key
-from acme_manager.util.concurrency import together
+from acme_manager.domain.certificate import (
+    Certificate,
+    StoredCertificate,
+    certificate_to_json,
+    encode_quoted_text,
+    stored_certificate_to_json,
+)
+from acme_manager.domain.keys import hash_pem_text
+from acme_manager.domain.times import format_go_time, to_unix_milliseconds
+from acme_manager.storage.keys import INDEX_SNAPSHOT, build_certificate_path
+from acme_manager.util.concurrency import map_concurrently
 from tests.parts.openbao import CERTIFICATES, ENGINE, OpenBao
 
 OWNERS = 40
@@ -57,7 +63,7 @@ class Stock:
             fingerprint=f"{number:040x}",
             leaf_sha256=f"{number:064x}",
             owner=f"team-{number % owners:02}",
-            quoted_csr=quoted(self._csr),
+            quoted_csr=encode_quoted_text(self._csr),
             labels=f"team=team-{number % OWNERS:02},stage=production",
             serial=f"{number:032x}",
             key_type="ec256",
@@ -92,13 +98,13 @@ def issued(names: Sequence[str], issuer: str, now: datetime) -> list[tuple[x509.
             owner="alice",
             days=90,
             renewal_days="20-30",
-            renewal_date=format_time(end - timedelta(days=25)),
-            expires=format_time(end),
-            fingerprint=fingerprint(pem),
+            renewal_date=format_go_time(end - timedelta(days=25)),
+            expires=format_go_time(end),
+            fingerprint=hash_pem_text(pem),
             serial=f"{leaf.serial_number:x}",
             encryption="ECDSA-256",
-            updated_at=milliseconds(start),
-            issued_at=milliseconds(start),
+            updated_at=to_unix_milliseconds(start),
+            issued_at=to_unix_milliseconds(start),
         )
         found.append((leaf, StoredCertificate(certificate=certificate, cert=pem, ca_issuer="", url="")))
     return found
@@ -112,7 +118,7 @@ async def fill(bao: OpenBao, count: int, owners: int = OWNERS) -> None:
 
 def record_of(secret: StoredCertificate) -> Record:
     """Where a certificate is in the store, and how."""
-    return certificate_key(CERTIFICATES, secret.certificate.id), stored_to_json(secret)
+    return build_certificate_path(CERTIFICATES, secret.certificate.id), stored_certificate_to_json(secret)
 
 
 async def store(bao: OpenBao, numbers: Collection[int], record: Callable[[int], Record]) -> None:
@@ -125,10 +131,10 @@ async def store(bao: OpenBao, numbers: Collection[int], record: Callable[[int], 
             path, data = record(number)
             (await client.post(f"{bao.url}/v1/{ENGINE}/data/{path}", json={"data": data})).raise_for_status()
 
-        await together(put, numbers, at_once=_AT_ONCE)
+        await map_concurrently(put, numbers, max_concurrency=_AT_ONCE)
 
 
 async def has_picture(bao: OpenBao) -> bool:
     """Whether a leader has made a picture of them, from which a cluster can start."""
-    head = await bao.read(f"{PICTURE.at(CERTIFICATES)}/head")
+    head = await bao.read(f"{INDEX_SNAPSHOT.build_path(CERTIFICATES)}/head")
     return head is not None and bool(head["layers"])

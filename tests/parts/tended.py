@@ -13,9 +13,9 @@ import trio
 from cryptography import x509
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.files.layout import Paths, paths_of
+from acme_manager.agent.files.layout import CertificatePaths, get_certificate_paths
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import background
+from acme_manager.util.concurrency import run_in_background
 from tests.parts.agent import Agent
 from tests.parts.program import LOOPBACK
 
@@ -43,9 +43,9 @@ class TendedHost:
     _context: ssl.SSLContext | None = None  # none before the first installation
 
     @property
-    def paths(self) -> Paths:
+    def paths(self) -> CertificatePaths:
         """Where its certificate's files are."""
-        return paths_of(CommonSection(certificate_dir=self.agent.certificates), f"{ISSUER}/{self.domain}")
+        return get_certificate_paths(CommonSection(certificate_dir=self.agent.certificates), f"{ISSUER}/{self.domain}")
 
     @property
     def switched_at(self) -> float:
@@ -104,6 +104,6 @@ async def tended_host(agent: Agent, domain: str) -> AsyncIterator[TendedHost]:
     # Open for writing too: otherwise it would end with the first command that has written.
     async with (
         trio.lowlevel.FdStream(os.open(told, os.O_RDWR | os.O_NONBLOCK)) as pipe,
-        background(partial(trio.serve_listeners, host.greet, listeners), partial(host.obey, pipe)),
+        run_in_background(partial(trio.serve_listeners, host.greet, listeners), partial(host.obey, pipe)),
     ):
         yield host

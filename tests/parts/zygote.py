@@ -184,13 +184,13 @@ def main(control: socket.socket) -> int:
     from acme_manager import app  # noqa: F401, PLC0415 the server imports it when it needs it
     from acme_manager.agent import run  # noqa: F401, PLC0415 like the app
     from acme_manager.cli import agent, server  # noqa: PLC0415 the test run needs none of it
-    from acme_manager.config.load import load  # noqa: PLC0415 like the clock
-    from acme_manager.dev.run import serve_dev  # noqa: F401, PLC0415
+    from acme_manager.config.load import load_config  # noqa: PLC0415 like the clock
+    from acme_manager.dev.run import run_dev_server  # noqa: F401, PLC0415
     from acme_manager.util.clock import SystemClock  # noqa: PLC0415 the test run needs none of it
 
     programs = {"server": server.main, "client": agent.main}
     with suppress(ConfigInvalid):
-        load(_ROOT / "config/example.yml", {})  # makes the functions that read each section
+        load_config(_ROOT / "config/example.yml", {})  # makes the functions that read each section
     gc.collect()
     gc.freeze()  # else the collections of each program would write to all pages, and so copy them
     test_run = os.getppid()
@@ -206,7 +206,7 @@ def main(control: socket.socket) -> int:
                 time.sleep(_LOOK)
             wanted = json.loads(request)
             if wanted["env"].pop(A_DAY_LATER, ""):
-                SystemClock.passed = SystemClock.now
+                SystemClock.certainly_passed_time = SystemClock.now
             _settle(test_run, *files, folder=wanted["folder"], env=wanted["env"])
             control.send(str(os.getpid()).encode())
             control.close()

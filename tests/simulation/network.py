@@ -19,13 +19,13 @@ from acme_manager.ring.types import Address
 class Host(Protocol):
     """What can be put into the network. It sends with `Network.send` from inside these calls."""
 
-    def receive(self, payload: Any, source: Address, now: float) -> None:
+    def handle_message(self, payload: Any, source: Address, now: float) -> None:
         """A datagram has come."""
 
     def tick(self, now: float) -> None:
         """The deadline has come."""
 
-    def deadline(self) -> float:
+    def next_deadline(self) -> float:
         """When to call `tick`; asked after every call."""
 
 
@@ -93,14 +93,14 @@ class Network:
         place.asleep = False
         inbox, place.inbox = place.inbox, []
         for payload, source in inbox:
-            place.host.receive(payload, source, self.now * place.drift)
+            place.host.handle_message(payload, source, self.now * place.drift)
         self.poke(address)
 
     def poke(self, address: Address) -> None:
         """Ask a host for its deadline again: somebody has called it from outside."""
         place = self._places.get(address)
         if place is not None:
-            deadline = place.host.deadline()
+            deadline = place.host.next_deadline()
             due = max(deadline / place.drift, self.now)
             if due != place.due:
                 place.due = due
@@ -206,7 +206,7 @@ class Network:
             if len(place.inbox) < 1000:
                 place.inbox.append((payload, source))
             return
-        place.host.receive(payload, source, self.now * place.drift)
+        place.host.handle_message(payload, source, self.now * place.drift)
         self.poke(to)
 
     def _tick(self, address: Address, place: _Place, due: float, deadline: float) -> None:

@@ -20,16 +20,16 @@ import structlog
 import trio
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import Common, IssuerConfig
-from acme_manager.domain.certificate import stored_to_json
-from acme_manager.domain.keys import certificate_id
+from acme_manager.config.model import CommonConfig, IssuerConfig
+from acme_manager.domain.certificate import stored_certificate_to_json
+from acme_manager.domain.keys import compute_ari_certificate_id
 from acme_manager.domain.order import CaOrder
-from acme_manager.issuance.client import AcmeClient, RetryRules
+from acme_manager.issuance.client import AcmeClient, CaRetryPolicy
 from acme_manager.issuance.issuer import AcmeIssuer
 from acme_manager.issuance.metrics import IssuanceMetrics
-from acme_manager.issuance.transport import CaTransport, open_transport
+from acme_manager.issuance.transport import CaTransport, open_ca_transport
 from acme_manager.ports.issuance import IssuedChain, OrderRequest, RenewalInfo
-from acme_manager.storage.keys import certificate_key
+from acme_manager.storage.keys import build_certificate_path
 from tests.bench.figures import say, table
 from tests.fakes.ca import MemoryCa
 from tests.fakes.clock import virtual_clock
@@ -95,26 +95,26 @@ class _Ca(MemoryCa):
         self._transport, self._issuer, self._rng = transport, issuer, rng
         self._new: set[str] = set()  # identifiers of the certificates that it has issued
 
-    def slot(self) -> AbstractAsyncContextManager[object]:
+    def acquire_order_slot(self) -> AbstractAsyncContextManager[object]:
         return self._slot()
 
     @asynccontextmanager
     async def _slot(self):
-        async with self._issuer.slot():
+        async with self._issuer.acquire_order_slot():
             yield
-        self.at_once = self._issuer.at_once
+        self.max_concurrent_orders = self._issuer.max_concurrent_orders
 
-    async def place(self, request: OrderRequest, until: float) -> CaOrder:
+    async def place_order(self, request: OrderRequest, deadline: float) -> CaOrder:
         self.limits.new_order(_names(request), self.now(), replaces=bool(request.replaces))
-        return await super().place(request, until)
+        return await super().place_order(request, deadline)
 
-    async def download(self, order: CaOrder, request: OrderRequest, until: float) -> IssuedChain:
-        found = await super().download(order, request, until)
+    async def download_certificate(self, order: CaOrder, request: OrderRequest, deadline: float) -> IssuedChain:
+        found = await super().download_certificate(order, request, deadline)
         self.limits.issued(_names(request), self.now())
-        self._new.add(certificate_id(found.chain))
+        self._new.add(compute_ari_certificate_id(found.chain))
         return found
 
-    async def renewal_info(self, certificate_id: str, until: float) -> RenewalInfo:
+    async def fetch_renewal_info(self, certificate_id: str, deadline: float) -> RenewalInfo:
         """Those from before the operation are to be replaced, the new ones in two months."""
         await self._work("renewal info")
         start = self.now() + timedelta(days=60) if certificate_id in self._new else NOW - HOUR
@@ -123,7 +123,7 @@ class _Ca(MemoryCa):
     async def _work(self, step: str) -> None:
         requests, seconds = _STEPS[step]
         for _ in range(requests):
-            while not (await self._transport.send("GET", LETS_ENCRYPT)).ok:  # noqa: ASYNC110 it is about time
+            while not (await self._transport.send_request("GET", LETS_ENCRYPT)).ok:  # noqa: ASYNC110 it is about time
                 await trio.sleep(self._rng.uniform(1, 2))
         await trio.sleep(seconds * self._rng.uniform(0.5, 2))
 
@@ -141,11 +141,14 @@ async def _replace(certificates: int, rng: Random, told: Callable[[str], object]
     clock, gate = MovingClock(), Gate(rate=250, burst=125, retry_after=60)
     storage = MemoryStorage(clock)
     for _, secret in issued([f"h{number}.t{number // 10}.example" for number in range(certificates)], "test", NOW):
-        key = certificate_key("certificates", secret.certificate.id)
-        await storage.put(key, stored_to_json(secret), expected=0)
-    config, metrics = IssuerConfig(name="test", ca_dir_url=LETS_ENCRYPT), IssuanceMetrics.on(CollectorRegistry())
-    async with open_transport(config, Common(), {}, metrics, clock, wire=_Wire(gate)) as transport:
-        client = AcmeClient(transport, RetryRules.of(Common()))
+        key = build_certificate_path("certificates", secret.certificate.id)
+        await storage.put(key, stored_certificate_to_json(secret), expected=0)
+    config, metrics = (
+        IssuerConfig(name="test", ca_dir_url=LETS_ENCRYPT),
+        IssuanceMetrics.for_registry(CollectorRegistry()),
+    )
+    async with open_ca_transport(config, CommonConfig(), {}, metrics, clock, http_transport=_Wire(gate)) as transport:
+        client = AcmeClient(transport, CaRetryPolicy.from_config(CommonConfig()))
         ca = _Ca(transport, AcmeIssuer(config, client, None, metrics, clock, lambda _: True), rng)
         async with open_operating(ari=True, storage=storage, ca=ca, limits="letsencrypt") as operating:
             began, cpu = trio.current_time(), time.process_time()

@@ -11,12 +11,12 @@ from random import Random
 
 import attrs
 
-from acme_manager.config.model import Common, Config, IssuerConfig, VaultConfig
-from acme_manager.domain.budget import WantedOrder
+from acme_manager.config.model import CommonConfig, Config, IssuerConfig, VaultConfig
+from acme_manager.domain.budget import PlannedOrder
 from acme_manager.domain.names import Identifier, parse_identifier
-from acme_manager.domain.rate_limits import PRESETS
-from acme_manager.errors import BudgetSpent, IssuanceFailed, IssuerRateLimited, Problem
-from acme_manager.services.limits.budgets import Budgets
+from acme_manager.domain.rate_limits import RATE_LIMIT_PRESETS
+from acme_manager.errors import AcmeProblemDocument, BudgetSpent, IssuanceFailed, IssuerRateLimited
+from acme_manager.services.limits.budgets import CaRateLimitBudgets
 from acme_manager.services.settings import Settings
 from tests.fakes.limits import DAY, HOUR, LetsEncrypt
 from tests.fakes.single_node import SingleNode
@@ -24,8 +24,10 @@ from tests.fakes.single_node import SingleNode
 START = datetime(2026, 11, 24, 12, tzinfo=UTC)
 SECOND = timedelta(seconds=1)
 CONFIG = Config(
-    common=Common(),
-    issuers={"le": IssuerConfig(name="le", ca_dir_url="https://ca.example/dir", limits=PRESETS["letsencrypt"])},
+    common=CommonConfig(),
+    issuers={
+        "le": IssuerConfig(name="le", ca_dir_url="https://ca.example/dir", limits=RATE_LIMIT_PRESETS["letsencrypt"])
+    },
     vault=VaultConfig(
         url="https://vault.example", role_id="r", secret_id="s", secret_engine="k", certificate_prefix="c"
     ),
@@ -71,7 +73,7 @@ class World:
         """The leader's clock."""
         return self.at + self._skew
 
-    def passed(self) -> datetime:
+    def certainly_passed_time(self) -> datetime:
         return self.now() - DAY
 
     def after(self, pause: timedelta, act: Callable[[], None]) -> None:
@@ -89,15 +91,15 @@ class World:
     def _elect(self) -> None:
         self._stack.close()
         self._skew = 60 * SECOND * (self.rng.random() - 0.5)
-        self._budgets = Budgets(Settings(CONFIG), self._shared, self)
-        self._stack.enter_context(self._budgets.following())
+        self._budgets = CaRateLimitBudgets(Settings(CONFIG), self._shared, self)
+        self._stack.enter_context(self._budgets.subscribed())
 
     def _wish(self, job: Job) -> None:
         order = ExitStack()
         try:
             if self._obedient:
-                wanted = WantedOrder(identifiers=tuple(job.identifiers), renewal=job.renewal, ari=job.ari)
-                order.enter_context(self._budgets.ordering("le", wanted))
+                wanted = PlannedOrder(identifiers=tuple(job.identifiers), renewal=job.renewal, ari=job.ari)
+                order.enter_context(self._budgets.charging_order("le", wanted))
         except BudgetSpent as error:
             self.after((error.retry_after or 0) * SECOND + job.patience * self.rng.random(), lambda: self._wish(job))
             return
@@ -121,7 +123,7 @@ class World:
 
     def _fail(self, job: Job, order: ExitStack) -> None:
         self.ca.failed(job.names[0], self.at)
-        problem = Problem("urn:ietf:params:acme:error:dns", "no such name", 400, job.names[0])
+        problem = AcmeProblemDocument("urn:ietf:params:acme:error:dns", "no such name", 400, job.names[0])
         self.after(3 * SECOND, lambda: self._end(job, order, IssuanceFailed("failed", problem)))
 
     def _end(self, job: Job, order: ExitStack, error: IssuanceFailed) -> None:

@@ -15,7 +15,7 @@ import pytest
 import trio
 
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.errors import CertificateExists, CertificateNotFound, OrderUnderWay
+from acme_manager.errors import CertificateExists, CertificateNotFound, OrderInProgress
 from tests.fakes.clock import virtual_clock
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
@@ -75,9 +75,9 @@ class Ca(FakeCa):
 
 
 async def revoke_with_its_key(world: World) -> None:
-    certificate = world.certificates.find(EXAMPLE)
-    (found,) = await world.removal.revocations.find(certificate.serial, [EXAMPLE])
-    await world.removal.revoke_one(found, None, key_known=True)
+    certificate = world.certificates.get_metadata(EXAMPLE)
+    (found,) = await world.removal.revocations.find_by_serial(certificate.serial, [EXAMPLE])
+    await world.removal.revoke_version(found, None, key_compromised=True)
 
 
 @attrs.frozen(kw_only=True)
@@ -126,7 +126,7 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
             async def ask() -> None:
                 with suppress(CertificateExists):
                     while True:
-                        with suppress(OrderUnderWay):
+                        with suppress(OrderInProgress):
                             await errand.ask(world)
                             break
                         await trio.sleep(60)
@@ -141,16 +141,16 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
     cluster.leading = True
     cluster = cluster if others else SingleNode()
     async with opened(ca, storage=account) as issuer, open_world(storage, ca=issuer, cluster=cluster) as world:  # type: ignore[arg-type]
-        await world.removal.finish_revocations()
+        await world.removal.finish_pending_revocations()
         await trio.sleep(HOUR)
         present = world.state.certificates.get(EXAMPLE.key)
         if errand.ends and present is not None:
             assert not ca.revoked or present.revoked_at, "it was revoked, and is still served"
-        with suppress(CertificateExists, CertificateNotFound, OrderUnderWay):
+        with suppress(CertificateExists, CertificateNotFound, OrderInProgress):
             await errand.ask(world)
         await trio.sleep(HOUR)
         if errand is ERRANDS["revocation with its key"]:
-            assert world.certificates.find(EXAMPLE).revoked_at
+            assert world.certificates.get_metadata(EXAMPLE).revoked_at
         left = [*cluster.items("challenge/")]
         for folder in ("orders", "deletions", "revocations"):
             left += await storage.list(f"certificates/.acme-manager/{folder}")

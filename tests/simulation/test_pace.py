@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from acme_manager.config.model import Common
-from acme_manager.domain.rate_limits import FEW_ORDERS, Speed, speed_for
-from acme_manager.issuance.client import RetryRules
-from acme_manager.issuance.rate_limiter import OrdersAtOnce, Pace, connections
-from acme_manager.util.backoff import Pauses
+from acme_manager.config.model import CommonConfig
+from acme_manager.domain.rate_limits import INITIAL_CONCURRENT_ORDERS, CaRequestRates, get_ca_request_rates
+from acme_manager.issuance.client import CaRetryPolicy
+from acme_manager.issuance.rate_limiter import AdaptiveOrderConcurrency, AdaptiveRateLimiter, compute_connection_limit
+from acme_manager.util.backoff import Backoff
 from tests.fakes.limits import Gate
 
 STEPS = (0.0, 0.0, 2.0, 1.0, 0.1, 0.1, 0.0)  # seconds before each request of an order: DNS, the CA's validation, polls
@@ -24,12 +24,15 @@ HOUR, TURN = 3600.0, -1.0
 class Fleet:
     """Places orders as the renewals do, at the pace of the server."""
 
-    def __init__(self, ca: Gate, speed: Speed, orders: int) -> None:
+    def __init__(self, ca: Gate, speed: CaRequestRates, orders: int) -> None:
         self.ca, self.left, self.issued, self.failed = ca, orders, 0, 0
         self.now = self.longest = 0.0
-        self.pace, self.load = Pace(rate=speed.start, most=speed.most), OrdersAtOnce(most=500, number=FEW_ORDERS)
-        self._start_rate, self._rules = speed.start, RetryRules.of(Common())
-        self._pauses = Pauses(self._rules.wait_min, self._rules.wait_max)
+        self.pace, self.load = (
+            AdaptiveRateLimiter(rate=speed.start, max_rate=speed.max_rate),
+            AdaptiveOrderConcurrency(max_limit=500, limit=INITIAL_CONCURRENT_ORDERS),
+        )
+        self._start_rate, self._rules = speed.start, CaRetryPolicy.from_config(CommonConfig())
+        self._pauses = Backoff(self._rules.wait_min, self._rules.wait_max)
         self._open = self._busy = 0  # orders, and connections
         self._waiting: deque[Iterator[float]] = deque()  # for a connection
         self._line: deque[Iterator[float]] = deque()  # for their turn
@@ -52,7 +55,7 @@ class Fleet:
         heapq.heappush(self._events, (self.now + pause, next(self._numbers), what))
 
     def _connect(self) -> None:
-        while self._waiting and self._busy < connections(self.pace.rate, self._start_rate):
+        while self._waiting and self._busy < compute_connection_limit(self.pace.rate, self._start_rate):
             self._busy += 1
             self._line.append(self._waiting.popleft())
             if len(self._line) == 1:
@@ -61,12 +64,12 @@ class Fleet:
     def _turns(self) -> Iterator[float]:
         """Send one request after the other."""
         while self._line:
-            while wait := self.pace.take(self.now):
+            while wait := self.pace.try_acquire(self.now):
                 yield wait
             self._later(0.0, self._line.popleft())
 
     def _place(self) -> None:
-        while self.left and self._open < self.load.number:
+        while self.left and self._open < self.load.limit:
             self.left -= 1
             self._open += 1
             self._later(0.0, self._order())
@@ -75,28 +78,30 @@ class Fleet:
         began, went_well = self.now, True
         for pause in STEPS:
             yield pause
-            for retry in range(self._rules.most + 1):
+            for retry in range(self._rules.max_retries + 1):
                 yield TURN
                 accepted, seconds = self.ca.answer(self.now)
                 yield seconds
                 self._busy -= 1
                 if accepted:
-                    self.pace.answered(self.now, others_wait=bool(self._line))
+                    self.pace.record_success(self.now, requests_queued=bool(self._line))
                 else:
-                    self.pace.refused(self.now, self.ca.retry_after)
+                    self.pace.record_overload(self.now, self.ca.retry_after)
                 self._connect()
                 if accepted:
                     break
-                yield self.ca.retry_after or self._pauses.after(retry)
+                yield self.ca.retry_after or self._pauses.get_delay(retry)
             else:
                 went_well = False
                 break
         if went_well:
             self.issued += 1
-            self.load.done(self.now - began, full=self._open >= self.load.number, waiting=len(self._waiting))
+            self.load.record_successful_order(
+                self.now - began, all_slots_busy=self._open >= self.load.limit, queued_requests=len(self._waiting)
+            )
         else:
             self.failed += 1
-            self.load.refused()
+            self.load.record_overload()
         self.longest = max(self.longest, self.now - began)
         self._open -= 1
         self._place()
@@ -116,11 +121,11 @@ PRIVATE = "ca.corp.example"
 def test_a_fleet_is_replaced_within_an_hour_where_the_ca_allows_it(
     host: str, ca: Mapping[str, Any], orders: int
 ) -> None:
-    fleet = Fleet(Gate(**ca), speed_for(host), orders)
+    fleet = Fleet(Gate(**ca), get_ca_request_rates(host), orders)
     fleet.run()
     assert (fleet.issued, fleet.ca.refused) == (orders, 0)
     assert fleet.now < 120 + (HOUR - 120) * orders / 50_000
-    assert fleet.load.number < 500
+    assert fleet.load.limit < 500
 
 
 @pytest.mark.parametrize(
@@ -133,7 +138,7 @@ def test_a_fleet_is_replaced_within_an_hour_where_the_ca_allows_it(
     ],
 )
 def test_nobody_fails_at_a_ca_that_takes_less_and_most_of_that_is_used(host: str, ca: Gate) -> None:
-    fleet = Fleet(ca, speed_for(host), 10**6)
+    fleet = Fleet(ca, get_ca_request_rates(host), 10**6)
     fleet.run(until=lambda: fleet.now > HOUR / 4 or ca.answered > 12_000)
     assert fleet.failed == 0
     assert fleet.longest < 60

@@ -9,11 +9,11 @@ import pytest
 import trio.testing
 
 from acme_manager import app
-from acme_manager.config.model import Common, Config, Flags, VaultConfig
+from acme_manager.config.model import CommonConfig, Config, Flags, VaultConfig
 from acme_manager.services.runtime.dependencies import NodeContext
 
 CONFIG = Config(
-    common=Common(),
+    common=CommonConfig(),
     issuers={},
     vault=VaultConfig(url="http://127.0.0.1", role_id="", secret_id="", secret_engine="s", certificate_prefix="c"),
 )
@@ -36,5 +36,5 @@ async def test_a_signal_waits_for_nobody_before_there_is_anybody(
 
     monkeypatch.setattr(app, "run_node", run_node)
     with trio.fail_after(30):
-        await app.serve(CONFIG, Flags())
+        await app.run_server_until_signal(CONFIG, Flags())
     assert served is listens

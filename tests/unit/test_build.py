@@ -7,61 +7,64 @@ from pathlib import Path
 import pytest
 
 from acme_manager import build
-from acme_manager.build import AgentPackages
+from acme_manager.build import AgentPackageRepository
 
 
 def test_a_part_is_added_with_the_lock_file_that_this_installation_has(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "prefix", str(tmp_path / "our venv"))
-    monkeypatch.setattr(build, "_FOLDERS", (tmp_path / "checkout", tmp_path / "share"))
+    monkeypatch.setattr(build, "_CONFIG_FOLDERS", (tmp_path / "checkout", tmp_path / "share"))
     (tmp_path / "share").mkdir()
     (tmp_path / "share/lego.lock").touch()
-    assert build.how_to_add("lego") == f"pip --python '{tmp_path}/our venv' install -r {tmp_path}/share/lego.lock"
+    assert (
+        build.format_install_command("lego")
+        == f"pip --python '{tmp_path}/our venv' install -r {tmp_path}/share/lego.lock"
+    )
     pip = tmp_path / "our venv/bin/pip"
     pip.parent.mkdir(parents=True)
     pip.touch()
-    assert build.how_to_add("lego") == f"'{pip}' install -r {tmp_path}/share/lego.lock"
+    assert build.format_install_command("lego") == f"'{pip}' install -r {tmp_path}/share/lego.lock"
 
 
 def test_a_message_names_the_place_that_a_file_has_here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert build.shipped("vault-policy.hcl").read_text().startswith("#")
+    assert build.locate_shipped_config_file("vault-policy.hcl").read_text().startswith("#")
     (tmp_path / "usr/share").mkdir(parents=True)
     (tmp_path / "usr/share/vault-policy.hcl").touch()
     (tmp_path / "prefix").symlink_to("usr/share")
-    monkeypatch.setattr(build, "_FOLDERS", (tmp_path / "checkout", tmp_path / "prefix"))
-    assert build.shipped("vault-policy.hcl") == tmp_path.resolve() / "usr/share/vault-policy.hcl"
-    assert build.shipped("other.yml") == Path("config/other.yml")
+    monkeypatch.setattr(build, "_CONFIG_FOLDERS", (tmp_path / "checkout", tmp_path / "prefix"))
+    assert build.locate_shipped_config_file("vault-policy.hcl") == tmp_path.resolve() / "usr/share/vault-policy.hcl"
+    assert build.locate_shipped_config_file("other.yml") == Path("config/other.yml")
 
 
 @pytest.mark.parametrize("part", ["lego", "lexicon", "embedded"])
 def test_every_part_has_a_lock_file(part: str) -> None:
-    *_, command, flag, lock = shlex.split(build.how_to_add(part))
+    *_, command, flag, lock = shlex.split(build.format_install_command(part))
     assert (command, flag) == ("install", "-r")
     assert Path(lock).is_absolute()
     assert Path(lock).name == f"{part}.lock"
 
 
 def test_a_package_says_itself_how_to_add_a_part(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(build, "_PARTS", tmp_path / "parts.json")
+    monkeypatch.setattr(build, "_INSTALL_HINTS_FILE", tmp_path / "parts.json")
     (tmp_path / "parts.json").write_text('{"lego": "install its package"}')
-    assert build.how_to_add("lego") == "install its package"
+    assert build.format_install_command("lego") == "install its package"
 
 
 def test_a_release_knows_its_revision(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(build, "__revision__", "0123456789abcdef")
-    assert build.build().revision == "0123456789abcdef"
+    assert build.get_build_info().revision == "0123456789abcdef"
     assert "revision: 0123456789abcdef)" in build.version_block("acme-manager-server")
 
 
 def test_a_message_names_the_place_that_a_page_of_the_manual_has_here(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert build.manual("certificates/dns-01.md").read_text().startswith("#")
-    monkeypatch.setattr(build, "_MANUAL", (tmp_path / "checkout", tmp_path))
+    assert build.locate_manual_page("certificates/dns-01.md").read_text().startswith("#")
+    monkeypatch.setattr(build, "_MANUAL_FOLDERS", (tmp_path / "checkout", tmp_path))
     (tmp_path / "dns.md").touch()
-    assert build.manual("dns.md") == tmp_path / "dns.md"
-    assert build.manual("other.md") == Path("docs/other.md")
+    assert build.locate_manual_page("dns.md") == tmp_path / "dns.md"
+    assert build.locate_manual_page("other.md") == Path("docs/other.md")
 
 
 FILES = (
@@ -77,7 +80,7 @@ FILES = (
 def test_hosts_get_the_newest_package_of_their_kind(tmp_path: Path) -> None:
     for name in FILES:
         (tmp_path / name).touch()
-    assert AgentPackages(str(tmp_path)).newest() == {
+    assert AgentPackageRepository(str(tmp_path)).find_newest_files() == {
         ("deb", "amd64"): "acme-manager-client_0.10.0_amd64.deb",
         ("deb", "arm64"): "acme-manager-client_0.10.0_arm64.deb",
         ("rpm", "x86_64"): "acme-manager-client-0.10.0-1.x86_64.rpm",

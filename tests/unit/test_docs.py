@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.cli.init_questions import CAS
+from acme_manager.cli.init_questions import CA_DIRECTORY_URLS
 from scripts import command_reference, reference
 from scripts.manual import blocks, pages
 from scripts.reference import UNWRITTEN, updated
@@ -77,7 +77,7 @@ def test_commands_in_console_blocks_continue_only_after_a_backslash() -> None:
 
 def test_the_page_about_cas_has_each_that_init_knows_by_name() -> None:
     page = (ROOT / "docs/certificates/certificate-authorities.md").read_text()
-    known = {name: url for name, url in CAS.items() if name != "letsencrypt-staging"}
+    known = {name: url for name, url in CA_DIRECTORY_URLS.items() if name != "letsencrypt-staging"}
     assert {
         name for name, url in known.items() if not re.search(rf"(?m)^\|.*`{name}` \| `{re.escape(url)}`", page)
     } == set()

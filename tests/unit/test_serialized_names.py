@@ -35,11 +35,11 @@ def test_a_renamed_field_is_reported_with_its_class():
 
 async def test_a_published_schema_name_replaces_the_class_name_everywhere(monkeypatch):
     async with open_api() as api:
-        before = openapi.document(api.app)
+        before = openapi.build_openapi_document(api.app)
         class_names = {published: name for name, published in openapi.PUBLISHED_SCHEMA_NAMES.items()}
         renamed = {class_names.get(name, name): name for name in before["components"]["schemas"]}
         renamed[class_names.get("TokenParams", "TokenParams")] = "PublishedParams"
         monkeypatch.setattr(openapi, "PUBLISHED_SCHEMA_NAMES", renamed)
-        after = openapi.document(api.app)
+        after = openapi.build_openapi_document(api.app)
     assert "PublishedParams" in after["components"]["schemas"]
     assert json.dumps(after) == json.dumps(before).replace("TokenParams", "PublishedParams")

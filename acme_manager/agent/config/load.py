@@ -25,48 +25,66 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.agent.commands import FOR_A_SHELL, Command
-from acme_manager.agent.config.devices import places_of, unfit
-from acme_manager.agent.config.ineffective import ineffective_settings
+from acme_manager.agent.commands import SHELL_SYNTAX_ADVICE, HookCommand
+from acme_manager.agent.config.devices import describe_unsupported_key_type, get_certificate_slots
+from acme_manager.agent.config.ineffective import find_ineffective_settings
 from acme_manager.agent.config.model import (
-    ACCOUNTS,
-    MODES,
-    ClientConfig,
+    MODE_SETTINGS,
+    OWNERSHIP_SETTINGS,
+    AgentConfig,
     CommonSection,
+    ConfiguredCertificate,
     Destination,
-    WantedCertificate,
-    mode_as_written,
+    parse_unquoted_file_mode,
 )
-from acme_manager.agent.config.open_keys import open_key_warnings
-from acme_manager.agent.files.folders import OWNER_MAY, closed_to, differing_folders, write_whole
-from acme_manager.agent.files.layout import CURRENT, VERSIONS, Paths, clashes, paths_of
-from acme_manager.agent.files.permissions import Ownership
+from acme_manager.agent.config.open_keys import warn_about_world_readable_keys
+from acme_manager.agent.files.folders import (
+    OWNER_FULL_ACCESS,
+    find_folder_blocking_user,
+    find_folder_mode_mismatches,
+    write_text_atomically,
+)
+from acme_manager.agent.files.layout import (
+    CURRENT_MARKER_NAME,
+    VERSIONS_FOLDER_NAME,
+    CertificatePaths,
+    find_file_name_collisions,
+    get_certificate_paths,
+)
+from acme_manager.agent.files.permissions import FileOwnership
 from acme_manager.config import readers
-from acme_manager.config.document import PASTED_KEY, Document, Reading, Steps, read_document
+from acme_manager.config.document import PASTED_KEY_MESSAGE, KeyPath, ParseContext, YamlDocument, read_yaml_document
 from acme_manager.config.environment import with_vault_address, with_vault_variables
 from acme_manager.config.model import VaultConfig
-from acme_manager.config.plugins import check
-from acme_manager.config.schema import Problem, keys_of, structure, unknown_key
-from acme_manager.config.warnings import exposed, has_secrets, is_open, of_vault, typed, unexpanded
+from acme_manager.config.plugins import validate_plugins
+from acme_manager.config.schema import SettingError, format_unknown_key_error, list_section_keys, parse_section
+from acme_manager.config.warnings import (
+    describe_unexpanded_path,
+    find_syntax_warnings,
+    find_vault_warnings,
+    find_world_readable_secret_files,
+    has_secrets,
+    is_world_accessible,
+)
 from acme_manager.domain.keys import DEFAULT_KEY_TYPE
-from acme_manager.domain.labels import check_labels
-from acme_manager.domain.renewal_plan import parse_window
-from acme_manager.domain.sanitize import holds_private_key
-from acme_manager.errors import Complaint, ConfigInvalid, InvalidRequest
+from acme_manager.domain.labels import validate_labels
+from acme_manager.domain.renewal_plan import parse_renewal_window
+from acme_manager.domain.sanitize import contains_private_key
+from acme_manager.errors import ConfigInvalid, InvalidRequest, ValidationError
 from acme_manager.ports.clock import Clock
 
 T = TypeVar("T", bound=attrs.AttrsInstance)
 
-_PASTED = ("domain", "san")  # characters pasted around a name are stripped, so they cause no warning
-_TOP = ("common", "certificate", "destinations", "storage")
-_SECTIONS = {"common": CommonSection, "certificate": WantedCertificate, "destinations": Destination}
-_MOST_OPEN = 0o777  # earlier releases accepted every number up to this one as a mode
+_DOMAIN_NAME_KEYS = ("domain", "san")  # characters pasted around a name are stripped, so they cause no warning
+_TOP_LEVEL_KEYS = ("common", "certificate", "destinations", "storage")
+_SECTION_CLASSES = {"common": CommonSection, "certificate": ConfiguredCertificate, "destinations": Destination}
+_MAX_MODE = 0o777  # earlier releases accepted every number up to this one as a mode
 _log = structlog.get_logger(__name__)
-_QUIET = 10.0  # a file that is unchanged for this long counts as completely written
-_FRESH = 3600.0  # an invalid file that changed this recently prevents a start
+_SETTLE_SECONDS = 10.0  # a file that is unchanged for this long counts as completely written
+_RECENT_CHANGE_SECONDS = 3600.0  # an invalid file that changed this recently prevents a start
 
 
-class Loaded(msgspec.Struct, frozen=True, kw_only=True):
+class LoadedAgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The agent's configuration with its warnings, and the SHA-256 of the file in hex.
 
     `strict_warnings` make `-config-check` fail, although the agent runs with them. `unknown_keys` has the warnings
@@ -74,16 +92,16 @@ class Loaded(msgspec.Struct, frozen=True, kw_only=True):
     document. If `load_error` is set, the file has become invalid, and this is the last valid configuration.
     """
 
-    config: ClientConfig
-    warnings: tuple[Complaint, ...]
-    objections: tuple[Complaint, ...]
-    unknown: tuple[Complaint, ...]
+    config: AgentConfig
+    warnings: tuple[ValidationError, ...]
+    strict_warnings: tuple[ValidationError, ...]
+    unknown_keys: tuple[ValidationError, ...]
     digest: str
     ended: bool
-    invalid: ConfigInvalid | None = None
+    load_error: ConfigInvalid | None = None
 
     @property
-    def without_password(self) -> Mapping[str, str]:
+    def ignored_format_passwords(self) -> Mapping[str, str]:
         """The reason why a certificate's `format_password` is ignored, by certificate identity."""
         identities_by_setting = {
             f"certificate[{index}].format_password": certificate.identity
@@ -91,55 +109,67 @@ class Loaded(msgspec.Struct, frozen=True, kw_only=True):
         }
         return {
             identities_by_setting[warning.where]: f"'format_password' {warning.message}"
-            for warning in self.objections
+            for warning in self.strict_warnings
             if warning.where in identities_by_setting
         }
 
 
-def load_client(path: Path, environ: Mapping[str, str], *, pull: bool = False, secrets: Iterable[Path] = ()) -> Loaded:
+def load_agent_config(
+    path: Path, environ: Mapping[str, str], *, pull: bool = False, secret_files: Iterable[Path] = ()
+) -> LoadedAgentConfig:
     """Load and validate the configuration file. Raises ConfigInvalid with all errors.
 
     With `pull`, the file must be sufficient for pull-only mode. `secret_files` are further files that cause a warning
     if other users can read them.
     """
-    reader = _Reading(read_document(path, "client.config-path"))
-    top_level = reader.known((), reader.document.content, _TOP)
-    common = reader.section(("common",), top_level.get("common"), CommonSection)
-    certificates = _certificates(reader, top_level.get("certificate"), common or CommonSection())
-    destinations = _destinations(reader, top_level.get("destinations"))
-    storage = reader.known(("storage",), top_level.get("storage"), ("vault",))
+    reader = _AgentConfigReader(read_yaml_document(path, "client.config-path"))
+    top_level = reader.filter_known_keys((), reader.document.content, _TOP_LEVEL_KEYS)
+    common = reader.read_section(("common",), top_level.get("common"), CommonSection)
+    certificates = _read_certificate_sections(reader, top_level.get("certificate"), common or CommonSection())
+    destinations = _read_destination_sections(reader, top_level.get("destinations"))
+    storage = reader.filter_known_keys(("storage",), top_level.get("storage"), ("vault",))
     vault = None
     if storage.get("vault"):
-        vault = reader.section(("storage", "vault"), with_vault_address(storage["vault"], environ), VaultConfig)
+        vault = reader.read_section(("storage", "vault"), with_vault_address(storage["vault"], environ), VaultConfig)
     if vault is not None:
-        vault = with_vault_variables(vault, environ, reader.complaints, reader.objections)
-        reader.objections += reader.told(of_vault(vault))
+        vault = with_vault_variables(vault, environ, reader.errors, reader.strict_warnings)
+        reader.strict_warnings += reader.add_file_positions(find_vault_warnings(vault))
     if common is not None:
-        reader.complaints += reader.told(_together(common, vault, path, backed="vault" in storage))
+        reader.errors += reader.add_file_positions(
+            _validate_common_settings(common, vault, path, has_vault_section="vault" in storage)
+        )
         if pull and common.certificate_dir is None and not common.certificate_deploy:
-            reader.complain(("common", "certificate_dir"), "is missing: '-client.pull-only' installs the files there")
-        _consider(reader, path, common, certificates)
-        if not reader.complaints:
-            reader.complaints += reader.told(_ways(common, certificates, destinations))
-    if reader.complaints or common is None:
-        raise ConfigInvalid(str(path), reader.complaints)
-    reader.objections += reader.told(objections_to_deliveries(certificates, destinations, pull=pull))
-    config = ClientConfig(common=common, certificates=tuple(certificates), vault=vault, destinations=destinations)
-    reader.warnings += reader.told(ineffective_settings(config, top_level.get("common") or {}, pull=pull))
-    reader.warnings += reader.told(open_key_warnings(common))
-    permission_warnings = exposed([*([path] if has_secrets(reader.document.content) else []), *secrets])
-    return Loaded(
+            reader.add_error(("common", "certificate_dir"), "is missing: '-client.pull-only' installs the files there")
+        _collect_config_warnings(reader, path, common, certificates)
+        if not reader.errors:
+            reader.errors += reader.add_file_positions(
+                _validate_destination_references(common, certificates, destinations)
+            )
+    if reader.errors or common is None:
+        raise ConfigInvalid(str(path), reader.errors)
+    reader.strict_warnings += reader.add_file_positions(
+        find_destination_conflicts(certificates, destinations, pull=pull)
+    )
+    config = AgentConfig(common=common, certificates=tuple(certificates), vault=vault, destinations=destinations)
+    reader.warnings += reader.add_file_positions(
+        find_ineffective_settings(config, top_level.get("common") or {}, pull=pull)
+    )
+    reader.warnings += reader.add_file_positions(warn_about_world_readable_keys(common))
+    permission_warnings = find_world_readable_secret_files(
+        [*([path] if has_secrets(reader.document.content) else []), *secret_files]
+    )
+    return LoadedAgentConfig(
         config=config,
-        warnings=(*reader.unknown, *reader.warnings, *permission_warnings),
-        objections=tuple(reader.objections),
-        unknown=tuple(reader.unknown),
-        digest=reader.document.digest(),
-        ended=reader.document.ended,
+        warnings=(*reader.unknown_keys, *reader.warnings, *permission_warnings),
+        strict_warnings=tuple(reader.strict_warnings),
+        unknown_keys=tuple(reader.unknown_keys),
+        digest=reader.document.compute_digest(),
+        ended=reader.document.ends_with_newline,
     )
 
 
 @attrs.define(eq=False)
-class LastConfiguration:
+class LastValidConfigCache:
     """Caches the last valid configuration, so that the service keeps running when the file becomes invalid.
 
     A copy on disk survives restarts, because a package update may restart the service long after the file was broken.
@@ -148,16 +178,18 @@ class LastConfiguration:
     """
 
     kept: Path | None = None  # the folder for the copy on disk; None: cache in memory only
-    earlier: Mapping[str, Destination] = attrs.field(factory=dict)  # configured before this start
-    _loaded: Loaded | None = None
+    previous_destinations: Mapping[str, Destination] = attrs.field(factory=dict)  # configured before this start
+    _loaded: LoadedAgentConfig | None = None
 
     @property
-    def named(self) -> Sequence[Path]:
+    def destination_secret_files(self) -> Sequence[Path]:
         """The files from which the configured destinations read environment values."""
         destinations = () if self._loaded is None else self._loaded.config.destinations.values()
         return [file for destination in destinations for file in destination.files]
 
-    def or_now(self, path: Path, load: Callable[[Path], Loaded], now: float) -> Loaded:
+    def load_or_use_last_valid(
+        self, path: Path, load: Callable[[Path], LoadedAgentConfig], now: float
+    ) -> LoadedAgentConfig:
         """Load the file, or return the last valid configuration if the file is invalid.
 
         Raises ConfigInvalid if there is no valid configuration to fall back to.
@@ -166,69 +198,77 @@ class LastConfiguration:
         with suppress(ConfigInvalid, OSError):
             if self._loaded is None and cache_file:
                 cached = load(cache_file)
-                self.earlier = cached.config.destinations
-                self._loaded = cached if now - path.stat().st_ctime > _FRESH else None
+                self.previous_destinations = cached.config.destinations
+                self._loaded = cached if now - path.stat().st_ctime > _RECENT_CHANGE_SECONDS else None
         try:
             loaded = load(path)
-            is_empty = loaded.config == ClientConfig()
+            is_empty = loaded.config == AgentConfig()
             if self._loaded is not None and is_empty:
-                raise ConfigInvalid(str(path), [Complaint("", "is empty")])
+                raise ConfigInvalid(str(path), [ValidationError("", "is empty")])
         except ConfigInvalid as error:
             if self._loaded is None:
                 raise
-            return replace(self._loaded, invalid=error)
+            return replace(self._loaded, load_error=error)
         if cache_file and not is_empty and (self._loaded is None or self._loaded.digest != loaded.digest):
             with suppress(OSError):
-                write_whole(cache_file, path.read_text())
+                write_text_atomically(cache_file, path.read_text())
         self._loaded = loaded
         return loaded
 
 
-def _consider(reading: _Reading, path: Path, common: CommonSection, certificates: Sequence[WantedCertificate]) -> None:
+def _collect_config_warnings(
+    reader: _AgentConfigReader, path: Path, common: CommonSection, certificates: Sequence[ConfiguredCertificate]
+) -> None:
     """Record warnings about settings that are valid, but probably unintended."""
-    if common.cmd_enabled and is_open(path, stat.S_IWOTH):
+    if common.cmd_enabled and is_world_accessible(path, stat.S_IWOTH):
         message = (
             "lets every user of this host run commands as the agent, because the configuration file is "
             f"world-writable. Run: chmod o-w {shlex.quote(str(path))}"
         )
-        reading.object(("common", "cmd_enabled"), message)
-    reading.warnings += reading.told(notices(common, certificates))
-    problems = (*typed(reading.document), *objections(common, certificates))
-    reading.objections += reading.told(problem for problem in problems if problem[0][-1] not in _PASTED)
+        reader.add_strict_warning(("common", "cmd_enabled"), message)
+    reader.warnings += reader.add_file_positions(find_host_warnings(common, certificates))
+    problems = (*find_syntax_warnings(reader.document), *find_strict_warnings(common, certificates))
+    reader.strict_warnings += reader.add_file_positions(
+        problem for problem in problems if problem[0][-1] not in _DOMAIN_NAME_KEYS
+    )
 
 
-def _certificates(reading: _Reading, raw: Any, common: CommonSection) -> list[WantedCertificate]:
-    certificates: dict[str, WantedCertificate] = {}
-    for steps, certificate in reading.sections("certificate", raw, WantedCertificate):
-        for key, message in _within(certificate, common):
-            reading.complain((*steps, key) if key else steps, message)
+def _read_certificate_sections(
+    reader: _AgentConfigReader, raw: Any, common: CommonSection
+) -> list[ConfiguredCertificate]:
+    certificates: dict[str, ConfiguredCertificate] = {}
+    for steps, certificate in reader.read_section_list("certificate", raw, ConfiguredCertificate):
+        for key, message in _validate_certificate_settings(certificate, common):
+            reader.add_error((*steps, key) if key else steps, message)
         if certificate.identity in certificates:  # same message as in the Go original
             duplicate = (
                 f"name '{certificate.name}'"
                 if certificate.name
                 else f"issuer '{certificate.issuer}' and domain '{certificate.domain}'"
             )
-            reading.complain(steps, f"found multiple certificate config with {duplicate}")
+            reader.add_error(steps, f"found multiple certificate config with {duplicate}")
         certificates[certificate.identity] = certificate
     return list(certificates.values())
 
 
-def _destinations(reading: _Reading, raw: Any) -> dict[str, Destination]:
+def _read_destination_sections(reader: _AgentConfigReader, raw: Any) -> dict[str, Destination]:
     destinations: dict[str, Destination] = {}
-    for steps, destination in reading.sections("destinations", raw, Destination):
+    for steps, destination in reader.read_section_list("destinations", raw, Destination):
         if destination.name in destinations:
-            reading.complain((*steps, "name"), "is already the name of another destination: choose a unique name")
+            reader.add_error((*steps, "name"), "is already the name of another destination: choose a unique name")
         destinations[destination.name] = destination
         if "/" in destination.program:
             program = {"path": destination.program, "checksum": destination.checksum}
-            for (*_, key), message in check([program], allow_unverified=False):
-                reading.object((*steps, str(key).replace("path", "program")), message)  # the program would not run
+            for (*_, key), message in validate_plugins([program], allow_unverified=False):
+                reader.add_strict_warning(
+                    (*steps, str(key).replace("path", "program")), message
+                )  # the program would not run
     return destinations
 
 
-def _ways(
-    common: CommonSection, certificates: Sequence[WantedCertificate], destinations: Mapping[str, Destination]
-) -> Iterator[Problem]:
+def _validate_destination_references(
+    common: CommonSection, certificates: Sequence[ConfiguredCertificate], destinations: Mapping[str, Destination]
+) -> Iterator[SettingError]:
     """Yield an error for each certificate that can't be deployed to its destinations as configured."""
     for index, certificate in enumerate(certificates):
         if unknown := [name for name in certificate.destinations if name not in destinations]:
@@ -251,98 +291,115 @@ def _ways(
             )
 
 
-def _within(wanted: WantedCertificate, common: CommonSection) -> Iterator[tuple[str, str]]:
+def _validate_certificate_settings(
+    certificate: ConfiguredCertificate, common: CommonSection
+) -> Iterator[tuple[str, str]]:
     """Yield the key and an error message for each conflict among the settings of one certificate."""
-    if wanted.dns_challenge and wanted.http_challenge:
+    if certificate.dns_challenge and certificate.http_challenge:
         yield "", "'dns_challenge' and 'http_challenge' are mutually exclusive"
-    if problem := _command_trouble(wanted.post_cmd_run, common):
+    if problem := _describe_command_syntax_error(certificate.post_cmd_run, common):
         yield "post_cmd_run", problem
-    days = wanted.days or common.cert_days
-    if days and wanted.renewal_days:
-        max_renewal_days = parse_window(wanted.renewal_days).earliest
+    days = certificate.days or common.cert_days
+    if days and certificate.renewal_days:
+        max_renewal_days = parse_renewal_window(certificate.renewal_days).earliest
         if max_renewal_days >= days:
             yield "renewal_days", f"must be below 'days', which is {days}"
 
 
-def _together(common: CommonSection, vault: VaultConfig | None, path: Path, *, backed: bool) -> Iterator[Problem]:
+def _validate_common_settings(
+    common: CommonSection, vault: VaultConfig | None, path: Path, *, has_vault_section: bool
+) -> Iterator[SettingError]:
     """Yield the conflicts among the settings of `common`, and between `common` and `storage`."""
     folder = common.certificate_dir
     if common.certificate_deploy and folder is None:
         yield ("common", "certificate_dir"), "is missing: 'certificate_deploy: true' installs the files there"
     if folder is not None and folder.resolve() == path.resolve().parent:
         yield ("common", "certificate_dir"), "must not be the directory that contains the configuration file"
-    if common.certificate_backup and vault is None and not backed:
+    if common.certificate_backup and vault is None and not has_vault_section:
         yield ("storage", "vault"), "is missing: 'certificate_backup: true' stores the keys there"
-    extensions = {getattr(common, key) for key in _EXTENSIONS}
+    extensions = {getattr(common, key) for key in _EXTENSION_SETTINGS}
     for key in ("pre_cmd_run", "post_cmd_run"):
-        if problem := _command_trouble(getattr(common, key), common):
+        if problem := _describe_command_syntax_error(getattr(common, key), common):
             yield ("common", key), problem
-    if len(extensions) < len(_EXTENSIONS):
+    if len(extensions) < len(_EXTENSION_SETTINGS):
         yield ("common", "certificate_file_ext"), "the extensions of certificate, key and CA files must all differ"
     if common.http_client_retry_wait_min > common.http_client_retry_wait_max:
         yield ("common", "http_client_retry_wait_min"), "must not be above 'http_client_retry_wait_max'"
 
 
-def _command_trouble(text: str, common: CommonSection) -> str:
+def _describe_command_syntax_error(text: str, common: CommonSection) -> str:
     try:
-        empty = text and not Command(text=text, timeout=1, shell=common.cmd_shell).arguments
+        empty = text and not HookCommand(text=text, timeout=1, shell=common.cmd_shell).arguments
     except ValueError as error:
         return f"can't be split into arguments: {error}"
     return "is blank" if empty else ""
 
 
-def _unknown(key: object, known: Iterable[str]) -> str:
+def _describe_unknown_key(key: object, valid_keys: Iterable[str]) -> str:
     """Return the warning for an unknown key, which names the right section if the key belongs in another one."""
-    section_names = [name for name, section in _SECTIONS.items() if key in keys_of(section)]
-    return f"unknown key here; it belongs in '{section_names[0]}'" if section_names else unknown_key(key, known)
+    section_names = [name for name, section in _SECTION_CLASSES.items() if key in list_section_keys(section)]
+    return (
+        f"unknown key here; it belongs in '{section_names[0]}'"
+        if section_names
+        else format_unknown_key_error(key, valid_keys)
+    )
 
 
-class _Reading(Reading):
+class _AgentConfigReader(ParseContext):
     """Reads the sections of the agent's configuration, and collects warnings in addition to errors."""
 
-    def __init__(self, document: Document) -> None:
+    def __init__(self, document: YamlDocument) -> None:
         super().__init__(document)
-        self.warnings = list[Complaint]()
-        self.objections = list[Complaint]()
-        self.unknown = list[Complaint]()
+        self.warnings = list[ValidationError]()
+        self.strict_warnings = list[ValidationError]()
+        self.unknown_keys = list[ValidationError]()
 
-    def told(self, problems: Iterable[Problem]) -> Iterator[Complaint]:
-        return (self.document.complaint(*problem) for problem in problems)
+    def add_file_positions(self, problems: Iterable[SettingError]) -> Iterator[ValidationError]:
+        return (self.document.make_validation_error(*problem) for problem in problems)
 
-    def object(self, steps: Steps, message: str) -> None:
-        self.objections.append(self.document.complaint(steps, message))
+    def add_strict_warning(self, steps: KeyPath, message: str) -> None:
+        self.strict_warnings.append(self.document.make_validation_error(steps, message))
 
-    def known(self, steps: Steps, raw: Any, keys: Iterable[str]) -> dict[str, Any]:
+    def filter_known_keys(self, steps: KeyPath, raw: Any, keys: Iterable[str]) -> dict[str, Any]:
         """Return the entries of a mapping that have one of `keys`. Other keys cause a warning."""
         valid_keys = sorted(keys)
-        entries = self.mapping(steps, raw)
+        entries = self.expect_mapping(steps, raw)
         for key in entries:
             if key not in valid_keys and not str(key).startswith("x-"):
-                self.unknown.append(self.document.complaint((*steps, str(key)), _unknown(key, valid_keys)))
+                self.unknown_keys.append(
+                    self.document.make_validation_error((*steps, str(key)), _describe_unknown_key(key, valid_keys))
+                )
         return {key: value for key, value in entries.items() if key in valid_keys}
 
-    def section(self, steps: Steps, raw: Any, section: type[T]) -> T | None:
+    def read_section(self, steps: KeyPath, raw: Any, section_class: type[T]) -> T | None:
         """Read one section; None if it has errors."""
-        errors_before = len(self.complaints)
-        unknown_keys_before = len(self.unknown)
-        value, problems = structure(self._as_written(steps, self.known(steps, raw, keys_of(section)), section), section)
+        errors_before = len(self.errors)
+        unknown_keys_before = len(self.unknown_keys)
+        value, problems = parse_section(
+            self._restore_numbers_as_text(
+                steps, self.filter_known_keys(steps, raw, list_section_keys(section_class)), section_class
+            ),
+            section_class,
+        )
         for inner_steps, message in problems:
-            self.complain((*steps, *inner_steps), message)
+            self.add_error((*steps, *inner_steps), message)
         if any(message.startswith("is missing") for _, message in problems):
-            self.complaints += self.unknown[unknown_keys_before:]  # the missing key may be present, but misspelt
-        return value if len(self.complaints) == errors_before else None
+            self.errors += self.unknown_keys[unknown_keys_before:]  # the missing key may be present, but misspelt
+        return value if len(self.errors) == errors_before else None
 
-    def sections(self, key: str, raw: Any, section: type[T]) -> Iterator[tuple[Steps, T]]:
+    def read_section_list(self, key: str, raw: Any, section: type[T]) -> Iterator[tuple[KeyPath, T]]:
         """Read a list of sections, and yield those without errors."""
         if not isinstance(raw, list | None):
-            self.complain((key,), f"must be a list, not {readers.kind_of(raw)}")
+            self.add_error((key,), f"must be a list, not {readers.describe_value_type(raw)}")
             return
         for index, raw_section in enumerate(raw or ()):
-            value = self.section((key, index), raw_section, section)
+            value = self.read_section((key, index), raw_section, section)
             if value is not None:
                 yield (key, index), value
 
-    def _as_written(self, steps: Steps, raw: dict[str, Any], section: type[attrs.AttrsInstance]) -> dict[str, Any]:
+    def _restore_numbers_as_text(
+        self, steps: KeyPath, raw: dict[str, Any], section: type[attrs.AttrsInstance]
+    ) -> dict[str, Any]:
         """Return the section with text in place of values that YAML wrongly read as numbers: 0400 is not 256."""
         restored = dict(raw)
         fields = attrs.fields_dict(section)
@@ -350,41 +407,41 @@ class _Reading(Reading):
             key_steps = (*steps, key)
             if type(value) is not int:
                 continue
-            if key in MODES and value:
+            if key in MODE_SETTINGS and value:
                 try:
-                    restored[key] = mode_as_written(self.document.numbers.get(key_steps, str(value)))
+                    restored[key] = parse_unquoted_file_mode(self.document.number_literals.get(key_steps, str(value)))
                 except ValueError as error:
-                    if 0 < value <= _MOST_OPEN:
-                        self.object(key_steps, str(error))
+                    if 0 < value <= _MAX_MODE:
+                        self.add_strict_warning(key_steps, str(error))
                         restored[key] = f"{value:04o}"
-            elif key in ACCOUNTS:
+            elif key in OWNERSHIP_SETTINGS:
                 restored[key] = str(value)
             elif value == 0 and fields[key].default == "":
-                self.object(key_steps, "is ignored, since YAML reads it as the number 0, not as text")
+                self.add_strict_warning(key_steps, "is ignored, since YAML reads it as the number 0, not as text")
         return restored
 
 
-async def has_settled(path: Path, digest: str, clock: Clock) -> bool:
+async def wait_until_file_settles(path: Path, digest: str, clock: Clock) -> bool:
     """Wait until the file was last written `_SETTLE_SECONDS` ago; return True if it still has this SHA-256 (hex)."""
     try:
         file_stat = await trio.to_thread.run_sync(path.stat)
         if not stat.S_ISREG(file_stat.st_mode):  # a pipe can't be read twice, and its writer has finished
             return True
         age = clock.now().timestamp() - file_stat.st_mtime
-        if age < _QUIET and await file_digest(path) == digest:
-            pause = min(_QUIET - age, _QUIET)  # the clock may be wrong
+        if age < _SETTLE_SECONDS and await compute_file_sha256(path) == digest:
+            pause = min(_SETTLE_SECONDS - age, _SETTLE_SECONDS)  # the clock may be wrong
             _log.info(
                 "the configuration file has just changed, waiting in case it is still being written",
                 path=str(path),
                 seconds=round(pause, 1),
             )
             await trio.sleep(pause)
-        return await file_digest(path) == digest
+        return await compute_file_sha256(path) == digest
     except OSError:
         return False
 
 
-async def file_digest(path: Path) -> str:
+async def compute_file_sha256(path: Path) -> str:
     """Return the SHA-256 of a file in hex; empty if it can't be read, which the next run reports."""
     with suppress(OSError):
         return hashlib.sha256(await trio.to_thread.run_sync(path.read_bytes)).hexdigest()
@@ -394,35 +451,37 @@ async def file_digest(path: Path) -> str:
 # The checks below find settings that don't work as written. The agent still runs with them, because hosts may depend on
 # that, but `-config-check` rejects most of them. The checks inspect the host, so they block.
 
-_EXTENSIONS = ("certificate_file_ext", "certificate_keyfile_ext", "certificate_ca_file_ext")
+_EXTENSION_SETTINGS = ("certificate_file_ext", "certificate_keyfile_ext", "certificate_ca_file_ext")
 
 
-def objections(common: CommonSection, certificates: Sequence[WantedCertificate]) -> Iterator[Problem]:
+def find_strict_warnings(
+    common: CommonSection, certificates: Sequence[ConfiguredCertificate]
+) -> Iterator[SettingError]:
     """Yield the configuration warnings that make `-config-check` fail."""
-    for steps, command in _commands(common, certificates):
-        if shell_syntax := command.shell_syntax:
-            yield steps, f"contains {shell_syntax}, {FOR_A_SHELL}"
-        if character := command.typographic:
+    for steps, command in _list_configured_commands(common, certificates):
+        if shell_syntax := command.first_shell_syntax:
+            yield steps, f"contains {shell_syntax}, {SHELL_SYNTAX_ADVICE}"
+        if character := command.first_typographic_character:
             yield (
                 steps,
                 f"contains the typographic character '{character}': replace it with a plain ASCII quote or hyphen",
             )
     for index, certificate in enumerate(certificates):
         for key, value in attrs.asdict(certificate).items():
-            if isinstance(value, str) and holds_private_key(value):
-                yield ("certificate", index, key), PASTED_KEY
+            if isinstance(value, str) and contains_private_key(value):
+                yield ("certificate", index, key), PASTED_KEY_MESSAGE
         try:
-            check_labels(certificate.labels)
+            validate_labels(certificate.labels)
         except InvalidRequest as error:
             yield ("certificate", index, "labels"), str(error)
     if common.certificate_dir is not None:
-        yield from _names(common, common.certificate_dir, certificates)
-        yield from _accounts(certificates)
+        yield from _find_file_layout_warnings(common, common.certificate_dir, certificates)
+        yield from _find_unknown_owners_and_groups(certificates)
 
 
-def objections_to_deliveries(
-    certificates: Sequence[WantedCertificate], destinations: Mapping[str, Destination], *, pull: bool
-) -> Iterator[Problem]:
+def find_destination_conflicts(
+    certificates: Sequence[ConfiguredCertificate], destinations: Mapping[str, Destination], *, pull: bool
+) -> Iterator[SettingError]:
     """Yield warnings about key types that a destination rejects, and certificates that overwrite each other.
 
     With `pull`, key types are not checked, because only the server knows them.
@@ -431,10 +490,10 @@ def objections_to_deliveries(
     for index, certificate in enumerate(certificates):
         for name in certificate.destinations:
             if not pull:
-                reason = unfit(destinations[name], certificate.key_type or DEFAULT_KEY_TYPE)
+                reason = describe_unsupported_key_type(destinations[name], certificate.key_type or DEFAULT_KEY_TYPE)
                 if reason:
                     yield ("certificate", index, "key_type"), reason
-            slots = places_of(destinations[name])
+            slots = get_certificate_slots(destinations[name])
             owners = [slot_owners.setdefault(slot, certificate.identity) for slot in slots.values()]
             other = next((owner for owner in owners if owner != certificate.identity), "")
             if other:
@@ -443,32 +502,36 @@ def objections_to_deliveries(
                 yield ("certificate", index, "destinations"), f"{conflict}: {remedy}"
 
 
-def _commands(common: CommonSection, certificates: Sequence[WantedCertificate]) -> Iterator[tuple[Steps, Command]]:
-    texts: list[tuple[Steps, str]] = [
+def _list_configured_commands(
+    common: CommonSection, certificates: Sequence[ConfiguredCertificate]
+) -> Iterator[tuple[KeyPath, HookCommand]]:
+    texts: list[tuple[KeyPath, str]] = [
         (("common", key), getattr(common, key)) for key in ("pre_cmd_run", "post_cmd_run")
     ]
     texts += [
         (("certificate", index, "post_cmd_run"), certificate.post_cmd_run)
         for index, certificate in enumerate(certificates)
     ]
-    return ((steps, Command(text=text, timeout=0, shell=common.cmd_shell)) for steps, text in texts if text)
+    return ((steps, HookCommand(text=text, timeout=0, shell=common.cmd_shell)) for steps, text in texts if text)
 
 
-def notices(common: CommonSection, certificates: Sequence[WantedCertificate]) -> Iterator[Problem]:
+def find_host_warnings(common: CommonSection, certificates: Sequence[ConfiguredCertificate]) -> Iterator[SettingError]:
     """Yield warnings about this host: missing programs, and files that services can't reach."""
-    for steps, command in _commands(common, certificates):
-        if common.cmd_enabled and (problem := command.trouble()):
+    for steps, command in _list_configured_commands(common, certificates):
+        if common.cmd_enabled and (problem := command.explain_why_unrunnable()):
             yield steps, problem
     if common.certificate_dir is None:
         return
-    stale_mounts = kept_by_containers(common.certificate_dir)
+    stale_mounts = find_stale_container_mounts(common.certificate_dir)
     warning = next((stale_mounts[entry.identity] for entry in certificates if entry.identity in stale_mounts), "")
     if warning:
         yield ("common", "certificate_plain_files"), warning
     wildcards = [entry.identity for entry in certificates if "*" in entry.identity]
-    files = [str(path) for identity in wildcards for path in paths_of(common, identity).every()]
-    for steps, command in _commands(common, certificates):
-        if path := next(filter(command.expands, files), ""):
+    files = [
+        str(path) for identity in wildcards for path in get_certificate_paths(common, identity).list_public_paths()
+    ]
+    for steps, command in _list_configured_commands(common, certificates):
+        if path := next(filter(command.is_expanded_as_glob, files), ""):
             yield (
                 steps,
                 (
@@ -483,10 +546,14 @@ def notices(common: CommonSection, certificates: Sequence[WantedCertificate]) ->
         (entry.owner, entry.group, "" if entry.name else entry.issuer): entry for entry in reversed(certificates)
     }
     for certificate in representatives.values():
-        paths = paths_of(common, certificate.identity)
+        paths = get_certificate_paths(common, certificate.identity)
         with suppress(OSError):
-            mode_mismatches |= {str(folder) for folder in differing_folders(paths, mode) if not folder.ours}
-            if (certificate.owner or certificate.group) and (blocking_folder := _closed(paths, certificate, mode)):
+            mode_mismatches |= {
+                str(folder) for folder in find_folder_mode_mismatches(paths, mode) if not folder.is_managed
+            }
+            if (certificate.owner or certificate.group) and (
+                blocking_folder := _find_folder_blocking_file_owner(paths, certificate, mode)
+            ):
                 hint = (
                     "set 'certificate_dir_perm: 0711' in 'common', or, if the agent did not create that directory, "
                     "change its mode"
@@ -504,28 +571,32 @@ def notices(common: CommonSection, certificates: Sequence[WantedCertificate]) ->
         )
 
 
-def _closed(paths: Paths, wanted: WantedCertificate, mode: int | None) -> Path | None:
+def _find_folder_blocking_file_owner(
+    paths: CertificatePaths, certificate: ConfiguredCertificate, mode: int | None
+) -> Path | None:
     """Return the folder that prevents the configured owner or group from reading the files, or None."""
     try:
-        uid, gid = Ownership(owner=wanted.owner, group=wanted.group).ids()
+        uid, gid = FileOwnership(owner=certificate.owner, group=certificate.group).resolve_uid_and_gid()
     except LookupError:
         return None
     gids = {gid}
     with suppress(KeyError):
         user = pwd.getpwuid(uid)
         gids.update(os.getgrouplist(user.pw_name, user.pw_gid))
-    return closed_to(paths, uid, gids, mode)
+    return find_folder_blocking_user(paths, uid, gids, mode)
 
 
-def _names(common: CommonSection, folder: Path, certificates: Sequence[WantedCertificate]) -> Iterator[Problem]:
-    if problem := unexpanded(folder):
+def _find_file_layout_warnings(
+    common: CommonSection, folder: Path, certificates: Sequence[ConfiguredCertificate]
+) -> Iterator[SettingError]:
+    if problem := describe_unexpanded_path(folder):
         yield ("common", "certificate_dir"), problem
-    if common.certificate_dir_perm is not None and common.certificate_dir_perm & OWNER_MAY != OWNER_MAY:
+    if common.certificate_dir_perm is not None and common.certificate_dir_perm & OWNER_FULL_ACCESS != OWNER_FULL_ACCESS:
         message = (
             "does not give the owner full access, which makes the directory unusable: use a mode such as 0700 or 0711"
         )
         yield ("common", "certificate_dir_perm"), message
-    for key in _EXTENSIONS:
+    for key in _EXTENSION_SETTINGS:
         extension: str = getattr(common, key)
         if extension[0].isalnum():
             yield (
@@ -533,9 +604,9 @@ def _names(common: CommonSection, folder: Path, certificates: Sequence[WantedCer
                 (f"must begin with a dot, as in '.{extension}', because it is appended directly to the file name"),
             )
     index_by_identity = {certificate.identity: index for index, certificate in enumerate(certificates)}
-    for identity, message in clashes(common, index_by_identity).items():
+    for identity, message in find_file_name_collisions(common, index_by_identity).items():
         yield ("certificate", index_by_identity[identity]), message
-    available_formats = paths_of(common, "any").formats
+    available_formats = get_certificate_paths(common, "any").formats
     for index, certificate in enumerate(certificates):
         for file_format in filterfalse(available_formats.__contains__, certificate.formats):
             yield (
@@ -547,28 +618,30 @@ def _names(common: CommonSection, folder: Path, certificates: Sequence[WantedCer
             )
 
 
-def _accounts(certificates: Sequence[WantedCertificate]) -> Iterator[Problem]:
+def _find_unknown_owners_and_groups(certificates: Sequence[ConfiguredCertificate]) -> Iterator[SettingError]:
     for index, certificate in enumerate(certificates):
         for key, ownership in (
-            ("owner", Ownership(owner=certificate.owner)),
-            ("group", Ownership(group=certificate.group)),
+            ("owner", FileOwnership(owner=certificate.owner)),
+            ("group", FileOwnership(group=certificate.group)),
         ):
             try:
-                ownership.ids()
+                ownership.resolve_uid_and_gid()
             except LookupError as error:
                 yield ("certificate", index, key), str(error)
 
 
 # The fourth field of mountinfo is the mounted path, relative to the root of its file system.
-_MOUNTED = re.compile(rf"^\S+ \S+ \S+ \S*/{re.escape(VERSIONS)}/(\S+\.d)/(\d+)/", re.MULTILINE)
+_MOUNTED_VERSION_PATTERN = re.compile(
+    rf"^\S+ \S+ \S+ \S*/{re.escape(VERSIONS_FOLDER_NAME)}/(\S+\.d)/(\d+)/", re.MULTILINE
+)
 
 
-def kept_by_containers(folder: Path) -> Mapping[str, str]:
+def find_stale_container_mounts(folder: Path) -> Mapping[str, str]:
     """Return a warning for each certificate of which a container has mounted an earlier version, by identity.
 
     This function blocks.
     """
-    store = folder / VERSIONS
+    store = folder / VERSIONS_FOLDER_NAME
     mounted_versions = set[tuple[str, str]]()
     seen_namespaces = set[Path]()
     if store.is_dir():
@@ -576,9 +649,11 @@ def kept_by_containers(folder: Path) -> Mapping[str, str]:
             with suppress(OSError):  # the process has exited, or belongs to another user
                 namespace = (process / "ns/mnt").readlink()
                 if namespace not in seen_namespaces:
-                    mounted_versions.update(_MOUNTED.findall((process / "mountinfo").read_text("utf-8", "replace")))
+                    mounted_versions.update(
+                        _MOUNTED_VERSION_PATTERN.findall((process / "mountinfo").read_text("utf-8", "replace"))
+                    )
                     seen_namespaces.add(namespace)
-    current = {name: store / name / CURRENT for name, _ in mounted_versions}
+    current = {name: store / name / CURRENT_MARKER_NAME for name, _ in mounted_versions}
     problem = "a container has mounted a single file of {}, and still sees an earlier version"
     remedy = "set 'certificate_plain_files: true' in 'common', wait for a run, and restart the container"
     warnings = {}

@@ -17,31 +17,37 @@ from typing import Annotated, Any
 import attrs
 from msgspec.structs import asdict
 
-from acme_manager.agent.verification.probe import parse_check
+from acme_manager.agent.verification.probe import parse_probe_target
 from acme_manager.config import readers
 from acme_manager.config.model import VaultConfig
-from acme_manager.config.schema import register
+from acme_manager.config.schema import register_section
 from acme_manager.domain.certificate import AGENT_SETTINGS, Certificate, CertificateParams, certificate_from_json
-from acme_manager.domain.host_report import check_host
+from acme_manager.domain.host_report import validate_host_name
 from acme_manager.domain.keys import parse_key_type
 from acme_manager.domain.labels import parse_labels
-from acme_manager.domain.names import bare_name, bare_names, names_in, parse_identifier, parse_san
+from acme_manager.domain.names import (
+    clean_pasted_name,
+    clean_pasted_names,
+    parse_identifier,
+    parse_san,
+    parse_san_leniently,
+)
 from acme_manager.domain.times import parse_prometheus_duration
 from acme_manager.errors import InvalidRequest
-from acme_manager.plugin_runner import plugin_file
+from acme_manager.plugin_runner import locate_shipped_plugin
 
-REFERENCE = "file:"  # marks a value in `env` as the path of a file that contains the value
-MODES = ("certificate_dir_perm", "certificate_file_perm", "certificate_keyfile_perm")
-ACCOUNTS = ("owner", "group")
-_WRONG_MODE = "must be an octal mode with three digits, like 0600 or 640"
-_WRITTEN_BY_YAML = {
+FILE_REFERENCE_PREFIX = "file:"  # marks a value in `env` as the path of a file that contains the value
+MODE_SETTINGS = ("certificate_dir_perm", "certificate_file_perm", "certificate_keyfile_perm")
+OWNERSHIP_SETTINGS = ("owner", "group")
+_INVALID_MODE_MESSAGE = "must be an octal mode with three digits, like 0600 or 640"
+_MODES_WRITTEN_AS_DECIMAL = {
     0o400, 0o440, 0o444, 0o500, 0o550, 0o555, 0o600, 0o640, 0o644, 0o660, 0o664, 0o666,
     0o700, 0o710, 0o711, 0o750, 0o751, 0o755, 0o770, 0o771, 0o775, 0o777,
 }  # fmt: skip
 """YAML writers turn 0640 into the number 416. None of these numbers is a mode that people write."""
 
 
-class ListedNames(Certificate, frozen=True, kw_only=True):
+class ListedCertificate(Certificate, frozen=True, kw_only=True):
     """A certificate in the server's list.
 
     `new_key_wanted` is True if a bulk operation replaces the key, so the agent must generate a new one.
@@ -50,7 +56,7 @@ class ListedNames(Certificate, frozen=True, kw_only=True):
     new_key_wanted: bool = False
 
     @classmethod
-    def of(cls, document: Mapping[str, Any]) -> ListedNames:
+    def of(cls, document: Mapping[str, Any]) -> ListedCertificate:
         """Parse one entry of the server's certificate list."""
         certificate = certificate_from_json(document)
         renewal = document.get("renewal")
@@ -58,7 +64,7 @@ class ListedNames(Certificate, frozen=True, kw_only=True):
         return cls(**asdict(certificate), new_key_wanted=needs_new_key)
 
 
-class Format(enum.StrEnum):
+class CertificateFileFormat(enum.StrEnum):
     """Formats that a certificate can be written in, besides its PEM files."""
 
     FULLCHAIN = "fullchain"  # certificate and chain
@@ -83,23 +89,23 @@ class KeyRenewal(enum.StrEnum):
 
 
 @attrs.frozen(kw_only=True)
-class WantedCertificate(CertificateParams):
+class ConfiguredCertificate(CertificateParams):
     """`certificate[]`: a certificate that this host needs, with its request fields and installation settings."""
 
-    domain: Annotated[str, _domain]
-    issuer: Annotated[str, _in_path]
-    formats: Annotated[tuple[Format, ...], _formats] = ()
+    domain: Annotated[str, _parse_domain]
+    issuer: Annotated[str, _parse_path_safe_name]
+    formats: Annotated[tuple[CertificateFileFormat, ...], _parse_file_formats] = ()
     format_password: str = attrs.field(default="", repr=False)  # for PKCS#12 and JKS
     format_alias: str = ""  # the entry's name in PKCS#12 and JKS; empty: the domain
     pkcs12_legacy: bool = False  # encrypt with 3DES and SHA-1, for Windows Server 2016 and older devices
     # None: an existing file keeps its format, a new one is PKCS#8.
-    key_format: Annotated[KeyFormat | None, readers.one_of(KeyFormat)] = None
+    key_format: Annotated[KeyFormat | None, readers.make_choice_reader(KeyFormat)] = None
     # None keeps a key that the agent generated. An explicit KEEP also asks the server to keep a key that it generated.
-    key_renewal: Annotated[KeyRenewal | None, readers.one_of(KeyRenewal)] = None
+    key_renewal: Annotated[KeyRenewal | None, readers.make_choice_reader(KeyRenewal)] = None
     owner: str = ""  # of the files, a name or a number; empty: existing files keep theirs
     group: str = ""
     # host:port[/protocol] that should serve it after the post command; several have blanks between them.
-    check: Annotated[str, _checks] = ""
+    check: Annotated[str, _parse_check_addresses] = ""
     post_cmd_run: str = ""  # after this certificate has changed, in addition to common.post_cmd_run
     rollback: bool = False  # return to the previous version if the post command fails
     destinations: tuple[str, ...] = ()  # get it one after the other, by their names
@@ -120,41 +126,47 @@ class WantedCertificate(CertificateParams):
 class Destination:
     """`destinations[]`: a device or service without an agent, to which a program deploys certificates."""
 
-    name: Annotated[str, _like_a_host]
-    program: Annotated[str, _program]  # the name of one that is shipped, or an absolute path
+    name: Annotated[str, _parse_destination_name]
+    program: Annotated[str, _parse_deployment_program]  # the name of one that is shipped, or an absolute path
     checksum: readers.Checksum = ""  # SHA-256 in hex, for a path
     env: Mapping[str, str] = attrs.field(factory=dict, repr=False)  # `file:/path` stands for a file's content
-    check: Annotated[str, _in_our_words(parse_check)] = ""  # host:port[/protocol] that should serve what was delivered
+    check: Annotated[str, _make_reader_from_api_parser(parse_probe_target)] = (
+        ""  # host:port[/protocol] that should serve what was delivered
+    )
     timeout: readers.Timeout = 300.0
-    user: readers.Filled = ""  # to run as; empty: the agent's
+    user: readers.NonEmptyString = ""  # to run as; empty: the agent's
 
     @property
     def files(self) -> Sequence[Path]:
         """The files that contain values for `env`, such as passwords."""
-        return [Path(value.removeprefix(REFERENCE)) for value in self.env.values() if value.startswith(REFERENCE)]
+        return [
+            Path(value.removeprefix(FILE_REFERENCE_PREFIX))
+            for value in self.env.values()
+            if value.startswith(FILE_REFERENCE_PREFIX)
+        ]
 
 
 @attrs.frozen(kw_only=True)
 class CommonSection:
     """`common`: settings that apply to all certificates of this agent."""
 
-    cert_days: Annotated[int, _DAYS] = 0
-    cert_days_renewal: Annotated[str, readers.renewal_window] = "20-30"
+    cert_days: Annotated[int, _parse_days] = 0
+    cert_days_renewal: Annotated[str, readers.read_renewal_window] = "20-30"
     certificate_backup: bool = False  # store certificate and key in Vault
     certificate_deploy: bool = False  # install files on this host
     certificate_dir: readers.Folder = None
     # Without these modes, existing files and folders keep theirs, and new ones get 0600 and 0700.
-    certificate_dir_perm: Annotated[int | None, _mode] = None
-    certificate_file_perm: Annotated[int | None, _mode] = None
-    certificate_keyfile_perm: Annotated[int | None, _mode] = None
-    certificate_file_ext: Annotated[str, _ending] = ".crt"
-    certificate_keyfile_ext: Annotated[str, _ending] = ".key"
-    certificate_ca_file_ext: Annotated[str, _ending] = ".ca.crt"
+    certificate_dir_perm: Annotated[int | None, _parse_octal_mode] = None
+    certificate_file_perm: Annotated[int | None, _parse_octal_mode] = None
+    certificate_keyfile_perm: Annotated[int | None, _parse_octal_mode] = None
+    certificate_file_ext: Annotated[str, _parse_file_extension] = ".crt"
+    certificate_keyfile_ext: Annotated[str, _parse_file_extension] = ".key"
+    certificate_ca_file_ext: Annotated[str, _parse_file_extension] = ".ca.crt"
     certificate_plain_files: bool = False  # install plain files instead of links
     certificate_keyfile_no_generate: bool = False  # the key must already exist
     certificate_timeout: readers.Timeout = 270.0  # seconds for a request that waits for the CA
     # Issuers whose own CA services here shall know (docs/certificates/client-certificates.md).
-    trust: Annotated[tuple[str, ...], _issuers] = ()
+    trust: Annotated[tuple[str, ...], _parse_issuer_names] = ()
     look: bool = True  # the earlier name of the next two settings, and their default
     verify: bool = attrs.Factory(attrgetter("look"), takes_self=True)  # check what the services of this host serve
     discover: bool = attrs.Factory(attrgetter("look"), takes_self=True)  # report unmanaged certificates
@@ -167,70 +179,70 @@ class CommonSection:
     post_cmd_timeout: readers.Timeout = 60.0
     revoke_on_update: bool = False
     revoke_on_delete: bool = False
-    delay_before_delete: Annotated[float, _delay] = 0.0  # seconds
+    delay_before_delete: Annotated[float, _parse_delay_seconds] = 0.0  # seconds
     http_client_retry_max: readers.Count = 4
-    http_client_retry_wait_min: readers.Wait = 1.0
-    http_client_retry_wait_max: readers.Wait = 30.0
-    http_client_retry_status_code: Annotated[tuple[int, ...], _statuses] = ()
+    http_client_retry_wait_min: readers.RetryDelay = 1.0
+    http_client_retry_wait_max: readers.RetryDelay = 30.0
+    http_client_retry_status_code: Annotated[tuple[int, ...], _parse_http_error_statuses] = ()
     http_client_debug: bool = False
 
 
 @attrs.frozen(kw_only=True)
-class ClientConfig:
+class AgentConfig:
     """The complete contents of `client-config.yml`."""
 
     common: CommonSection = attrs.field(factory=CommonSection)
-    certificates: tuple[WantedCertificate, ...] = ()
+    certificates: tuple[ConfiguredCertificate, ...] = ()
     vault: VaultConfig | None = None
     destinations: Mapping[str, Destination] = attrs.field(factory=dict)  # by name
 
     @cached_property
-    def wanted(self) -> Mapping[str, WantedCertificate]:
+    def certificates_by_identity(self) -> Mapping[str, ConfiguredCertificate]:
         """The certificates by identity."""
         return {certificate.identity: certificate for certificate in self.certificates}
 
 
-def names_of(certificate: WantedCertificate | Certificate) -> frozenset[str]:
+def get_certificate_names(certificate: ConfiguredCertificate | Certificate) -> frozenset[str]:
     """Return the domain and all subject alternative names of a certificate."""
-    return names_in(f"{certificate.domain},{certificate.san}")
+    return parse_san_leniently(f"{certificate.domain},{certificate.san}")
 
 
-def mode_as_written(text: str) -> str:
+def parse_unquoted_file_mode(text: str) -> str:
     """Return the octal mode that an unquoted YAML number stands for: `0640`, `640` and `416` all give `0640`."""
     is_plain_decimal = text.isdecimal() and not text.startswith("0")
-    if is_plain_decimal and int(text) in _WRITTEN_BY_YAML:
+    if is_plain_decimal and int(text) in _MODES_WRITTEN_AS_DECIMAL:
         return f"{int(text):04o}"
     if is_plain_decimal and set(text) & {"2", "3"}:  # write without read, as in 402, is never an intended mode
-        raise ValueError(_WRONG_MODE)
-    return f"{_mode(text):04o}"
+        raise ValueError(_INVALID_MODE_MESSAGE)
+    return f"{_parse_octal_mode(text):04o}"
 
 
-def _mode(value: Any) -> int:
+def _parse_octal_mode(value: Any) -> int:
     """Read an octal mode: `0600`, `600` or `0o600`."""
     if isinstance(value, str) and (match := re.fullmatch("(?:0o|0*)([0-7]{3})", value)):
         return int(match[1], 8)
-    raise ValueError(_WRONG_MODE)
+    raise ValueError(_INVALID_MODE_MESSAGE)
 
 
-def _ending(value: Any) -> str:
-    if "/" in readers.filled(value):
+def _parse_file_extension(value: Any) -> str:
+    if "/" in readers.read_nonempty_string(value):
         raise ValueError("must be a file name extension without slashes, like .crt")
     return str(value)
 
 
-def _in_path(value: Any) -> str:
+def _parse_path_safe_name(value: Any) -> str:
     """Read a name that becomes part of paths and URLs."""
-    if re.search(r"[/\\\x00-\x1f]", readers.filled(value)) or ".." in value or value == ".":
+    if re.search(r"[/\\\x00-\x1f]", readers.read_nonempty_string(value)) or ".." in value or value == ".":
         raise ValueError("must be a name without slashes or '..': it is part of file names")
     return str(value)
 
 
-def _in_our_words(read: Any) -> readers.Reader:
+def _make_reader_from_api_parser(parse: Any) -> readers.Reader:
     """Turn one of the API's parsers into a reader: the server will apply the same rules to the request."""
 
     def validate_text(value: Any) -> str:
         try:
-            read(readers.text(value))
+            parse(readers.read_string(value))
         except InvalidRequest as error:
             raise ValueError(str(error)) from None
         return str(value)
@@ -238,78 +250,78 @@ def _in_our_words(read: Any) -> readers.Reader:
     return validate_text
 
 
-def _domain(value: Any) -> str:
+def _parse_domain(value: Any) -> str:
     """Return a domain in the server's spelling: in lower case, and in ASCII."""
     try:
-        return parse_identifier(bare_name(readers.text(value))).value
+        return parse_identifier(clean_pasted_name(readers.read_string(value))).value
     except InvalidRequest as error:
         raise ValueError(str(error)) from None
 
 
-def _san(value: Any) -> str:
+def _parse_san_list(value: Any) -> str:
     """Return the names separated by commas only, which servers of all releases can parse."""
-    names = bare_names(readers.text(value))
-    _in_our_words(parse_san)(names)
+    names = clean_pasted_names(readers.read_string(value))
+    _make_reader_from_api_parser(parse_san)(names)
     return names
 
 
-def _checks(value: Any) -> str:
+def _parse_check_addresses(value: Any) -> str:
     """Parse `check` addresses, given as a list or separated by commas or spaces."""
     if not isinstance(value, list):
-        value = [value] if "-----" in readers.text(value) else re.split(r"[\s,]+", value.strip())
-    return " ".join(map(_in_our_words(parse_check), value))
+        value = [value] if "-----" in readers.read_string(value) else re.split(r"[\s,]+", value.strip())
+    return " ".join(map(_make_reader_from_api_parser(parse_probe_target), value))
 
 
-def _formats(value: Any) -> tuple[Format, ...]:
-    unknown = [name for name in readers.entries(value) if name not in set(Format)]
+def _parse_file_formats(value: Any) -> tuple[CertificateFileFormat, ...]:
+    unknown = [name for name in readers.read_list(value) if name not in set(CertificateFileFormat)]
     if unknown:
-        raise ValueError(f"may only contain {', '.join(Format)}")
-    return tuple(dict.fromkeys(Format(name) for name in value))
+        raise ValueError(f"may only contain {', '.join(CertificateFileFormat)}")
+    return tuple(dict.fromkeys(CertificateFileFormat(name) for name in value))
 
 
-def _like_a_host(value: Any) -> str:
+def _parse_destination_name(value: Any) -> str:
     """Parse a destination's name. It follows the rules for host names, because it is reported like a host."""
     try:
-        check_host(readers.filled(value))
+        validate_host_name(readers.read_nonempty_string(value))
     except InvalidRequest:
         raise ValueError("may only contain letters, digits and the characters '.', '_', ':', '-'") from None
     return str(value)
 
 
-def _program(value: Any) -> str:
+def _parse_deployment_program(value: Any) -> str:
     """Parse the absolute path of a program, or the name of a built-in program."""
-    if "/" in readers.filled(value):
-        return str(readers.absolute(value))
+    if "/" in readers.read_nonempty_string(value):
+        return str(readers.read_absolute_path(value))
     try:
-        plugin_file(f"destinations/{value}")
+        locate_shipped_plugin(f"destinations/{value}")
     except FileNotFoundError:
-        built_in_names = sorted(program.name for program in plugin_file("destinations/ssh").parent.iterdir())
+        built_in_names = sorted(program.name for program in locate_shipped_plugin("destinations/ssh").parent.iterdir())
         raise ValueError(f"must be one of {', '.join(built_in_names)}, or the absolute path of a program") from None
     return str(value)
 
 
-def _issuers(value: Any) -> tuple[str, ...]:
-    return tuple(map(_in_path, readers.texts(value)))
+def _parse_issuer_names(value: Any) -> tuple[str, ...]:
+    return tuple(map(_parse_path_safe_name, readers.read_string_list(value)))
 
 
-def _delay(value: Any) -> float:
-    return parse_prometheus_duration(readers.text(value))
+def _parse_delay_seconds(value: Any) -> float:
+    return parse_prometheus_duration(readers.read_string(value))
 
 
-def _statuses(value: Any) -> tuple[int, ...]:
-    return tuple(map(readers.whole(400, 599), readers.entries(value)))
+def _parse_http_error_statuses(value: Any) -> tuple[int, ...]:
+    return tuple(map(readers.make_integer_reader(400, 599), readers.read_list(value)))
 
 
-_DAYS = readers.whole(0, 2**31 - 1)
-register(
-    WantedCertificate,
+_parse_days = readers.make_integer_reader(0, 2**31 - 1)
+register_section(
+    ConfiguredCertificate,
     {
-        "name": _in_path,
-        "san": _san,
-        "days": _DAYS,
-        "renewal_days": readers.renewal_window,
-        "key_type": _in_our_words(parse_key_type),
-        "labels": _in_our_words(parse_labels),
+        "name": _parse_path_safe_name,
+        "san": _parse_san_list,
+        "days": _parse_days,
+        "renewal_days": readers.read_renewal_window,
+        "key_type": _make_reader_from_api_parser(parse_key_type),
+        "labels": _make_reader_from_api_parser(parse_labels),
     },
     {
         "domain": "the main domain name of the certificate",

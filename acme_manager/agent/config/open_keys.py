@@ -9,10 +9,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.files.formats import HOLD_A_KEY
-from acme_manager.agent.files.layout import paths_of
-from acme_manager.config.schema import Problem
-from acme_manager.config.warnings import is_open
+from acme_manager.agent.files.formats import FORMATS_WITH_PRIVATE_KEY
+from acme_manager.agent.files.layout import get_certificate_paths
+from acme_manager.config.schema import SettingError
+from acme_manager.config.warnings import is_world_accessible
 
 _SETTING = ("common", "certificate_keyfile_perm")
 _REMEDY = "use 0600, or 0640 and a 'group' on the certificate"
@@ -20,17 +20,17 @@ _KEYSTORE_SUFFIXES = {".p12", ".jks"}
 _ANY_NAME = "*"
 
 
-def open_key_warnings(common: CommonSection) -> Iterator[Problem]:
+def warn_about_world_readable_keys(common: CommonSection) -> Iterator[SettingError]:
     """Yield one warning if the configured mode, or the mode of an existing file, exposes keys to all users."""
     folder = common.certificate_dir
-    if folder is None or not _is_reachable_by_all(folder, common.certificate_dir_perm):
+    if folder is None or not _can_all_users_enter_folder(folder, common.certificate_dir_perm):
         return
     mode = common.certificate_keyfile_perm
     if mode is not None and mode & (stat.S_IROTH | stat.S_IWOTH):
         access = "read" if mode & stat.S_IROTH else "change"
         yield _SETTING, f"{mode:04o} lets every user of this host {access} the private keys: {_REMEDY}"
         return
-    exposed = sorted(set(_exposed_keys(common, folder)))
+    exposed = sorted(set(_find_world_readable_keys(common, folder)))
     if not exposed:
         return
     others = f" and {len(exposed) - 1} more" if len(exposed) > 1 else ""
@@ -42,7 +42,7 @@ def open_key_warnings(common: CommonSection) -> Iterator[Problem]:
         yield _SETTING, f"{problem}: the next run corrects the agent's own files; for other files, run: {command}"
 
 
-def _is_reachable_by_all(folder: Path, configured_mode: int | None) -> bool:
+def _can_all_users_enter_folder(folder: Path, configured_mode: int | None) -> bool:
     """Return True if every user can enter the folder, now or once the agent has created it."""
     try:
         folder = folder.resolve()
@@ -53,18 +53,21 @@ def _is_reachable_by_all(folder: Path, configured_mode: int | None) -> bool:
     return all(bits & stat.S_IXOTH for bits in (mode, *parent_modes))
 
 
-def _exposed_keys(common: CommonSection, folder: Path) -> Iterator[Path]:
+def _find_world_readable_keys(common: CommonSection, folder: Path) -> Iterator[Path]:
     """Yield the key files that every user can read.
 
     Files are found by extension, because a pull-only agent also installs certificates that are not configured.
     """
-    patterns = paths_of(common, _ANY_NAME)
-    names = [patterns.key.name, *(path.name for kind, path in patterns.formats.items() if kind in HOLD_A_KEY)]
+    patterns = get_certificate_paths(common, _ANY_NAME)
+    names = [
+        patterns.key.name,
+        *(path.name for kind, path in patterns.formats.items() if kind in FORMATS_WITH_PRIVATE_KEY),
+    ]
     for name in names:
         with suppress(OSError):
             candidates = [*folder.glob(name), *folder.glob(f"*/{name}")]
-            yield from (file for file in candidates if is_open(file) and _holds_key(file))
+            yield from (file for file in candidates if is_world_accessible(file) and _contains_private_key(file))
 
 
-def _holds_key(file: Path) -> bool:
+def _contains_private_key(file: Path) -> bool:
     return file.suffix in _KEYSTORE_SUFFIXES or b"PRIVATE KEY-----" in file.read_bytes()

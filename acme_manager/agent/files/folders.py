@@ -23,59 +23,59 @@ from typing import BinaryIO
 
 import msgspec
 
-from acme_manager.agent.files.layout import VERSIONS, Paths
-from acme_manager.agent.files.permissions import FileRights, change_mode, read_rights
+from acme_manager.agent.files.layout import VERSIONS_FOLDER_NAME, CertificatePaths
+from acme_manager.agent.files.permissions import FilePermissions, chmod_preserving_acl, read_file_permissions
 
-OWNER_MAY = 0o700  # an agent that is not root needs these bits
-_NEW = 0o700
-_PASS_THROUGH = 0o711
-_NOT_THE_OWNER = 0o077
-_MARK = "user.acme-manager.created"
+OWNER_FULL_ACCESS = 0o700  # an agent that is not root needs these bits
+_DEFAULT_FOLDER_MODE = 0o700
+_TRAVERSE_ONLY_MODE = 0o711
+_GROUP_AND_OTHER_BITS = 0o077
+_CREATED_BY_AGENT_XATTR = "user.acme-manager.created"
 
-_PATIENCE = 30.0  # a change holds the lock for milliseconds
-_LOOK = 0.01
+_LOCK_TIMEOUT_SECONDS = 30.0  # a change holds the lock for milliseconds
+_LOCK_POLL_INTERVAL_SECONDS = 0.01
 
 
-class Differing(msgspec.Struct, frozen=True, kw_only=True):
+class FolderModeMismatch(msgspec.Struct, frozen=True, kw_only=True):
     """A folder whose mode differs from the expected mode. The agent corrects it only if `is_managed` is set."""
 
     folder: Path
     mode: int
-    right: int
-    ours: bool = True
+    expected_mode: int
+    is_managed: bool = True
 
     def __str__(self) -> str:
-        return f"the mode of {self.folder} is {self.mode:04o} instead of {self.right:04o}"
+        return f"the mode of {self.folder} is {self.mode:04o} instead of {self.expected_mode:04o}"
 
 
-def make_folder(folder: Path, mode: int | None) -> None:
+def create_folder_with_parents(folder: Path, mode: int | None) -> None:
     """Create a folder and its missing parents, each with this mode, and each flushed to disk before its contents."""
     if folder.is_dir():
         return
-    make_folder(folder.parent, mode)
-    new_folder(folder, _NEW if mode is None else mode)
-    _mark(folder)
-    flush(folder.parent)
+    create_folder_with_parents(folder.parent, mode)
+    create_folder_with_mode(folder, _DEFAULT_FOLDER_MODE if mode is None else mode)
+    _mark_as_created_by_agent(folder)
+    fsync_folder(folder.parent)
 
 
-def new_folder(folder: Path, mode: int) -> None:
+def create_folder_with_mode(folder: Path, mode: int) -> None:
     """Create a folder with this mode, whatever the umask is."""
     folder.mkdir(exist_ok=True)
-    change_mode(folder, mode)
-    with _opened(folder, os.O_NOFOLLOW) as descriptor:
-        _leave_to_owner(descriptor, folder.parent)
+    chmod_preserving_acl(folder, mode)
+    with _open_folder_descriptor(folder, os.O_NOFOLLOW) as descriptor:
+        _chown_to_folder_owner(descriptor, folder.parent)
 
 
-def _leave_to_owner(new: int, folder: Path) -> None:
+def _chown_to_folder_owner(descriptor: int, folder: Path) -> None:
     """If running as root, give a new file to the folder's owner, so that an agent that is not root can use it."""
     folder_stat = folder.stat()
     if folder_stat.st_uid and not os.geteuid():
         with suppress(OSError):  # on some file systems, the mount decides
-            os.fchown(new, folder_stat.st_uid, folder_stat.st_gid)
+            os.fchown(descriptor, folder_stat.st_uid, folder_stat.st_gid)
 
 
 @contextmanager
-def _opened(folder: Path, flags: int = 0) -> Iterator[int]:
+def _open_folder_descriptor(folder: Path, flags: int = 0) -> Iterator[int]:
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | flags)
     try:
         yield descriptor
@@ -83,93 +83,105 @@ def _opened(folder: Path, flags: int = 0) -> Iterator[int]:
         os.close(descriptor)
 
 
-def make_folders(paths: Paths, mode: int | None) -> None:
+def create_certificate_folders(paths: CertificatePaths, mode: int | None) -> None:
     """Create the folders for a certificate, and give existing ones the right mode.
 
     `mode` is for `certificate_dir` and the issuer's folder in it. Every user may pass through the folders below
     `certificate_dir/.acme-manager`, but not list them. The public names are links through them, so services that don't
     run as root need that. The files have modes of their own.
     """
-    make_folder(paths.certificate.parent, mode)
-    make_folder(paths.versions, _PASS_THROUGH)
-    for mismatch in differing_folders(paths, mode):
-        if mismatch.ours:
-            change_mode(mismatch.folder, mismatch.right)
-    for folder in _public(paths):
-        if mode is not None and read_rights(folder).mode == mode and _holds_only_ours(paths.store, folder):
-            _mark(folder)
+    create_folder_with_parents(paths.certificate.parent, mode)
+    create_folder_with_parents(paths.versions, _TRAVERSE_ONLY_MODE)
+    for mismatch in find_folder_mode_mismatches(paths, mode):
+        if mismatch.is_managed:
+            chmod_preserving_acl(mismatch.folder, mismatch.expected_mode)
+    for folder in _get_public_folders(paths):
+        if (
+            mode is not None
+            and read_file_permissions(folder).mode == mode
+            and _contains_only_agent_files(paths.store, folder)
+        ):
+            _mark_as_created_by_agent(folder)
 
 
-def differing_folders(paths: Paths, mode: int | None) -> Iterator[Differing]:
+def find_folder_mode_mismatches(paths: CertificatePaths, mode: int | None) -> Iterator[FolderModeMismatch]:
     """Yield a certificate's existing folders that have an unexpected mode; see `create_certificate_folders`."""
-    for folder in _public(paths):
+    for folder in _get_public_folders(paths):
         if mode is None or not folder.is_dir():
             continue
-        actual_mode = read_rights(folder).mode
+        actual_mode = read_file_permissions(folder).mode
         if actual_mode != mode:
             only_widens = actual_mode | mode == mode
-            is_agent_folder = _is_marked(folder) or (only_widens and _holds_only_ours(paths.store, folder))
-            is_usable_mode = mode & OWNER_MAY == OWNER_MAY
-            yield Differing(folder=folder, mode=actual_mode, right=mode, ours=is_agent_folder and is_usable_mode)
+            is_agent_folder = _is_marked_as_created_by_agent(folder) or (
+                only_widens and _contains_only_agent_files(paths.store, folder)
+            )
+            is_usable_mode = mode & OWNER_FULL_ACCESS == OWNER_FULL_ACCESS
+            yield FolderModeMismatch(
+                folder=folder, mode=actual_mode, expected_mode=mode, is_managed=is_agent_folder and is_usable_mode
+            )
     for folder in (*takewhile(lambda parent: parent != paths.store.parent, paths.versions.parents), paths.versions):
         if folder.is_dir():
             actual_mode = folder.stat().st_mode & 0o777
-            if not actual_mode & _NOT_THE_OWNER:  # otherwise an administrator has chosen who may traverse it
-                yield Differing(folder=folder, mode=actual_mode, right=_PASS_THROUGH)
+            if not actual_mode & _GROUP_AND_OTHER_BITS:  # otherwise an administrator has chosen who may traverse it
+                yield FolderModeMismatch(folder=folder, mode=actual_mode, expected_mode=_TRAVERSE_ONLY_MODE)
 
 
-def closed_to(paths: Paths, uid: int, gids: Collection[int], mode: int | None) -> Path | None:
+def find_folder_blocking_user(
+    paths: CertificatePaths, uid: int, gids: Collection[int], mode: int | None
+) -> Path | None:
     """Return the first folder above a certificate's files that the user can't traverse, or None.
 
     Modes that the agent is going to correct count as already corrected.
     """
     corrected_modes = {
-        mismatch.folder.resolve(): mismatch.right for mismatch in differing_folders(paths, mode) if mismatch.ours
+        mismatch.folder.resolve(): mismatch.expected_mode
+        for mismatch in find_folder_mode_mismatches(paths, mode)
+        if mismatch.is_managed
     }
     leaf_folders = [paths.certificate.parent.resolve(), *([] if paths.plain else [paths.versions.resolve()])]
     for folder in dict.fromkeys(ancestor for leaf in leaf_folders for ancestor in (*reversed(leaf.parents), leaf)):
         if folder.is_dir():
-            rights = read_rights(folder)
+            rights = read_file_permissions(folder)
             rights = rights.with_mode(corrected_modes.get(folder, rights.mode))
         else:
             if folder.is_relative_to(paths.store.resolve()):
-                future_mode = _PASS_THROUGH
+                future_mode = _TRAVERSE_ONLY_MODE
             else:
-                future_mode = _NEW if mode is None else mode
-            rights = FileRights(uid=os.geteuid(), gid=os.getegid(), mode=future_mode)
-        if uid and not rights.let_pass(uid, gids):
+                future_mode = _DEFAULT_FOLDER_MODE if mode is None else mode
+            rights = FilePermissions(uid=os.geteuid(), gid=os.getegid(), mode=future_mode)
+        if uid and not rights.can_user_traverse(uid, gids):
             return folder
     return None
 
 
-def flush(folder: Path) -> None:
+def fsync_folder(folder: Path) -> None:
     """Flush a folder's entries to disk. A failure is ignored: the entries exist, but a crash may lose them."""
-    with _opened(folder) as descriptor, suppress(OSError):
+    with _open_folder_descriptor(folder) as descriptor, suppress(OSError):
         os.fsync(descriptor)
 
 
-def _public(paths: Paths) -> dict[Path, None]:
+def _get_public_folders(paths: CertificatePaths) -> dict[Path, None]:
     """Return `certificate_dir` and, for an unnamed certificate, the issuer's folder in it."""
     return dict.fromkeys((paths.store.parent, paths.certificate.parent))
 
 
-def _mark(folder: Path) -> None:
+def _mark_as_created_by_agent(folder: Path) -> None:
     with suppress(OSError):  # not every file system has extended attributes
-        os.setxattr(folder, _MARK, b"")
+        os.setxattr(folder, _CREATED_BY_AGENT_XATTR, b"")
 
 
-def _is_marked(folder: Path) -> bool:
+def _is_marked_as_created_by_agent(folder: Path) -> bool:
     with suppress(OSError):
-        return os.getxattr(folder, _MARK) == b""
+        return os.getxattr(folder, _CREATED_BY_AGENT_XATTR) == b""
     return False
 
 
-def _holds_only_ours(store: Path, folder: Path) -> bool:
-    return _look_through(store, folder, folder.stat().st_mtime_ns)
+def _contains_only_agent_files(store: Path, folder: Path) -> bool:
+    return _contains_only_agent_files_cached(store, folder, folder.stat().st_mtime_ns)
 
 
 @lru_cache
-def _look_through(store: Path, folder: Path, _changed_at: int) -> bool:
+def _contains_only_agent_files_cached(store: Path, folder: Path, _mtime_ns: int) -> bool:
     """Return True if a folder holds only the agent's links, state files and issuer folders.
 
     `_mtime_ns` is part of the cache key, so that a changed folder is scanned again.
@@ -178,51 +190,51 @@ def _look_through(store: Path, folder: Path, _changed_at: int) -> bool:
     def is_agent_file(entry: Path) -> bool:
         if entry.is_symlink():
             return Path(os.path.normpath(folder / entry.readlink())).is_relative_to(os.path.normpath(store))
-        return entry.name.startswith(VERSIONS) or (store / entry.name).is_dir()
+        return entry.name.startswith(VERSIONS_FOLDER_NAME) or (store / entry.name).is_dir()
 
     return all(map(is_agent_file, folder.iterdir()))
 
 
 @contextmanager
-def new_file(path: Path) -> Iterator[BinaryIO]:
+def create_private_file(path: Path) -> Iterator[BinaryIO]:
     """Create a file, readable only by its owner, that is on disk when the block ends. Raises OSError."""
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-        _leave_to_owner(file.fileno(), path.parent)
+        _chown_to_folder_owner(file.fileno(), path.parent)
         yield file
         file.flush()
         os.fsync(file.fileno())
 
 
 @contextmanager
-def replaced(path: Path, beside: Path) -> Iterator[BinaryIO]:
+def replace_file_atomically(path: Path, temporary_path: Path) -> Iterator[BinaryIO]:
     """Yield a new private file at `temporary_path`, then rename it to `path` atomically. Raises OSError."""
-    beside.unlink(missing_ok=True)
-    with new_file(beside) as file:
+    temporary_path.unlink(missing_ok=True)
+    with create_private_file(temporary_path) as file:
         yield file
-    beside.replace(path)
-    flush(path.parent)
+    temporary_path.replace(path)
+    fsync_folder(path.parent)
 
 
-def write_whole(path: Path, text: str) -> None:
+def write_text_atomically(path: Path, text: str) -> None:
     """Create or replace a file atomically, readable only by its owner. Raises OSError."""
-    with replaced(path, path.with_name(f"{path.name}.new")) as file:
+    with replace_file_atomically(path, path.with_name(f"{path.name}.new")) as file:
         file.write(text.encode())
 
 
 @contextmanager
-def locked(folder: Path) -> Iterator[None]:
+def lock_folder(folder: Path) -> Iterator[None]:
     """Hold an exclusive lock on a folder while the block runs.
 
     The folder itself is locked, so no lock file is left behind, and the lock is released when the process exits. Raises
     OSError, also if another agent does not release the lock in time.
     """
-    with _opened(folder) as descriptor:
-        _lock(descriptor, folder)
+    with _open_folder_descriptor(folder) as descriptor:
+        _acquire_flock(descriptor, folder)
         yield
 
 
-def _lock(descriptor: int, folder: Path) -> None:
-    deadline = time.monotonic() + _PATIENCE
+def _acquire_flock(descriptor: int, folder: Path) -> None:
+    deadline = time.monotonic() + _LOCK_TIMEOUT_SECONDS
     while True:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -231,7 +243,7 @@ def _lock(descriptor: int, folder: Path) -> None:
                 raise TimeoutError(
                     errno.ETIMEDOUT, "another agent process keeps the directory locked", str(folder)
                 ) from None
-            time.sleep(_LOOK)
+            time.sleep(_LOCK_POLL_INTERVAL_SECONDS)
         except OSError:  # some network file systems can't lock a folder: there, only one agent may use it
             return
         else:

@@ -40,23 +40,37 @@ import structlog
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 
-from acme_manager.agent.files.folders import flush, locked, make_folders, new_file, new_folder, replaced, write_whole
-from acme_manager.agent.files.layout import CURRENT, Paths
-from acme_manager.agent.files.permissions import FileRights, Ownership, change_mode, give_rights, read_rights
-from acme_manager.agent.verification.service_config import place_of
-from acme_manager.domain.keys import read_private_key, spki
+from acme_manager.agent.files.folders import (
+    create_certificate_folders,
+    create_folder_with_mode,
+    create_private_file,
+    fsync_folder,
+    lock_folder,
+    replace_file_atomically,
+    write_text_atomically,
+)
+from acme_manager.agent.files.layout import CURRENT_MARKER_NAME, CertificatePaths
+from acme_manager.agent.files.permissions import (
+    FileOwnership,
+    FilePermissions,
+    apply_file_permissions,
+    chmod_preserving_acl,
+    read_file_permissions,
+)
+from acme_manager.agent.verification.service_config import find_config_file_referencing
+from acme_manager.domain.keys import encode_public_key_info, read_private_key
 from acme_manager.errors import AcmeManagerError
 
-_NEW_FILE = 0o600
+_DEFAULT_FILE_MODE = 0o600
 _OTHERS_READ = 0o004
-_VERSION = 0o755  # the files in the folder have their own modes
-_ROOM = 64 * 1024  # more than a version needs
-_WOULD_BE_SHUT_OUT = (
+_VERSION_FOLDER_MODE = 0o755  # the files in the folder have their own modes
+_TEST_FILE_BYTES = 64 * 1024  # more than a version needs
+_ACCESS_LOST_MESSAGE = (
     "the file's owner or group would lose read access to the new version, because the agent is not root and the file "
     "system has no ACLs. Run the agent as root, or enable ACLs"
 )
 
-_ONE_MODE = (
+_FIXED_MODE_MESSAGE = (
     "is on a file system that gives every file the mode {:04o} instead of {:04o}: set the mode in the mount options, "
     "and remove it from 'common'"
 )
@@ -69,15 +83,15 @@ class InstallRefused(AcmeManagerError):
 
 
 @attrs.frozen(kw_only=True)
-class NewFile:
+class FileToInstall:
     """One file of a version: its public path, its content, and the configured mode, if any."""
 
-    public: Path
+    public_path: Path
     content: bytes = attrs.field(repr=False)
     mode: int | None = None
 
 
-def check_together(certificate: str, chain: str, key: str) -> None:
+def validate_key_and_chain(certificate: str, chain: str, key: str) -> None:
     """Raise InstallRefused unless the key matches the leaf and each certificate is signed by the next (all PEM).
 
     Unrelated certificates at the end of the chain are ignored: some CAs append them, and the server keeps them.
@@ -89,7 +103,7 @@ def check_together(certificate: str, chain: str, key: str) -> None:
         raise InstallRefused(
             f"key or certificate can't be read: {error}. Both must be in PEM format, and the key must not be encrypted"
         ) from error
-    if spki(private_key) != spki(certificates[0]):
+    if encode_public_key_info(private_key) != encode_public_key_info(certificates[0]):
         raise InstallRefused(
             "the certificate does not match the key, so it was not installed. Provide the private key that belongs to "
             "this certificate, or request a new certificate"
@@ -108,20 +122,22 @@ def check_together(certificate: str, chain: str, key: str) -> None:
             ) from error
 
 
-def rehearse(paths: Paths, ownership: Ownership, mode: int | None, *, folder_mode: int | None) -> None:
+def check_files_can_be_installed(
+    paths: CertificatePaths, ownership: FileOwnership, mode: int | None, *, folder_mode: int | None
+) -> None:
     """Create the folders and a temporary file as an installation would. Raises InstallRefused if that fails."""
     try:
-        ids = ownership.ids()
-        make_folders(paths, folder_mode)
-        if folders := [path for path in paths.every() if path.is_dir()]:
+        ids = ownership.resolve_uid_and_gid()
+        create_certificate_folders(paths, folder_mode)
+        if folders := [path for path in paths.list_public_paths() if path.is_dir()]:
             raise InstallRefused(
                 f"{folders[0]} is a directory, but the agent has to write a file there: move or remove the directory"
             )
         if not paths.plain:
-            with locked(paths.versions):
-                require_links(paths.versions)
+            with lock_folder(paths.versions):
+                require_symlink_support(paths.versions)
         with tempfile.TemporaryFile(dir=paths.versions) as file:
-            file.write(bytes(_ROOM))
+            file.write(bytes(_TEST_FILE_BYTES))
             file.flush()
             try:
                 os.fchown(file.fileno(), *ids)
@@ -131,10 +147,10 @@ def rehearse(paths: Paths, ownership: Ownership, mode: int | None, *, folder_mod
                     f"the agent can't change the owner of the files to {owner_and_group}: {error.strerror}. "
                     "Run the agent as root, or remove 'owner' and 'group' from the certificate"
                 ) from error
-            os.fchmod(file.fileno(), _NEW_FILE if mode is None else mode)
+            os.fchmod(file.fileno(), _DEFAULT_FILE_MODE if mode is None else mode)
             actual_mode = os.fstat(file.fileno()).st_mode & 0o777
             if mode is not None and actual_mode != mode:
-                raise InstallRefused(f"{paths.store.parent} {_ONE_MODE.format(actual_mode, mode)}")
+                raise InstallRefused(f"{paths.store.parent} {_FIXED_MODE_MESSAGE.format(actual_mode, mode)}")
             if mode is None and actual_mode & _OTHERS_READ:
                 _log.warning(
                     "every user of this host can read the private keys, because the folder's file system ignores "
@@ -142,19 +158,21 @@ def rehearse(paths: Paths, ownership: Ownership, mode: int | None, *, folder_mod
                     folder=paths.store.parent,
                 )
     except OSError as error:
-        raise _refusal(paths, error) from error
+        raise _convert_to_install_error(paths, error) from error
     except LookupError as error:
         raise InstallRefused(str(error)) from error
 
 
-def install(paths: Paths, files: Iterable[NewFile], ownership: Ownership, *, folder_mode: int | None) -> None:
+def install_certificate_files(
+    paths: CertificatePaths, files: Iterable[FileToInstall], ownership: FileOwnership, *, folder_mode: int | None
+) -> None:
     """Install the files as a new version under their public paths. On InstallRefused, nothing has changed.
 
     A managed public path that has no file in this version is removed.
     """
     try:
-        with changing(paths, folder_mode=folder_mode):
-            _install(paths, list(files), ownership)
+        with lock_certificate_folder(paths, folder_mode=folder_mode):
+            _write_and_activate_version(paths, list(files), ownership)
     except LookupError as error:
         raise InstallRefused(
             f"the owner or group of the files can't be set: {error}. Check the certificate's 'owner' and 'group' "
@@ -163,48 +181,52 @@ def install(paths: Paths, files: Iterable[NewFile], ownership: Ownership, *, fol
 
 
 @contextmanager
-def changing(paths: Paths, *, folder_mode: int | None) -> Iterator[None]:
+def lock_certificate_folder(paths: CertificatePaths, *, folder_mode: int | None) -> Iterator[None]:
     """Create the folders, and lock out other agents while the block runs. Raises InstallRefused."""
     try:
-        make_folders(paths, folder_mode)
-        with locked(paths.versions):
+        create_certificate_folders(paths, folder_mode)
+        with lock_folder(paths.versions):
             yield
     except OSError as error:
-        raise _refusal(paths, error) from error
+        raise _convert_to_install_error(paths, error) from error
 
 
-def previous(paths: Paths) -> int | None:
+def get_previous_version_number(paths: CertificatePaths) -> int | None:
     """Return the number of the version before the installed one; None if there is none."""
-    installed_number = installed(paths)
+    installed_number = get_installed_version_number(paths)
     return max(
-        (number for number in version_numbers(paths) if installed_number is not None and number < installed_number),
+        (
+            number
+            for number in list_version_numbers(paths)
+            if installed_number is not None and number < installed_number
+        ),
         default=None,
     )
 
 
-def roll_back(paths: Paths) -> bool:
+def roll_back_to_previous_version(paths: CertificatePaths) -> bool:
     """Return to the version before the installed one; false if there is none. Raises InstallRefused."""
-    with changing(paths, folder_mode=None):
-        earlier = previous(paths)
+    with lock_certificate_folder(paths, folder_mode=None):
+        earlier = get_previous_version_number(paths)
         if earlier is not None:
-            show(paths, earlier)
+            activate_version(paths, earlier)
     return earlier is not None
 
 
-def remove(paths: Paths) -> list[Path]:
+def remove_certificate_files(paths: CertificatePaths) -> list[Path]:
     """Delete the managed public paths, then every version, and return the paths. Raises InstallRefused."""
     try:
-        removed = [path for path in paths.every() if is_ours(paths, path)]
+        removed = [path for path in paths.list_public_paths() if is_managed_file(paths, path)]
         for path in removed:
             path.unlink()
         if paths.versions.exists():
             shutil.rmtree(paths.versions)
     except OSError as error:
-        raise _refusal(paths, error) from error
+        raise _convert_to_install_error(paths, error) from error
     return removed
 
 
-def _refusal(paths: Paths, error: OSError) -> InstallRefused:
+def _convert_to_install_error(paths: CertificatePaths, error: OSError) -> InstallRefused:
     hint = ""
     if "*" in paths.certificate.name and error.errno in {errno.ENOENT, errno.EINVAL}:
         hint = " (if the file system doesn't allow '*' in file names, give the certificate a 'name')"
@@ -213,94 +235,127 @@ def _refusal(paths: Paths, error: OSError) -> InstallRefused:
     return InstallRefused(f"{error.filename2 or error.filename or paths.versions}: {error.strerror}{hint}")
 
 
-def _install(paths: Paths, files: list[NewFile], ownership: Ownership) -> None:
+def _write_and_activate_version(paths: CertificatePaths, files: list[FileToInstall], ownership: FileOwnership) -> None:
     if not paths.plain:
-        require_links(paths.versions)
-    _tidy(paths)
-    _adopt(paths, {paths.certificate, paths.key, paths.chain, *(new.public for new in files)})
-    new_number = _write_version(paths, files, ownership)
-    for number in version_numbers(paths):
+        require_symlink_support(paths.versions)
+    _recover_interrupted_install(paths)
+    _adopt_unmanaged_files(paths, {paths.certificate, paths.key, paths.chain, *(new.public_path for new in files)})
+    new_number = _write_version_folder(paths, files, ownership)
+    for number in list_version_numbers(paths):
         # Keep the version that is in use, for a rollback. Delete the others before the switch, so that after an
         # interruption a rollback can't return to a rejected version. Also keep a version that a service's configuration
         # refers to directly: the service would not start without it.
         folder = paths.versions / str(number)
-        if number not in {new_number, installed(paths)} and not place_of(folder.resolve().iterdir()):
+        if number not in {new_number, get_installed_version_number(paths)} and not find_config_file_referencing(
+            folder.resolve().iterdir()
+        ):
             shutil.rmtree(folder)
     if paths.plain:  # plain files are written in place, which does not update their permissions
         for version_file in files:
-            if version_file.public.is_file() and not version_file.public.is_symlink():
-                with version_file.public.open("rb") as file:
-                    give_rights(file.fileno(), read_rights(version_file.public), ownership.ids(), version_file.mode)
-    show(paths, new_number)
+            if version_file.public_path.is_file() and not version_file.public_path.is_symlink():
+                with version_file.public_path.open("rb") as file:
+                    apply_file_permissions(
+                        file.fileno(),
+                        read_file_permissions(version_file.public_path),
+                        ownership.resolve_uid_and_gid(),
+                        version_file.mode,
+                    )
+    activate_version(paths, new_number)
 
 
-def _adopt(paths: Paths, needed: Collection[Path]) -> None:
+def _adopt_unmanaged_files(paths: CertificatePaths, needed_paths: Collection[Path]) -> None:
     """Turn unmanaged files at `needed_paths` into a version, without changing the content at any public path."""
-    unmanaged = [path for path in paths.every() if path in needed and is_foreign(paths, path)]
+    unmanaged = [path for path in paths.list_public_paths() if path in needed_paths and is_unmanaged_file(paths, path)]
     if not unmanaged:
         return
-    existing = [path for path in paths.every() if path in unmanaged or (is_ours(paths, path) and path.is_file())]
-    files = [NewFile(public=path, content=source(paths, path).read_bytes()) for path in existing]
-    new_number = _write_version(paths, files, Ownership())
-    mark(paths.current, new_number)
+    existing = [
+        path
+        for path in paths.list_public_paths()
+        if path in unmanaged or (is_managed_file(paths, path) and path.is_file())
+    ]
+    files = [
+        FileToInstall(public_path=path, content=resolve_path_to_read(paths, path).read_bytes()) for path in existing
+    ]
+    new_number = _write_version_folder(paths, files, FileOwnership())
+    set_version_marker(paths.current, new_number)
     if paths.plain:
-        mark(paths.copied, new_number)
+        set_version_marker(paths.copied, new_number)
         return
     for path in unmanaged:
-        link(paths, path)
+        link_to_current_version(paths, path)
 
 
-def _write_version(paths: Paths, files: Collection[NewFile], ownership: Ownership) -> int:
-    ids = ownership.ids()
-    previous_rights = {version_file.public: _rights(paths, version_file.public) for version_file in files}
-    label = next((rights.label for rights in previous_rights.values() if rights is not None and rights.label), b"")
-    number = max(version_numbers(paths), default=0) + 1
+def _write_version_folder(paths: CertificatePaths, files: Collection[FileToInstall], ownership: FileOwnership) -> int:
+    ids = ownership.resolve_uid_and_gid()
+    previous_rights = {
+        version_file.public_path: _read_permissions_of_replaced_file(paths, version_file.public_path)
+        for version_file in files
+    }
+    label = next(
+        (rights.selinux_label for rights in previous_rights.values() if rights is not None and rights.selinux_label),
+        b"",
+    )
+    number = max(list_version_numbers(paths), default=0) + 1
     folder = paths.versions / f".new-{number}"
-    new_folder(folder, _VERSION)
+    create_folder_with_mode(folder, _VERSION_FOLDER_MODE)
     for version_file in files:
-        path = version_file.public
-        rights = previous_rights[path] or _new_rights(path, label)
+        path = version_file.public_path
+        rights = previous_rights[path] or _get_default_file_permissions(path, label)
         written_in_place = paths.plain and path.is_file() and not path.is_symlink()
-        with new_file(folder / path.name) as file:
+        with create_private_file(folder / path.name) as file:
             file.write(version_file.content)
-            access_preserved = give_rights(file.fileno(), rights, ids, version_file.mode)
+            access_preserved = apply_file_permissions(file.fileno(), rights, ids, version_file.mode)
             if not (access_preserved or written_in_place) and previous_rights[path]:
-                raise PermissionError(errno.EPERM, _WOULD_BE_SHUT_OUT, str(path))
-    flush(folder)
+                raise PermissionError(errno.EPERM, _ACCESS_LOST_MESSAGE, str(path))
+    fsync_folder(folder)
     folder.rename(paths.versions / str(number))
-    flush(paths.versions)
+    fsync_folder(paths.versions)
     return number
 
 
-def _rights(paths: Paths, public: Path) -> FileRights | None:
+def _read_permissions_of_replaced_file(paths: CertificatePaths, public_path: Path) -> FilePermissions | None:
     """Return the permissions of the file that a new file at `public_path` replaces, or None if there is none."""
-    former_paths = renamed(paths, public) if public in {paths.certificate, paths.key, paths.chain} else ()
-    for candidate in (source(paths, public), _installed_in(paths.versions) / public.name, *former_paths):
+    former_paths = (
+        find_paths_with_former_extensions(paths, public_path)
+        if public_path in {paths.certificate, paths.key, paths.chain}
+        else ()
+    )
+    for candidate in (
+        resolve_path_to_read(paths, public_path),
+        _get_installed_version_folder(paths.versions) / public_path.name,
+        *former_paths,
+    ):
         if candidate.is_file():
-            return read_rights(candidate)
+            return read_file_permissions(candidate)
     return None
 
 
-def _new_rights(public: Path, label: bytes) -> FileRights:
+def _get_default_file_permissions(public_path: Path, selinux_label: bytes) -> FilePermissions:
     """Return the permissions for a file that replaces none. It inherits the group of a set-group-ID folder."""
-    folder_stat = public.parent.stat()
+    folder_stat = public_path.parent.stat()
     gid = folder_stat.st_gid if folder_stat.st_mode & stat.S_ISGID else -1
-    return FileRights(uid=-1, gid=gid, mode=_NEW_FILE, label=label)
+    return FilePermissions(uid=-1, gid=gid, mode=_DEFAULT_FILE_MODE, selinux_label=selinux_label)
 
 
-def _tidy(paths: Paths) -> None:
+def _recover_interrupted_install(paths: CertificatePaths) -> None:
     """Remove the leftovers of an interrupted installation, and finish writing its plain files."""
     for unfinished_folder in paths.versions.glob(".new-*"):
         shutil.rmtree(unfinished_folder)
-    relink(paths)
-    for path in (*_names(paths), paths.current, paths.copied):  # temporary files beside the public paths
-        if _temporary(path).is_symlink() or (_number(paths.copied) is not None and _temporary(path).is_file()):
-            _temporary(path).unlink()
-    if is_interrupted(paths) and (number := installed(paths)):
-        show(paths, number)
+    restore_marker_symlinks(paths)
+    for path in (
+        *_list_current_and_former_paths(paths),
+        paths.current,
+        paths.copied,
+    ):  # temporary files beside the public paths
+        if _get_temporary_path(path).is_symlink() or (
+            _read_version_marker(paths.copied) is not None and _get_temporary_path(path).is_file()
+        ):
+            _get_temporary_path(path).unlink()
+    if was_install_interrupted(paths) and (number := get_installed_version_number(paths)):
+        activate_version(paths, number)
 
 
-def read_kept(file: Path) -> str:
+def read_stored_key(file: Path) -> str:
     """Return a pending or earlier key (PEM), or "" if the file can't be read."""
     try:
         return file.read_text()
@@ -310,71 +365,87 @@ def read_kept(file: Path) -> str:
 
 # The public paths: links to the installed version, or plain files with its content.
 
-_FIRST_LINE = 64
-_NO_LINKS = {errno.EPERM, errno.ENOSYS, errno.EOPNOTSUPP}
-_NONE = 0  # value of `copied` while plain files are written
+_PEM_HEADER_BYTES = 64
+_SYMLINKS_UNSUPPORTED_ERRNOS = {errno.EPERM, errno.ENOSYS, errno.EOPNOTSUPP}
+_NO_VERSION = 0  # value of `copied` while plain files are written
 
 
-def installed(paths: Paths) -> int | None:
+def get_installed_version_number(paths: CertificatePaths) -> int | None:
     """Return the number of the installed version."""
-    return _number(paths.current)
+    return _read_version_marker(paths.current)
 
 
-def version_numbers(paths: Paths) -> list[int]:
+def list_version_numbers(paths: CertificatePaths) -> list[int]:
     """Return the numbers of all stored versions."""
     versions = paths.versions
     return [int(folder.name) for folder in versions.iterdir() if folder.name.isdecimal()] if versions.is_dir() else []
 
 
-def is_interrupted(paths: Paths) -> bool:
+def was_install_interrupted(paths: CertificatePaths) -> bool:
     """Return True if the agent or the host crashed while plain files were being written."""
-    copied = _number(paths.copied)
-    return copied is not None and installed(paths) not in {None, copied}
+    copied = _read_version_marker(paths.copied)
+    return copied is not None and get_installed_version_number(paths) not in {None, copied}
 
 
-def is_ours(paths: Paths, public: Path) -> bool:
+def is_managed_file(paths: CertificatePaths, public_path: Path) -> bool:
     """Return True if the path is this certificate's link, or a plain file unchanged since the agent wrote it."""
-    if public.is_symlink():
-        return os.path.dirname(_target(public)) == os.path.normpath(paths.current)  # noqa: PTH120 a path would cost more
-    if _number(paths.copied) is None or not public.is_file():
+    if public_path.is_symlink():
+        return os.path.dirname(_resolve_symlink_target(public_path)) == os.path.normpath(paths.current)  # noqa: PTH120 a path would cost more
+    if _read_version_marker(paths.copied) is None or not public_path.is_file():
         return False
-    if is_interrupted(paths):
-        return any((paths.versions / str(number) / public.name).is_file() for number in version_numbers(paths))
-    installed_file = _installed_in(paths.versions) / public.name
-    return installed_file.is_file() and installed_file.read_bytes() == public.read_bytes()
+    if was_install_interrupted(paths):
+        return any(
+            (paths.versions / str(number) / public_path.name).is_file() for number in list_version_numbers(paths)
+        )
+    installed_file = _get_installed_version_folder(paths.versions) / public_path.name
+    return installed_file.is_file() and installed_file.read_bytes() == public_path.read_bytes()
 
 
-def is_anothers(paths: Paths, public: Path) -> bool:
+def belongs_to_other_certificate(paths: CertificatePaths, public_path: Path) -> bool:
     """Return True if another certificate owns this path: the chain of `shop` is named like the leaf of `shop.ca`.
 
     The certificate and key paths are indispensable, so they never count as another certificate's.
     """
-    if public in {paths.certificate, paths.key} or not public.is_file() or is_ours(paths, public):
+    if (
+        public_path in {paths.certificate, paths.key}
+        or not public_path.is_file()
+        or is_managed_file(paths, public_path)
+    ):
         return False
-    stems = (public.name[:end] for end in range(1, len(public.name)))
+    stems = (public_path.name[:end] for end in range(1, len(public_path.name)))
     version_folders = (paths.versions.with_name(f"{stem}.d") for stem in stems)
     return any(
-        (_installed_in(folder) / public.name).is_file() for folder in version_folders if folder != paths.versions
+        (_get_installed_version_folder(folder) / public_path.name).is_file()
+        for folder in version_folders
+        if folder != paths.versions
     )
 
 
-def is_foreign(paths: Paths, public: Path) -> bool:
+def is_unmanaged_file(paths: CertificatePaths, public_path: Path) -> bool:
     """Return True if no agent wrote the file. Empty files don't count, as they are only placeholders for mounts."""
-    if not public.is_file() or not public.stat().st_size or is_ours(paths, public) or is_anothers(paths, public):
+    if (
+        not public_path.is_file()
+        or not public_path.stat().st_size
+        or is_managed_file(paths, public_path)
+        or belongs_to_other_certificate(paths, public_path)
+    ):
         return False
-    return not (public.is_symlink() and Path(_target(public)).is_relative_to(os.path.normpath(paths.store)))
+    return not (
+        public_path.is_symlink()
+        and Path(_resolve_symlink_target(public_path)).is_relative_to(os.path.normpath(paths.store))
+    )
 
 
-def source(paths: Paths, public: Path) -> Path:
+def resolve_path_to_read(paths: CertificatePaths, public_path: Path) -> Path:
     """Return the path from which to read the content that this certificate has, or will have, at `public_path`."""
-    if is_interrupted(paths) or is_anothers(paths, public):
-        return _installed_in(paths.versions) / public.name
-    if public == paths.key and not public.exists():
-        return next(renamed(paths, public), public)
-    return public
+    if was_install_interrupted(paths) or belongs_to_other_certificate(paths, public_path):
+        return _get_installed_version_folder(paths.versions) / public_path.name
+    if public_path == paths.key and not public_path.exists():
+        return next(find_paths_with_former_extensions(paths, public_path), public_path)
+    return public_path
 
 
-def read(file: Path) -> str:
+def read_text_or_empty(file: Path) -> str:
     """Return a file's text, or "" if the file is missing. Bytes that are not valid UTF-8 are replaced."""
     try:
         return file.read_bytes().decode(errors="replace")
@@ -382,68 +453,74 @@ def read(file: Path) -> str:
         return ""
 
 
-def renamed(paths: Paths, public: Path) -> Iterator[Path]:
+def find_paths_with_former_extensions(paths: CertificatePaths, public_path: Path) -> Iterator[Path]:
     """Yield the paths that a key, or another file, may have had before the file extensions were reconfigured."""
-    names = {path.name for path in paths.every()}
-    folder = _installed_in(paths.versions)
+    names = {path.name for path in paths.list_public_paths()}
+    folder = _get_installed_version_folder(paths.versions)
     if not folder.is_dir():
         return
     for file in sorted(folder.iterdir()):
         former_path = paths.key.with_name(file.name)
         if file.name in names or not former_path.exists():
             continue
-        is_key_file = b"PRIVATE KEY-----" in file.read_bytes()[:_FIRST_LINE]
-        if is_key_file is (public == paths.key):
+        is_key_file = b"PRIVATE KEY-----" in file.read_bytes()[:_PEM_HEADER_BYTES]
+        if is_key_file is (public_path == paths.key):
             yield former_path
 
 
-def show(paths: Paths, number: int) -> None:
+def activate_version(paths: CertificatePaths, number: int) -> None:
     """Switch the public paths to a version, and remove the paths for which the version has no file."""
     version = paths.versions / str(number)
-    with locked(paths.certificate.parent):  # another certificate may be about to take one of the names
+    with lock_folder(paths.certificate.parent):  # another certificate may be about to take one of the names
         active_paths = [
-            path for path in paths.every() if (version / path.name).is_file() and not is_anothers(paths, path)
+            path
+            for path in paths.list_public_paths()
+            if (version / path.name).is_file() and not belongs_to_other_certificate(paths, path)
         ]
-        obsolete_paths = [path for path in _names(paths) if path not in active_paths and is_ours(paths, path)]
+        obsolete_paths = [
+            path
+            for path in _list_current_and_former_paths(paths)
+            if path not in active_paths and is_managed_file(paths, path)
+        ]
         if paths.plain:
-            _copy_or_go_back(paths, number, active_paths, obsolete_paths)
+            _copy_version_or_roll_back(paths, number, active_paths, obsolete_paths)
         else:
-            _link_all(paths, number, active_paths)
-            _remove(obsolete_paths)
+            _activate_version_with_symlinks(paths, number, active_paths)
+            _unlink_ignoring_errors(obsolete_paths)
 
 
-def link(paths: Paths, public: Path) -> None:
+def link_to_current_version(paths: CertificatePaths, public_path: Path) -> None:
     """Make a public path a link that points through `current`."""
-    target = os.path.relpath(paths.current / public.name, public.parent)
-    if not (public.is_symlink() and str(public.readlink()) == target):
-        point(public, target)
+    target = os.path.relpath(paths.current / public_path.name, public_path.parent)
+    if not (public_path.is_symlink() and str(public_path.readlink()) == target):
+        replace_symlink_atomically(public_path, target)
 
 
-def point(link: Path, target: str | int) -> None:
+def replace_symlink_atomically(link: Path, target: str | int) -> None:
     """Create a symbolic link, atomically replacing any file at its path."""
-    temporary = _temporary(link)
+    temporary = _get_temporary_path(link)
     temporary.unlink(missing_ok=True)
     temporary.symlink_to(str(target))
     temporary.replace(link)
-    flush(link.parent)
+    fsync_folder(link.parent)
 
 
-def mark(marker: Path, number: int) -> None:
+def set_version_marker(marker: Path, number: int) -> None:
     """Point `current` or `copied` at a version: with a link if possible, otherwise with a file."""
     try:
-        point(marker, number)
+        replace_symlink_atomically(marker, number)
     except OSError:
-        write_whole(marker, str(number))
+        write_text_atomically(marker, str(number))
 
 
-def require_links(folder: Path) -> None:
+def require_symlink_support(folder: Path) -> None:
     """Raise OSError, naming the setting that helps, if symbolic links can't be created in the folder."""
     link = folder / ".link"
     link.unlink(missing_ok=True)
     try:
-        link.symlink_to(CURRENT)
+        link.symlink_to(CURRENT_MARKER_NAME)
     except OSError as error:
-        if error.errno not in _NO_LINKS:
+        if error.errno not in _SYMLINKS_UNSUPPORTED_ERRNOS:
             raise
         hint = "set 'certificate_plain_files: true' in 'common' to install plain files"
         raise OSError(
@@ -452,82 +529,88 @@ def require_links(folder: Path) -> None:
     link.unlink()
 
 
-def keeps_rights(paths: Paths) -> bool:
+def supports_per_file_permissions(paths: CertificatePaths) -> bool:
     """Return True if files have their own modes and owners, rather than those of the mount.
 
     A file system without links counts as one where the mount decides.
     """
-    version = _installed_in(paths.versions)
+    version = _get_installed_version_folder(paths.versions)
     with suppress(OSError):  # no version is installed, or another user owns it
-        if version.stat().st_mode & 0o777 != _VERSION:
-            version.chmod(_VERSION)  # which some mounts ignore
-        return version.stat().st_mode & 0o777 == _VERSION and not paths.current.is_file()
+        if version.stat().st_mode & 0o777 != _VERSION_FOLDER_MODE:
+            version.chmod(_VERSION_FOLDER_MODE)  # which some mounts ignore
+        return version.stat().st_mode & 0o777 == _VERSION_FOLDER_MODE and not paths.current.is_file()
     return not paths.current.is_file()
 
 
-def relink(paths: Paths) -> None:
+def restore_marker_symlinks(paths: CertificatePaths) -> None:
     """Make `current` and `copied` links again: after `scp -r` or a backup that follows links, they are folders."""
-    if _is_folder(paths.current):
-        number = max(version_numbers(paths), default=0) + 1
-        change_mode(paths.current, _VERSION)
+    if _is_real_directory(paths.current):
+        number = max(list_version_numbers(paths), default=0) + 1
+        chmod_preserving_acl(paths.current, _VERSION_FOLDER_MODE)
         paths.current.rename(paths.versions / str(number))
-        mark(paths.current, number)
-    if _is_folder(paths.copied):
+        set_version_marker(paths.current, number)
+    if _is_real_directory(paths.copied):
         shutil.rmtree(paths.copied)
-        mark(paths.copied, installed(paths) or _NONE)
+        set_version_marker(paths.copied, get_installed_version_number(paths) or _NO_VERSION)
 
 
-def _link_all(paths: Paths, number: int, shown: Iterable[Path]) -> None:
+def _activate_version_with_symlinks(paths: CertificatePaths, number: int, active_paths: Iterable[Path]) -> None:
     """Make all public paths links, new ones dangling at first, and switch them at once."""
-    if _number(paths.copied) is not None:
+    if _read_version_marker(paths.copied) is not None:
         if paths.current.is_file():  # it comes from a file system without links
-            point(paths.current, paths.current.read_text())
-        for path in _names(paths):
-            if is_ours(paths, path):
-                link(paths, path)
+            replace_symlink_atomically(paths.current, paths.current.read_text())
+        for path in _list_current_and_former_paths(paths):
+            if is_managed_file(paths, path):
+                link_to_current_version(paths, path)
         paths.copied.unlink()
-    for path in shown:
-        link(paths, path)
-    point(paths.current, number)
+    for path in active_paths:
+        link_to_current_version(paths, path)
+    replace_symlink_atomically(paths.current, number)
 
 
-def _remove(names: Iterable[Path]) -> None:
-    for file in names:
+def _unlink_ignoring_errors(files: Iterable[Path]) -> None:
+    for file in files:
         with suppress(OSError):  # the next installation retries
             file.unlink()
 
 
-def _copy_or_go_back(paths: Paths, number: int, shown: Collection[Path], gone: Iterable[Path]) -> None:
-    previous_number = installed(paths)
+def _copy_version_or_roll_back(
+    paths: CertificatePaths, number: int, active_paths: Collection[Path], obsolete_paths: Iterable[Path]
+) -> None:
+    previous_number = get_installed_version_number(paths)
     try:
-        _copy_all(paths, number, shown, gone)
+        _copy_version_to_plain_files(paths, number, active_paths, obsolete_paths)
     except OSError:
         if previous_number is not None:
-            restorable = [path for path in shown if (paths.versions / str(previous_number) / path.name).is_file()]
+            restorable = [
+                path for path in active_paths if (paths.versions / str(previous_number) / path.name).is_file()
+            ]
             with suppress(OSError):  # the next run continues
-                _copy_all(paths, previous_number, restorable, set(shown) - set(restorable))
+                _copy_version_to_plain_files(paths, previous_number, restorable, set(active_paths) - set(restorable))
         raise
 
 
-def _copy_all(paths: Paths, number: int, shown: Iterable[Path], gone: Iterable[Path]) -> None:
+def _copy_version_to_plain_files(
+    paths: CertificatePaths, number: int, active_paths: Iterable[Path], obsolete_paths: Iterable[Path]
+) -> None:
     """Write plain files, one after the other."""
-    mark(paths.copied, _NONE)
-    mark(paths.current, number)
-    for path in shown:
-        _copy(paths.versions / str(number) / path.name, path)
-    _remove(gone)
-    mark(paths.copied, number)
+    set_version_marker(paths.copied, _NO_VERSION)
+    set_version_marker(paths.current, number)
+    for path in active_paths:
+        _copy_file_in_place(paths.versions / str(number) / path.name, path)
+    _unlink_ignoring_errors(obsolete_paths)
+    set_version_marker(paths.copied, number)
 
 
-def _copy(new: Path, public: Path) -> None:
+def _copy_file_in_place(version_file: Path, public_path: Path) -> None:
     """Write a plain file in place, or create it with the same rights."""
-    content = new.read_bytes()
-    if public.is_symlink() or not public.exists():
-        with replaced(public, _temporary(public)) as file:
+    content = version_file.read_bytes()
+    if public_path.is_symlink() or not public_path.exists():
+        with replace_file_atomically(public_path, _get_temporary_path(public_path)) as file:
             file.write(content)
-            give_rights(file.fileno(), read_rights(new))
-    elif public.read_bytes() != content:
-        with _writable(public), public.open("r+b") as file:
+            apply_file_permissions(file.fileno(), read_file_permissions(version_file))
+    elif public_path.read_bytes() != content:
+        with _make_temporarily_writable(public_path), public_path.open("r+b") as file:
             file.write(content)
             file.truncate()  # last, so that a concurrent reader sees extra bytes rather than missing ones
             file.flush()
@@ -535,44 +618,44 @@ def _copy(new: Path, public: Path) -> None:
 
 
 @contextmanager
-def _writable(public: Path) -> Iterator[None]:
+def _make_temporarily_writable(path: Path) -> Iterator[None]:
     """Let the owner write to a read-only file while the block runs. Root needs no permission."""
-    mode = public.stat().st_mode
-    if os.access(public, os.W_OK):
+    mode = path.stat().st_mode
+    if os.access(path, os.W_OK):
         yield
         return
-    public.chmod(mode | 0o200)
+    path.chmod(mode | 0o200)
     try:
         yield
     finally:
-        public.chmod(mode)
+        path.chmod(mode)
 
 
-def _names(paths: Paths) -> dict[Path, None]:
+def _list_current_and_former_paths(paths: CertificatePaths) -> dict[Path, None]:
     """Return all public paths that this certificate may have, including those with former file extensions."""
-    folders = [paths.versions / str(number) for number in version_numbers(paths)]
+    folders = [paths.versions / str(number) for number in list_version_numbers(paths)]
     stored_paths = [paths.certificate.with_name(file.name) for folder in folders for file in folder.iterdir()]
-    return dict.fromkeys([*paths.every(), *stored_paths])
+    return dict.fromkeys([*paths.list_public_paths(), *stored_paths])
 
 
-def _number(marker: Path) -> int | None:
+def _read_version_marker(marker: Path) -> int | None:
     """Return the version number that `current` or `copied` points at, or None."""
     with suppress(OSError, ValueError):
         return int(os.readlink(marker) if marker.is_symlink() else marker.read_text())  # noqa: PTH115 a path would cost more
     return None
 
 
-def _is_folder(marker: Path) -> bool:
-    return marker.is_dir() and not marker.is_symlink()
+def _is_real_directory(path: Path) -> bool:
+    return path.is_dir() and not path.is_symlink()
 
 
-def _installed_in(versions: Path) -> Path:
-    return versions / str(_number(versions / CURRENT))
+def _get_installed_version_folder(versions: Path) -> Path:
+    return versions / str(_read_version_marker(versions / CURRENT_MARKER_NAME))
 
 
-def _target(link: Path) -> str:
+def _resolve_symlink_target(link: Path) -> str:
     return os.path.normpath(os.path.join(os.path.dirname(link), os.readlink(link)))  # noqa: PTH115, PTH118, PTH120
 
 
-def _temporary(link: Path) -> Path:
-    return link.with_name(f".{link.name}.new")
+def _get_temporary_path(path: Path) -> Path:
+    return path.with_name(f".{path.name}.new")

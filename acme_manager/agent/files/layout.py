@@ -8,49 +8,51 @@ from pathlib import Path
 
 import msgspec
 
-from acme_manager.agent.config.model import CommonSection, Format
+from acme_manager.agent.config.model import CertificateFileFormat, CommonSection
 
-RECORD = ".acme-manager-client.json"
-TOKENS = ".acme-manager-client.tokens"  # the renewed API tokens of this host
-NODES = ".acme-manager-client.nodes"  # the addresses of the server's nodes
-VERSIONS = ".acme-manager"
-CURRENT = "current"
-COPIED = "copied"
+STATE_FILE_NAME = ".acme-manager-client.json"
+TOKENS_FILE_NAME = ".acme-manager-client.tokens"  # the renewed API tokens of this host
+NODES_FILE_NAME = ".acme-manager-client.nodes"  # the addresses of the server's nodes
+VERSIONS_FOLDER_NAME = ".acme-manager"
+CURRENT_MARKER_NAME = "current"
+COPIED_MARKER_NAME = "copied"
 
-_EXTENSIONS = {
-    Format.FULLCHAIN: ".fullchain.pem",
-    Format.COMBINED: ".combined.pem",
-    Format.PKCS12: ".p12",
-    Format.JKS: ".jks",
-    Format.DER: ".der",
+_FORMAT_EXTENSIONS = {
+    CertificateFileFormat.FULLCHAIN: ".fullchain.pem",
+    CertificateFileFormat.COMBINED: ".combined.pem",
+    CertificateFileFormat.PKCS12: ".p12",
+    CertificateFileFormat.JKS: ".jks",
+    CertificateFileFormat.DER: ".der",
 }
 
 
-class Paths(msgspec.Struct, frozen=True, kw_only=True):
+class CertificatePaths(msgspec.Struct, frozen=True, kw_only=True):
     """The public paths of one certificate's files, which services read, and the folder with its versions."""
 
     certificate: Path
     key: Path
     chain: Path
-    formats: Mapping[Format, Path]  # omits formats whose extension is configured for the certificate, key or chain
+    formats: Mapping[
+        CertificateFileFormat, Path
+    ]  # omits formats whose extension is configured for the certificate, key or chain
     versions: Path
     current: Path  # link to the installed version; public paths that are links point through it
-    pending: Path  # the key of a certificate that is being requested
+    pending_key: Path  # the key of a certificate that is being requested
     copied: Path  # link to the version that all plain files contain; dangling while they are written
     store: Path  # the folder with the versions of all certificates
     plain: bool = False  # the public paths are plain files instead of links
 
-    def every(self) -> tuple[Path, ...]:
+    def list_public_paths(self) -> tuple[Path, ...]:
         """Return all public paths that the certificate can have, whether or not the files exist."""
         return (self.certificate, self.key, self.chain, *self.formats.values())
 
 
-def clashes(common: CommonSection, identities: Iterable[str]) -> Mapping[str, str]:
+def find_file_name_collisions(common: CommonSection, identities: Iterable[str]) -> Mapping[str, str]:
     """Return a message for each certificate whose file name collides with another's, as `shop` and `shop.ca` do."""
     collisions = {}
     path_owners = dict[Path, str]()
     for identity in identities:
-        for public_path in paths_of(common, identity).every():
+        for public_path in get_certificate_paths(common, identity).list_public_paths():
             other = path_owners.setdefault(public_path, identity)
             if other != identity:
                 problem = f"'{other}' and '{identity}' would both have a file '{public_path.name}'"
@@ -59,7 +61,7 @@ def clashes(common: CommonSection, identities: Iterable[str]) -> Mapping[str, st
 
 
 @lru_cache(256)  # each run needs them a dozen times
-def paths_of(common: CommonSection, identity: str) -> Paths:
+def get_certificate_paths(common: CommonSection, identity: str) -> CertificatePaths:
     """Return the paths of a certificate's files; `common.certificate_dir` must be set.
 
     The identity is used unchanged, including `*`, as in the Go original.
@@ -73,20 +75,20 @@ def paths_of(common: CommonSection, identity: str) -> Paths:
     pem_extensions = (common.certificate_file_ext, common.certificate_keyfile_ext, common.certificate_ca_file_ext)
     certificate, key, chain = map(build_path, pem_extensions)
     # The suffix separates a certificate named like an issuer from that issuer's certificates.
-    versions = folder / VERSIONS / f"{identity}.d"
-    return Paths(
+    versions = folder / VERSIONS_FOLDER_NAME / f"{identity}.d"
+    return CertificatePaths(
         certificate=certificate,
         key=key,
         chain=chain,
         formats={
             file_format: build_path(extension)
-            for file_format, extension in _EXTENSIONS.items()
+            for file_format, extension in _FORMAT_EXTENSIONS.items()
             if extension not in pem_extensions
         },
         versions=versions,
-        current=versions / CURRENT,
-        pending=versions / "pending.key",
-        copied=versions / COPIED,
-        store=folder / VERSIONS,
+        current=versions / CURRENT_MARKER_NAME,
+        pending_key=versions / "pending.key",
+        copied=versions / COPIED_MARKER_NAME,
+        store=folder / VERSIONS_FOLDER_NAME,
         plain=common.certificate_plain_files,
     )

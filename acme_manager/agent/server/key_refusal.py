@@ -12,9 +12,9 @@ from acme_manager.domain.causes import is_key_refusal
 _NEW_KEY_ADVICE = re.compile(r"create (another|a new) key")
 
 
-def refuses_key(problem: Mapping[str, Any]) -> bool:
+def is_key_rejection_problem(problem: Mapping[str, Any]) -> bool:
     """Return whether a problem document says that the server or the CA does not accept the key of the CSR."""
-    for validation_error in _objects(problem.get("complaints")):
+    for validation_error in _filter_json_objects(problem.get("complaints")):
         if validation_error.get("field") == "csr" and _NEW_KEY_ADVICE.search(str(validation_error.get("detail"))):
             return True
     ca_problem = problem.get("issuer_problem")
@@ -22,9 +22,9 @@ def refuses_key(problem: Mapping[str, Any]) -> bool:
         return False
     return any(
         is_key_refusal(str(part.get("type")).rpartition(":")[2], str(part.get("detail")))
-        for part in (ca_problem, *_objects(ca_problem.get("subproblems")))
+        for part in (ca_problem, *_filter_json_objects(ca_problem.get("subproblems")))
     )
 
 
-def _objects(value: object) -> list[Mapping[str, Any]]:
+def _filter_json_objects(value: object) -> list[Mapping[str, Any]]:
     return [item for item in value if isinstance(item, Mapping)] if isinstance(value, list) else []

@@ -12,39 +12,48 @@ import structlog
 
 from acme_manager import __version__
 from acme_manager.agent.config.model import KeyRenewal
-from acme_manager.agent.planning import Situation, Subject
-from acme_manager.agent.server.client import Manager, ManagerRefused
-from acme_manager.agent.state.model import KnownCertificate
-from acme_manager.agent.verification.probe import ProbeResult
+from acme_manager.agent.planning import CertificatePlanInput, PlanInput
+from acme_manager.agent.server.client import ServerClient, ServerRejectedRequest
+from acme_manager.agent.state.model import CertificateStateEntry
+from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.domain import host_report
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.clock_skew import waits
-from acme_manager.domain.discovery import AGENT
-from acme_manager.domain.times import rfc3339
+from acme_manager.domain.clock_skew import should_wait_until
+from acme_manager.domain.discovery import AGENT_SOURCE_TEMPLATE
+from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import AcmeManagerError
 
 _log = structlog.get_logger(__name__)
 
-_DAY = 86400.0
-_AGAIN = 3600.0  # the server counts a host as offline after a week without a report
-_FOREIGN = re.compile(r"[^A-Za-z0-9._:-]")
+_DISCOVERY_REPORT_INTERVAL_SECONDS = 86400.0
+_REPORT_INTERVAL_SECONDS = 3600.0  # the server counts a host as offline after a week without a report
+_INVALID_HOST_NAME_CHARACTER = re.compile(r"[^A-Za-z0-9._:-]")
 
 
-def this_host() -> str:
+def get_reported_host_name() -> str:
     """Return this host's name, with only the characters that a report may contain."""
-    return _FOREIGN.sub("-", socket.gethostname())[:253] or "localhost"
+    return _INVALID_HOST_NAME_CHARACTER.sub("-", socket.gethostname())[:253] or "localhost"
 
 
-async def listed_elsewhere(manager: Manager, certificate: Certificate | KnownCertificate) -> Mapping[str, str]:
+async def list_other_hosts_using_certificate(
+    server_client: ServerClient, certificate: Certificate | CertificateStateEntry
+) -> Mapping[str, str]:
     """Return the other hosts whose configuration lists a certificate, with their installed fingerprints."""
     return {
-        host: fingerprint for host, fingerprint in (await manager.listed_on(certificate)).items() if host != this_host()
+        host: fingerprint
+        for host, fingerprint in (await server_client.list_hosts_using_certificate(certificate)).items()
+        if host != get_reported_host_name()
     }
 
 
-def report_of(
-    host: str, situation: Situation, looks: Mapping[str, ProbeResult], at: float, *, pull: bool = False
-) -> host_report.Report:
+def build_host_report(
+    host: str,
+    situation: PlanInput,
+    probe_results: Mapping[str, TlsProbeResult],
+    probed_at: float,
+    *,
+    pull: bool = False,
+) -> host_report.AgentHostReport:
     """Build a report from the files on disk and the `probe_results`, by identity. `probed_at` is in Unix seconds.
 
     If there are more certificates than the server accepts, the last ones by name are left out. In pull mode (`pull`),
@@ -52,72 +61,82 @@ def report_of(
     lists.
     """
     certificates = [
-        _installed(situation.subject(identity), looks.get(identity), at, pull=pull)
+        _build_certificate_report_entry(
+            situation.for_certificate(identity), probe_results.get(identity), probed_at, pull=pull
+        )
         for identity, disk in sorted(situation.disk.items())
         if disk.fingerprint
     ]
-    return host_report.Report(
-        host=host, version=__version__, certificates=tuple(certificates[: host_report.MOST_CERTIFICATES])
+    return host_report.AgentHostReport(
+        host=host, version=__version__, certificates=tuple(certificates[: host_report.MAX_REPORTED_CERTIFICATES])
     )
 
 
-class Reporter:
+class HostReportSender:
     """Sends a host's report when something has changed, otherwise once an hour."""
 
     def __init__(self) -> None:
-        self.last: host_report.Report | None = None  # the latest report about this host
-        self._sent = dict[str, tuple[host_report.Facts, float]]()  # with the next due time
-        self._found: tuple[Sequence[Mapping[str, str]], float] = (), 0.0  # with the next due time
+        self.last: host_report.AgentHostReport | None = None  # the latest report about this host
+        self._sent_by_host = dict[str, tuple[host_report.ReportComparisonKey, float]]()  # with the next due time
+        self._sent_discovery: tuple[Sequence[Mapping[str, str]], float] = (), 0.0  # with the next due time
 
-    async def offer(self, manager: Manager, report: host_report.Report, now: float) -> None:
+    async def send_report_if_due(
+        self, server_client: ServerClient, report: host_report.AgentHostReport, now: float
+    ) -> None:
         """Send a report if it is due; `now` is in Unix seconds. Failures are only logged."""
-        last_facts, due_at = self._sent.get(report.host, (None, 0.0))
-        if report.facts == last_facts and waits(due_at, now, _AGAIN):
+        last_facts, due_at = self._sent_by_host.get(report.host, (None, 0.0))
+        if report.facts == last_facts and should_wait_until(due_at, now, _REPORT_INTERVAL_SECONDS):
             return
         try:
-            await manager.report(host_report.report_to_json(report))
-        except ManagerRefused as error:
+            await server_client.send_host_report(host_report.host_report_to_json(report))
+        except ServerRejectedRequest as error:
             if error.status != httpx.codes.NOT_FOUND:  # the server does not support reports
                 _log.warning(
                     "the server rejected this host's status report, so the Hosts page of the web UI may be out of "
                     "date. Certificates are installed as usual; fix the cause shown in the err field",
                     err=str(error),
-                    told="silent",
+                    alerted_as="silent",
                 )
         except AcmeManagerError as error:  # the next run retries
             _log.warning(
                 "this host's status report could not be sent to the server, the next run retries. No action is needed "
                 "unless this repeats",
                 err=str(error),
-                told="silent",
+                alerted_as="silent",
             )
             return
-        self._sent[report.host] = report.facts, now + _AGAIN
+        self._sent_by_host[report.host] = report.facts, now + _REPORT_INTERVAL_SECONDS
 
-    async def offer_found(self, manager: Manager, found: Sequence[Mapping[str, str]], now: float) -> None:
+    async def send_discovery_if_due(
+        self, server_client: ServerClient, discovered: Sequence[Mapping[str, str]], now: float
+    ) -> None:
         """Report this host's discovered certificates if they have changed, otherwise once a day."""
-        last_discovered, due_at = self._found
-        if found == last_discovered and waits(due_at, now, _DAY):
+        last_discovered, due_at = self._sent_discovery
+        if discovered == last_discovered and should_wait_until(due_at, now, _DISCOVERY_REPORT_INTERVAL_SECONDS):
             return
-        interval = _DAY
+        interval = _DISCOVERY_REPORT_INTERVAL_SECONDS
         try:
-            await manager.tell_found({"by": AGENT.format(this_host()), "complete": True, "found": found})
+            await server_client.report_discovered_certificates(
+                {"by": AGENT_SOURCE_TEMPLATE.format(get_reported_host_name()), "complete": True, "found": discovered}
+            )
         except AcmeManagerError as error:  # the server may be older
             _log.debug("discovered certificates could not be reported to the server", err=str(error))
-            interval = _AGAIN
-        self._found = found, now + interval
+            interval = _REPORT_INTERVAL_SECONDS
+        self._sent_discovery = discovered, now + interval
 
 
-def _installed(one: Subject, look: ProbeResult | None, at: float, *, pull: bool) -> host_report.Installed:
-    configured = one.wanted
-    server_certificate = one.present
-    entry = one.entry
-    fingerprint = one.disk.fingerprint
+def _build_certificate_report_entry(
+    state: CertificatePlanInput, probe_result: TlsProbeResult | None, probed_at: float, *, pull: bool
+) -> host_report.InstalledCertificate:
+    configured = state.configured
+    server_certificate = state.server_certificate
+    entry = state.entry
+    fingerprint = state.disk.fingerprint
     name_source = next(
         (candidate for candidate in (configured, server_certificate, entry) if candidate is not None),
-        KnownCertificate(issuer="", domain="", name=one.identity),
+        CertificateStateEntry(issuer="", domain="", name=state.identity),
     )
-    return host_report.Installed(
+    return host_report.InstalledCertificate(
         issuer=name_source.issuer,
         domain=name_source.domain,
         name=name_source.name,
@@ -125,30 +144,38 @@ def _installed(one: Subject, look: ProbeResult | None, at: float, *, pull: bool)
         serial=server_certificate.serial
         if server_certificate is not None and server_certificate.fingerprint == fingerprint
         else "",
-        installed_at=_time(entry.installed_at) if entry is not None and entry.installed_at else "",
+        installed_at=_format_unix_time(entry.installed_at) if entry is not None and entry.installed_at else "",
         check=configured.check.partition(" ")[0] if configured is not None else "",
-        served=None if look is None or look.unseen else served_as(look, look.why, at),
-        unseen=printable(look.why) if look is not None and look.unseen else "",
+        served=None
+        if probe_result is None or probe_result.unverified
+        else convert_probe_result_for_report(probe_result, probe_result.message, probed_at),
+        unseen=sanitize_report_text(probe_result.message)
+        if probe_result is not None and probe_result.unverified
+        else "",
         listed=configured is not None and not pull,
         keep_key=configured is not None and configured.key_renewal is KeyRenewal.KEEP,
     )
 
 
-def served_as(shown: ProbeResult, why: str, at: float) -> host_report.Served:
+def convert_probe_result_for_report(
+    result: TlsProbeResult, reason: str, probed_at: float
+) -> host_report.ServedCertificateProbe:
     """Convert a probe result to its form in a report. `probed_at` is in Unix seconds."""
-    return host_report.Served(
-        ok=shown.ok,
-        why=printable(why),
-        serial="" if shown.foreign else shown.serial,
-        at=_time(at),
-        not_after=rfc3339(shown.not_after) if shown.not_after and not shown.foreign else "",
+    return host_report.ServedCertificateProbe(
+        ok=result.ok,
+        why=sanitize_report_text(reason),
+        serial="" if result.foreign else result.serial,
+        at=_format_unix_time(probed_at),
+        not_after=format_rfc3339(result.not_after) if result.not_after and not result.foreign else "",
     )
 
 
-def printable(text: str) -> str:
+def sanitize_report_text(text: str) -> str:
     """Replace unprintable characters, and truncate the text to the length that a report allows."""
-    return "".join(character if character.isprintable() else "?" for character in text)[: host_report.LONGEST_WHY]
+    return "".join(character if character.isprintable() else "?" for character in text)[
+        : host_report.MAX_REASON_CHARACTERS
+    ]
 
 
-def _time(seconds: float) -> str:
-    return rfc3339(datetime.fromtimestamp(seconds, UTC))
+def _format_unix_time(seconds: float) -> str:
+    return format_rfc3339(datetime.fromtimestamp(seconds, UTC))

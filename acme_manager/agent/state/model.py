@@ -19,19 +19,19 @@ from typing import Any, TypeVar
 import attrs
 from cattrs import Converter
 
-from acme_manager.domain.clock_skew import waits
-from acme_manager.util.backoff import Pauses
+from acme_manager.domain.clock_skew import should_wait_until
+from acme_manager.util.backoff import Backoff
 
 T = TypeVar("T")
 
-VERSION = 1
-_WEEK = 604800.0
-_LONG = 3600.0
-_MOST_HOSTS = 50  # that share a folder; a container may have a new host name at each start
+STATE_FILE_VERSION = 1
+_MAX_RUN_INTERVAL_SECONDS = 604800.0
+_MAX_RUN_DURATION_SECONDS = 3600.0
+_MAX_HOSTS = 50  # that share a folder; a container may have a new host name at each start
 
 
 @attrs.frozen(kw_only=True)
-class Imported:
+class ImportRecord:
     """The origin and dates of an imported certificate that the server has never had. Times are Unix seconds."""
 
     source: str  # the file that the certificate was imported from
@@ -41,7 +41,7 @@ class Imported:
 
 
 @attrs.frozen(kw_only=True)
-class KnownCertificate:
+class CertificateStateEntry:
     """The state file's entry for one certificate. Times are Unix seconds; 0 means never."""
 
     issuer: str
@@ -59,14 +59,14 @@ class KnownCertificate:
     doomed: str = ""  # fingerprint of the version to revoke once a later version is verified on this host
     delete_from: float = 0.0  # earliest deletion time, if the certificate is no longer in the configuration
     replaced_by: str = ""  # the identity configured in its place; prevents automatic deletion
-    imported: Imported | None = None  # set until the server has the certificate
+    imported: ImportRecord | None = None  # set until the server has the certificate
 
 
-Record = Mapping[str, KnownCertificate]
+EntriesByIdentity = Mapping[str, CertificateStateEntry]
 
 
 @attrs.frozen(kw_only=True)
-class ListedCertificates:
+class ConfigListing:
     """The certificates that a configuration file lists, or has listed and that still have a state file entry."""
 
     host: str = ""  # where the file was read
@@ -75,165 +75,167 @@ class ListedCertificates:
 
 
 @attrs.frozen(kw_only=True)
-class Notes:
+class AgentState:
     """The whole state file, as seen by one of the hosts that share its folder."""
 
     host: str = ""
-    certificates: Record = attrs.field(factory=dict)
-    deliveries: Deliveries = attrs.field(factory=dict)  # to services of this host
+    certificates: EntriesByIdentity = attrs.field(factory=dict)
+    deliveries: LocalDeployments = attrs.field(factory=dict)  # to services of this host
     others: Mapping[str, dict[str, Any]] = attrs.field(factory=dict)  # other hosts' sections, unparsed
-    handovers: Mapping[str, Handover] = attrs.field(factory=dict)  # by `destination_delivery_key`
-    configurations: Mapping[str, ListedCertificates] = attrs.field(factory=dict)  # by path
+    handovers: Mapping[str, DestinationDeliveryState] = attrs.field(factory=dict)  # by `destination_delivery_key`
+    configurations: Mapping[str, ConfigListing] = attrs.field(factory=dict)  # by path
     problems: tuple[str, ...] = ()  # of the last run, except those that inspecting this host would show again
     warnings: tuple[str, ...] = ()  # of the last run; they don't affect its exit code
     command_failed: bool = False  # in the last run
     ran_at: float = 0.0  # when the last run began, in Unix seconds
     next_by: float = 0.0  # when the next run is overdue; 0: the service was stopped
 
-    def with_run(self, now: float, interval: float) -> Notes:
+    def with_run_started(self, now: float, interval: float) -> AgentState:
         """Return the state after a run has started.
 
         A timer may have any interval, so the next run counts as overdue after three times the last observed interval.
         """
-        expected_interval = max(interval, min(now - self.ran_at, _WEEK))
-        return attrs.evolve(self, ran_at=now, next_by=now + 3 * expected_interval + _LONG)
+        expected_interval = max(interval, min(now - self.ran_at, _MAX_RUN_INTERVAL_SECONDS))
+        return attrs.evolve(self, ran_at=now, next_by=now + 3 * expected_interval + _MAX_RUN_DURATION_SECONDS)
 
-    def with_entry(self, identity: str, entry: KnownCertificate | None) -> Notes:
+    def with_entry(self, identity: str, entry: CertificateStateEntry | None) -> AgentState:
         """Return the state with a certificate's entry replaced, or removed if `entry` is None."""
         previous = self.certificates.get(identity)
         previously_installed_at = previous.installed_at if previous else 0.0
         installed_at = entry.installed_at if entry else 0.0
-        state = self if previously_installed_at == installed_at else self.told_to_others([identity])
-        return attrs.evolve(state, certificates=_changed(self.certificates, {identity: entry}))
+        state = self if previously_installed_at == installed_at else self.with_hooks_due_on_other_hosts([identity])
+        return attrs.evolve(state, certificates=_apply_mapping_changes(self.certificates, {identity: entry}))
 
-    def with_deliveries(self, changes: Mapping[str, Delivery | None]) -> Notes:
+    def with_deployments(self, changes: Mapping[str, LocalDeploymentState | None]) -> AgentState:
         """Return the state with these certificates' deployments replaced, or removed where the value is None."""
-        return attrs.evolve(self, deliveries=_changed(self.deliveries, changes))
+        return attrs.evolve(self, deliveries=_apply_mapping_changes(self.deliveries, changes))
 
-    def told_to_others(self, changed: Collection[str]) -> Notes:
+    def with_hooks_due_on_other_hosts(self, identities: Collection[str]) -> AgentState:
         """Return the state in which the other hosts must deploy these certificates, whose files have changed."""
         due: dict[str, Any] = {
-            "commands": {identity: [*After] for identity in changed},
-            "deliveries": {identity: {} for identity in changed},
+            "commands": {identity: [*PostDeployHook] for identity in identities},
+            "deliveries": {identity: {} for identity in identities},
         }
         others = {
             host: section | {key: {**section[key], **due[key]} for key in due} for host, section in self.others.items()
         }
         return attrs.evolve(self, others=others)
 
-    def handover(self, destination: str, identity: str) -> Handover:
+    def get_destination_delivery(self, destination: str, identity: str) -> DestinationDeliveryState:
         """Return the state of a certificate's delivery to a destination."""
-        return self.handovers.get(key_of(destination, identity), Handover())
+        return self.handovers.get(destination_delivery_key(destination, identity), DestinationDeliveryState())
 
-    def with_handover(self, key: str, handover: Handover) -> Notes:
+    def with_destination_delivery(self, key: str, delivery: DestinationDeliveryState) -> AgentState:
         """Return the state with one delivery updated, and without the deliveries of removed certificates."""
         remaining = {
             delivery_key: value
             for delivery_key, value in self.handovers.items()
             if delivery_key.partition(" ")[2] in self.certificates
         }
-        return attrs.evolve(self, handovers={**remaining, key: handover})
+        return attrs.evolve(self, handovers={**remaining, key: delivery})
 
-    def with_listing(self, path: str, now: ListedCertificates, gone: Collection[str] = ()) -> Notes:
+    def with_config_listing(self, path: str, current: ConfigListing, deleted_paths: Collection[str] = ()) -> AgentState:
         """Return the state with a configuration's current certificates added to those that it has listed before.
 
         The configuration supersedes each file in `deleted_paths` whose certificates it all lists.
         """
-        previous = self.configurations.get(path, ListedCertificates())
-        identities = now.certificates | (previous.certificates & self.certificates.keys())
-        merged = attrs.evolve(now, certificates=identities, ended=now.ended or previous.ended)
+        previous = self.configurations.get(path, ConfigListing())
+        identities = current.certificates | (previous.certificates & self.certificates.keys())
+        merged = attrs.evolve(current, certificates=identities, ended=current.ended or previous.ended)
         other_listings = {
             other_path: listing
             for other_path, listing in self.configurations.items()
-            if not (other_path in gone and listing.certificates <= identities)
+            if not (other_path in deleted_paths and listing.certificates <= identities)
         }
-        return attrs.evolve(self, configurations=_changed(other_listings, {path: merged if identities else None}))
+        return attrs.evolve(
+            self, configurations=_apply_mapping_changes(other_listings, {path: merged if identities else None})
+        )
 
 
-def _changed(known: Mapping[str, T], changes: Mapping[str, T | None]) -> Mapping[str, T]:
+def _apply_mapping_changes(original: Mapping[str, T], changes: Mapping[str, T | None]) -> Mapping[str, T]:
     """Return a copy of a mapping with `changes` applied; a value of None removes its key."""
-    return {name: value for name, value in {**known, **changes}.items() if value is not None}
+    return {name: value for name, value in {**original, **changes}.items() if value is not None}
 
 
 _converter = Converter()
-_LAST_RUN = ("problems", "warnings", "command_failed", "ran_at", "next_by")
-_OWN = ("commands", "deliveries", *_LAST_RUN)
+_LAST_RUN_FIELDS = ("problems", "warnings", "command_failed", "ran_at", "next_by")
+_PER_HOST_FIELDS = ("commands", "deliveries", *_LAST_RUN_FIELDS)
 
 
-def read_record(text: str, host: str = "") -> Notes:
+def parse_state_file(text: str, host: str = "") -> AgentState:
     """Parse the state file as `host` sees it. Raises ValueError if the file is incomplete or invalid.
 
     A host without its own section inherits the section of the host that wrote the file last.
     """
     try:
         document = json.loads(text)
-        if document["version"] != VERSION:
+        if document["version"] != STATE_FILE_VERSION:
             raise ValueError(f"version {document['version']} is not supported by this agent")
         if "certificates" not in document:
             raise ValueError("the file is not a state file of this agent: it has no 'certificates' field")
         # Older versions of the agent write no commands, and ignore them.
         last_writer_section = {"commands": {}, "deliveries": {}} | {
-            key: document[key] for key in _OWN if key in document
+            key: document[key] for key in _PER_HOST_FIELDS if key in document
         }
         hosts = {**document.get("hosts", {}), document.get("host", host): last_writer_section}
         own_section = hosts.pop(host, last_writer_section)
-        document = {key: value for key, value in document.items() if key not in _OWN}
+        document = {key: value for key, value in document.items() if key not in _PER_HOST_FIELDS}
         document |= {"host": host, "others": hosts, **own_section}
         deployments = {**{identity: {} for identity in own_section["commands"]}, **own_section["deliveries"]}
         document["deliveries"] = {
             identity: {
                 **deployment,
-                "left": [hook for hook in After if hook in own_section["commands"].get(identity, ())],
+                "left": [hook for hook in PostDeployHook if hook in own_section["commands"].get(identity, ())],
             }
             for identity, deployment in deployments.items()
         }
-        return _converter.structure(document, Notes)
+        return _converter.structure(document, AgentState)
     except ValueError:
         raise
     except Exception as error:
         raise ValueError(f"the file is not a state file of this agent: {error}") from error
 
 
-def write_record(notes: Notes) -> str:
+def serialize_state_file(state: AgentState) -> str:
     """Return the JSON text that `parse_state_file` reads."""
     document: dict[str, Any] = {
-        "version": VERSION,
+        "version": STATE_FILE_VERSION,
         "certificates": {
-            identity: _converter.unstructure(entry) for identity, entry in sorted(notes.certificates.items())
+            identity: _converter.unstructure(entry) for identity, entry in sorted(state.certificates.items())
         },
         "commands": {
             identity: sorted(deployment.left)
-            for identity, deployment in sorted(notes.deliveries.items())
+            for identity, deployment in sorted(state.deliveries.items())
             if not deployment.served
         },
         "deliveries": {
             identity: attrs.asdict(deployment, filter=lambda field, _: field.name != "left")
-            for identity, deployment in sorted(notes.deliveries.items())
+            for identity, deployment in sorted(state.deliveries.items())
         },
-        "handovers": {key: attrs.asdict(delivery) for key, delivery in sorted(notes.handovers.items())},
+        "handovers": {key: attrs.asdict(delivery) for key, delivery in sorted(state.handovers.items())},
         "configurations": {
             path: {**attrs.asdict(listing), "certificates": sorted(listing.certificates)}
-            for path, listing in sorted(notes.configurations.items())
+            for path, listing in sorted(state.configurations.items())
         },
-        **{key: getattr(notes, key) for key in _LAST_RUN},
-        "host": notes.host,
-        "hosts": dict([*notes.others.items()][-_MOST_HOSTS:]),
+        **{key: getattr(state, key) for key in _LAST_RUN_FIELDS},
+        "host": state.host,
+        "hosts": dict([*state.others.items()][-_MAX_HOSTS:]),
     }
     return json.dumps(document, indent=2) + "\n"
 
 
-PAUSES = Pauses(240.0, 86400.0)  # at the default interval, the first delay ends before the next run
+DEPLOYMENT_BACKOFF = Backoff(240.0, 86400.0)  # at the default interval, the first delay ends before the next run
 
 
-class After(enum.StrEnum):
+class PostDeployHook(enum.StrEnum):
     """The kinds of command that run after a certificate's files have changed."""
 
     OWN = "own"  # the certificate's `post_cmd_run`
-    COMMON = "common"  # the `post_cmd_run` in `common`
+    COMMON = "common"  # the `post_cmd_run` in `common_command`
 
 
 @attrs.frozen(kw_only=True)
-class Delivery:
+class LocalDeploymentState:
     """The progress of deploying one certificate's new files to the services on this host.
 
     A deployment is due once files have changed, delivered once its commands have succeeded, and served while the
@@ -242,96 +244,102 @@ class Delivery:
     Unix seconds.
     """
 
-    left: frozenset[After] = frozenset(After)  # commands that have not succeeded yet
+    left: frozenset[PostDeployHook] = frozenset(PostDeployHook)  # commands that have not succeeded yet
     tries: int = 0  # unsuccessful attempts
     next_try: float = 0.0
     why: str = ""  # why the last attempt was unsuccessful; if `next_try` is 0, a command has failed
     served: bool = False  # at the last verification
     blameless: bool = False  # the commands fail with the previous version, too
 
-    def begun(self, now: float) -> Delivery:
+    def with_attempt_started(self, now: float) -> LocalDeploymentState:
         """Return the state to store while a command runs, which remains if the agent is stopped meanwhile."""
         reason = "the agent was stopped while post_cmd_run was running"
-        return attrs.evolve(self, tries=self.tries + 1, next_try=now + PAUSES.after(self.tries), why=reason)
+        return attrs.evolve(
+            self, tries=self.tries + 1, next_try=now + DEPLOYMENT_BACKOFF.get_delay(self.tries), why=reason
+        )
 
-    def without(self, succeeded: frozenset[After], now: float) -> Delivery:
+    def without(self, succeeded: frozenset[PostDeployHook], now: float) -> LocalDeploymentState:
         """Return the state after commands have succeeded. After the last, the service has until the next attempt."""
         remaining = self.left - succeeded
-        return attrs.evolve(self if remaining else self.begun(now), left=remaining)
+        return attrs.evolve(self if remaining else self.with_attempt_started(now), left=remaining)
 
-    def may_be_running(self, now: float, timeout: float) -> bool:
+    def may_hook_be_running(self, now: float, timeout: float) -> bool:
         """Return whether a started command may still be running, for example in another agent with this folder."""
-        started_at = self.next_try - PAUSES.after(self.tries - 1)
-        return bool(self.left and self.next_try) and waits(started_at + timeout, now, timeout)
+        started_at = self.next_try - DEPLOYMENT_BACKOFF.get_delay(self.tries - 1)
+        return bool(self.left and self.next_try) and should_wait_until(started_at + timeout, now, timeout)
 
-    def waits(self, now: float) -> bool:
+    def is_in_backoff(self, now: float) -> bool:
         """Return whether the time of the next attempt has not come yet."""
-        return waits(self.next_try, now, PAUSES.most)
+        return should_wait_until(self.next_try, now, DEPLOYMENT_BACKOFF.max_delay)
 
 
-Deliveries = Mapping[str, Delivery]  # by the identity of the certificate
+LocalDeployments = Mapping[str, LocalDeploymentState]  # by the identity of the certificate
 
 
-def due(deliveries: Deliveries, now: float, *, forced: bool = False) -> Deliveries:
+def select_due_deployments(deployments: LocalDeployments, now: float, *, forced: bool = False) -> LocalDeployments:
     """Return the deployments to attempt now; `forced` ignores the backoff.
 
     A deployment whose commands all succeeded without effect starts again with the first command.
     """
     return {
-        identity: attrs.evolve(deployment, left=deployment.left or frozenset(After), next_try=0.0, why="")
-        for identity, deployment in deliveries.items()
-        if not deployment.served and (forced or not deployment.waits(now))
+        identity: attrs.evolve(deployment, left=deployment.left or frozenset(PostDeployHook), next_try=0.0, why="")
+        for identity, deployment in deployments.items()
+        if not deployment.served and (forced or not deployment.is_in_backoff(now))
     }
 
 
-def calls(deliveries: Deliveries, own: Mapping[str, str], common: str) -> Mapping[str, Mapping[str, frozenset[After]]]:
+def group_deployments_by_command(
+    deployments: LocalDeployments, own_commands: Mapping[str, str], common_command: str
+) -> Mapping[str, Mapping[str, frozenset[PostDeployHook]]]:
     """Return the commands to run, in order, each with the hooks that it fulfills for each certificate.
 
     Identical commands run once. `own_commands` is keyed by identity. The common command comes last.
     """
-    hooks_by_command: dict[str, dict[str, frozenset[After]]] = {}
-    for identity, deployment in deliveries.items():
-        if After.OWN in deployment.left:
-            hooks_by_command.setdefault(own.get(identity, ""), {})[identity] = frozenset({After.OWN})
-    common_hooks = hooks_by_command.pop(common, {})
-    for identity, deployment in deliveries.items():
-        if After.COMMON in deployment.left:
-            common_hooks[identity] = common_hooks.get(identity, frozenset()) | {After.COMMON}
-    return {**hooks_by_command, common: common_hooks}
+    hooks_by_command: dict[str, dict[str, frozenset[PostDeployHook]]] = {}
+    for identity, deployment in deployments.items():
+        if PostDeployHook.OWN in deployment.left:
+            hooks_by_command.setdefault(own_commands.get(identity, ""), {})[identity] = frozenset({PostDeployHook.OWN})
+    common_hooks = hooks_by_command.pop(common_command, {})
+    for identity, deployment in deployments.items():
+        if PostDeployHook.COMMON in deployment.left:
+            common_hooks[identity] = common_hooks.get(identity, frozenset()) | {PostDeployHook.COMMON}
+    return {**hooks_by_command, common_command: common_hooks}
 
 
-def looked(deliveries: Deliveries, shown: Mapping[str, str], others: Collection[str]) -> Mapping[str, Delivery | None]:
+def update_deployments_after_verification(
+    deployments: LocalDeployments, faults: Mapping[str, str], serving_other_certificate: Collection[str]
+) -> Mapping[str, LocalDeploymentState | None]:
     """Return the deployments that verification has changed; None ends a deployment that can't be verified.
 
     `faults` has, by identity, the problem with the certificate that a service presents; empty: no problem.
     `serving_other_certificate` has the identities whose service presents a different certificate.
     """
-    changed: dict[str, Delivery | None] = {}
-    for identity, deployment in deliveries.items():
-        fault = shown.get(identity, "")
+    changed: dict[str, LocalDeploymentState | None] = {}
+    for identity, deployment in deployments.items():
+        fault = faults.get(identity, "")
         # A command that stops the agent every time is never recorded as successful.
-        command_stops_agent = deployment.next_try and deployment.tries > 1 and identity in shown and not fault
+        command_stops_agent = deployment.next_try and deployment.tries > 1 and identity in faults and not fault
         if deployment.left and not command_stops_agent:
             continue
         if not fault:
             served = attrs.evolve(deployment, left=frozenset(), served=True, why="")
-            changed[identity] = served if identity in shown else None
+            changed[identity] = served if identity in faults else None
         elif (
-            identity in others or not deployment.served
+            identity in serving_other_certificate or not deployment.served
         ):  # a service that served the certificate before may just be stopped
             changed[identity] = attrs.evolve(deployment, served=False, why=fault)
     return changed
 
 
-_HELD_BACK = 86400.0  # time for an administrator to investigate the first failure
-_PASSING = 5  # limits the delay to about an hour for a destination that may only be busy
-UNSEEN = (
+_ROLLOUT_HOLD_SECONDS = 86400.0  # time for an administrator to investigate the first failure
+_MAX_BACKOFF_STEPS_WHEN_BUSY = 5  # limits the delay to about an hour for a destination that may only be busy
+UNVERIFIED_DELIVERY_MESSAGE = (
     "the destination's program reported success, but the result is not verified: add 'check: host:port' to the "
     "destination"
 )
 
 
-class Stage(enum.StrEnum):
+class DeliveryStage(enum.StrEnum):
     """The progress of a certificate's delivery to a destination."""
 
     DUE = "due"
@@ -340,7 +348,7 @@ class Stage(enum.StrEnum):
     FAILED = "failed"
 
 
-class FailureCause(enum.StrEnum):
+class DeliveryFailureCause(enum.StrEnum):
     """The cause of a destination program's failure. Only an unknown cause may be due to the certificate."""
 
     UNKNOWN = ""
@@ -349,7 +357,7 @@ class FailureCause(enum.StrEnum):
 
 
 @attrs.frozen(kw_only=True)
-class Handover:
+class DestinationDeliveryState:
     """The progress of delivering one certificate to one destination.
 
     A delivery is due once there is a new version, delivered once the destination's program has succeeded, and served
@@ -363,7 +371,7 @@ class Handover:
 
     version: str = ""  # the certificate's fingerprint
     has: str = ""  # fingerprint of the last version that was delivered
-    stage: Stage = Stage.DUE
+    stage: DeliveryStage = DeliveryStage.DUE
     why: str = ""  # the current error; empty: none
     tries: int = 0  # unsuccessful attempts
     next_try: float = 0.0
@@ -376,88 +384,102 @@ class Handover:
     @property
     def done(self) -> bool:
         """Whether the certificate is served, or was delivered without a known error."""
-        return self.stage is Stage.SERVED or (self.stage is Stage.DELIVERED and not self.why)
+        return self.stage is DeliveryStage.SERVED or (self.stage is DeliveryStage.DELIVERED and not self.why)
 
     @property
     def verified(self) -> bool:
         """Whether the last verification found the certificate at the destination."""
-        return self.stage is Stage.SERVED and not self.unverified
+        return self.stage is DeliveryStage.SERVED and not self.unverified
 
     @property
     def tried(self) -> float:
         """When the last attempt ended, in Unix seconds; only meaningful for an incomplete delivery."""
-        return self.next_try - PAUSES.after(self.tries - 1) if self.tries else 0.0
+        return self.next_try - DEPLOYMENT_BACKOFF.get_delay(self.tries - 1) if self.tries else 0.0
 
     @property
-    def in_words(self) -> str:
+    def status_text(self) -> str:
         """The progress or the error, as shown to users."""
         if self.unverified and not self.why:
             return f"not verified: {self.unverified}"
         if self.why:
             return self.why
-        if self.stage is Stage.DELIVERED:
-            return f"{self.stage}: {UNSEEN}"
+        if self.stage is DeliveryStage.DELIVERED:
+            return f"{self.stage}: {UNVERIFIED_DELIVERY_MESSAGE}"
         return self.stage
 
-    def of(self, version: str) -> Handover:
+    def of(self, fingerprint: str) -> DestinationDeliveryState:
         """Return this state if it is about the given version, otherwise a new, due delivery of that version."""
-        return self if self.version == version else Handover(version=version, has=self.has)
+        return self if self.version == fingerprint else DestinationDeliveryState(version=fingerprint, has=self.has)
 
-    def waits(self, now: float, *, answers: bool) -> bool:
+    def is_in_backoff(self, now: float, *, destination_responds: bool) -> bool:
         """Return whether the next attempt is not due yet. A destination that was down is due once it responds."""
-        return not (self.off and answers) and waits(self.next_try, now, PAUSES.most)
+        return not (self.off and destination_responds) and should_wait_until(
+            self.next_try, now, DEPLOYMENT_BACKOFF.max_delay
+        )
 
-    def holds_back(self, now: float) -> bool:
+    def blocks_later_destinations(self, now: float) -> bool:
         """Return whether later destinations must not get the certificate yet."""
-        return not self.done and waits(self.held_until, now, _HELD_BACK)
+        return not self.done and should_wait_until(self.held_until, now, _ROLLOUT_HOLD_SECONDS)
 
-    def begun(self, now: float) -> Handover:
+    def with_attempt_started(self, now: float) -> DestinationDeliveryState:
         """Return the state to store while the program runs, which remains if the agent is stopped meanwhile.
 
         An attempt that a user requests before it is due does not lengthen the backoff.
         """
-        is_early = self.tries and waits(self.next_try, now, PAUSES.most)
+        is_early = self.tries and should_wait_until(self.next_try, now, DEPLOYMENT_BACKOFF.max_delay)
         reason = "the agent was stopped while the destination's program was running"
         attempts = self.tries if is_early else self.tries + 1
-        failed = attrs.evolve(self, stage=Stage.FAILED, why=reason, tries=attempts, halfway=True)
+        failed = attrs.evolve(self, stage=DeliveryStage.FAILED, why=reason, tries=attempts, halfway=True)
         return failed.not_verified("").paused(now)
 
-    def failed(self, why: str, cause: FailureCause, now: float, *, off: bool = False) -> Handover:
+    def failed(
+        self, reason: str, cause: DeliveryFailureCause, now: float, *, destination_down: bool = False
+    ) -> DestinationDeliveryState:
         """Return the state after the destination's program has failed."""
-        held_until = self._held(now) if cause is FailureCause.UNKNOWN else self.held_until
-        may_be_busy = cause is FailureCause.UNAVAILABLE and not off  # no probe shows when that ends
-        attempts = min(self.tries, _PASSING) if may_be_busy else self.tries
-        partly_delivered = cause is not FailureCause.UNAVAILABLE
-        failed = attrs.evolve(self, stage=Stage.FAILED, why=why, tries=attempts, off=off, halfway=partly_delivered)
+        held_until = self._rollout_hold_deadline(now) if cause is DeliveryFailureCause.UNKNOWN else self.held_until
+        may_be_busy = (
+            cause is DeliveryFailureCause.UNAVAILABLE and not destination_down
+        )  # no probe shows when that ends
+        attempts = min(self.tries, _MAX_BACKOFF_STEPS_WHEN_BUSY) if may_be_busy else self.tries
+        partly_delivered = cause is not DeliveryFailureCause.UNAVAILABLE
+        failed = attrs.evolve(
+            self, stage=DeliveryStage.FAILED, why=reason, tries=attempts, off=destination_down, halfway=partly_delivered
+        )
         return attrs.evolve(failed, held_until=held_until).paused(now)
 
-    def delivered(self, now: float) -> Handover:
+    def delivered(self, now: float) -> DestinationDeliveryState:
         """Return the state after the destination's program has succeeded."""
-        return attrs.evolve(self, stage=Stage.DELIVERED, why="", off=False, has=self.version).paused(now)
+        return attrs.evolve(self, stage=DeliveryStage.DELIVERED, why="", off=False, has=self.version).paused(now)
 
-    def paused(self, now: float) -> Handover:
+    def paused(self, now: float) -> DestinationDeliveryState:
         """Return the state with the next attempt scheduled, after an attempt that ended `now`."""
-        return attrs.evolve(self, next_try=now + PAUSES.after(self.tries - 1))
+        return attrs.evolve(self, next_try=now + DEPLOYMENT_BACKOFF.get_delay(self.tries - 1))
 
-    def looked(self, why: str, now: float, *, other: bool) -> Handover:
+    def with_verification_result(
+        self, fault: str, now: float, *, serves_other_certificate: bool
+    ) -> DestinationDeliveryState:
         """Return the state after the destination was verified. `fault` is empty if it serves the certificate."""
         cleared = self.not_verified("")
-        if not why:
-            return attrs.evolve(cleared, stage=Stage.SERVED, why="", off=False, has=self.version)
-        if self.stage in {Stage.DUE, Stage.FAILED}:  # the cause is already recorded
+        if not fault:
+            return attrs.evolve(cleared, stage=DeliveryStage.SERVED, why="", off=False, has=self.version)
+        if self.stage in {DeliveryStage.DUE, DeliveryStage.FAILED}:  # the cause is already recorded
             return self
-        if self.stage is Stage.SERVED and not other:  # down, and probably still has the certificate
-            return self.not_verified(why, unreachable=True)
-        return attrs.evolve(cleared, stage=Stage.DELIVERED, why=why, held_until=self._held(now))
+        if (
+            self.stage is DeliveryStage.SERVED and not serves_other_certificate
+        ):  # down, and probably still has the certificate
+            return self.not_verified(fault, unreachable=True)
+        return attrs.evolve(
+            cleared, stage=DeliveryStage.DELIVERED, why=fault, held_until=self._rollout_hold_deadline(now)
+        )
 
-    def not_verified(self, reason: str, *, unreachable: bool = False) -> Handover:
+    def not_verified(self, reason: str, *, unreachable: bool = False) -> DestinationDeliveryState:
         """Return the state after verification failed for this reason; an empty reason clears an earlier failure."""
         return attrs.evolve(self, unverified=reason, unreachable=unreachable)
 
-    def _held(self, now: float) -> float:
-        return self.held_until or now + _HELD_BACK
+    def _rollout_hold_deadline(self, now: float) -> float:
+        return self.held_until or now + _ROLLOUT_HOLD_SECONDS
 
 
-def key_of(destination: str, identity: str) -> str:
+def destination_delivery_key(destination: str, identity: str) -> str:
     """Return the key of a delivery in the state file. Destination names contain no spaces."""
     return f"{destination} {identity}"

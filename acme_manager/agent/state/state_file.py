@@ -13,115 +13,125 @@ import structlog
 import trio
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.files.folders import locked, make_folder, write_whole
-from acme_manager.agent.files.layout import RECORD
-from acme_manager.agent.server.report import this_host
-from acme_manager.agent.state.model import KnownCertificate, Notes, Record, read_record, write_record
+from acme_manager.agent.files.folders import create_folder_with_parents, lock_folder, write_text_atomically
+from acme_manager.agent.files.layout import STATE_FILE_NAME
+from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.agent.state.model import (
+    AgentState,
+    CertificateStateEntry,
+    EntriesByIdentity,
+    parse_state_file,
+    serialize_state_file,
+)
 from acme_manager.domain.certificate import Certificate
 
-Change = Callable[[Notes], Notes]
+StateChange = Callable[[AgentState], AgentState]
 _log = structlog.get_logger(__name__)
-_ASIDE = ".unreadable"
-_FAILED = "the agent's state file can't be written"
+_UNREADABLE_SUFFIX = ".unreadable"
+_WRITE_FAILED_MESSAGE = "the agent's state file can't be written"
 
 
-class StateFile:
+class AgentStateFile:
     """The agent's persistent state. Without a `certificate_dir` nothing is stored, so nothing is ever deleted.
 
     Other agents may use the same folder. So each write rereads the file, and applies first the changes that could not
     be written earlier, then the new change.
     """
 
-    def __init__(self, file: Path | None, mode: int | None = None, unwritten: list[Change] | None = None) -> None:
+    def __init__(
+        self, file: Path | None, folder_mode: int | None = None, unwritten_changes: list[StateChange] | None = None
+    ) -> None:
         self._file = file
-        self._folder_mode = mode
-        self.notes = Notes(host=this_host())
-        self._unwritten = [] if unwritten is None else unwritten  # shared by all runs of this process
-        self._writing = trio.Lock()
+        self._folder_mode = folder_mode
+        self.state = AgentState(host=get_reported_host_name())
+        self._unwritten_changes = (
+            [] if unwritten_changes is None else unwritten_changes
+        )  # shared by all runs of this process
+        self._lock = trio.Lock()
 
     @property
-    def record(self) -> Record:
+    def entries(self) -> EntriesByIdentity:
         """The current entries, by identity."""
-        return self.notes.certificates
+        return self.state.certificates
 
-    async def reread(self) -> None:
+    async def reload_from_disk(self) -> None:
         """Load the changes that other agents have written meanwhile. Raises OSError and ValueError."""
-        async with self._writing:
+        async with self._lock:
             if self._file is not None:
-                self.notes = await trio.to_thread.run_sync(self._read, self._file)
+                self.state = await trio.to_thread.run_sync(self._read_with_unwritten_changes, self._file)
 
-    async def note(self, identity: str, entry: KnownCertificate | None) -> None:
+    async def set_entry(self, identity: str, entry: CertificateStateEntry | None) -> None:
         """Store an entry, or delete it if it is None. Raises OSError."""
-        await self.change(lambda state: state.with_entry(identity, entry))
+        await self.apply_change(lambda state: state.with_entry(identity, entry))
 
-    async def amend(self, identity: str, **changes: Any) -> None:
+    async def update_entry(self, identity: str, **changes: Any) -> None:
         """Change fields of an existing entry. Raises OSError."""
-        await self.note(identity, attrs.evolve(self.record[identity], **changes))
+        await self.set_entry(identity, attrs.evolve(self.entries[identity], **changes))
 
-    async def claim(self, identity: str, certificate: Certificate) -> None:
+    async def mark_as_created_here(self, identity: str, certificate: Certificate) -> None:
         """Record that a certificate was first requested on this host, so that it may be deleted. Raises OSError."""
-        new_entry = KnownCertificate(issuer=certificate.issuer, domain=certificate.domain, name=certificate.name)
-        await self.note(identity, attrs.evolve(self.record.get(identity, new_entry), ours=True))
+        new_entry = CertificateStateEntry(issuer=certificate.issuer, domain=certificate.domain, name=certificate.name)
+        await self.set_entry(identity, attrs.evolve(self.entries.get(identity, new_entry), ours=True))
 
-    async def change(self, change: Change, problems: list[str] | None = None) -> None:
+    async def apply_change(self, change: StateChange, problems: list[str] | None = None) -> None:
         """Apply a change to the stored state.
 
         A failed write raises OSError. If `problems` is given, the error is appended there instead, and the change takes
         effect in memory until a later write succeeds.
         """
-        async with self._writing:
-            changed = change(self.notes)
-            if changed != self.notes and self._file is not None:
+        async with self._lock:
+            changed = change(self.state)
+            if changed != self.state and self._file is not None:
                 try:
-                    await trio.to_thread.run_sync(self._write, self._file, change, changed)
-                    self._unwritten.clear()
+                    await trio.to_thread.run_sync(self._write_change, self._file, change, changed)
+                    self._unwritten_changes.clear()
                 except OSError as error:
                     if problems is None:
                         raise
-                    problems.append(f"{_FAILED}: {error}")
-                    self._unwritten.append(change)
-            self.notes = changed
+                    problems.append(f"{_WRITE_FAILED_MESSAGE}: {error}")
+                    self._unwritten_changes.append(change)
+            self.state = changed
 
-    def _read(self, file: Path) -> Notes:
-        state = read_record(file.read_text(), this_host())
-        for change in self._unwritten:
+    def _read_with_unwritten_changes(self, file: Path) -> AgentState:
+        state = parse_state_file(file.read_text(), get_reported_host_name())
+        for change in self._unwritten_changes:
             state = change(state)
         return state
 
-    def _write(self, file: Path, change: Change, otherwise: Notes) -> None:
+    def _write_change(self, file: Path, change: StateChange, fallback_state: AgentState) -> None:
         """Apply a change to the file under its lock, or write `fallback_state` if the file is missing or invalid."""
         try:
-            make_folder(file.parent, self._folder_mode)
-            with locked(file.parent):
+            create_folder_with_parents(file.parent, self._folder_mode)
+            with lock_folder(file.parent):
                 try:
-                    state = change(self._read(file))
+                    state = change(self._read_with_unwritten_changes(file))
                 except (FileNotFoundError, ValueError):
-                    state = otherwise
-                write_whole(file, write_record(state))
+                    state = fallback_state
+                write_text_atomically(file, serialize_state_file(state))
         except OSError as error:  # the error of a full disk names no file
             raise OSError(error.errno, error.strerror, error.filename or str(file)) from error
 
 
 @contextmanager
-def reported(problems: list[str]) -> Iterator[None]:
+def collecting_state_write_errors(problems: list[str]) -> Iterator[None]:
     """Add a failed write of the state file to the run's `problems`, so that the run continues."""
     try:
         yield
     except OSError as error:
-        problems.append(f"{_FAILED}: {error}")
+        problems.append(f"{_WRITE_FAILED_MESSAGE}: {error}")
 
 
-async def open_state_file(common: CommonSection, unwritten: list[Change] | None = None) -> StateFile:
+async def open_state_file(common: CommonSection, unwritten_changes: list[StateChange] | None = None) -> AgentStateFile:
     """Read the state file. An unreadable file is moved aside, logged, and treated as empty. Raises OSError."""
-    file = common.certificate_dir and common.certificate_dir / RECORD
-    state_file = StateFile(file, common.certificate_dir_perm, unwritten)
+    file = common.certificate_dir and common.certificate_dir / STATE_FILE_NAME
+    state_file = AgentStateFile(file, common.certificate_dir_perm, unwritten_changes)
     try:
-        await state_file.reread()
+        await state_file.reload_from_disk()
     except FileNotFoundError:
         pass
     except (ValueError, PermissionError, IsADirectoryError) as error:  # root may have written the file
         assert file is not None
-        moved_path = file.with_name(file.name + _ASIDE)
+        moved_path = file.with_name(file.name + _UNREADABLE_SUFFIX)
         await trio.to_thread.run_sync(partial(file.replace, moved_path))
         _log.warning(
             "the agent's state file is unreadable and was moved aside; certificates that it listed will not be deleted "

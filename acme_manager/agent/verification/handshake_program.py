@@ -10,7 +10,7 @@ import socket
 import ssl
 import sys
 
-_PATIENCE = 30  # the caller's timeout is shorter
+_HANDSHAKE_TIMEOUT_SECONDS = 30  # the caller's timeout is shorter
 
 
 def main(server_name: str) -> None:
@@ -19,7 +19,7 @@ def main(server_name: str) -> None:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     connection = socket.socket(fileno=sys.stdin.fileno())
-    connection.settimeout(_PATIENCE)
+    connection.settimeout(_HANDSHAKE_TIMEOUT_SECONDS)
     try:
         with context.wrap_socket(connection, server_hostname=server_name or None) as tls:
             sys.stdout.buffer.write(tls.getpeercert(binary_form=True) or b"")

@@ -8,32 +8,47 @@ from datetime import datetime
 
 import msgspec
 
-from acme_manager.agent.verification.probe import Leaf, hostnames
-from acme_manager.domain.verification import NameStatus, closest_match, covers, judge_name, wildcard_for
+from acme_manager.agent.verification.probe import LeafCertificate, list_hostnames_to_probe
+from acme_manager.domain.verification import (
+    ServedNameStatus,
+    classify_served_certificate,
+    find_closest_managed_certificate,
+    get_covering_wildcard,
+    is_name_covered,
+)
 from acme_manager.util.clock import SystemClock
 
-_FEW_CERTIFICATES = 10
+_MAX_CERTIFICATES_TO_PROBE_EVERYWHERE = 10
 
 
-class Match(msgspec.Struct, frozen=True, kw_only=True):
+class ServedCertificateMatch(msgspec.Struct, frozen=True, kw_only=True):
     """The status of a served certificate (`leaf`) for one name of the installed certificate `identity`."""
 
     identity: str
     name: str
-    leaf: Leaf
-    status: NameStatus
-    current: bool = False  # `leaf` is the installed certificate, even if that has expired
+    leaf: LeafCertificate
+    status: ServedNameStatus
+    is_current: bool = False  # `leaf` is the installed certificate, even if that has expired
 
 
-class Installed:
+class InstalledCertificateIndex:
     """The installed certificates by identity (`leaves`), and unmanaged certificates by file path (`unmanaged`)."""
 
-    def __init__(self, leaves: Mapping[str, Leaf], others: Mapping[str, Leaf], now: datetime | None = None) -> None:
+    def __init__(
+        self,
+        leaves: Mapping[str, LeafCertificate],
+        unmanaged: Mapping[str, LeafCertificate],
+        now: datetime | None = None,
+    ) -> None:
         self.leaves = leaves
-        self.few = len(leaves) <= _FEW_CERTIFICATES  # every service can be probed for all of them
+        self.has_few_certificates = (
+            len(leaves) <= _MAX_CERTIFICATES_TO_PROBE_EVERYWHERE
+        )  # every service can be probed for all of them
         self._now = now or SystemClock().now()
         self._by_fingerprint = {leaf.fingerprint: identity for identity, leaf in reversed([*leaves.items()])}
-        self.others = {file: leaf for file, leaf in others.items() if not self.has(leaf)}  # some were imported
+        self.unmanaged = {
+            file: leaf for file, leaf in unmanaged.items() if not self.is_installed(leaf)
+        }  # some were imported
         self._by_name: dict[str, list[str]] = defaultdict(list)
         self._below_wildcard: dict[str, set[str]] = defaultdict(set)
         for identity, leaf in leaves.items():
@@ -41,30 +56,33 @@ class Installed:
                 continue
             for name in leaf.names:
                 self._by_name[name].append(identity)
-                self._below_wildcard[wildcard_for(name)].add(name)
+                self._below_wildcard[get_covering_wildcard(name)].add(name)
         # The names to request from services, by identity or file.
-        self.hostnames = {key: hostnames(leaf.names, self._by_name) for key, leaf in {**leaves, **self.others}.items()}
+        self.hostnames = {
+            key: list_hostnames_to_probe(leaf.names, self._by_name)
+            for key, leaf in {**leaves, **self.unmanaged}.items()
+        }
 
-    def has(self, leaf: Leaf) -> bool:
+    def is_installed(self, leaf: LeafCertificate) -> bool:
         """Return True if exactly this certificate is installed."""
         return leaf.fingerprint in self._by_fingerprint
 
-    def covering(self, name: str) -> list[str]:
+    def find_certificates_covering(self, name: str) -> list[str]:
         """Return the identities of the installed server certificates that are valid for a name."""
-        return [*self._by_name.get(name, ()), *self._by_name.get(wildcard_for(name), ())]
+        return [*self._by_name.get(name, ()), *self._by_name.get(get_covering_wildcard(name), ())]
 
-    def key_types(self, name: str) -> set[str]:
+    def get_key_types_for_name(self, name: str) -> set[str]:
         """Return the key types that are installed for a name. A certificate that lists the name precedes wildcards."""
-        identities = self._by_name.get(name) or self.covering(name)
+        identities = self._by_name.get(name) or self.find_certificates_covering(name)
         return {self.leaves[identity].key_type for identity in identities}
 
-    def versions(self, identities: Iterable[str]) -> frozenset[bytes]:
+    def get_fingerprints(self, identities: Iterable[str]) -> frozenset[bytes]:
         """Return the fingerprints of installed certificates."""
         return frozenset(self.leaves[identity].fingerprint for identity in identities)
 
-    def file_of(self, served: Leaf) -> str:
+    def find_unmanaged_file(self, served: LeafCertificate) -> str:
         """Return the file of an unmanaged certificate, which may have been renewed since; empty if there is none."""
-        same_names = {file: leaf for file, leaf in self.others.items() if leaf.names == served.names}
+        same_names = {file: leaf for file, leaf in self.unmanaged.items() if leaf.names == served.names}
         for file, leaf in same_names.items():
             if leaf.fingerprint == served.fingerprint:
                 return file
@@ -73,28 +91,34 @@ class Installed:
                 return file
         return ""
 
-    def match(self, served: Leaf, requested: str, answered: Collection[str] = ()) -> Match | None:
+    def match_served_certificate(
+        self, served: LeafCertificate, requested_name: str, probed_names: Collection[str] = ()
+    ) -> ServedCertificateMatch | None:
         """Evaluate the certificate that a service sent for a name. Return None if it concerns no managed name.
 
         A certificate that doesn't cover the requested name is the service's default certificate. The default counts for
         all its names, except for `probed_names`, for which the service has sent a certificate separately.
         """
-        is_default = not covers(served.names, requested)
+        is_default = not is_name_covered(served.names, requested_name)
         identity = self._by_fingerprint.get(served.fingerprint)
         if identity is not None:
-            name = min(served.names, default="") if is_default else requested
-            status = judge_name(name, served, self.leaves[identity], self._now)
-            return Match(identity=identity, name=name, leaf=served, status=status, current=True)
-        names = [name for name in self._names_served_by(served) if name not in answered] if is_default else [requested]
+            name = min(served.names, default="") if is_default else requested_name
+            status = classify_served_certificate(name, served, self.leaves[identity], self._now)
+            return ServedCertificateMatch(identity=identity, name=name, leaf=served, status=status, is_current=True)
+        names = (
+            [name for name in self._list_names_covered_by(served) if name not in probed_names]
+            if is_default
+            else [requested_name]
+        )
         for name in names:
-            candidates = {identity: self.leaves[identity] for identity in self.covering(name)}
+            candidates = {identity: self.leaves[identity] for identity in self.find_certificates_covering(name)}
             if candidates:
-                identity = closest_match(served, candidates)
-                status = judge_name(name, served, candidates[identity], self._now)
-                return Match(identity=identity, name=name, leaf=served, status=status)
+                identity = find_closest_managed_certificate(served, candidates)
+                status = classify_served_certificate(name, served, candidates[identity], self._now)
+                return ServedCertificateMatch(identity=identity, name=name, leaf=served, status=status)
         return None
 
-    def _names_served_by(self, served: Leaf) -> list[str]:
+    def _list_names_covered_by(self, served: LeafCertificate) -> list[str]:
         """Return the names of a certificate, followed by the managed names that its wildcards cover."""
         below_wildcards = {managed for name in served.names for managed in self._below_wildcard.get(name, ())}
         return sorted(served.names) + sorted(below_wildcards)

@@ -32,34 +32,40 @@ from cryptography.x509.oid import PublicKeyAlgorithmOID as Key
 from msgspec.structs import replace
 
 from acme_manager.agent.verification.starttls import (
-    PROTOCOLS,
     SINGLE_CERTIFICATE_PROTOCOLS,
-    HandshakeRefused,
-    NoTls,
-    Unseen,
+    STARTTLS_PROTOCOLS,
+    ProbeInconclusive,
+    TlsHandshakeRefused,
+    TlsUnavailable,
+    close_session_gracefully,
     start_tls,
-    take_leave,
 )
-from acme_manager.domain.keys import fingerprint
-from acme_manager.domain.names import as_stored
-from acme_manager.domain.pem_files import ODD_EXTENSIONS
-from acme_manager.domain.request import listed
-from acme_manager.domain.verification import CertificateFacts, NameStatus, covers, judge_name, shares_name
+from acme_manager.domain.keys import hash_pem_text
+from acme_manager.domain.names import normalize_name
+from acme_manager.domain.pem_files import EXTENSION_PARSE_ERRORS
+from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.verification import (
+    CertificateProperties,
+    ServedNameStatus,
+    classify_served_certificate,
+    is_name_covered,
+    shares_name,
+)
 from acme_manager.errors import InvalidRequest
-from acme_manager.net.errors import reason
-from acme_manager.net.tls import any_server
+from acme_manager.net.errors import describe_connection_error
+from acme_manager.net.tls import create_unverified_tls_context
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import together
+from acme_manager.util.concurrency import map_concurrently
 from acme_manager.util.files import MemoryFiles
 
 _RSA = "RSA"
 _ECDSA = "ECDSA"
-_KINDS = {Key.RSAES_PKCS1_v1_5: _RSA, Key.RSASSA_PSS: _RSA, Key.EC_PUBLIC_KEY: _ECDSA}
-_ALGORITHMS = {
+_KEY_TYPE_BY_OID = {Key.RSAES_PKCS1_v1_5: _RSA, Key.RSASSA_PSS: _RSA, Key.EC_PUBLIC_KEY: _ECDSA}
+_SIGNATURE_ALGORITHMS = {
     _RSA: ":".join(f"{scheme}+SHA{size}" for size in (256, 384, 512) for scheme in ("RSA-PSS", "RSA")),
     _ECDSA: "ECDSA+SHA256:ECDSA+SHA384:ECDSA+SHA512",
 }
-_CONFIGURATION = """
+_OPENSSL_CONFIG_TEMPLATE = """
 openssl_conf = all
 [all]
 ssl_conf = ssl
@@ -68,58 +74,59 @@ system_default = contexts
 [contexts]
 SignatureAlgorithms = {}
 """
-_ALONE = (
+_MISSING_CHAIN_MESSAGE = (
     "sends the certificate without its intermediate CA certificate, so many clients reject the connection. Set "
     "`bundle: true` on the certificate to get both in one file"
 )
 
 
-class Leaf(CertificateFacts, frozen=True):
+class LeafCertificate(CertificateProperties, frozen=True):
     """A certificate that is installed or served. `key_type` is RSA or ECDSA, or empty for other keys."""
 
     pem: str = ""
-    alone: bool = False  # served without its issuer's certificate; if installed: needs none
+    lacks_intermediate: bool = False  # served without its issuer's certificate; if installed: needs none
     client_only: bool = False  # its extended key usage excludes servers
 
     @classmethod
-    def of(cls, certificate: x509.Certificate) -> Leaf:
+    def from_certificate(cls, certificate: x509.Certificate) -> LeafCertificate:
         """Return the leaf for a parsed certificate."""
         return cls(
             fingerprint=certificate.fingerprint(SHA256()),
             serial=f"{certificate.serial_number:x}",
-            names=_names_of(certificate),
-            key_type=_KINDS.get(certificate.public_key_algorithm_oid, ""),
+            names=_extract_certificate_names(certificate),
+            key_type=_KEY_TYPE_BY_OID.get(certificate.public_key_algorithm_oid, ""),
             begins=certificate.not_valid_before_utc,
             ends=certificate.not_valid_after_utc,
-            issuer=_display_name(certificate.issuer, NameOID.ORGANIZATION_NAME),
+            issuer=_format_x509_name(certificate.issuer, NameOID.ORGANIZATION_NAME),
             self_signed=certificate.issuer == certificate.subject,
             pem=certificate.public_bytes(Encoding.PEM).decode(),
             client_only=_is_client_only(certificate),
         )
 
     @classmethod
-    def installed(cls, pem: str) -> Leaf:
+    def from_pem_chain(cls, pem: str) -> LeafCertificate:
         """Return the leaf for an installed certificate with its chain (PEM). Raises ValueError."""
         leaf, *chain = x509.load_pem_x509_certificates(pem.encode())
         return replace(
-            cls.of(leaf), alone=all(ca_certificate.issuer == ca_certificate.subject for ca_certificate in chain)
+            cls.from_certificate(leaf),
+            lacks_intermediate=all(ca_certificate.issuer == ca_certificate.subject for ca_certificate in chain),
         )
 
-    def lacks(self, shown: Leaf, place: object) -> str:
+    def describe_missing_chain(self, served: LeafCertificate, server: object) -> str:
         """Return a warning if `server` serves this installed certificate without its intermediate; otherwise ""."""
-        return f"{place} {_ALONE}" if shown.alone and not self.alone else ""
+        return f"{server} {_MISSING_CHAIN_MESSAGE}" if served.lacks_intermediate and not self.lacks_intermediate else ""
 
 
-def _names_of(certificate: x509.Certificate) -> frozenset[str]:
+def _extract_certificate_names(certificate: x509.Certificate) -> frozenset[str]:
     """Return the subject alternative names. Without any, return the common name, which some clients still accept."""
     try:
         alternatives = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (x509.ExtensionNotFound, ValueError, *ODD_EXTENSIONS):
-        return frozenset({_display_name(certificate.subject, NameOID.COMMON_NAME).lower()})
+    except (x509.ExtensionNotFound, ValueError, *EXTENSION_PARSE_ERRORS):
+        return frozenset({_format_x509_name(certificate.subject, NameOID.COMMON_NAME).lower()})
     return frozenset(str(name.value).lower() for name in alternatives)
 
 
-def _display_name(name: x509.Name, preferred: x509.ObjectIdentifier) -> str:
+def _format_x509_name(name: x509.Name, preferred: x509.ObjectIdentifier) -> str:
     attributes = name.get_attributes_for_oid(preferred)
     return str(attributes[0].value) if attributes else name.rfc4514_string()
 
@@ -127,17 +134,21 @@ def _display_name(name: x509.Name, preferred: x509.ObjectIdentifier) -> str:
 def _is_client_only(certificate: x509.Certificate) -> bool:
     try:
         usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-    except (x509.ExtensionNotFound, ValueError, *ODD_EXTENSIONS):
+    except (x509.ExtensionNotFound, ValueError, *EXTENSION_PARSE_ERRORS):
         return False
     return set(usages) == {ExtendedKeyUsageOID.CLIENT_AUTH}
 
 
-async def shown(connection: trio.SocketStream, server_name: str | None, protocol: str, key_type: str = "") -> Leaf:
+async def fetch_leaf_by_handshake(
+    connection: trio.SocketStream, server_name: str | None, protocol: str, key_type: str = ""
+) -> LeafCertificate:
     """Return the leaf that a server presents. With `key_type`, request that key type, using at most TLS 1.2.
 
     Raises Trio's errors if the server presents no certificate.
     """
-    tls = trio.SSLStream(connection, _context(key_type), server_hostname=server_name, https_compatible=True)
+    tls = trio.SSLStream(
+        connection, _build_permissive_tls_context(key_type), server_hostname=server_name, https_compatible=True
+    )
     # The public API for this needs Python 3.13 and a successful handshake.
     get_chain = tls._ssl_object._sslobj.get_unverified_chain  # type: ignore[attr-defined]  # noqa: SLF001
     try:
@@ -146,20 +157,25 @@ async def shown(connection: trio.SocketStream, server_name: str | None, protocol
         if not get_chain():
             raise
     else:
-        await take_leave(tls, protocol)
+        await close_session_gracefully(tls, protocol)
     der, *chain = (certificate.public_bytes(ENCODING_DER) for certificate in get_chain())
     leaf = x509.load_der_x509_certificate(der)
-    return replace(Leaf.of(leaf), alone=not any(leaf.issuer.public_bytes() in chain_der for chain_der in chain))
+    return replace(
+        LeafCertificate.from_certificate(leaf),
+        lacks_intermediate=not any(leaf.issuer.public_bytes() in chain_der for chain_der in chain),
+    )
 
 
-async def shown_by_any_version(connection: trio.SocketStream, server_name: str | None, key_type: str) -> Leaf | None:
+async def fetch_leaf_for_key_type_in_subprocess(
+    connection: trio.SocketStream, server_name: str | None, key_type: str
+) -> LeafCertificate | None:
     """Return the server's leaf for a key type, also with TLS 1.3, or None if it has no such certificate.
 
     Raises OSError if the key type can't be requested, for example because OpenSSL ignores its configuration file.
     """
     program = Path(__file__).with_name("handshake_program.py")
     with MemoryFiles() as files:
-        openssl_config = files.add(_CONFIGURATION.format(_ALGORITHMS[key_type]).encode())
+        openssl_config = files.create_file(_OPENSSL_CONFIG_TEMPLATE.format(_SIGNATURE_ALGORITHMS[key_type]).encode())
         completed = await trio.run_process(
             [sys.executable, "-IS", str(program), server_name or ""],
             stdin=connection.socket.fileno(),
@@ -169,15 +185,17 @@ async def shown_by_any_version(connection: trio.SocketStream, server_name: str |
             pass_fds=files.descriptors,
             check=False,
         )
-    leaf = Leaf.of(x509.load_der_x509_certificate(completed.stdout)) if completed.stdout else None
+    leaf = (
+        LeafCertificate.from_certificate(x509.load_der_x509_certificate(completed.stdout)) if completed.stdout else None
+    )
     if completed.returncode or (leaf is not None and leaf.key_type != key_type):
         raise OSError(f"{program.name} could not request the {key_type} certificate")
     return leaf
 
 
-def _context(key_type: str) -> ssl.SSLContext:
+def _build_permissive_tls_context(key_type: str) -> ssl.SSLContext:
     """Return a context that accepts any protocol version and cipher: the server only has to send its certificate."""
-    context = any_server()
+    context = create_unverified_tls_context()
     context.minimum_version = ssl.TLSVersion.MINIMUM_SUPPORTED
     if key_type:
         context.maximum_version = ssl.TLSVersion.TLSv1_2  # up to which the cipher suites determine the type
@@ -188,33 +206,33 @@ def _context(key_type: str) -> ssl.SSLContext:
 
 T = TypeVar("T")
 
-RELOAD = 10.0  # for a reloaded service, or a device after a deployment, to serve a new certificate
-_ATTEMPT = 5.0  # to connect, and again for the handshake
-_GREETING = 60.0  # before STARTTLS: servers may look up the client, or delay it on purpose
-_WITHIN_TLS = {465: "smtp", 990: "ftp", 993: "imap", 995: "pop3"}
-_NETWORK = 0x40000000  # for setns(2)
-_PLAIN = {"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNKNOWN_PROTOCOL"}  # OpenSSL's codes for plain text
+RELOAD_WAIT_SECONDS = 10.0  # for a reloaded service, or a device after a deployment, to serve a new certificate
+_ATTEMPT_TIMEOUT_SECONDS = 5.0  # to connect, and again for the handshake
+_GREETING_TIMEOUT_SECONDS = 60.0  # before STARTTLS: servers may look up the client, or delay it on purpose
+_PROTOCOL_BY_IMPLICIT_TLS_PORT = {465: "smtp", 990: "ftp", 993: "imap", 995: "pop3"}
+_CLONE_NEWNET = 0x40000000  # for setns(2)
+_NO_TLS_REASONS = {"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNKNOWN_PROTOCOL"}  # OpenSSL's codes for plain text
 _NO_TLS = "no TLS"
-_LAST = 10  # with a tenth of its lifetime left, a certificate is long overdue for renewal
+_OVERDUE_LIFETIME_DIVISOR = 10  # with a tenth of its lifetime left, a certificate is long overdue for renewal
 _MAX_NAMES_PER_CHECK = 25
 _WILDCARD_LABELS = ("www", "acme-manager-check")  # a site that often exists, and a name that has no site of its own
 _DNS_NAME = re.compile(r"(\*\.)?([a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,63}")
-PAUSE = 1.0  # doubles each time, because servers ban clients that fail too often
+INITIAL_RETRY_DELAY_SECONDS = 1.0  # doubles each time, because servers ban clients that fail too often
 
 
-class ServiceCheck(msgspec.Struct, frozen=True, kw_only=True):
+class ProbeTarget(msgspec.Struct, frozen=True, kw_only=True):
     """A server to probe, as in `check: host:port[/protocol]`. Without a protocol, the connection starts with TLS."""
 
     host: str
     port: int
     protocol: str = ""
-    network: Path | None = None  # of a container on this host
+    network_namespace: Path | None = None  # of a container on this host
     address: str = ""  # one of the host's IP addresses; empty: any
 
     @property
-    def spoken(self) -> str:
+    def application_protocol(self) -> str:
         """The protocol that follows the handshake, if known. It determines how the probe ends the session."""
-        return self.protocol or _WITHIN_TLS.get(self.port, "")
+        return self.protocol or _PROTOCOL_BY_IMPLICIT_TLS_PORT.get(self.port, "")
 
     def __str__(self) -> str:
         host = f"[{self.host}]" if ":" in self.host else self.host
@@ -222,7 +240,7 @@ class ServiceCheck(msgspec.Struct, frozen=True, kw_only=True):
         return f"{host}:{self.port}{self.protocol and '/'}{self.protocol}{address_suffix}"
 
 
-def parse_check(text: str) -> ServiceCheck:
+def parse_probe_target(text: str) -> ProbeTarget:
     """Parse the value of `check`. Raises InvalidRequest."""
     host_and_port, _, protocol = text.partition("/")
     try:
@@ -235,16 +253,16 @@ def parse_check(text: str) -> ServiceCheck:
         raise InvalidRequest(
             f"'{text}' is not in the form host:port[/protocol], as in 'localhost:443' or '[::1]:25/smtp'", "check"
         )
-    if protocol and protocol not in PROTOCOLS:
+    if protocol and protocol not in STARTTLS_PROTOCOLS:
         raise InvalidRequest(
-            f"'{protocol}' is not a supported STARTTLS protocol: use one of {', '.join(PROTOCOLS)}, or omit the "
-            "protocol for plain TLS",
+            f"'{protocol}' is not a supported STARTTLS protocol: use one of {', '.join(STARTTLS_PROTOCOLS)}, or omit "
+            "the protocol for plain TLS",
             "check",
         )
-    return ServiceCheck(host=host, port=port, protocol=protocol)
+    return ProbeTarget(host=host, port=port, protocol=protocol)
 
 
-class ProbeResult(msgspec.Struct, frozen=True, kw_only=True):
+class TlsProbeResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of probing a server for an expected certificate.
 
     If the result is not `ok`, `message` describes the fault. If it is `ok`, `message` may warn that some clients reject
@@ -252,51 +270,51 @@ class ProbeResult(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     ok: bool  # the expected certificate is served
-    unseen: bool = False
+    unverified: bool = False
     foreign: bool = False  # the served certificate is unrelated, not an earlier version of the expected one
-    status: NameStatus | None = None  # None: no certificate was seen
-    why: str = ""
+    status: ServedNameStatus | None = None  # None: no certificate was seen
+    message: str = ""
     serial: str = ""  # lower-case hex without separators
     fingerprint: str = ""  # the server's, if it is not the expected one
     not_after: datetime | None = None
 
     @property
-    def wrong(self) -> bool:
+    def is_failure(self) -> bool:
         """True if the server was verified and does not serve the expected certificate."""
-        return not (self.ok or self.unseen)
+        return not (self.ok or self.unverified)
 
 
-class _Expectation(msgspec.Struct, frozen=True, kw_only=True):
+class _ProbeExpectation(msgspec.Struct, frozen=True, kw_only=True):
     """The certificate that a probe expects, and the names to request."""
 
-    leaf: Leaf
+    leaf: LeafCertificate
     names: Sequence[str]  # to request, in this order
     required_name: str  # must get the leaf; other names may belong to other servers. Empty: any name will do
-    neighbors: Collection[Leaf]
+    neighbors: Collection[LeafCertificate]
     now: datetime
 
 
-def hostnames(names: Iterable[str], taken: Collection[str] = ()) -> list[str]:
+def list_hostnames_to_probe(names: Iterable[str], taken_names: Collection[str] = ()) -> list[str]:
     """Return the host names that clients request for the names of a certificate, without addresses and URIs.
 
     A wildcard stands for sample names below it, except for `taken_names`, which belong to other certificates.
     """
-    dns_names = sorted(name for name in names if _DNS_NAME.fullmatch(name) and not _is_address(name))
+    dns_names = sorted(name for name in names if _DNS_NAME.fullmatch(name) and not _is_ip_address(name))
     exact = [name for name in dns_names if not name.startswith("*")]
     wildcards = [name for name in dns_names if name.startswith("*")]
     samples = [wildcard.replace("*", label) for wildcard in wildcards for label in _WILDCARD_LABELS]
-    return list(dict.fromkeys(exact + [sample for sample in samples if sample not in taken]))
+    return list(dict.fromkeys(exact + [sample for sample in samples if sample not in taken_names]))
 
 
-async def probe(
-    check: ServiceCheck,
-    expected: str,
+async def verify_served_certificate(
+    check: ProbeTarget,
+    expected_pem: str,
     *,
     name: str,
-    patience: float = RELOAD,
-    neighbors: Collection[Leaf] = (),
+    retry_timeout: float = RELOAD_WAIT_SECONDS,
+    neighbors: Collection[LeafCertificate] = (),
     now: datetime | None = None,
-) -> ProbeResult:
+) -> TlsProbeResult:
     """Verify that a server serves the certificate `expected_pem`, whose main name is `name`.
 
     The host in `check` must get the certificate if the certificate covers that host; otherwise the main name must. No
@@ -306,99 +324,111 @@ async def probe(
     After a reload, servers may serve the old certificate for a moment, so the check is retried for up to
     `retry_timeout` seconds. The chain is not validated, but a missing chain is reported.
     """
-    expectation = _expectation_for(check, Leaf.installed(expected), name, neighbors, now or SystemClock().now())
-    deadline = trio.current_time() + patience
-    delay = PAUSE
+    expectation = _build_probe_expectation(
+        check, LeafCertificate.from_pem_chain(expected_pem), name, neighbors, now or SystemClock().now()
+    )
+    deadline = trio.current_time() + retry_timeout
+    delay = INITIAL_RETRY_DELAY_SECONDS
     while True:
         result = await _verify_all_addresses(check, expectation)
-        if not result.wrong or trio.current_time() + delay > deadline:
+        if not result.is_failure or trio.current_time() + delay > deadline:
             return result
         await trio.sleep(delay)
         delay *= 2
 
 
-def _expectation_for(
-    check: ServiceCheck, leaf: Leaf, main_name: str, neighbors: Collection[Leaf], now: datetime
-) -> _Expectation:
+def _build_probe_expectation(
+    check: ProbeTarget, leaf: LeafCertificate, main_name: str, neighbors: Collection[LeafCertificate], now: datetime
+) -> _ProbeExpectation:
     neighbors = [neighbor for neighbor in neighbors if neighbor.fingerprint != leaf.fingerprint]
     taken_names = {name for neighbor in neighbors for name in neighbor.names}
-    names = hostnames(leaf.names, taken_names)
-    host = as_stored(check.host)
-    main_name = as_stored(main_name).lower()
+    names = list_hostnames_to_probe(leaf.names, taken_names)
+    host = normalize_name(check.host)
+    main_name = normalize_name(main_name).lower()
     required_name = ""
-    if covers(leaf.names, host) and hostnames([host]) and (host in leaf.names or host not in taken_names):
+    if (
+        is_name_covered(leaf.names, host)
+        and list_hostnames_to_probe([host])
+        and (host in leaf.names or host not in taken_names)
+    ):
         required_name = host
     elif not names or (main_name in leaf.names and not main_name.startswith("*")):
         required_name = main_name
     if required_name:
         names = list(dict.fromkeys([required_name, *names]))
     limit = 1 if check.protocol in SINGLE_CERTIFICATE_PROTOCOLS else _MAX_NAMES_PER_CHECK
-    return _Expectation(leaf=leaf, names=names[:limit], required_name=required_name, neighbors=neighbors, now=now)
+    return _ProbeExpectation(leaf=leaf, names=names[:limit], required_name=required_name, neighbors=neighbors, now=now)
 
 
-async def look(check: ServiceCheck, name: str, key_type: str = "") -> Leaf:
+async def fetch_served_certificate(check: ProbeTarget, name: str, key_type: str = "") -> LeafCertificate:
     """Return the certificate that a client gets for a name; with `key_type`, a client that accepts only such keys.
 
     Raises ProbeInconclusive, or TlsUnavailable with the reason if the client gets no certificate.
     """
     try:
         if key_type:
-            return await _look_for_key_type(check, name, key_type)
-        return await _ask(check, name, partial(shown, protocol=check.spoken))
+            return await _fetch_certificate_for_key_type(check, name, key_type)
+        return await _connect_and_handshake(
+            check, name, partial(fetch_leaf_by_handshake, protocol=check.application_protocol)
+        )
     except trio.TooSlowError:
-        raise NoTls(f"no answer within {_ATTEMPT:.0f} s") from None
+        raise TlsUnavailable(f"no answer within {_ATTEMPT_TIMEOUT_SECONDS:.0f} s") from None
     except trio.BrokenResourceError as error:
-        description = _reason(error)
+        description = _describe_probe_error(error)
         if description == _NO_TLS:
-            raise NoTls(description) from error
-        raise HandshakeRefused(description) from error
+            raise TlsUnavailable(description) from error
+        raise TlsHandshakeRefused(description) from error
     except (OSError, ValueError) as error:
-        raise NoTls(_reason(error)) from error
+        raise TlsUnavailable(_describe_probe_error(error)) from error
 
 
-async def _look_for_key_type(check: ServiceCheck, name: str, key_type: str) -> Leaf:
+async def _fetch_certificate_for_key_type(check: ProbeTarget, name: str, key_type: str) -> LeafCertificate:
     if check.protocol == "mysql":  # MySQL has one certificate, and blocks hosts whose handshakes fail
-        raise HandshakeRefused(
+        raise TlsHandshakeRefused(
             f"MySQL can serve only one certificate, so the agent can't verify an additional {key_type} certificate "
             "on it. Remove the MySQL 'check' from the certificate that MySQL does not use"
         )
     with suppress(trio.BrokenResourceError):
-        return await _ask(check, name, partial(shown, protocol=check.spoken, key_type=key_type))
+        return await _connect_and_handshake(
+            check, name, partial(fetch_leaf_by_handshake, protocol=check.application_protocol, key_type=key_type)
+        )
     try:  # the server may offer only TLS 1.3
-        leaf = await _ask(check, name, partial(shown_by_any_version, key_type=key_type))
+        leaf = await _connect_and_handshake(
+            check, name, partial(fetch_leaf_for_key_type_in_subprocess, key_type=key_type)
+        )
     except (trio.TooSlowError, OSError) as error:
-        raise Unseen(
+        raise ProbeInconclusive(
             "the server's default certificate has a different key type, and the agent could not request the "
             f"{key_type} certificate"
         ) from error
     if leaf is None:
-        raise HandshakeRefused(
+        raise TlsHandshakeRefused(
             f"the checked service has no {key_type} certificate: add the certificate to the service's configuration, "
             "then reload the service"
         )
     return leaf
 
 
-async def _verify_all_addresses(check: ServiceCheck, expectation: _Expectation) -> ProbeResult:
+async def _verify_all_addresses(check: ProbeTarget, expectation: _ProbeExpectation) -> TlsProbeResult:
     """Verify a server as a visitor reaches it, and then at each of its addresses.
 
     Other addresses may serve another certificate, which only must be valid for the name and not expire soon.
     """
     targets = [check]
-    if check.network is None:
-        with suppress(OSError, ValueError), trio.move_on_after(_ATTEMPT):
+    if check.network_namespace is None:
+        with suppress(OSError, ValueError), trio.move_on_after(_ATTEMPT_TIMEOUT_SECONDS):
             address_infos = await trio.socket.getaddrinfo(check.host, check.port, type=socket.SOCK_STREAM)
             targets = [replace(check, address=str(address[0])) for *_, address in address_infos]
     if len(targets) == 1:
-        return await _verify_names(targets[0], expectation)
-    result = await _verify_names(check, expectation)
+        return await _verify_names_on_server(targets[0], expectation)
+    result = await _verify_names_on_server(check, expectation)
     if not result.ok:
         return result
     leaf = expectation.leaf
-    overdue_threshold = expectation.now + (leaf.ends - leaf.begins) / _LAST
-    for address_result in await together(partial(_verify_names, expectation=expectation), targets):
+    overdue_threshold = expectation.now + (leaf.ends - leaf.begins) / _OVERDUE_LIFETIME_DIVISOR
+    for address_result in await map_concurrently(partial(_verify_names_on_server, expectation=expectation), targets):
         if (
-            address_result.wrong
+            address_result.is_failure
             and address_result.not_after
             and (address_result.foreign or address_result.not_after < overdue_threshold)
         ):
@@ -406,102 +436,112 @@ async def _verify_all_addresses(check: ServiceCheck, expectation: _Expectation) 
     return result
 
 
-async def _verify_names(check: ServiceCheck, expectation: _Expectation) -> ProbeResult:
+async def _verify_names_on_server(check: ProbeTarget, expectation: _ProbeExpectation) -> TlsProbeResult:
     """Request each name from one server. Return the first fault, or else the first success."""
-    successes: list[ProbeResult] = []
-    failures: list[ProbeResult] = []
+    successes: list[TlsProbeResult] = []
+    failures: list[TlsProbeResult] = []
     for name in expectation.names:
         try:
-            served = await _served_for(check, name, expectation)
-        except Unseen as error:
-            return ProbeResult(ok=False, unseen=True, why=f"{check}: can't be verified from this host: {error}")
-        except NoTls as error:
-            failures.append(ProbeResult(ok=False, why=f"{check}: {error}"))
-            if name == expectation.required_name or not isinstance(error, HandshakeRefused):
+            served = await _fetch_certificate_to_evaluate(check, name, expectation)
+        except ProbeInconclusive as error:
+            return TlsProbeResult(
+                ok=False, unverified=True, message=f"{check}: can't be verified from this host: {error}"
+            )
+        except TlsUnavailable as error:
+            failures.append(TlsProbeResult(ok=False, message=f"{check}: {error}"))
+            if name == expectation.required_name or not isinstance(error, TlsHandshakeRefused):
                 return failures[-1]
             continue
-        result = _result_for(check, name, served, expectation)
+        result = _evaluate_served_certificate(check, name, served, expectation)
         if result.ok:
             successes.append(result)
-        elif name == expectation.required_name or _is_left_over(served, result, expectation):
+        elif name == expectation.required_name or _is_stale_certificate(served, result, expectation):
             return result
         else:
             failures.append(result)
-        if successes and check.spoken:  # mail and file servers limit the rate of connections
+        if successes and check.application_protocol:  # mail and file servers limit the rate of connections
             break
     return (successes or failures)[0]
 
 
-async def _served_for(check: ServiceCheck, name: str, expectation: _Expectation) -> Leaf:
+async def _fetch_certificate_to_evaluate(
+    check: ProbeTarget, name: str, expectation: _ProbeExpectation
+) -> LeafCertificate:
     """Return the certificate to judge for a name. A server may have one certificate for each key type."""
-    default = await look(check, name)
+    default = await fetch_served_certificate(check, name)
     key_type = expectation.leaf.key_type
     if key_type in {"", default.key_type}:
         return default
-    if judge_name(name, default, expectation.leaf, expectation.now) is NameStatus.EXPIRED:
+    if classify_served_certificate(name, default, expectation.leaf, expectation.now) is ServedNameStatus.EXPIRED:
         return default  # most clients get this certificate, whatever else the server has
     try:
-        return await look(check, name, key_type)
-    except HandshakeRefused:
+        return await fetch_served_certificate(check, name, key_type)
+    except TlsHandshakeRefused:
         return default
 
 
-def _is_left_over(served: Leaf, result: ProbeResult, expectation: _Expectation) -> bool:
+def _is_stale_certificate(served: LeafCertificate, result: TlsProbeResult, expectation: _ProbeExpectation) -> bool:
     """Return True if a certificate is a fault even under a name that this server need not serve."""
     if any(served.fingerprint == neighbor.fingerprint for neighbor in expectation.neighbors):
         return False
-    if result.status is NameStatus.OUTDATED:
+    if result.status is ServedNameStatus.OUTDATED:
         return shares_name(served, expectation.leaf)
-    return result.status is NameStatus.EXPIRED
+    return result.status is ServedNameStatus.EXPIRED
 
 
-def _result_for(check: ServiceCheck, name: str, served: Leaf, expectation: _Expectation) -> ProbeResult:
+def _evaluate_served_certificate(
+    check: ProbeTarget, name: str, served: LeafCertificate, expectation: _ProbeExpectation
+) -> TlsProbeResult:
     expected = expectation.leaf
-    status = judge_name(name, served, expected, expectation.now)
+    status = classify_served_certificate(name, served, expected, expectation.now)
     if served.fingerprint == expected.fingerprint:
-        message = expected.lacks(served, check)
-        return ProbeResult(ok=True, status=status, why=message, serial=served.serial, not_after=served.ends)
-    foreign = not covers(served.names, name)
-    issued_for = f" (issued for {listed(sorted(served.names))})" if foreign else ""
-    validity = "expired on" if status is NameStatus.EXPIRED else "valid until"
+        message = expected.describe_missing_chain(served, check)
+        return TlsProbeResult(ok=True, status=status, message=message, serial=served.serial, not_after=served.ends)
+    foreign = not is_name_covered(served.names, name)
+    issued_for = f" (issued for {format_truncated_name_list(sorted(served.names))})" if foreign else ""
+    validity = "expired on" if status is ServedNameStatus.EXPIRED else "valid until"
     message = (
         f"{check} serves a different certificate for {name}{issued_for}: serial {served.serial}, {validity} "
         f"{served.ends:%Y-%m-%d %H:%M} UTC, instead of serial {expected.serial}"
     )
-    return ProbeResult(
+    return TlsProbeResult(
         ok=False,
         foreign=foreign,
         status=status,
-        why=message,
+        message=message,
         serial=served.serial,
-        fingerprint=fingerprint(served.pem),
+        fingerprint=hash_pem_text(served.pem),
         not_after=served.ends,
     )
 
 
-async def _ask(check: ServiceCheck, name: str, ask: Callable[[trio.SocketStream, str | None], Awaitable[T]]) -> T:
+async def _connect_and_handshake(
+    check: ProbeTarget, name: str, handshake: Callable[[trio.SocketStream, str | None], Awaitable[T]]
+) -> T:
     """Connect, negotiate STARTTLS if needed, and call `handshake`.
 
     Raises ProbeInconclusive, TlsUnavailable and Trio's errors.
     """
-    with trio.fail_after(_ATTEMPT):
-        connection = await connect(check)
+    with trio.fail_after(_ATTEMPT_TIMEOUT_SECONDS):
+        connection = await open_tcp_connection(check)
     async with connection:
-        server_name = _server_name(name)
+        server_name = _to_sni_hostname(name)
         if check.protocol:
-            with trio.move_on_after(_GREETING) as greeting:
+            with trio.move_on_after(_GREETING_TIMEOUT_SECONDS) as greeting:
                 await start_tls(connection, check.protocol, server_name or name)
             if greeting.cancelled_caught:
-                raise Unseen(f"the server sent no greeting within {_GREETING:.0f} s")
-        with trio.fail_after(_ATTEMPT):
-            return await ask(connection, server_name)
+                raise ProbeInconclusive(f"the server sent no greeting within {_GREETING_TIMEOUT_SECONDS:.0f} s")
+        with trio.fail_after(_ATTEMPT_TIMEOUT_SECONDS):
+            return await handshake(connection, server_name)
 
 
-async def connect(check: ServiceCheck) -> trio.SocketStream:
+async def open_tcp_connection(check: ProbeTarget) -> trio.SocketStream:
     """Connect to a probe target, from inside its network namespace if it is a container. Raises OSError."""
-    if check.network is None:
+    if check.network_namespace is None:
         return await trio.open_tcp_stream(check.address or check.host, check.port)
-    connection = trio.socket.from_stdlib_socket(await trio.to_thread.run_sync(_socket_in, check.network, check.host))
+    connection = trio.socket.from_stdlib_socket(
+        await trio.to_thread.run_sync(_create_socket_in_namespace, check.network_namespace, check.host)
+    )
     try:
         await connection.connect((check.host, check.port))
     except BaseException:
@@ -510,26 +550,26 @@ async def connect(check: ServiceCheck) -> trio.SocketStream:
     return trio.SocketStream(connection)
 
 
-def _socket_in(network: Path, host: str) -> socket.socket:
+def _create_socket_in_namespace(namespace: Path, host: str) -> socket.socket:
     """Create a socket in another network namespace. Only the calling thread enters it, and leaves it again."""
     libc = ctypes.CDLL(None, use_errno=True)
-    with open("/proc/thread-self/ns/net", "rb") as original, network.open("rb") as target:  # noqa: PTH123 the same in both
-        if libc.setns(target.fileno(), _NETWORK):
+    with open("/proc/thread-self/ns/net", "rb") as original, namespace.open("rb") as target:  # noqa: PTH123 the same in both
+        if libc.setns(target.fileno(), _CLONE_NEWNET):
             raise OSError(ctypes.get_errno(), "can't enter the container's network namespace")
         try:
             return socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
         finally:
-            libc.setns(original.fileno(), _NETWORK)
+            libc.setns(original.fileno(), _CLONE_NEWNET)
 
 
-def _server_name(name: str) -> str | None:
+def _to_sni_hostname(name: str) -> str | None:
     """Return the server name to send. Addresses and URIs are not sent (RFC 6066, 3)."""
-    if _is_address(name) or "://" in name:
+    if _is_ip_address(name) or "://" in name:
         return None
     return name.encode("idna").decode() or None
 
 
-def _is_address(name: str) -> bool:
+def _is_ip_address(name: str) -> bool:
     try:
         ip_address(name)
     except ValueError:
@@ -537,9 +577,9 @@ def _is_address(name: str) -> bool:
     return True
 
 
-def _reason(error: BaseException) -> str:
+def _describe_probe_error(error: BaseException) -> str:
     """Describe the TLS or system error that Trio's exception wraps."""
     cause = error.__cause__
     if isinstance(cause, ssl.SSLError):
-        return _NO_TLS if cause.reason in _PLAIN else f"TLS handshake failed: {cause.reason or cause}"
-    return f"no answer: {reason(error) or type(error).__name__}"
+        return _NO_TLS if cause.reason in _NO_TLS_REASONS else f"TLS handshake failed: {cause.reason or cause}"
+    return f"no answer: {describe_connection_error(error) or type(error).__name__}"

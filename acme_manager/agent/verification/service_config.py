@@ -14,22 +14,22 @@ from contextlib import suppress
 from pathlib import Path
 from threading import Thread
 
-from acme_manager.agent.verification.probe import Leaf
-from acme_manager.domain.host_report import MOST_FOREIGN
-from acme_manager.domain.pem_files import leaves_in
+from acme_manager.agent.verification.probe import LeafCertificate
+from acme_manager.domain.host_report import MAX_UNMANAGED_CERTIFICATES
+from acme_manager.domain.pem_files import find_leaf_certificates
 
-_SETTINGS = Path("/etc")
-_NAMED = re.compile(rb"(?<![\w.@+/-])(?:/[\w.@+-]{1,99}){1,20}\.(?:pem|crt|cer|cert)\b")
-_ENDINGS = (b".pem", b".crt", b".cer")
+_CONFIG_ROOT = Path("/etc")
+_CERTIFICATE_PATH_PATTERN = re.compile(rb"(?<![\w.@+/-])(?:/[\w.@+-]{1,99}){1,20}\.(?:pem|crt|cer|cert)\b")
+_CERTIFICATE_EXTENSIONS = (b".pem", b".crt", b".cer")
 _COMMENT = re.compile(rb"^[ \t]*[#;].*", re.MULTILINE)
-_HOUR = 3600.0
-_LARGEST = 1 << 20  # manually written files are smaller
-_PATIENCE = 10.0
-_HUNG = list[Thread]()  # blocked on a file, for example on an unreachable network drive
-_UNUSED = re.compile(r"mtab|set-ups|[.#].*|.*(-available|~|\.(bak|old|orig|save|dpkg-\w+|rpm\w+))")
+_RESCAN_INTERVAL_SECONDS = 3600.0
+_MAX_CONFIG_FILE_BYTES = 1 << 20  # manually written files are smaller
+_SEARCH_TIMEOUT_SECONDS = 10.0
+_HUNG_SEARCHES = list[Thread]()  # blocked on a file, for example on an unreachable network drive
+_IGNORED_NAMES = re.compile(r"mtab|set-ups|[.#].*|.*(-available|~|\.(bak|old|orig|save|dpkg-\w+|rpm\w+))")
 
 
-def place_of(files: Iterable[Path]) -> str:
+def find_config_file_referencing(files: Iterable[Path]) -> str:
     """Return the first configuration file that refers to one of `files` outside comments; "" if none does.
 
     If the search times out, a reference is assumed, and the result describes the timeout.
@@ -39,51 +39,61 @@ def place_of(files: Iterable[Path]) -> str:
         return ""
     pattern = re.compile(rb"^[ \t]*[^#; \t\n][^\n]*(?:%b)(?![\w-]|\.\w)" % b"|".join(escaped_paths), re.MULTILINE)
     results = list[str]()
-    _HUNG[:] = filter(Thread.is_alive, _HUNG)
-    if not _HUNG:
-        search = (str(path) for path in _settings() if pattern.search(_text_of(path)))
+    _HUNG_SEARCHES[:] = filter(Thread.is_alive, _HUNG_SEARCHES)
+    if not _HUNG_SEARCHES:
+        search = (str(path) for path in _list_service_config_files() if pattern.search(_read_small_file_or_empty(path)))
         search_thread = Thread(target=lambda: results.append(next(search, "")), daemon=True)
         search_thread.start()
-        search_thread.join(_PATIENCE)
+        search_thread.join(_SEARCH_TIMEOUT_SECONDS)
         if search_thread.is_alive():
-            _HUNG.append(search_thread)
-    return results[0] if results else f"a file in {_SETTINGS} that could not be read in time"
+            _HUNG_SEARCHES.append(search_thread)
+    return results[0] if results else f"a file in {_CONFIG_ROOT} that could not be read in time"
 
 
-class OtherFiles:
+class UnmanagedCertificateScanner:
     """Finds the unmanaged certificates that service configurations refer to. Scans at most once an hour."""
 
     def __init__(self) -> None:
-        self._found = dict[str, Leaf]()
-        self._again = -math.inf
+        self._leaves_by_path = dict[str, LeafCertificate]()
+        self._next_scan_at = -math.inf
 
-    def read(self, ours: Path | None) -> Mapping[str, Leaf]:
+    def scan_config_files(self, managed_folder: Path | None) -> Mapping[str, LeafCertificate]:
         """Return the unmanaged certificates by path, without those below `managed_folder`."""
-        if time.monotonic() >= self._again:
+        if time.monotonic() >= self._next_scan_at:
             referenced_paths = set[Path]()
-            for config_file in _settings():
-                text = _text_of(config_file)
-                if any(extension in text for extension in _ENDINGS):
-                    matches = _NAMED.findall(_COMMENT.sub(b"", text))
+            for config_file in _list_service_config_files():
+                text = _read_small_file_or_empty(config_file)
+                if any(extension in text for extension in _CERTIFICATE_EXTENSIONS):
+                    matches = _CERTIFICATE_PATH_PATTERN.findall(_COMMENT.sub(b"", text))
                     referenced_paths.update(Path(os.fsdecode(match)) for match in matches)
-            self._found = {}
-            self._again = time.monotonic() + _HOUR
-            for path in sorted(file for file in referenced_paths if ours not in file.parents):
+            self._leaves_by_path = {}
+            self._next_scan_at = time.monotonic() + _RESCAN_INTERVAL_SECONDS
+            for path in sorted(file for file in referenced_paths if managed_folder not in file.parents):
                 with suppress(OSError, ValueError):
-                    leaf = next((Leaf.of(parsed.certificate) for parsed in leaves_in(path.read_bytes())), None)
-                    if leaf and leaf not in self._found.values() and len(self._found) < MOST_FOREIGN:
-                        self._found[str(path)] = leaf
-        return self._found
+                    leaf = next(
+                        (
+                            LeafCertificate.from_certificate(parsed.certificate)
+                            for parsed in find_leaf_certificates(path.read_bytes())
+                        ),
+                        None,
+                    )
+                    if (
+                        leaf
+                        and leaf not in self._leaves_by_path.values()
+                        and len(self._leaves_by_path) < MAX_UNMANAGED_CERTIFICATES
+                    ):
+                        self._leaves_by_path[str(path)] = leaf
+        return self._leaves_by_path
 
 
-def _text_of(path: Path) -> bytes:
+def _read_small_file_or_empty(path: Path) -> bytes:
     with suppress(OSError):
-        if path.is_file() and path.stat().st_size <= _LARGEST:
+        if path.is_file() and path.stat().st_size <= _MAX_CONFIG_FILE_BYTES:
             return path.read_bytes()
     return b""
 
 
-def _settings() -> Iterator[Path]:
-    for folder, folders, names in os.walk(_SETTINGS):
-        folders[:] = [name for name in folders if not _UNUSED.fullmatch(name)]
-        yield from (Path(folder, name) for name in names if not _UNUSED.fullmatch(name))
+def _list_service_config_files() -> Iterator[Path]:
+    for folder, folders, names in os.walk(_CONFIG_ROOT):
+        folders[:] = [name for name in folders if not _IGNORED_NAMES.fullmatch(name)]
+        yield from (Path(folder, name) for name in names if not _IGNORED_NAMES.fullmatch(name))

@@ -16,17 +16,22 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from acme_manager.agent.server.report import this_host
-from acme_manager.agent.verification.installed import Installed, Match
-from acme_manager.agent.verification.listeners import Listener, Service, listeners
-from acme_manager.agent.verification.probe import Leaf, connect, look
-from acme_manager.agent.verification.starttls import SINGLE_CERTIFICATE_PROTOCOLS, HandshakeRefused, NoTls, Unseen
-from acme_manager.domain.host_report import LONGEST_NAMES, MOST_FOREIGN, Foreign
-from acme_manager.domain.times import rfc3339
-from acme_manager.domain.verification import NameStatus, covers, shares_name
-from acme_manager.util.concurrency import in_folder, together
+from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.agent.verification.installed import InstalledCertificateIndex, ServedCertificateMatch
+from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener, find_tcp_listeners
+from acme_manager.agent.verification.probe import LeafCertificate, fetch_served_certificate, open_tcp_connection
+from acme_manager.agent.verification.starttls import (
+    SINGLE_CERTIFICATE_PROTOCOLS,
+    ProbeInconclusive,
+    TlsHandshakeRefused,
+    TlsUnavailable,
+)
+from acme_manager.domain.host_report import MAX_NAMES_CHARACTERS, MAX_UNMANAGED_CERTIFICATES, UnmanagedCertificate
+from acme_manager.domain.times import format_rfc3339
+from acme_manager.domain.verification import ServedNameStatus, is_name_covered, shares_name
+from acme_manager.util.concurrency import map_concurrently, run_folder_io_in_thread
 
-_STARTTLS = {
+_STARTTLS_PROTOCOL_BY_PORT = {
     21: "ftp",
     25: "smtp",
     110: "pop3",
@@ -37,14 +42,14 @@ _STARTTLS = {
     5222: "xmpp",
     5432: "postgres",
 }
-_TLS = frozenset({465, 636, 853, 990, 993, 995, 5061, 5223, 5671, 6380, 6514, 6697, 8883})
-_WEB = 443  # also 8443 and the like: such a service may have many certificates, for different names
+_IMPLICIT_TLS_PORTS = frozenset({465, 636, 853, 990, 993, 995, 5061, 5223, 5671, 6380, 6514, 6697, 8883})
+_HTTPS_PORT = 443  # also 8443 and the like: such a service may have many certificates, for different names
 # Services on these ports print the data that they receive, or treat a handshake as an attack.
-_NEVER = frozenset(
+_NEVER_PROBED_PORTS = frozenset(
     {22, 23, 53, 80, 111, 139, 445, 515, 631, 873, 1883, 2049, 6000, 6379, 8080, *range(9100, 9108), 11211}
 )
-_GREETINGS = {b"220": "smtp", b"* OK": "imap", b"+OK": "pop3"}
-_LISTEN = 1.0  # a service that sends a greeting doesn't begin with TLS
+_PROTOCOL_BY_GREETING = {b"220": "smtp", b"* OK": "imap", b"+OK": "pop3"}
+_GREETING_WAIT_SECONDS = 1.0  # a service that sends a greeting doesn't begin with TLS
 _NO_NAME = ""  # a handshake without a server name
 _PROBE_TIMEOUT_SECONDS = 10.0
 _SLOW_PROBE_SECONDS = 3.0  # after such a probe, the other names of that port wait for the next run
@@ -54,181 +59,197 @@ _MAX_NAMES_PER_OTHER_PORT = 10  # mail servers and the like limit the rate of co
 _MAX_READERS = 200
 _QUICK_RETRIES = 6  # runs in a row that repeat a probe with an unchanged bad result; after that, once an hour
 _PROBES_PER_LIFETIME = 10  # at least, for an unmanaged certificate
-_HOUR = 3600.0
-_DAY = 86400.0
+_HOUR_SECONDS = 3600.0
+_DAY_SECONDS = 86400.0
 
-Port = tuple[Service, int]
+ServicePort = tuple[LocalServiceId, int]
 
 
-class Sight(msgspec.Struct, frozen=True, kw_only=True):
+class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
     """The certificate that a service serves for a managed name."""
 
-    listener: Listener
+    listener: TcpListener
     name: str
-    leaf: Leaf
-    status: NameStatus
-    current: bool = False  # `leaf` is the installed certificate, even if that has expired
+    leaf: LeafCertificate
+    status: ServedNameStatus
+    is_current: bool = False  # `leaf` is the installed certificate, even if that has expired
     conclusive: bool = True  # False: the service may use it on purpose, if another service has the installed one
 
     @property
     def needs_reload(self) -> bool:
         """Whether the service still serves a predecessor of the installed certificate."""
-        return not self.current and self.status is not NameStatus.FOREIGN
+        return not self.is_current and self.status is not ServedNameStatus.FOREIGN
 
 
-class _Answer(msgspec.Struct, frozen=True, kw_only=True):
+class _PortProbeResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The certificates that a port sent for one requested name."""
 
-    listener: Listener
-    leaves: tuple[Leaf, ...] = ()  # the default certificate, then those of other key types
+    listener: TcpListener
+    leaves: tuple[LeafCertificate, ...] = ()  # the default certificate, then those of other key types
     handshake_refused: bool = False  # another name may still be accepted
     at: float = 0.0  # when the probe started, by Trio's clock
     service_state: object = None  # changes when the service may have read its files again
     versions: frozenset[bytes] = frozenset()  # fingerprints of the installed certificates that it concerned
     repeats: int = 1  # consecutive probes with this response
-    lost: Leaf | None = None  # set if the name now gets another site's certificate
+    last_valid_leaf: LeafCertificate | None = None  # set if the name now gets another site's certificate
 
 
 @attrs.define(eq=False)
-class Sights:
+class LocalServiceProber:
     """Probes the services of this host as seldom as possible, and caches their responses."""
 
-    readings: dict[Service, Counter[str]] = attrs.field(factory=lambda: defaultdict(Counter))  # by identity
-    _answers: dict[Port, dict[str, _Answer]] = attrs.field(factory=lambda: defaultdict(dict))  # by name
-    _protocols: dict[Port, tuple[object, str | None]] = attrs.field(factory=dict)
-    foreign: list[Foreign] = attrs.field(factory=list)  # served certificates that the agent did not install
-    found: list[dict[str, str]] = attrs.field(factory=list)  # served or in files, for `POST /findings`
-    old: frozenset[str] = frozenset()  # certificates of which a service serves a predecessor
+    file_reads: dict[LocalServiceId, Counter[str]] = attrs.field(factory=lambda: defaultdict(Counter))  # by identity
+    _responses: dict[ServicePort, dict[str, _PortProbeResponse]] = attrs.field(
+        factory=lambda: defaultdict(dict)
+    )  # by name
+    _protocols: dict[ServicePort, tuple[object, str | None]] = attrs.field(factory=dict)
+    unmanaged: list[UnmanagedCertificate] = attrs.field(
+        factory=list
+    )  # served certificates that the agent did not install
+    discovered: list[dict[str, str]] = attrs.field(factory=list)  # served or in files, for `POST /findings`
+    outdated_identities: frozenset[str] = frozenset()  # certificates of which a service serves a predecessor
 
-    def note_reading(self, service: Service, identity: str) -> bool:
+    def record_file_read(self, service: LocalServiceId, identity: str) -> bool:
         """Record that a service has opened a certificate. Return True if the services should be probed soon."""
-        self.readings[service][identity] += 1
-        return identity in self.old
+        self.file_reads[service][identity] += 1
+        return identity in self.outdated_identities
 
-    async def look(
-        self, installed: Installed, expected: Collection[str] = (), verified: Collection[str] = ()
-    ) -> Mapping[str, Sequence[Sight]]:
+    async def probe_services(
+        self, installed: InstalledCertificateIndex, expected: Collection[str] = (), verified: Collection[str] = ()
+    ) -> Mapping[str, Sequence[ServedCertificateObservation]]:
         """Return the certificates that services serve for the names of each installed certificate, by identity.
 
         Certificates that are `expected` have just changed, and may appear at any moment. Certificates that are
         `verified` have passed their `check`.
         """
-        listening = await in_folder("/proc", listeners, patience=math.inf)
-        for port in self._answers.keys() - {(listener.service, listener.port) for listener in listening}:
-            del self._answers[port]
-        if len(self.readings) > _MAX_READERS:  # each login that reads a certificate is a service of its own
-            for service in self.readings.keys() - {listener.service for listener in listening}:
-                del self.readings[service]
-        await together(partial(self._probe_port, installed, expected), listening, at_once=_MAX_CONCURRENCY)
-        observations = self._judge(installed, verified)
-        self.old = frozenset(
+        listening = await run_folder_io_in_thread("/proc", find_tcp_listeners, timeout=math.inf)
+        for port in self._responses.keys() - {(listener.service, listener.port) for listener in listening}:
+            del self._responses[port]
+        if len(self.file_reads) > _MAX_READERS:  # each login that reads a certificate is a service of its own
+            for service in self.file_reads.keys() - {listener.service for listener in listening}:
+                del self.file_reads[service]
+        await map_concurrently(
+            partial(self._probe_port, installed, expected), listening, max_concurrency=_MAX_CONCURRENCY
+        )
+        observations = self._evaluate_cached_responses(installed, verified)
+        self.outdated_identities = frozenset(
             identity
             for identity in observations
             if any(observation.needs_reload for observation in observations[identity])
         )
-        self._list_unmanaged(installed, observations)
+        self._collect_unmanaged_certificates(installed, observations)
         return observations
 
-    def _judge(self, installed: Installed, verified: Collection[str]) -> Mapping[str, Sequence[Sight]]:
-        candidates: dict[str, list[Sight]] = defaultdict(list)
-        for responses in self._answers.values():
+    def _evaluate_cached_responses(
+        self, installed: InstalledCertificateIndex, verified: Collection[str]
+    ) -> Mapping[str, Sequence[ServedCertificateObservation]]:
+        candidates: dict[str, list[ServedCertificateObservation]] = defaultdict(list)
+        for responses in self._responses.values():
             probed_names = {name for name, response in responses.items() if response.leaves}
             for name, response in responses.items():
-                for identity, observation in _sights_in(response, name, installed, probed_names):
+                for identity, observation in _extract_observations(response, name, installed, probed_names):
                     candidates[identity].append(observation)
-        observations: dict[str, list[Sight]] = {}
+        observations: dict[str, list[ServedCertificateObservation]] = {}
         for identity, observed in candidates.items():
-            deployed = identity in verified or any(candidate.current for candidate in observed)
+            deployed = identity in verified or any(candidate.is_current for candidate in observed)
             relevant = [candidate for candidate in observed if candidate.conclusive or not deployed]
             if relevant:
                 observations[identity] = relevant
-        for responses in self._answers.values():
+        for responses in self._responses.values():
             for name, response in responses.items():
-                _add_lost_name(observations, response, name, installed)
+                _add_observation_for_lost_name(observations, response, name, installed)
         return observations
 
-    def _list_unmanaged(self, installed: Installed, sights: Mapping[str, Sequence[Sight]]) -> None:
+    def _collect_unmanaged_certificates(
+        self, installed: InstalledCertificateIndex, observations: Mapping[str, Sequence[ServedCertificateObservation]]
+    ) -> None:
         """Fill `unmanaged` and `discovered` with the certificates that are neither installed nor a predecessor."""
         predecessors = {
             observation.leaf.fingerprint
-            for observed in sights.values()
+            for observed in observations.values()
             for observation in observed
             if observation.needs_reload
         }
         served = [
             (response.listener, leaf)
-            for responses in self._answers.values()
+            for responses in self._responses.values()
             for response in responses.values()
             for leaf in response.leaves
-            if leaf.fingerprint not in predecessors and not installed.has(leaf)
+            if leaf.fingerprint not in predecessors and not installed.is_installed(leaf)
         ]
-        self.foreign = []
-        self.found = []
-        only_in_files = dict(installed.others)
+        self.unmanaged = []
+        self.discovered = []
+        only_in_files = dict(installed.unmanaged)
         for listener, leaf in served:
-            file = installed.file_of(leaf)
+            file = installed.find_unmanaged_file(leaf)
             only_in_files.pop(file, None)
-            entry = Foreign(
-                names=", ".join(sorted(leaf.names))[:LONGEST_NAMES],
+            entry = UnmanagedCertificate(
+                names=", ".join(sorted(leaf.names))[:MAX_NAMES_CHARACTERS],
                 serial=leaf.serial,
-                not_after=rfc3339(leaf.ends),
+                not_after=format_rfc3339(leaf.ends),
                 service=f"{listener}, port {listener.port}",
             )
-            if len(self.foreign) < MOST_FOREIGN and entry not in self.foreign:
-                self.foreign.append(entry)
-                self.found.append(_found(leaf, file, listener))
-        self.found += [_found(leaf, file) for file, leaf in only_in_files.items()][:MOST_FOREIGN]
+            if len(self.unmanaged) < MAX_UNMANAGED_CERTIFICATES and entry not in self.unmanaged:
+                self.unmanaged.append(entry)
+                self.discovered.append(_build_discovery_entry(leaf, file, listener))
+        self.discovered += [_build_discovery_entry(leaf, file) for file, leaf in only_in_files.items()][
+            :MAX_UNMANAGED_CERTIFICATES
+        ]
 
-    async def _probe_port(self, installed: Installed, expected: Collection[str], listener: Listener) -> None:
-        protocol = await self._protocol_of(listener)
+    async def _probe_port(
+        self, installed: InstalledCertificateIndex, expected: Collection[str], listener: TcpListener
+    ) -> None:
+        protocol = await self._detect_starttls_protocol(listener)
         if protocol is None:
             return
         port = listener.service, listener.port
-        responses = self._answers[port]
-        file_reads = self.readings[listener.service]
+        responses = self._responses[port]
+        file_reads = self.file_reads[listener.service]
         service_state = listener.processes, file_reads.total()
-        names = _names_to_request(listener.port, protocol, installed, file_reads)
+        names = _select_names_to_probe(listener.port, protocol, installed, file_reads)
         for name in responses.keys() - set(names):
             del responses[name]
         probes = 0
         for name in names:
-            if name != _NO_NAME and _offers_no_tls(responses.get(_NO_NAME)):
+            if name != _NO_NAME and _shows_port_has_no_tls(responses.get(_NO_NAME)):
                 return
             previous = responses.get(name)
             started = trio.current_time()
-            if previous is not None and not _is_due(previous, name, installed, expected, service_state):
+            if previous is not None and not _should_probe_again(previous, name, installed, expected, service_state):
                 continue
             if probes == _MAX_PROBES_PER_PORT:
                 return
             probes += 1
-            response = await _request(listener, protocol, name, installed)
-            versions = installed.versions(_concerned(response, name, installed))
+            response = await _probe_listener_for_name(listener, protocol, name, installed)
+            versions = installed.get_fingerprints(_find_certificates_affecting_response(response, name, installed))
             response = replace(response, at=started, service_state=service_state, versions=versions)
-            responses[name] = _with_history(response, previous, name)
+            responses[name] = _merge_probe_history(response, previous, name)
             if trio.current_time() - started > _SLOW_PROBE_SECONDS:
                 return
         speaks_tls = any(response.leaves for response in responses.values())
-        if names and not speaks_tls and not _is_known(listener.port):
+        if names and not speaks_tls and not _is_well_known_tls_port(listener.port):
             self._protocols[port] = listener.processes, None
 
-    async def _protocol_of(self, listener: Listener) -> str | None:
+    async def _detect_starttls_protocol(self, listener: TcpListener) -> str | None:
         """Return the listener's STARTTLS protocol, "" for direct TLS, or None if it must not be probed."""
         port = listener.port
         key = (listener.service, listener.port)
-        if port in _NEVER:
+        if port in _NEVER_PROBED_PORTS:
             return None
-        if _is_known(port):
-            return _STARTTLS.get(port, "")
-        if not self.readings[listener.service]:
+        if _is_well_known_tls_port(port):
+            return _STARTTLS_PROTOCOL_BY_PORT.get(port, "")
+        if not self.file_reads[listener.service]:
             return None
         processes, protocol = self._protocols.get(key, (None, None))
         if processes != listener.processes:
             greeting = b""
             try:
-                with trio.move_on_after(_LISTEN):
-                    async with await connect(listener.place()) as connection:
+                with trio.move_on_after(_GREETING_WAIT_SECONDS):
+                    async with await open_tcp_connection(listener.place()) as connection:
                         greeting = bytes(await connection.receive_some(4096)) or b"closed"
-                protocol = next((name for prefix, name in _GREETINGS.items() if greeting.startswith(prefix)), None)
+                protocol = next(
+                    (name for prefix, name in _PROTOCOL_BY_GREETING.items() if greeting.startswith(prefix)), None
+                )
             except (OSError, trio.BrokenResourceError):
                 greeting = b"closed"
                 protocol = None
@@ -236,151 +257,191 @@ class Sights:
         return self._protocols[key][1]
 
 
-def _found(leaf: Leaf, file: str, listener: Listener | None = None) -> dict[str, str]:
-    listener_fields = {} if listener is None else {"place": f"{this_host()}:{listener.port}", "program": str(listener)}
-    file_fields = {"file": f"{this_host()}:{file}"} if file else {}
+def _build_discovery_entry(leaf: LeafCertificate, file: str, listener: TcpListener | None = None) -> dict[str, str]:
+    listener_fields = (
+        {} if listener is None else {"place": f"{get_reported_host_name()}:{listener.port}", "program": str(listener)}
+    )
+    file_fields = {"file": f"{get_reported_host_name()}:{file}"} if file else {}
     return {"certificate": leaf.pem, **listener_fields, **file_fields}
 
 
-def _is_web(port: int) -> bool:
-    return port % 1000 == _WEB
+def _is_https_port(port: int) -> bool:
+    return port % 1000 == _HTTPS_PORT
 
 
-def _is_known(port: int) -> bool:
-    return port in _STARTTLS or port in _TLS or _is_web(port)
+def _is_well_known_tls_port(port: int) -> bool:
+    return port in _STARTTLS_PROTOCOL_BY_PORT or port in _IMPLICIT_TLS_PORTS or _is_https_port(port)
 
 
-def _names_to_request(port: int, protocol: str, installed: Installed, read: Collection[str]) -> Sequence[str]:
+def _select_names_to_probe(
+    port: int, protocol: str, installed: InstalledCertificateIndex, read_certificates: Collection[str]
+) -> Sequence[str]:
     """Return the names to request at a port whose service has opened the files of `read_certificates`."""
     if protocol in SINGLE_CERTIFICATE_PROTOCOLS:
         return [_NO_NAME]
-    if _is_web(port):
+    if _is_https_port(port):
         names = [name for hostnames in installed.hostnames.values() for name in hostnames]
     else:
-        request_all = _is_known(port) and installed.few
-        groups = [hostnames for key, hostnames in installed.hostnames.items() if request_all or key in read]
+        request_all = _is_well_known_tls_port(port) and installed.has_few_certificates
+        groups = [
+            hostnames for key, hostnames in installed.hostnames.items() if request_all or key in read_certificates
+        ]
         names = [hostnames[0] if hostnames else _NO_NAME for hostnames in groups]
         further_names = [name for hostnames in groups for name in hostnames[1:]]
         names += further_names[: max(0, _MAX_NAMES_PER_OTHER_PORT - len(names))]
     if protocol == "xmpp":  # a stream must be addressed to a domain (RFC 6120, 4.7.2)
         names = [name for name in names if name != _NO_NAME]
-    elif _is_known(port):
+    elif _is_well_known_tls_port(port):
         names.insert(0, _NO_NAME)
     return list(dict.fromkeys(names))
 
 
-def _offers_no_tls(nameless: _Answer | None) -> bool:
+def _shows_port_has_no_tls(nameless_response: _PortProbeResponse | None) -> bool:
     """Return True if the response to a handshake without a name shows that requesting names is useless."""
-    if nameless is None or nameless.leaves:
+    if nameless_response is None or nameless_response.leaves:
         return False
-    return not (nameless.handshake_refused or _is_web(nameless.listener.port))
+    return not (nameless_response.handshake_refused or _is_https_port(nameless_response.listener.port))
 
 
-async def _request(listener: Listener, protocol: str, name: str, installed: Installed) -> _Answer:
+async def _probe_listener_for_name(
+    listener: TcpListener, protocol: str, name: str, installed: InstalledCertificateIndex
+) -> _PortProbeResponse:
     """Request a name as a client does, and again for each other key type that is installed for the name."""
     target = listener.place(protocol)
     with trio.move_on_after(_PROBE_TIMEOUT_SECONDS):
         try:
-            default = await look(target, name)
+            default = await fetch_served_certificate(target, name)
             leaves = [default]
-            if covers(default.names, name):
-                for key_type in sorted(installed.key_types(name) - {"", default.key_type}):
-                    with suppress(HandshakeRefused):
-                        leaves.append(await look(target, name, key_type))
-        except (NoTls, Unseen) as error:
-            return _Answer(listener=listener, handshake_refused=isinstance(error, HandshakeRefused))
-        return _Answer(listener=listener, leaves=tuple(dict.fromkeys(leaves)))
-    return _Answer(listener=listener)
+            if is_name_covered(default.names, name):
+                for key_type in sorted(installed.get_key_types_for_name(name) - {"", default.key_type}):
+                    with suppress(TlsHandshakeRefused):
+                        leaves.append(await fetch_served_certificate(target, name, key_type))
+        except (TlsUnavailable, ProbeInconclusive) as error:
+            return _PortProbeResponse(listener=listener, handshake_refused=isinstance(error, TlsHandshakeRefused))
+        return _PortProbeResponse(listener=listener, leaves=tuple(dict.fromkeys(leaves)))
+    return _PortProbeResponse(listener=listener)
 
 
-def _with_history(answer: _Answer, previous: _Answer | None, name: str) -> _Answer:
+def _merge_probe_history(
+    response: _PortProbeResponse, previous: _PortProbeResponse | None, name: str
+) -> _PortProbeResponse:
     """Return the response with its repeat count and last valid certificate, derived from the previous response."""
     if previous is None:
-        return answer
-    if (previous.listener, previous.leaves) == (answer.listener, answer.leaves):
-        answer = replace(answer, repeats=previous.repeats + 1)
-    earlier = previous.lost or next(iter(previous.leaves), None)
+        return response
+    if (previous.listener, previous.leaves) == (response.listener, response.leaves):
+        response = replace(response, repeats=previous.repeats + 1)
+    earlier = previous.last_valid_leaf or next(iter(previous.leaves), None)
     if earlier is None:
-        return answer
+        return response
     earlier_names = [name] if name else earlier.names
-    was_valid = any(covers(earlier.names, earlier_name) for earlier_name in earlier_names)
-    is_valid = any(covers(leaf.names, earlier_name) for leaf in answer.leaves for earlier_name in earlier_names)
-    return replace(answer, lost=earlier) if was_valid and not is_valid else answer
+    was_valid = any(is_name_covered(earlier.names, earlier_name) for earlier_name in earlier_names)
+    is_valid = any(
+        is_name_covered(leaf.names, earlier_name) for leaf in response.leaves for earlier_name in earlier_names
+    )
+    return replace(response, last_valid_leaf=earlier) if was_valid and not is_valid else response
 
 
-def _matches(answer: _Answer, name: str, installed: Installed, answered: Collection[str] = ()) -> list[Match]:
-    matches = (installed.match(leaf, name, answered) for leaf in answer.leaves)
+def _match_response_to_installed(
+    response: _PortProbeResponse, name: str, installed: InstalledCertificateIndex, probed_names: Collection[str] = ()
+) -> list[ServedCertificateMatch]:
+    matches = (installed.match_served_certificate(leaf, name, probed_names) for leaf in response.leaves)
     return [match for match in matches if match is not None]
 
 
-def _concerned(answer: _Answer, name: str, installed: Installed) -> set[str]:
+def _find_certificates_affecting_response(
+    response: _PortProbeResponse, name: str, installed: InstalledCertificateIndex
+) -> set[str]:
     """Return the identities of the installed certificates whose renewal may change a response."""
-    return {*installed.covering(name), *(match.identity for match in _matches(answer, name, installed))}
+    return {
+        *installed.find_certificates_covering(name),
+        *(match.identity for match in _match_response_to_installed(response, name, installed)),
+    }
 
 
-def _is_due(answer: _Answer, name: str, installed: Installed, expected: Collection[str], service_state: object) -> bool:
+def _should_probe_again(
+    response: _PortProbeResponse,
+    name: str,
+    installed: InstalledCertificateIndex,
+    expected: Collection[str],
+    service_state: object,
+) -> bool:
     """Return True if a name should be requested again. A reload is no reason to request hundreds of good names."""
-    matches = _matches(answer, name, installed)
-    concerned = _concerned(answer, name, installed)
-    current = {match.identity for match in matches if match.current}
-    if not (concerned - current).isdisjoint(expected) or answer.versions != installed.versions(concerned):
+    matches = _match_response_to_installed(response, name, installed)
+    concerned = _find_certificates_affecting_response(response, name, installed)
+    current = {match.identity for match in matches if match.is_current}
+    if not (concerned - current).isdisjoint(expected) or response.versions != installed.get_fingerprints(concerned):
         return True
-    age = trio.current_time() - answer.at
-    service_changed = answer.service_state != service_state
-    if not answer.leaves and _STARTTLS.get(answer.listener.port) == "mysql":
+    age = trio.current_time() - response.at
+    service_changed = response.service_state != service_state
+    if not response.leaves and _STARTTLS_PROTOCOL_BY_PORT.get(response.listener.port) == "mysql":
         # MySQL logs each probe as a failed login, and counts each failed handshake towards blocking this host.
-        return service_changed or (age > _DAY and not answer.handshake_refused)
-    if matches and all(_is_flawless(match, name, installed) for match in matches):
-        return age > _DAY or (installed.few and service_changed)
-    if not answer.leaves or any(not match.current and match.status is not NameStatus.FOREIGN for match in matches):
-        max_age = _HOUR if answer.repeats > _QUICK_RETRIES else 0.0
+        return service_changed or (age > _DAY_SECONDS and not response.handshake_refused)
+    if matches and all(_is_served_correctly(match, name, installed) for match in matches):
+        return age > _DAY_SECONDS or (installed.has_few_certificates and service_changed)
+    if not response.leaves or any(
+        not match.is_current and match.status is not ServedNameStatus.FOREIGN for match in matches
+    ):
+        max_age = _HOUR_SECONDS if response.repeats > _QUICK_RETRIES else 0.0
     else:  # an unmanaged certificate can be renewed without a trace
-        lifetime = answer.leaves[0].ends - answer.leaves[0].begins
-        max_age = min(_DAY, lifetime.total_seconds() / _PROBES_PER_LIFETIME)
+        lifetime = response.leaves[0].ends - response.leaves[0].begins
+        max_age = min(_DAY_SECONDS, lifetime.total_seconds() / _PROBES_PER_LIFETIME)
     return age > max_age or service_changed
 
 
-def _is_flawless(match: Match, name: str, installed: Installed) -> bool:
-    return match.current and match.name == name and not installed.leaves[match.identity].lacks(match.leaf, name)
+def _is_served_correctly(match: ServedCertificateMatch, name: str, installed: InstalledCertificateIndex) -> bool:
+    return (
+        match.is_current
+        and match.name == name
+        and not installed.leaves[match.identity].describe_missing_chain(match.leaf, name)
+    )
 
 
-def _sights_in(
-    answer: _Answer, name: str, installed: Installed, answered: Collection[str]
-) -> Iterator[tuple[str, Sight]]:
+def _extract_observations(
+    response: _PortProbeResponse, name: str, installed: InstalledCertificateIndex, probed_names: Collection[str]
+) -> Iterator[tuple[str, ServedCertificateObservation]]:
     """Yield the observations about installed certificates in a response, with the certificates' identities."""
-    matches = _matches(answer, name, installed, answered)
-    current = {match.identity for match in matches if match.current}
+    matches = _match_response_to_installed(response, name, installed, probed_names)
+    current = {match.identity for match in matches if match.is_current}
     for match in matches:
         same_name = shares_name(match.leaf, installed.leaves[match.identity])
         conclusive = True
-        if match.status is NameStatus.OUTDATED:
+        if match.status is ServedNameStatus.OUTDATED:
             beside_installed = match.identity in current  # it serves clients that need the other key type
             conclusive = same_name and not beside_installed
-        elif match.status is NameStatus.FOREIGN:
-            if not (same_name and _is_web(answer.listener.port)):
+        elif match.status is ServedNameStatus.FOREIGN:
+            if not (same_name and _is_https_port(response.listener.port)):
                 continue  # mail servers and databases often run with a self-signed certificate on purpose
             conclusive = False
-        observation = Sight(
-            listener=answer.listener,
+        observation = ServedCertificateObservation(
+            listener=response.listener,
             name=match.name,
             leaf=match.leaf,
             status=match.status,
-            current=match.current,
+            is_current=match.is_current,
             conclusive=conclusive,
         )
         yield match.identity, observation
 
 
-def _add_lost_name(sights: dict[str, list[Sight]], answer: _Answer, name: str, installed: Installed) -> None:
+def _add_observation_for_lost_name(
+    observations: dict[str, list[ServedCertificateObservation]],
+    response: _PortProbeResponse,
+    name: str,
+    installed: InstalledCertificateIndex,
+) -> None:
     """Add an observation if a name that got a managed certificate now gets another site's, unless it has moved."""
-    if answer.lost is None or not answer.leaves:
+    if response.last_valid_leaf is None or not response.leaves:
         return
-    match = installed.match(answer.lost, name)
-    if match is None or match.status is NameStatus.FOREIGN:
+    match = installed.match_served_certificate(response.last_valid_leaf, name)
+    if match is None or match.status is ServedNameStatus.FOREIGN:
         return
-    others = [existing for existing in sights.get(match.identity, ()) if existing.status is not NameStatus.FOREIGN]
-    moved = any(other.listener.port != answer.listener.port or other.name == match.name for other in others)
+    others = [
+        existing for existing in observations.get(match.identity, ()) if existing.status is not ServedNameStatus.FOREIGN
+    ]
+    moved = any(other.listener.port != response.listener.port or other.name == match.name for other in others)
     if moved or (others and name == _NO_NAME):
         return
-    observation = Sight(listener=answer.listener, name=match.name, leaf=answer.leaves[0], status=NameStatus.FOREIGN)
-    sights.setdefault(match.identity, []).append(observation)
+    observation = ServedCertificateObservation(
+        listener=response.listener, name=match.name, leaf=response.leaves[0], status=ServedNameStatus.FOREIGN
+    )
+    observations.setdefault(match.identity, []).append(observation)

@@ -11,17 +11,17 @@ import trio
 
 from acme_manager.errors import AcmeManagerError
 
-_LONGEST_LINE = 8192  # of one line or packet
-_MOST_LINES = 100
-_LEAVE = 2.0
+_MAX_MESSAGE_BYTES = 8192  # of one line or packet
+_MAX_REPLY_LINES = 100
+_LOGOUT_TIMEOUT_SECONDS = 2.0
 
 _LDAP_REQUEST = bytes.fromhex("301d02010177188016") + b"1.3.6.1.4.1.1466.20037"  # RFC 4511 section 4.14.1
 # The ID of an LDAPMessage in BER, then an ExtendedResponse: its size, and its resultCode.
-_LDAP_ANSWER = re.compile(rb"\x02.{2,5}?\x78(?:[\x00-\x7f]|\x81.|\x82..|\x83.{3}|\x84.{4})\x0a\x01(.)", re.DOTALL)
+_LDAP_RESPONSE = re.compile(rb"\x02.{2,5}?\x78(?:[\x00-\x7f]|\x81.|\x82..|\x83.{3}|\x84.{4})\x0a\x01(.)", re.DOTALL)
 # first bytes of packets
 _MYSQL_GREETING = 10
 _MYSQL_ERROR = 0xFF
-_MYSQL_OTHER_LOGIN = 0xFE
+_MYSQL_AUTH_SWITCH = 0xFE
 # capabilities: TLS; also protocol 4.1, and its kinds of logins
 _MYSQL_TLS = 0x0800
 _MYSQL_CLIENT = 0x88A00
@@ -32,189 +32,201 @@ _MYSQL_USER = b"acme-manager-check\0\0caching_sha2_password\0"  # no password, a
 _POSTGRES_REQUEST = bytes.fromhex("0000000804d2162f")  # SSLRequest: its length, and 80877103
 
 
-class NoTls(AcmeManagerError):
+class TlsUnavailable(AcmeManagerError):
     """The server refuses TLS, or does not speak the protocol."""
 
 
-class HandshakeRefused(NoTls):
+class TlsHandshakeRefused(TlsUnavailable):
     """The server refused the handshake. It may accept a handshake for another name or key type."""
 
 
-class Unseen(AcmeManagerError):
+class ProbeInconclusive(AcmeManagerError):
     """The server is busy or rejects this host, so the certificate that it serves to other clients is unknown."""
 
 
-class _Conversation:
+class _BufferedProtocolStream:
     """A connection that is read by lines or by byte counts. `name` is the domain that the certificate is for."""
 
     def __init__(self, stream: trio.abc.Stream, name: str = "") -> None:
         self._stream = stream
-        self._read = bytearray()
+        self._buffer = bytearray()
         self.name = name
 
-    async def say(self, octets: bytes) -> None:
-        await self._stream.send_all(octets)
+    async def send_bytes(self, data: bytes) -> None:
+        await self._stream.send_all(data)
 
-    async def line(self) -> bytes:
-        while b"\n" not in self._read:
-            if len(self._read) > _LONGEST_LINE:
-                raise NoTls("the server's answer is not a line of text")
-            await self._more()
-        line, _, rest = bytes(self._read).partition(b"\n")
-        self._read[:] = rest
+    async def read_line(self) -> bytes:
+        while b"\n" not in self._buffer:
+            if len(self._buffer) > _MAX_MESSAGE_BYTES:
+                raise TlsUnavailable("the server's answer is not a line of text")
+            await self._fill_buffer()
+        line, _, rest = bytes(self._buffer).partition(b"\n")
+        self._buffer[:] = rest
         return line.rstrip(b"\r")
 
-    async def octets(self, number: int) -> bytes:
-        while len(self._read) < number:
-            await self._more()
-        data = bytes(self._read[:number])
-        del self._read[:number]
+    async def read_exactly(self, byte_count: int) -> bytes:
+        while len(self._buffer) < byte_count:
+            await self._fill_buffer()
+        data = bytes(self._buffer[:byte_count])
+        del self._buffer[:byte_count]
         return data
 
-    async def until(self, text: bytes) -> None:
-        while text not in self._read:
-            if len(self._read) > _LONGEST_LINE:
-                raise NoTls(f"the server's answer has no {text.decode()!r}")
-            await self._more()
-        del self._read[: self._read.index(text) + len(text)]
+    async def skip_past(self, delimiter: bytes) -> None:
+        while delimiter not in self._buffer:
+            if len(self._buffer) > _MAX_MESSAGE_BYTES:
+                raise TlsUnavailable(f"the server's answer has no {delimiter.decode()!r}")
+            await self._fill_buffer()
+        del self._buffer[: self._buffer.index(delimiter) + len(delimiter)]
 
-    async def greeting(self, start: bytes, *, after: bytes = b"", refusals: tuple[bytes, ...]) -> None:
+    async def expect_greeting(
+        self, prefix: bytes, *, skip_prefix: bytes = b"", refusal_prefixes: tuple[bytes, ...]
+    ) -> None:
         """Read the greeting like `expect_line`. Raises ProbeInconclusive if it begins with a refusal."""
-        line = await self.line()
-        if line.startswith(refusals):
-            raise Unseen(f"the server answered {line[:80].decode(errors='replace')!r}")
-        self._read[:0] = line + b"\n"
-        await self.line_of(start, after=after)
+        line = await self.read_line()
+        if line.startswith(refusal_prefixes):
+            raise ProbeInconclusive(f"the server answered {line[:80].decode(errors='replace')!r}")
+        self._buffer[:0] = line + b"\n"
+        await self.expect_line(prefix, skip_prefix=skip_prefix)
 
-    async def line_of(self, start: bytes, *, after: bytes = b"") -> None:
+    async def expect_line(self, prefix: bytes, *, skip_prefix: bytes = b"") -> None:
         """Read up to the line that begins with `prefix`, skipping lines that begin with `skip_prefix`.
 
         Once a line has opened a multi-line reply (`220-`), any text may follow until its last line (RFC 959, 4.2).
         Raises TlsUnavailable.
         """
         in_multiline_reply = False
-        for _ in range(_MOST_LINES):
-            line = await self.line()
-            if line.startswith(start + b" ") or line == start:
+        for _ in range(_MAX_REPLY_LINES):
+            line = await self.read_line()
+            if line.startswith(prefix + b" ") or line == prefix:
                 return
-            if line.startswith(start + b"-"):
+            if line.startswith(prefix + b"-"):
                 in_multiline_reply = True
-            if not in_multiline_reply and not (after and line.startswith(after)):
-                raise NoTls(f"the server answered {line[:80].decode(errors='replace')!r}")
-        raise NoTls("the server's answer has too many lines")
+            if not in_multiline_reply and not (skip_prefix and line.startswith(skip_prefix)):
+                raise TlsUnavailable(f"the server answered {line[:80].decode(errors='replace')!r}")
+        raise TlsUnavailable("the server's answer has too many lines")
 
-    async def _more(self) -> None:
+    async def _fill_buffer(self) -> None:
         octets = await self._stream.receive_some(4096)
         if not octets:
-            raise NoTls("the server closed the connection before TLS")
-        self._read += octets
+            raise TlsUnavailable("the server closed the connection before TLS")
+        self._buffer += octets
 
 
-_Dialogue = Callable[[_Conversation], Awaitable[None]]
+_Negotiator = Callable[[_BufferedProtocolStream], Awaitable[None]]
 
 
-def _in_lines(ready: bytes, refusals: tuple[bytes, ...], *steps: tuple[bytes, bytes, bytes]) -> _Dialogue:
+def _make_line_based_starttls_negotiator(
+    greeting_prefix: bytes, refusal_prefixes: tuple[bytes, ...], *steps: tuple[bytes, bytes, bytes]
+) -> _Negotiator:
     """Return the STARTTLS negotiation for a line-based protocol.
 
     Each step is a command, the prefix of its success line, and the prefix of lines that may precede that line.
     """
 
-    async def negotiate_starttls(connection: _Conversation) -> None:
-        await connection.greeting(ready, after=ready + b"-", refusals=refusals)
+    async def negotiate_starttls(connection: _BufferedProtocolStream) -> None:
+        await connection.expect_greeting(
+            greeting_prefix, skip_prefix=greeting_prefix + b"-", refusal_prefixes=refusal_prefixes
+        )
         for command, success_prefix, skip_prefix in steps:
-            await connection.say(command + b"\r\n")
-            await connection.line_of(success_prefix, after=skip_prefix)
+            await connection.send_bytes(command + b"\r\n")
+            await connection.expect_line(success_prefix, skip_prefix=skip_prefix)
 
     return negotiate_starttls
 
 
-async def _xmpp(with_server: _Conversation) -> None:
+async def _negotiate_xmpp_starttls(connection: _BufferedProtocolStream) -> None:
     """Negotiate STARTTLS as an XMPP client (RFC 6120 section 5.4)."""
     stream = "xmlns='jabber:client' xmlns:stream='http://etherx.jabber.org/streams' version='1.0'"
-    await with_server.say(f"<?xml version='1.0'?><stream:stream to='{with_server.name}' {stream}>".encode())
-    await with_server.until(b"</stream:features>")
-    await with_server.say(b"<starttls xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>")
-    await with_server.until(b"<proceed")
-    await with_server.until(b">")
+    await connection.send_bytes(f"<?xml version='1.0'?><stream:stream to='{connection.name}' {stream}>".encode())
+    await connection.skip_past(b"</stream:features>")
+    await connection.send_bytes(b"<starttls xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>")
+    await connection.skip_past(b"<proceed")
+    await connection.skip_past(b">")
 
 
-async def _ldap(with_server: _Conversation) -> None:
+async def _negotiate_ldap_starttls(connection: _BufferedProtocolStream) -> None:
     """Negotiate LDAP StartTLS (RFC 4511 section 4.14)."""
-    await with_server.say(_LDAP_REQUEST)
-    tag, size = await with_server.octets(2)
+    await connection.send_bytes(_LDAP_REQUEST)
+    tag, size = await connection.read_exactly(2)
     if size & 0x80:
-        size = int.from_bytes(await with_server.octets(size & 0x7F))
-    if tag != 0x30 or size > _LONGEST_LINE:
-        raise NoTls("the server's answer is not LDAP")
-    response = _LDAP_ANSWER.match(await with_server.octets(size))
+        size = int.from_bytes(await connection.read_exactly(size & 0x7F))
+    if tag != 0x30 or size > _MAX_MESSAGE_BYTES:
+        raise TlsUnavailable("the server's answer is not LDAP")
+    response = _LDAP_RESPONSE.match(await connection.read_exactly(size))
     if response is None:
-        raise NoTls("the server's answer is not a StartTLS response")
+        raise TlsUnavailable("the server's answer is not a StartTLS response")
     if code := ord(response[1]):
-        raise NoTls(f"the server refused StartTLS with result code {code}")
+        raise TlsUnavailable(f"the server refused StartTLS with result code {code}")
 
 
-async def _postgres(with_server: _Conversation) -> None:
+async def _negotiate_postgres_tls(connection: _BufferedProtocolStream) -> None:
     """Request TLS as in PostgreSQL's documentation, "Message Flow", SSL Session Encryption."""
-    await with_server.say(_POSTGRES_REQUEST)
-    response = await with_server.octets(1)
+    await connection.send_bytes(_POSTGRES_REQUEST)
+    response = await connection.read_exactly(1)
     if response == b"E":
-        raise Unseen("the server answered with an error")
+        raise ProbeInconclusive("the server answered with an error")
     if response != b"S":
-        raise NoTls("the server does not support TLS")
+        raise TlsUnavailable("the server does not support TLS")
 
 
-async def _mysql(with_server: _Conversation) -> None:
+async def _negotiate_mysql_tls(connection: _BufferedProtocolStream) -> None:
     """Request TLS as in MySQL's protocol documentation, "Connection Phase". MariaDB works the same way."""
-    _, greeting = await _mysql_packet(with_server)
+    _, greeting = await _read_mysql_packet(connection)
     if greeting[0] == _MYSQL_ERROR:
-        raise Unseen(f"the server answered {greeting[3:83].decode(errors='replace')!r}")
+        raise ProbeInconclusive(f"the server answered {greeting[3:83].decode(errors='replace')!r}")
     _, terminator, rest = greeting.partition(b"\0")  # the version, then a number, 8 random bytes and a zero
     if greeting[0] != _MYSQL_GREETING or not terminator:
-        raise NoTls("the server's answer is not MySQL")
+        raise TlsUnavailable("the server's answer is not MySQL")
     if not int.from_bytes(rest[13:15], "little") & _MYSQL_TLS:
-        with trio.move_on_after(_LEAVE), suppress(NoTls, trio.BrokenResourceError):
-            await _mysql_login(with_server, 1, _MYSQL_WITHOUT_TLS)
-        raise NoTls("the server does not support TLS")
-    await with_server.say(_mysql_packed(1, _MYSQL_REQUEST))
+        with trio.move_on_after(_LOGOUT_TIMEOUT_SECONDS), suppress(TlsUnavailable, trio.BrokenResourceError):
+            await _attempt_mysql_login(connection, 1, _MYSQL_WITHOUT_TLS)
+        raise TlsUnavailable("the server does not support TLS")
+    await connection.send_bytes(_encode_mysql_packet(1, _MYSQL_REQUEST))
 
 
-async def _mysql_login(with_server: _Conversation, packet_number: int, capabilities: bytes) -> None:
+async def _attempt_mysql_login(connection: _BufferedProtocolStream, packet_number: int, capabilities: bytes) -> None:
     """Attempt a login without a password, which the server refuses.
 
     The server counts connections that end before a login, and blocks a host after `max_connect_errors` of them.
     """
-    await with_server.say(_mysql_packed(packet_number, capabilities + _MYSQL_USER))
-    sequence_number, response = await _mysql_packet(with_server)
-    if response[0] == _MYSQL_OTHER_LOGIN:
-        await with_server.say(_mysql_packed(sequence_number + 1, b""))
-        await _mysql_packet(with_server)
+    await connection.send_bytes(_encode_mysql_packet(packet_number, capabilities + _MYSQL_USER))
+    sequence_number, response = await _read_mysql_packet(connection)
+    if response[0] == _MYSQL_AUTH_SWITCH:
+        await connection.send_bytes(_encode_mysql_packet(sequence_number + 1, b""))
+        await _read_mysql_packet(connection)
 
 
-async def _mysql_packet(with_server: _Conversation) -> tuple[int, bytes]:
+async def _read_mysql_packet(connection: _BufferedProtocolStream) -> tuple[int, bytes]:
     """Return the next packet's sequence number and its payload, which is not empty."""
-    *size, number = await with_server.octets(4)
-    if not 0 < int.from_bytes(size, "little") <= _LONGEST_LINE:
-        raise NoTls("the server's answer is not MySQL")
-    return number, await with_server.octets(int.from_bytes(size, "little"))
+    *size, number = await connection.read_exactly(4)
+    if not 0 < int.from_bytes(size, "little") <= _MAX_MESSAGE_BYTES:
+        raise TlsUnavailable("the server's answer is not MySQL")
+    return number, await connection.read_exactly(int.from_bytes(size, "little"))
 
 
-def _mysql_packed(number: int, content: bytes) -> bytes:
-    return len(content).to_bytes(3, "little") + bytes([number]) + content
+def _encode_mysql_packet(sequence_number: int, payload: bytes) -> bytes:
+    return len(payload).to_bytes(3, "little") + bytes([sequence_number]) + payload
 
 
-_DIALOGUES: Mapping[str, _Dialogue] = {
+_NEGOTIATORS: Mapping[str, _Negotiator] = {
     # RFC 3207
-    "smtp": _in_lines(b"220", (b"4", b"5"), (b"EHLO localhost", b"250", b"250-"), (b"STARTTLS", b"220", b"220-")),
-    "imap": _in_lines(b"* OK", (b"* BYE",), (b"a STARTTLS", b"a OK", b"* ")),  # RFC 9051 section 6.2.1
-    "pop3": _in_lines(b"+OK", (b"-ERR",), (b"STLS", b"+OK", b"")),  # RFC 2595 section 4
-    "ldap": _ldap,
-    "postgres": _postgres,
-    "mysql": _mysql,
-    "ftp": _in_lines(b"220", (b"4", b"5"), (b"AUTH TLS", b"234", b"234-")),  # RFC 4217 section 4
-    "xmpp": _xmpp,
+    "smtp": _make_line_based_starttls_negotiator(
+        b"220", (b"4", b"5"), (b"EHLO localhost", b"250", b"250-"), (b"STARTTLS", b"220", b"220-")
+    ),
+    "imap": _make_line_based_starttls_negotiator(
+        b"* OK", (b"* BYE",), (b"a STARTTLS", b"a OK", b"* ")
+    ),  # RFC 9051 section 6.2.1
+    "pop3": _make_line_based_starttls_negotiator(b"+OK", (b"-ERR",), (b"STLS", b"+OK", b"")),  # RFC 2595 section 4
+    "ldap": _negotiate_ldap_starttls,
+    "postgres": _negotiate_postgres_tls,
+    "mysql": _negotiate_mysql_tls,
+    "ftp": _make_line_based_starttls_negotiator(
+        b"220", (b"4", b"5"), (b"AUTH TLS", b"234", b"234-")
+    ),  # RFC 4217 section 4
+    "xmpp": _negotiate_xmpp_starttls,
 }
 
-PROTOCOLS = tuple(_DIALOGUES)
+STARTTLS_PROTOCOLS = tuple(_NEGOTIATORS)
 SINGLE_CERTIFICATE_PROTOCOLS = frozenset({"ldap", "mysql", "postgres"})  # their servers ignore the requested name
 
 
@@ -223,18 +235,18 @@ async def start_tls(stream: trio.abc.Stream, protocol: str, name: str) -> None:
 
     Raises TlsUnavailable, ProbeInconclusive and the stream's errors.
     """
-    await _DIALOGUES[protocol](_Conversation(stream, name))
+    await _NEGOTIATORS[protocol](_BufferedProtocolStream(stream, name))
 
 
-_FAREWELLS = {"smtp": b"QUIT\r\n", "imap": b"a LOGOUT\r\n", "pop3": b"QUIT\r\n", "ftp": b"QUIT\r\n"}
+_LOGOUT_COMMANDS = {"smtp": b"QUIT\r\n", "imap": b"a LOGOUT\r\n", "pop3": b"QUIT\r\n", "ftp": b"QUIT\r\n"}
 
 
-async def take_leave(tls: trio.SSLStream[Any], protocol: str) -> None:
+async def close_session_gracefully(tls: trio.SSLStream[Any], protocol: str) -> None:
     """End the session after the handshake like a normal client. Otherwise services log errors, or ban this host."""
-    with trio.move_on_after(_LEAVE), suppress(NoTls, trio.BrokenResourceError):
+    with trio.move_on_after(_LOGOUT_TIMEOUT_SECONDS), suppress(TlsUnavailable, trio.BrokenResourceError):
         if protocol == "mysql":
-            await _mysql_login(_Conversation(tls), 2, _MYSQL_REQUEST)
-        elif logout_command := _FAREWELLS.get(protocol):
+            await _attempt_mysql_login(_BufferedProtocolStream(tls), 2, _MYSQL_REQUEST)
+        elif logout_command := _LOGOUT_COMMANDS.get(protocol):
             await tls.send_all(logout_command)
             while await tls.receive_some(4096):
                 pass

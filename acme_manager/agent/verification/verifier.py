@@ -17,19 +17,26 @@ import msgspec
 import structlog
 import trio
 
-from acme_manager.agent.commands import Command, run_command
-from acme_manager.agent.config.model import ClientConfig, CommonSection, WantedCertificate
-from acme_manager.agent.files.layout import Paths, paths_of
-from acme_manager.agent.metrics import ClientMetrics
-from acme_manager.agent.optional_work import OptionalTask, isolated
-from acme_manager.agent.verification.installed import Installed
-from acme_manager.agent.verification.listeners import Listener, Readers, Service
-from acme_manager.agent.verification.probe import PAUSE, RELOAD, Leaf, ProbeResult, parse_check, probe
-from acme_manager.agent.verification.service_config import OtherFiles
-from acme_manager.agent.verification.services import Sight, Sights
-from acme_manager.domain.request import listed
-from acme_manager.domain.verification import NameStatus, covers
-from acme_manager.util.concurrency import in_folder, together
+from acme_manager.agent.commands import HookCommand, run_hook_command
+from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate
+from acme_manager.agent.files.layout import CertificatePaths, get_certificate_paths
+from acme_manager.agent.metrics import AgentMetrics
+from acme_manager.agent.optional_work import OptionalTask, isolate_optional_task
+from acme_manager.agent.verification.installed import InstalledCertificateIndex
+from acme_manager.agent.verification.listeners import CertificateFileAccessMonitor, LocalServiceId, TcpListener
+from acme_manager.agent.verification.probe import (
+    INITIAL_RETRY_DELAY_SECONDS,
+    RELOAD_WAIT_SECONDS,
+    LeafCertificate,
+    TlsProbeResult,
+    parse_probe_target,
+    verify_served_certificate,
+)
+from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
+from acme_manager.agent.verification.services import LocalServiceProber, ServedCertificateObservation
+from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.verification import ServedNameStatus, is_name_covered
+from acme_manager.util.concurrency import map_concurrently, run_folder_io_in_thread
 
 _log = structlog.get_logger(__name__)
 
@@ -41,23 +48,23 @@ _MAX_CONCURRENT_CHECKS = 8
 _RELOAD_COMMAND = "systemctl reload"
 _USE_INSTALLED_FILES = "configure it to use the files in certificate_dir"
 
-SightsByIdentity = Mapping[str, Sequence[Sight]]
+ObservationsByIdentity = Mapping[str, Sequence[ServedCertificateObservation]]
 
 
-class Verification(msgspec.Struct, frozen=True, kw_only=True):
+class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
     """The results of one verification, by identity. A certificate that no service serves has no result."""
 
-    checked: Mapping[str, ProbeResult]  # at the servers in `check`
-    on_host: Mapping[str, ProbeResult]  # at the services that the agent found itself
+    checked: Mapping[str, TlsProbeResult]  # at the servers in `check`
+    on_host: Mapping[str, TlsProbeResult]  # at the services that the agent found itself
     not_revocable: frozenset[str]  # a service serves a predecessor of these certificates, or may do so
     discovery_complete: bool = False  # all services and files were inspected for unmanaged certificates
 
     @property
-    def results(self) -> dict[str, ProbeResult]:
+    def results(self) -> dict[str, TlsProbeResult]:
         """The worst result for each certificate."""
         results = dict(self.checked)
         for identity, result in self.on_host.items():
-            results[identity] = worst([results.get(identity, result), result])
+            results[identity] = select_worst_probe_result([results.get(identity, result), result])
         return results
 
     @property
@@ -65,9 +72,9 @@ class Verification(msgspec.Struct, frozen=True, kw_only=True):
         """The reason why clients don't get a good certificate, by identity. Unverified certificates are left out."""
         problems = {}
         for identity, result in self.results.items():
-            if result.wrong:
-                problems[identity] = result.why
-            elif result.status is NameStatus.EXPIRED:
+            if result.is_failure:
+                problems[identity] = result.message
+            elif result.status is ServedNameStatus.EXPIRED:
                 problems[identity] = (
                     f"the installed certificate is in use, but expired on {result.not_after:%Y-%m-%d %H:%M} UTC. "
                     f"Renew it: acme-manager-client renew {quote(identity)}"
@@ -75,52 +82,58 @@ class Verification(msgspec.Struct, frozen=True, kw_only=True):
         return problems
 
 
-def worst(results: Iterable[ProbeResult]) -> ProbeResult:
+def select_worst_probe_result(results: Iterable[TlsProbeResult]) -> TlsProbeResult:
     """Return the worst result: a fault, else a server that could not be verified, else a warning."""
     return max(
-        results, key=lambda result: (result.wrong, result.status is NameStatus.EXPIRED, result.unseen, bool(result.why))
+        results,
+        key=lambda result: (
+            result.is_failure,
+            result.status is ServedNameStatus.EXPIRED,
+            result.unverified,
+            bool(result.message),
+        ),
     )
 
 
-def not_verified(reason: str) -> ProbeResult:
+def make_unverified_result(reason: str) -> TlsProbeResult:
     """Return the result for a certificate whose verification failed."""
-    return ProbeResult(ok=False, unseen=True, why=reason)
+    return TlsProbeResult(ok=False, unverified=True, message=reason)
 
 
-class Verifier:
+class DeploymentVerifier:
     """Verifies deployments and discovers unmanaged certificates. Caches the services' responses between runs."""
 
-    def __init__(self, metrics: ClientMetrics) -> None:
-        self.sights = Sights()
+    def __init__(self, metrics: AgentMetrics) -> None:
+        self.prober = LocalServiceProber()
         self._metrics = metrics
-        self._other_files = OtherFiles()
-        self._unmanaged: Mapping[str, Leaf] = {}  # by file
-        self._readers = Readers(self._on_read)
+        self._file_scanner = UnmanagedCertificateScanner()
+        self._unmanaged: Mapping[str, LeafCertificate] = {}  # by file
+        self._access_monitor = CertificateFileAccessMonitor(self._on_certificate_file_read)
         self._just_read: set[str] = set()  # certificates that a service with a predecessor has opened
-        self._reloads: set[tuple[str, Leaf]] = set()  # commands that have run, and for which version
-        self._with_metric: set[str] = set()
+        self._reloads: set[tuple[str, LeafCertificate]] = set()  # commands that have run, and for which version
+        self._identities_with_metric: set[str] = set()
         self._wake: Callable[[], None] = lambda: None
 
-    async def listen(self, wake: Callable[[], None]) -> None:
+    async def monitor_file_reads(self, wake: Callable[[], None]) -> None:
         """Until cancelled, `wake` the agent when a service with an outdated certificate reads the new certificate."""
         self._wake = wake
-        with isolated(OptionalTask.DISCOVERY, self._metrics, math.inf):
-            await self._readers.run()
+        with isolate_optional_task(OptionalTask.DISCOVERY, self._metrics, math.inf):
+            await self._access_monitor.run()
 
-    def _on_read(self, service: Service, identity: str) -> None:
-        if self.sights.note_reading(service, identity):
+    def _on_certificate_file_read(self, service: LocalServiceId, identity: str) -> None:
+        if self.prober.record_file_read(service, identity):
             self._just_read.add(identity)
             self._wake()
 
-    async def verify(
+    async def verify_deployments(
         self,
-        config: ClientConfig,
+        config: AgentConfig,
         identities: Collection[str],
         now: datetime,
         *,
         changed: Collection[str] = (),
         may_reload: bool = False,
-    ) -> Verification:
+    ) -> DeploymentVerificationResult:
         """Verify the certificates with these identities, and update the metrics. Never raises.
 
         Services get a moment to serve certificates that have just `changed`. With `may_reload`, the setting `reload`
@@ -131,39 +144,43 @@ class Verifier:
             certificate for certificate in config.certificates if certificate.check and common.certificate_dir
         ]
         if not (with_check or common.verify or common.discover):
-            self._metrics.served.forget_others()
-            return Verification(checked={}, on_host={}, not_revocable=frozenset())
-        leaves: Mapping[str, Leaf] = {}
+            self._metrics.served.remove_stale_series()
+            return DeploymentVerificationResult(checked={}, on_host={}, not_revocable=frozenset())
+        leaves: Mapping[str, LeafCertificate] = {}
         task = OptionalTask.VERIFICATION if with_check or common.verify else OptionalTask.DISCOVERY
-        with isolated(task, self._metrics, _HOST_TIMEOUT_SECONDS) as outcome:
-            leaves = await self._read_installed(common, identities)
-        run_check = partial(self._run_check, common=common, neighbors=leaves.values(), changed=changed, now=now)
-        results = await together(run_check, with_check, at_once=_MAX_CONCURRENT_CHECKS)
+        with isolate_optional_task(task, self._metrics, _HOST_TIMEOUT_SECONDS) as outcome:
+            leaves = await self._read_installed_leaves(common, identities)
+        run_check = partial(
+            self._probe_configured_servers, common=common, neighbors=leaves.values(), changed=changed, now=now
+        )
+        results = await map_concurrently(run_check, with_check, max_concurrency=_MAX_CONCURRENT_CHECKS)
         checked = {
             certificate.identity: result for certificate, result in zip(with_check, results, strict=True) if result
         }
-        not_revocable = {identity for identity, result in checked.items() if result.unseen}
-        on_host: Mapping[str, ProbeResult] = {}
+        not_revocable = {identity for identity, result in checked.items() if result.unverified}
+        on_host: Mapping[str, TlsProbeResult] = {}
         files_read = False
         if not common.discover:
             self._unmanaged = {}
         elif not outcome.failure:
-            files_read = await self._discover_files(common)
+            files_read = await self._discover_unmanaged_certificate_files(common)
         if common.verify and not outcome.failure:
             verified = {identity for identity, result in checked.items() if result.ok}
             reload = may_reload and common.reload and common.cmd_enabled
             # Each step has its own timeout, so that a reload command is never interrupted early.
-            with isolated(OptionalTask.VERIFICATION, self._metrics, math.inf) as outcome:
-                installed = Installed(leaves, self._unmanaged, now)
-                on_host = await self._verify_host(common, installed, changed, verified, reload=reload)
-                not_revocable |= self.sights.old
+            with isolate_optional_task(OptionalTask.VERIFICATION, self._metrics, math.inf) as outcome:
+                installed = InstalledCertificateIndex(leaves, self._unmanaged, now)
+                on_host = await self._verify_local_services(common, installed, changed, verified, reload=reload)
+                not_revocable |= self.prober.outdated_identities
         elif common.discover and not outcome.failure:
-            with isolated(OptionalTask.DISCOVERY, self._metrics, _HOST_TIMEOUT_SECONDS) as outcome:
-                await self.sights.look(Installed(leaves, self._unmanaged, now))
+            with isolate_optional_task(OptionalTask.DISCOVERY, self._metrics, _HOST_TIMEOUT_SECONDS) as outcome:
+                await self.prober.probe_services(InstalledCertificateIndex(leaves, self._unmanaged, now))
         if common.verify and outcome.failure:
-            on_host = {identity: not_verified(outcome.failure) for identity in identities if identity not in checked}
+            on_host = {
+                identity: make_unverified_result(outcome.failure) for identity in identities if identity not in checked
+            }
             not_revocable |= set(identities)
-        verification = Verification(
+        verification = DeploymentVerificationResult(
             checked=checked,
             on_host=on_host,
             not_revocable=frozenset(not_revocable),
@@ -172,17 +189,19 @@ class Verifier:
         self._update_metrics(config, verification)
         return verification
 
-    async def users(self, common: CommonSection, identities: Collection[str]) -> Mapping[str, str]:
+    async def find_certificates_in_use(self, common: CommonSection, identities: Collection[str]) -> Mapping[str, str]:
         """Return why each certificate may be in use on this host and must not be deleted, by identity."""
         if not (common.verify and common.certificate_dir and identities):
             return {}
         reasons: dict[str, str] = {}
-        with isolated(OptionalTask.VERIFICATION, self._metrics, _HOST_TIMEOUT_SECONDS) as outcome:
-            leaves = await self._read_installed(common, identities)
-            fresh_prober = Sights(self.sights.readings)  # cached responses may be out of date
-            for identity, observations in (await fresh_prober.look(Installed(leaves, {}))).items():
+        with isolate_optional_task(OptionalTask.VERIFICATION, self._metrics, _HOST_TIMEOUT_SECONDS) as outcome:
+            leaves = await self._read_installed_leaves(common, identities)
+            fresh_prober = LocalServiceProber(self.prober.file_reads)  # cached responses may be out of date
+            for identity, observations in (
+                await fresh_prober.probe_services(InstalledCertificateIndex(leaves, {}))
+            ).items():
                 for observation in observations:
-                    if _is_version_of(observation, leaves[identity]):
+                    if _serves_version_of_certificate(observation, leaves[identity]):
                         reasons.setdefault(
                             identity,
                             f"{observation.listener} still serves the certificate: configure that service to use "
@@ -192,115 +211,142 @@ class Verifier:
             return dict.fromkeys(identities, f"a service may still use the certificate ({outcome.failure})")
         return reasons
 
-    async def _run_check(
+    async def _probe_configured_servers(
         self,
-        wanted: WantedCertificate,
+        certificate: ConfiguredCertificate,
         *,
         common: CommonSection,
-        neighbors: Collection[Leaf],
+        neighbors: Collection[LeafCertificate],
         changed: Collection[str],
         now: datetime,
-    ) -> ProbeResult | None:
+    ) -> TlsProbeResult | None:
         """Probe the servers in a certificate's `check`. Return None if the certificate is not installed."""
-        results: list[ProbeResult] = []
-        with isolated(OptionalTask.VERIFICATION, self._metrics, CHECK_TIMEOUT_SECONDS) as outcome:
+        results: list[TlsProbeResult] = []
+        with isolate_optional_task(OptionalTask.VERIFICATION, self._metrics, CHECK_TIMEOUT_SECONDS) as outcome:
             try:
-                expected = await in_folder(Verifier, _read_pem, paths_of(common, wanted.identity), patience=math.inf)
+                expected = await run_folder_io_in_thread(
+                    DeploymentVerifier,
+                    _read_certificate_with_chain,
+                    get_certificate_paths(common, certificate.identity),
+                    timeout=math.inf,
+                )
             except FileNotFoundError:
                 return None
-            retry_timeout = RELOAD if wanted.identity in changed else 0.0
+            retry_timeout = RELOAD_WAIT_SECONDS if certificate.identity in changed else 0.0
             verify = partial(
-                probe, expected=expected, name=wanted.domain, patience=retry_timeout, neighbors=neighbors, now=now
+                verify_served_certificate,
+                expected_pem=expected,
+                name=certificate.domain,
+                retry_timeout=retry_timeout,
+                neighbors=neighbors,
+                now=now,
             )
-            results = await together(verify, [parse_check(address) for address in wanted.check.split()])
+            results = await map_concurrently(
+                verify, [parse_probe_target(address) for address in certificate.check.split()]
+            )
         if outcome.failure:
-            return not_verified(outcome.failure)
-        result = worst(results)
+            return make_unverified_result(outcome.failure)
+        result = select_worst_probe_result(results)
         if not result.ok:
-            event = "certificate is not served" if result.wrong else "certificate is not verified"
-            _log.warning(event, certificate=wanted.identity, check=wanted.check, err=result.why, told="not_served")
+            event = "certificate is not served" if result.is_failure else "certificate is not verified"
+            _log.warning(
+                event,
+                certificate=certificate.identity,
+                check=certificate.check,
+                err=result.message,
+                alerted_as="not_served",
+            )
         return result
 
-    async def _read_installed(self, common: CommonSection, identities: Collection[str]) -> Mapping[str, Leaf]:
-        def read_and_watch_leaves() -> Mapping[str, Leaf]:
+    async def _read_installed_leaves(
+        self, common: CommonSection, identities: Collection[str]
+    ) -> Mapping[str, LeafCertificate]:
+        def read_and_watch_leaves() -> Mapping[str, LeafCertificate]:
             leaves = {}
             for identity in identities:
-                paths = paths_of(common, identity)
+                paths = get_certificate_paths(common, identity)
                 with suppress(OSError, ValueError):  # the run itself reports missing and damaged files
-                    leaves[identity] = Leaf.installed(_read_pem(paths))
-                    self._readers.watch(identity, paths.every())
+                    leaves[identity] = LeafCertificate.from_pem_chain(_read_certificate_with_chain(paths))
+                    self._access_monitor.watch_certificate_files(identity, paths.list_public_paths())
             return leaves
 
-        return await in_folder(Verifier, read_and_watch_leaves, patience=math.inf)
+        return await run_folder_io_in_thread(DeploymentVerifier, read_and_watch_leaves, timeout=math.inf)
 
-    async def _discover_files(self, common: CommonSection) -> bool:
+    async def _discover_unmanaged_certificate_files(self, common: CommonSection) -> bool:
         """Read the unmanaged certificates in service configurations.
 
         On failure, keep the last result and return False.
         """
-        with isolated(OptionalTask.DISCOVERY, self._metrics, _FILES_TIMEOUT_SECONDS) as outcome:
-            leaves_by_file = await in_folder(
-                OtherFiles, self._other_files.read, common.certificate_dir, patience=math.inf
+        with isolate_optional_task(OptionalTask.DISCOVERY, self._metrics, _FILES_TIMEOUT_SECONDS) as outcome:
+            leaves_by_file = await run_folder_io_in_thread(
+                UnmanagedCertificateScanner,
+                self._file_scanner.scan_config_files,
+                common.certificate_dir,
+                timeout=math.inf,
             )
             self._unmanaged = dict(leaves_by_file)
         return not outcome.failure
 
-    async def _verify_host(
+    async def _verify_local_services(
         self,
         common: CommonSection,
-        installed: Installed,
+        installed: InstalledCertificateIndex,
         changed: Collection[str],
         verified: Collection[str],
         *,
         reload: bool,
-    ) -> Mapping[str, ProbeResult]:
+    ) -> Mapping[str, TlsProbeResult]:
         expected = {*changed, *self._just_read}
         self._just_read.clear()
-        observations = await self._wait_for(installed, expected, verified)
-        reloaded = await self._reload(common, installed, observations) if reload else ()
+        observations = await self._probe_until_served(installed, expected, verified)
+        reloaded = await self._reload_outdated_services(common, installed, observations) if reload else ()
         if reloaded:
-            observations = await self._wait_for(installed, reloaded, verified)
+            observations = await self._probe_until_served(installed, reloaded, verified)
         return {
-            identity: await _summarize(observed, installed.leaves[identity])
+            identity: await _combine_observations_into_result(observed, installed.leaves[identity])
             for identity, observed in observations.items()
         }
 
-    async def _wait_for(
-        self, installed: Installed, expected: Collection[str], verified: Collection[str]
-    ) -> SightsByIdentity:
+    async def _probe_until_served(
+        self, installed: InstalledCertificateIndex, expected: Collection[str], verified: Collection[str]
+    ) -> ObservationsByIdentity:
         """Probe until services serve the `expected` certificates, or RELOAD_WAIT_SECONDS pass. Raises TooSlowError."""
-        deadline = trio.current_time() + RELOAD
-        delay = PAUSE
+        deadline = trio.current_time() + RELOAD_WAIT_SECONDS
+        delay = INITIAL_RETRY_DELAY_SECONDS
         while True:
             with trio.fail_after(_HOST_TIMEOUT_SECONDS):
-                observations = await self.sights.look(installed, expected, verified)
+                observations = await self.prober.probe_services(installed, expected, verified)
             waiting = any(
-                not observation.current for identity in expected for observation in observations.get(identity, ())
+                not observation.is_current for identity in expected for observation in observations.get(identity, ())
             )
             if not waiting or trio.current_time() + delay > deadline:
                 return observations
             await trio.sleep(delay)
             delay *= 2
 
-    async def _reload(self, common: CommonSection, installed: Installed, sights: SightsByIdentity) -> Collection[str]:
+    async def _reload_outdated_services(
+        self, common: CommonSection, installed: InstalledCertificateIndex, observations: ObservationsByIdentity
+    ) -> Collection[str]:
         """Reload each unit once for each version that it doesn't serve yet. Return the identities concerned."""
         identities_by_command: dict[str, list[str]] = {}
-        for identity, observed in sights.items():
+        for identity, observed in observations.items():
             for listener in dict.fromkeys(observation.listener for observation in observed if observation.needs_reload):
-                command = await remedy_for(listener)
+                command = await get_reload_instruction(listener)
                 reload_key = command, installed.leaves[identity]
                 if command.startswith(_RELOAD_COMMAND) and reload_key not in self._reloads:
                     self._reloads.add(reload_key)
                     identities_by_command.setdefault(command, []).append(identity)
         for command, identities in identities_by_command.items():
-            error = await run_command(Command(text=command, timeout=common.post_cmd_timeout), identities, os.environ)
+            error = await run_hook_command(
+                HookCommand(text=command, timeout=common.post_cmd_timeout), identities, os.environ
+            )
             if error:
                 self._reloads -= {(command, installed.leaves[identity]) for identity in identities}  # for a retry
                 _log.warning(
                     "service reload failed, so the service still serves an old certificate; fix the cause in the err "
                     "field, then reload the service",
                     err=error,
-                    told="old_served",
+                    alerted_as="old_served",
                 )
             else:
                 _log.info(
@@ -310,77 +356,84 @@ class Verifier:
                 )
         return {identity for identities in identities_by_command.values() for identity in identities}
 
-    def _update_metrics(self, config: ClientConfig, verification: Verification) -> None:
+    def _update_metrics(self, config: AgentConfig, verification: DeploymentVerificationResult) -> None:
         """Set the metrics of the certificates that have a result, or had one earlier."""
         results = verification.results
-        self._with_metric |= results.keys()
+        self._identities_with_metric |= results.keys()
         for certificate in config.certificates:
-            if certificate.identity in self._with_metric:
-                result = results.get(certificate.identity, not_verified(""))
-                self._metrics.served.tell(
-                    certificate.issuer, certificate.name, certificate.domain, unseen=result.unseen, ok=result.ok
+            if certificate.identity in self._identities_with_metric:
+                result = results.get(certificate.identity, make_unverified_result(""))
+                self._metrics.served.set_verification_result(
+                    certificate.issuer, certificate.name, certificate.domain, unverified=result.unverified, ok=result.ok
                 )
-        self._metrics.served.forget_others()
+        self._metrics.served.remove_stale_series()
 
 
-def _read_pem(paths: Paths) -> str:
+def _read_certificate_with_chain(paths: CertificatePaths) -> str:
     """Return an installed certificate with its chain. Blocks. Raises OSError."""
     return paths.certificate.read_text() + (paths.chain.read_text() if paths.chain.exists() else "")
 
 
-def _is_version_of(sight: Sight, installed: Leaf) -> bool:
+def _serves_version_of_certificate(observation: ServedCertificateObservation, installed: LeafCertificate) -> bool:
     """Return True if a service probably got its certificate from the files of the installed certificate."""
-    has_same_names_and_key_type = (sight.leaf.names, sight.leaf.key_type) == (installed.names, installed.key_type)
-    return sight.current or (has_same_names_and_key_type and sight.leaf.begins < installed.begins)
+    has_same_names_and_key_type = (observation.leaf.names, observation.leaf.key_type) == (
+        installed.names,
+        installed.key_type,
+    )
+    return observation.is_current or (has_same_names_and_key_type and observation.leaf.begins < installed.begins)
 
 
-async def _summarize(sights: Sequence[Sight], installed: Leaf) -> ProbeResult:
+async def _combine_observations_into_result(
+    observations: Sequence[ServedCertificateObservation], installed: LeafCertificate
+) -> TlsProbeResult:
     """Combine the observations for the names of one certificate, with one message for each faulty service."""
-    faults = sorted((observation for observation in sights if not observation.current), key=_severity)
+    faults = sorted((observation for observation in observations if not observation.is_current), key=_fault_sort_key)
     if not faults:
-        warnings = dict.fromkeys(installed.lacks(observation.leaf, observation.listener) for observation in sights)
-        message = "; ".join(filter(None, warnings))
-        return ProbeResult(
-            ok=True, status=sights[0].status, why=message, serial=installed.serial, not_after=installed.ends
+        warnings = dict.fromkeys(
+            installed.describe_missing_chain(observation.leaf, observation.listener) for observation in observations
         )
-    by_service: dict[str, Sight] = {}
+        message = "; ".join(filter(None, warnings))
+        return TlsProbeResult(
+            ok=True, status=observations[0].status, message=message, serial=installed.serial, not_after=installed.ends
+        )
+    by_service: dict[str, ServedCertificateObservation] = {}
     for fault in faults:
         by_service.setdefault(str(fault.listener), fault)
-    messages = [await _describe_fault(fault) for fault in by_service.values()]
+    messages = [await _describe_wrong_served_certificate(fault) for fault in by_service.values()]
     first = faults[0]
-    return ProbeResult(
+    return TlsProbeResult(
         ok=False,
         status=first.status,
-        foreign=first.status is NameStatus.FOREIGN,
-        why="; ".join(messages),
+        foreign=first.status is ServedNameStatus.FOREIGN,
+        message="; ".join(messages),
         serial=first.leaf.serial,
         not_after=first.leaf.ends,
     )
 
 
-def _severity(sight: Sight) -> tuple[bool, datetime]:
+def _fault_sort_key(observation: ServedCertificateObservation) -> tuple[bool, datetime]:
     """Sort predecessors first, beginning with the earliest expiry."""
-    return not sight.needs_reload, sight.leaf.ends
+    return not observation.needs_reload, observation.leaf.ends
 
 
-async def _describe_fault(sight: Sight) -> str:
-    served = sight.leaf
-    if sight.status is NameStatus.FOREIGN:
-        if not covers(served.names, sight.name):
-            description = f"the certificate of {listed(sorted(served.names))}"
+async def _describe_wrong_served_certificate(observation: ServedCertificateObservation) -> str:
+    served = observation.leaf
+    if observation.status is ServedNameStatus.FOREIGN:
+        if not is_name_covered(served.names, observation.name):
+            description = f"the certificate of {format_truncated_name_list(sorted(served.names))}"
         elif served.self_signed:
             description = "a self-signed certificate"
         else:
             description = f"an unmanaged certificate (serial {served.serial})"
-        return f"{sight.listener} serves {description} for {sight.name}: {_USE_INSTALLED_FILES}"
+        return f"{observation.listener} serves {description} for {observation.name}: {_USE_INSTALLED_FILES}"
     return (
-        f"{sight.listener} serves an {sight.status} certificate for {sight.name}, valid until "
-        f"{served.ends:%Y-%m-%d %H:%M} UTC. To fix this: {await remedy_for(sight.listener)}; if that doesn't help, "
-        f"check the service's log, and {_USE_INSTALLED_FILES}"
+        f"{observation.listener} serves an {observation.status} certificate for {observation.name}, valid until "
+        f"{served.ends:%Y-%m-%d %H:%M} UTC. To fix this: {await get_reload_instruction(observation.listener)}; if "
+        f"that doesn't help, check the service's log, and {_USE_INSTALLED_FILES}"
     )
 
 
-async def remedy_for(listener: Listener) -> str:
+async def get_reload_instruction(listener: TcpListener) -> str:
     """Return the command or instruction that makes a service read its certificate files again."""
     service = listener.service
     if service.container:

@@ -12,51 +12,60 @@ from typing import Any, ClassVar, Protocol
 import attrs
 from typing_extensions import override
 
-from acme_manager.build import how_to_add
+from acme_manager.build import format_install_command
 from acme_manager.config.model import Plugin
-from acme_manager.dns.lego_providers import lego_providers
-from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.plugin import PluginProvider
-from acme_manager.dns.propagation import Timing
+from acme_manager.dns.lego_providers import load_lego_providers
+from acme_manager.dns.lookup import DnsLookup
+from acme_manager.dns.plugin import PluginDnsProvider
+from acme_manager.dns.propagation import PropagationTiming
 from acme_manager.dns.providers import (
-    ProviderInfo,
-    Source,
-    Tier,
+    DnsProviderInfo,
+    DnsProviderSource,
+    ProviderSupportTier,
 )
-from acme_manager.plugin_runner import INTERPRETER, PluginRunner, plugin_file
+from acme_manager.plugin_runner import SHIPPED_PLUGIN_INTERPRETER, PluginRunner, locate_shipped_plugin
 from acme_manager.shipped_plugin import WEB
 from acme_manager.util.concurrency import KeyedLocks
 
 
 @attrs.frozen
-class BundledPluginSource(Source):
+class BundledPluginSource(DnsProviderSource):
     """A source of providers that make their changes through a bundled plugin."""
 
     runner: PluginRunner
     locks: KeyedLocks = attrs.field(factory=KeyedLocks, eq=False, kw_only=True)  # for plugins that use them
 
-    def _provider(
-        self, plugin: str, env: Mapping[str, str], timing: Timing, lookup: Lookup, *, limit: float = 120.0, **more: Any
-    ) -> PluginProvider:
+    def _create_plugin_provider(
+        self,
+        plugin: str,
+        env: Mapping[str, str],
+        timing: PropagationTiming,
+        lookup: DnsLookup,
+        *,
+        run_timeout: float = 120.0,
+        **provider_fields: Any,
+    ) -> PluginDnsProvider:
         """Create a provider that runs a bundled plugin. `run_timeout` is in seconds per run: some APIs are slow."""
-        path = plugin_file(plugin)
-        return PluginProvider(
-            plugin=Plugin(name=plugin, path=path, checksum=plugin_checksum(path), timeout=limit, env=env),
+        path = locate_shipped_plugin(plugin)
+        return PluginDnsProvider(
+            plugin=Plugin(
+                name=plugin, path=path, checksum=get_initial_plugin_checksum(path), timeout=run_timeout, env=env
+            ),
             runner=self.runner,
-            zone_of=lookup.zone_of,
+            find_zone=lookup.find_zone,
             timing=timing,
-            interpreter=INTERPRETER,
-            **more,
+            interpreter=SHIPPED_PLUGIN_INTERPRETER,
+            **provider_fields,
         )
 
 
 @cache
-def plugin_checksum(path: Path) -> str:
+def get_initial_plugin_checksum(path: Path) -> str:
     """Return a plugin's checksum as of the first call. This process refuses to run the plugin if it changes later."""
     return hashlib.sha256(path.read_bytes()).hexdigest()
 
 
-def web_variables(environ: Mapping[str, str]) -> dict[str, str]:
+def get_http_plugin_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the environment variables that are passed to plugins that use HTTP.
 
     `all_proxy` is copied to `http_proxy` and `https_proxy` if those are unset, because few clients read it.
@@ -70,11 +79,11 @@ def web_variables(environ: Mapping[str, str]) -> dict[str, str]:
     return variables
 
 
-VERIFIED = {"lego": ("dnsupdate", "exec", "httpreq", "pdns"), "lexicon": ("pdns",)}
+VERIFIED_LIBRARY_PROVIDERS = {"lego": ("dnsupdate", "exec", "httpreq", "pdns"), "lexicon": ("pdns",)}
 """The providers of libraries that tests/integration/dns runs against real servers."""
 
 
-class LibraryProvider(Protocol):
+class LibraryProviderSpec(Protocol):
     """A DNS provider of an optional library."""
 
     @property
@@ -82,36 +91,38 @@ class LibraryProvider(Protocol):
         """The provider's canonical name in `dns_challenge`."""
 
     @property
-    def accepted(self) -> tuple[str, ...]:
+    def accepted_variables(self) -> tuple[str, ...]:
         """The environment variables that the provider accepts."""
 
 
 @attrs.frozen
-class LibrarySource(BundledPluginSource):
+class LibraryProviderSource(BundledPluginSource):
     """The providers of an optional library. A plugin of the same name runs each change in a separate process."""
 
-    all: ClassVar[Callable[[], Mapping[str, LibraryProvider]]]
+    load_providers: ClassVar[Callable[[], Mapping[str, LibraryProviderSpec]]]
     module: ClassVar[str]
     installed: bool = attrs.field(
         default=attrs.Factory(lambda self: find_spec(self.module) is not None, takes_self=True), kw_only=True
     )
 
     @override
-    def providers(self) -> Iterable[ProviderInfo]:
+    def list_providers(self) -> Iterable[DnsProviderInfo]:
         """List the library's providers, even if the extra is not installed."""
-        for name, spec in sorted(type(self).all().items()):
-            yield ProviderInfo(
+        for name, spec in sorted(type(self).load_providers().items()):
+            yield DnsProviderInfo(
                 name=name,
-                tier=Tier.VERIFIED if spec.name in VERIFIED[self.name] else Tier.MAPPED,
+                tier=ProviderSupportTier.VERIFIED
+                if spec.name in VERIFIED_LIBRARY_PROVIDERS[self.name]
+                else ProviderSupportTier.MAPPED,
                 source=self.name,
-                summary=lego_providers()[spec.name].title if spec.name in lego_providers() else spec.name,
-                variables=spec.accepted,
+                summary=load_lego_providers()[spec.name].title if spec.name in load_lego_providers() else spec.name,
+                variables=spec.accepted_variables,
                 same_as=spec.name if name != spec.name else "",
                 extra="" if self.installed else self.name,
             )
 
     @override
-    def remedy(self, name: str) -> str:
-        if self.installed or name not in type(self).all():
+    def get_install_hint(self, name: str) -> str:
+        if self.installed or name not in type(self).load_providers():
             return ""
-        return f"{self.name} provides it: {how_to_add(self.name)}"
+        return f"{self.name} provides it: {format_install_command(self.name)}"

@@ -8,53 +8,61 @@ from functools import partial
 import attrs
 from typing_extensions import override
 
-from acme_manager.dns.lego_providers import lego_providers, own_timing, own_variables
-from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.plugin import PluginSessions
+from acme_manager.dns.lego_providers import collect_provider_variables, load_lego_providers, read_propagation_timing
+from acme_manager.dns.lookup import DnsLookup
+from acme_manager.dns.plugin import DnsPluginSessions
 from acme_manager.dns.providers import (
-    PatientProvider,
-    cause_of,
+    DnsProviderWithTiming,
+    classify_provider_error,
 )
-from acme_manager.dns.query import Server
-from acme_manager.dns.sources.base import LibrarySource, web_variables
+from acme_manager.dns.query import DnsServer
+from acme_manager.dns.sources.base import LibraryProviderSource, get_http_plugin_variables
 from acme_manager.errors import DnsFailed
 
-_RESOLVERS = "ACME_MANAGER_DNS_RESOLVERS"
+_RESOLVERS_VARIABLE = "ACME_MANAGER_DNS_RESOLVERS"
 
 
 @attrs.frozen
-class LegoSource(LibrarySource):
+class LegoProviderSource(LibraryProviderSource):
     """lego's providers, if the extra is installed."""
 
     name = "lego"
     module = "lego_bridge"
-    all = lego_providers
+    load_providers = load_lego_providers
 
     @override
-    def provider(self, name: str, environ: Mapping[str, str], lookup: Lookup) -> PatientProvider | None:
-        lego = lego_providers().get(name) if self.installed else None
+    def create_provider(self, name: str, environ: Mapping[str, str], lookup: DnsLookup) -> DnsProviderWithTiming | None:
+        lego = load_lego_providers().get(name) if self.installed else None
         if lego is None:
             return None
-        env = {**web_variables(environ), **own_variables(lego, environ), "LEGO_PROVIDER": lego.name}
-        return self._provider(
+        env = {
+            **get_http_plugin_variables(environ),
+            **collect_provider_variables(lego, environ),
+            "LEGO_PROVIDER": lego.name,
+        }
+        return self._create_plugin_provider(
             self.name,
             env,
-            own_timing(lego, environ),
+            read_propagation_timing(lego, environ),
             lookup,
             locks=self.locks,
-            cause_of=cause_of,
-            variables_for=partial(_guides, lookup),
-            sweeps=lego.sweeps,
-            keeps=lego.keeps,
-            sessions=PluginSessions() if lego.in_memory else None,
+            classify_error=classify_provider_error,
+            get_extra_variables=partial(_build_resolvers_variable, lookup),
+            removes_all_values=lego.removes_all_values,
+            max_values_per_name=lego.max_values_per_name,
+            sessions=DnsPluginSessions() if lego.needs_session else None,
         )
 
 
-async def _guides(lookup: Lookup, name: str) -> dict[str, str]:
+async def _build_resolvers_variable(lookup: DnsLookup, name: str) -> dict[str, str]:
     """Return the variable with the servers that lego queries for the zone of a name."""
     try:
         # Any other name lies at the end of CNAME records, which lego has to follow.
-        servers = await lookup.guides(name) if name.startswith("_acme-challenge.") else lookup.resolvers(name)
+        servers = (
+            await lookup.select_servers_for_zone_detection(name)
+            if name.startswith("_acme-challenge.")
+            else lookup.get_resolvers(name)
+        )
     except DnsFailed:  # lego then uses /etc/resolv.conf
         return {}
-    return {_RESOLVERS: ",".join(str(Server(server.address, server.port)) for server in servers)}
+    return {_RESOLVERS_VARIABLE: ",".join(str(DnsServer(server.address, server.port)) for server in servers)}

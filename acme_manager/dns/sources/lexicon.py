@@ -11,23 +11,28 @@ import attrs
 import msgspec
 from typing_extensions import override
 
-from acme_manager.build import how_to_add
-from acme_manager.dns.lego_providers import LegoProvider, lego_providers, own_timing, own_variables
-from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.propagation import Timing
-from acme_manager.dns.providers import (
-    COMMON,
-    PatientProvider,
-    ProviderVariables,
-    cause_of,
+from acme_manager.build import format_install_command
+from acme_manager.dns.lego_providers import (
+    LegoProviderSpec,
+    collect_provider_variables,
+    load_lego_providers,
+    read_propagation_timing,
 )
-from acme_manager.dns.sources.base import LibrarySource, web_variables
-from acme_manager.errors import Complaint, ConfigInvalid
+from acme_manager.dns.lookup import DnsLookup
+from acme_manager.dns.propagation import PropagationTiming
+from acme_manager.dns.providers import (
+    TIMING_VARIABLE_SUFFIXES,
+    DnsProviderWithTiming,
+    ProviderVariableReader,
+    classify_provider_error,
+)
+from acme_manager.dns.sources.base import LibraryProviderSource, get_http_plugin_variables
+from acme_manager.errors import ConfigInvalid, ValidationError
 
 # The names and options of the providers are in data/lexicon_providers.txt.
 
 
-class Option(msgspec.Struct, frozen=True):
+class LexiconOption(msgspec.Struct, frozen=True):
     """A lexicon option, and the variable that sets it."""
 
     variable: str
@@ -37,79 +42,81 @@ class Option(msgspec.Struct, frozen=True):
     transform: str = ""
 
 
-class LexiconProvider(msgspec.Struct, frozen=True, kw_only=True):
+class LexiconProviderSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A lexicon provider, by its name in `dns_challenge`. Without options, it takes lexicon's own variables."""
 
     name: str
     lexicon: str  # lexicon's name for the provider
-    options: tuple[Option, ...] = ()
+    options: tuple[LexiconOption, ...] = ()
     own: tuple[str, ...] = ()  # lexicon's own variables
     fixed: Mapping[str, str] = {}  # options with constant values
 
     @property
-    def accepted(self) -> tuple[str, ...]:
+    def accepted_variables(self) -> tuple[str, ...]:
         """The variables that the provider accepts, either lego's or lexicon's."""
         return tuple(option.variable for option in self.options) or self.own
 
     @property
-    def _prefix(self) -> str:
+    def _variable_prefix(self) -> str:
         return f"LEXICON_{self.lexicon.upper()}_"
 
-    def environment(self, environ: Mapping[str, str]) -> dict[str, str]:
+    def build_environment(self, environ: Mapping[str, str]) -> dict[str, str]:
         """Return the environment for lexicon. Raises ConfigInvalid for missing or unsupported variables."""
         env = {"LEXICON_PROVIDER": self.lexicon}
         if not self.options:
-            return env | self._native(environ)
-        settings = ProviderVariables(environ, "")
-        lego = lego_providers().get(self.name)
+            return env | self._collect_native_variables(environ)
+        settings = ProviderVariableReader(environ, "")
+        lego = load_lego_providers().get(self.name)
         if lego:
-            self._refuse_others(lego, environ)
-            ttl = settings.text(f"{lego.prefixes[0]}_TTL")
+            self._reject_lego_only_variables(lego, environ)
+            ttl = settings.read_string(f"{lego.prefixes[0]}_TTL")
             if ttl:
                 env["LEXICON_TTL"] = ttl
         required_options: dict[str, str] = {}
         for option in self.options:
-            value = next(filter(None, map(settings.text, _spellings(lego, option.variable))), "")
+            value = next(filter(None, map(settings.read_string, _get_variable_spellings(lego, option.variable))), "")
             if option.needed:
                 required_options.setdefault(option.name, option.variable)
-            for name, text in _read(option, value).items():
-                env.setdefault(self._prefix + name.upper(), text)
+            for name, text in _convert_option_value(option, value).items():
+                env.setdefault(self._variable_prefix + name.upper(), text)
         for name, variable in required_options.items():
-            if self._prefix + name.upper() not in env:
-                settings.complain(variable, "is not set in the server's environment or .env file")
-        settings.check(f"DNS provider {self.name}")
-        return env | {self._prefix + name.upper(): text for name, text in self.fixed.items()}
+            if self._variable_prefix + name.upper() not in env:
+                settings.add_error(variable, "is not set in the server's environment or .env file")
+        settings.raise_if_invalid(f"DNS provider {self.name}")
+        return env | {self._variable_prefix + name.upper(): text for name, text in self.fixed.items()}
 
-    def _native(self, environ: Mapping[str, str]) -> dict[str, str]:
-        env = {name: value for name, value in environ.items() if value and name.startswith(self._prefix)}
+    def _collect_native_variables(self, environ: Mapping[str, str]) -> dict[str, str]:
+        env = {name: value for name, value in environ.items() if value and name.startswith(self._variable_prefix)}
         if not env:
             raise ConfigInvalid(
                 f"DNS provider {self.name}",
-                [Complaint(self.own[0], "is not set in the server's environment or .env file")],
+                [ValidationError(self.own[0], "is not set in the server's environment or .env file")],
             )
         return env
 
-    def _refuse_others(self, lego: LegoProvider, environ: Mapping[str, str]) -> None:
+    def _reject_lego_only_variables(self, lego: LegoProviderSpec, environ: Mapping[str, str]) -> None:
         """Reject variables that lego supports and lexicon does not, instead of silently ignoring them."""
-        supported = {name for option in self.options for name in _spellings(lego, option.variable)}
+        supported = {name for option in self.options for name in _get_variable_spellings(lego, option.variable)}
         errors = [
-            Complaint(
+            ValidationError(
                 name,
                 f"is supported only by lego, an optional DNS library, but this provider currently uses the lexicon "
-                f"library. Remove the variable, or install lego on this server: {how_to_add('lego')}",
+                f"library. Remove the variable, or install lego on this server: {format_install_command('lego')}",
             )
-            for name in sorted(own_variables(lego, environ))
-            if name.removesuffix("_FILE") not in supported and name not in supported and not name.endswith(COMMON)
+            for name in sorted(collect_provider_variables(lego, environ))
+            if name.removesuffix("_FILE") not in supported
+            and name not in supported
+            and not name.endswith(TIMING_VARIABLE_SUFFIXES)
         ]
         if errors:
             raise ConfigInvalid(f"DNS provider {self.name}", errors)
 
 
-def _spellings(lego: LegoProvider | None, variable: str) -> tuple[str, ...]:
-    return lego.spellings(variable) if lego else (variable,)
+def _get_variable_spellings(lego: LegoProviderSpec | None, variable: str) -> tuple[str, ...]:
+    return lego.get_variable_spellings(variable) if lego else (variable,)
 
 
-def _read(option: Option, value: str) -> dict[str, str]:
+def _convert_option_value(option: LexiconOption, value: str) -> dict[str, str]:
     if not value:
         return {}
     if option.more:
@@ -121,44 +128,48 @@ def _read(option: Option, value: str) -> dict[str, str]:
 
 
 @cache
-def lexicon_providers() -> Mapping[str, LexiconProvider]:
+def load_lexicon_providers() -> Mapping[str, LexiconProviderSpec]:
     """Return all providers, by the names that `dns_challenge` uses."""
     text = (files("acme_manager.dns") / "data" / "lexicon_providers.txt").read_text(encoding="ascii")
     lines = (line.split() for line in text.splitlines() if line and not line.startswith("#"))
-    providers = {fields[0]: _lexicon_provider(*fields) for fields in lines}
+    providers = {fields[0]: _parse_provider_line(*fields) for fields in lines}
     return providers | {
-        alias: providers[lego.name] for alias, lego in lego_providers().items() if lego.name in providers
+        alias: providers[lego.name] for alias, lego in load_lego_providers().items() if lego.name in providers
     }
 
 
-def _lexicon_provider(name: str, lexicon: str, *words: str) -> LexiconProvider:
-    fixed = dict(field[1:].split("=") for field in words if field.startswith(":"))
-    options = tuple(_option(field) for field in words if "=" in field and not field.startswith(":"))
-    native_variables = tuple(field for field in words if "=" not in field)
-    return LexiconProvider(name=name, lexicon=lexicon, options=options, own=native_variables, fixed=fixed)
+def _parse_provider_line(name: str, lexicon_name: str, *fields: str) -> LexiconProviderSpec:
+    fixed = dict(field[1:].split("=") for field in fields if field.startswith(":"))
+    options = tuple(_parse_option_field(field) for field in fields if "=" in field and not field.startswith(":"))
+    native_variables = tuple(field for field in fields if "=" not in field)
+    return LexiconProviderSpec(name=name, lexicon=lexicon_name, options=options, own=native_variables, fixed=fixed)
 
 
-def _option(word: str) -> Option:
-    variable, option = word.split("=")
+def _parse_option_field(field: str) -> LexiconOption:
+    variable, option = field.split("=")
     option, _, transform = option.partition(":")
     name, _, second_name = option.partition(",")
-    return Option(variable, name.removesuffix("?"), second_name, needed=not name.endswith("?"), transform=transform)
+    return LexiconOption(
+        variable, name.removesuffix("?"), second_name, needed=not name.endswith("?"), transform=transform
+    )
 
 
 @attrs.frozen
-class LexiconSource(LibrarySource):
+class LexiconProviderSource(LibraryProviderSource):
     """The providers of dns-lexicon, if the extra is installed. They are used for names that lego does not supply."""
 
     name = "lexicon"
     module = "lexicon"
-    all = lexicon_providers
+    load_providers = load_lexicon_providers
 
     @override
-    def provider(self, name: str, environ: Mapping[str, str], lookup: Lookup) -> PatientProvider | None:
-        lexicon = lexicon_providers().get(name) if self.installed else None
+    def create_provider(self, name: str, environ: Mapping[str, str], lookup: DnsLookup) -> DnsProviderWithTiming | None:
+        lexicon = load_lexicon_providers().get(name) if self.installed else None
         if lexicon is None:
             return None
-        lego = lego_providers().get(name)
-        env = web_variables(environ) | lexicon.environment(environ)
-        timing = own_timing(lego, environ) if lego else Timing()
-        return self._provider(self.name, env, timing, lookup, locks=self.locks, cause_of=cause_of)
+        lego = load_lego_providers().get(name)
+        env = get_http_plugin_variables(environ) | lexicon.build_environment(environ)
+        timing = read_propagation_timing(lego, environ) if lego else PropagationTiming()
+        return self._create_plugin_provider(
+            self.name, env, timing, lookup, locks=self.locks, classify_error=classify_provider_error
+        )

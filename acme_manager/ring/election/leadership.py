@@ -14,462 +14,502 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from acme_manager.ring.election.candidacy import Candidacy, Phase
-from acme_manager.ring.election.fence import Candidate, Fence, in_line
-from acme_manager.ring.election.leases import LeaderClaim, LeaseConfig, Voter
+from acme_manager.ring.election.candidacy import Candidacy, CandidacyPhase
+from acme_manager.ring.election.fence import ElectionPeer, FenceRecord, rank_leader_candidates
+from acme_manager.ring.election.leases import LeaderClaim, LeaseConfig, LeaseVoter
 from acme_manager.ring.election.messages import (
     BecameLeader,
     Effect,
+    FenceWriteOutcome,
     LeaderChanged,
+    LeaseRelease,
+    LeaseRenewalReply,
+    LeaseRenewalRequest,
     LostLeadership,
     Message,
     ReadFence,
-    Release,
-    Renew,
-    RenewReply,
-    Send,
+    SendElectionMessage,
     VoteReply,
     VoteRequest,
     WriteFence,
-    Written,
 )
-from acme_manager.ring.election.takeover import Takeover
+from acme_manager.ring.election.takeover import TakeoverTracker
 from acme_manager.ring.election.term import LeaderTerm
 from acme_manager.ring.types import MemberStatus
 
 HANDING_OVER = "handing over"
 """The reason that a leader reports when it loses its term because it is shutting down."""
-_MOST_DOUBLINGS = 4
-_RELEASES = 10  # for a stopping leader; the driver stops waiting as soon as another node leads
+_MAX_JITTER_DOUBLINGS = 4
+_RELEASE_SEND_COUNT = 10  # for a stopping leader; the driver stops waiting as soon as another node leads
 
 
-class Leadership:
+class ElectionStateMachine:
     """One node's role in the election. `local_name` must survive restarts, because the voter list contains it."""
 
-    def __init__(self, config: LeaseConfig, me: str, rng: random.Random, now: float) -> None:
+    def __init__(self, config: LeaseConfig, local_name: str, rng: random.Random, now: float) -> None:
         self._config = config
-        self._me = me
+        self._local_name = local_name
         self._rng = rng
-        self._life = rng.getrandbits(63)
-        self._voter = Voter(config, now)
-        self._peers: dict[str, Candidate] = {}
-        self._fence: Fence | None = None  # the last record seen
+        self._boot_id = rng.getrandbits(63)
+        self._voter = LeaseVoter(config, now)
+        self._peers: dict[str, ElectionPeer] = {}
+        self._fence: FenceRecord | None = None  # the last record seen
         self._candidacy: Candidacy | None = None
         self._leader_term: LeaderTerm | None = None
-        self._heard: LeaderClaim | None = None  # set while the promise to that leader runs
-        self._try_at = now
-        self._failures = 0  # consecutive failed candidacies
-        self._forced = False
-        self._takeover = Takeover(config=config)
-        self._replaced = False  # True if the last leader used a different storage
-        self._newest = 0  # the highest version that this node knows of
-        self.may_claim = False  # True once all leaders are known to object to claims (domain/formats.py)
-        self._releases: list[tuple[float, Send]] | None = None  # not None after `resign`
-        self._out: list[Effect] = []
+        self._followed_leader: LeaderClaim | None = None  # set while the promise to that leader runs
+        self._next_attempt_at = now
+        self._failed_attempts = 0  # consecutive failed candidacies
+        self._force_new_cluster = False
+        self._takeover = TakeoverTracker(config=config)
+        self._storage_was_replaced = False  # True if the last leader used a different storage
+        self._newest_fence_version = 0  # the highest version that this node knows of
+        self.takeover_enabled = False  # True once all leaders are known to object to claims (domain/formats.py)
+        self._scheduled_releases: list[tuple[float, SendElectionMessage]] | None = None  # not None after `resign`
+        self._effects: list[Effect] = []
 
     # --- state
 
-    def leads(self, now: float) -> int | None:
+    def get_leader_term(self, now: float) -> int | None:
         """Return the term that this node leads right now, or None."""
         term = self._leader_term
-        return term.claim.term if term is not None and now < term.until() else None
+        return term.claim.term if term is not None and now < term.get_leadership_expiry() else None
 
-    def leader(self, now: float) -> str | None:
+    def get_leader_name(self, now: float) -> str | None:
         """Return the leader, as far as this node knows."""
-        if self.leads(now) is not None:
-            return self._me
-        return self._heard.name if self._heard is not None and now < self._voter.bound_until else None
+        if self.get_leader_term(now) is not None:
+            return self._local_name
+        return (
+            self._followed_leader.name
+            if self._followed_leader is not None and now < self._voter.promise_expires_at
+            else None
+        )
 
     @property
-    def fence(self) -> Fence | None:
+    def fence(self) -> FenceRecord | None:
         """The fence record as this node last read or wrote it. Its voters also serve as seeds."""
         return self._leader_term.fence if self._leader_term is not None else self._fence
 
-    def takes_over_in(self, now: float) -> float | None:
+    def seconds_until_takeover(self, now: float) -> float | None:
         """Return the seconds until this node takes over without a majority, if no leader objects; None if it won't."""
-        awaits_takeover = self.may_claim and self._releases is None and self.leader(now) is None
+        awaits_takeover = (
+            self.takeover_enabled and self._scheduled_releases is None and self.get_leader_name(now) is None
+        )
         if not awaits_takeover:
             return None
-        seconds = self._takeover.remaining(now)
+        seconds = self._takeover.seconds_until_takeover(now)
         return seconds if seconds < math.inf else None
 
-    def leads_elsewhere(self, now: float) -> str | None:
+    def get_unreachable_leader(self, now: float) -> str | None:
         """Return the name of a leader that this node can't reach, but that keeps writing the fence record."""
         fence = self._fence
-        has_no_leader = self.leader(now) is None
-        if fence is None or fence.claimant or fence.holder == self._me:  # its own last writes show no other leader
+        has_no_leader = self.get_leader_name(now) is None
+        if (
+            fence is None or fence.claimant or fence.holder == self._local_name
+        ):  # its own last writes show no other leader
             return None
-        return fence.holder if has_no_leader and self._takeover.has_rival(now) else None
+        return fence.holder if has_no_leader and self._takeover.has_rival_writer(now) else None
 
-    def deadline(self) -> float:
+    def next_deadline(self) -> float:
         """Return when `tick` is due. Infinite while only a message or a storage result can change the state."""
-        deadlines = [due_at for due_at, _ in self._releases or ()]
+        deadlines = [due_at for due_at, _ in self._scheduled_releases or ()]
         if self._leader_term is not None:
-            deadlines.append(self._leader_term.deadline())
+            deadlines.append(self._leader_term.next_deadline())
         elif self._candidacy is not None:
-            deadlines.append(self._candidacy.deadline())
-        elif self._releases is None:
-            deadlines.append(max(self._try_at, self._voter.bound_until))
-        if self._heard is not None:
-            deadlines.append(self._voter.bound_until)
+            deadlines.append(self._candidacy.next_deadline())
+        elif self._scheduled_releases is None:
+            deadlines.append(max(self._next_attempt_at, self._voter.promise_expires_at))
+        if self._followed_leader is not None:
+            deadlines.append(self._voter.promise_expires_at)
         return min(deadlines, default=math.inf)
 
     # --- events
 
     def tick(self, now: float) -> list[Effect]:
         """Handle expired timers: renew the lease, repeat requests, start a candidacy, or resend releases."""
-        self._notice_time(now)
+        self._handle_expired_deadlines(now)
         if self._leader_term is not None:
-            self._lead(self._leader_term, now)
+            self._renew_lease_and_fence(self._leader_term, now)
         elif self._candidacy is not None:
-            self._out += self._candidacy.repeat(now)
-        elif self._releases is None and now >= max(self._try_at, self._voter.bound_until):
-            self._candidacy = Candidacy(me=self._me, life=self._life, config=self._config, forced=self._forced)
-            self._out.append(ReadFence())
-        while self._releases and self._releases[0][0] <= now:
-            self._out.append(self._releases.pop(0)[1])
-        return self._take()
+            self._effects += self._candidacy.resend_due_requests(now)
+        elif self._scheduled_releases is None and now >= max(self._next_attempt_at, self._voter.promise_expires_at):
+            self._candidacy = Candidacy(
+                local_name=self._local_name, boot_id=self._boot_id, config=self._config, forced=self._force_new_cluster
+            )
+            self._effects.append(ReadFence())
+        while self._scheduled_releases and self._scheduled_releases[0][0] <= now:
+            self._effects.append(self._scheduled_releases.pop(0)[1])
+        return self._drain_effects()
 
-    def receive(self, name: str, message: Message, now: float) -> list[Effect]:
+    def handle_message(self, sender: str, message: Message, now: float) -> list[Effect]:
         """Handle an election message from the member named `sender`."""
-        self._notice_time(now)
+        self._handle_expired_deadlines(now)
         match message:
             case VoteRequest():
-                self._vote_asked(name, message, now)
+                self._handle_vote_request(sender, message, now)
             case VoteReply():
-                self._vote_answered(name, message, now)
-            case Renew():
-                self._renewal_asked(name, message, now)
-            case RenewReply():
-                self._renewal_answered(name, message, now)
-            case Release():
-                self._released(name, message, now)
-        return self._take()
+                self._handle_vote_reply(sender, message, now)
+            case LeaseRenewalRequest():
+                self._handle_lease_renewal(sender, message, now)
+            case LeaseRenewalReply():
+                self._handle_renewal_reply(sender, message, now)
+            case LeaseRelease():
+                self._handle_lease_release(sender, message, now)
+        return self._drain_effects()
 
-    def term_written(self, term: int) -> None:
+    def record_established_term(self, term: int) -> None:
         """Record that the shared map has writes of a term. That term had a leader, regardless of the fence record."""
-        self._voter.established = max(self._voter.established, term)
+        self._voter.established_term = max(self._voter.established_term, term)
 
-    def fence_read(self, fence: Fence | None, version: int, now: float) -> list[Effect]:
+    def on_fence_read(self, fence: FenceRecord | None, version: int, now: float) -> list[Effect]:
         """Handle the result of any read of the fence record. `fence` is None if there is no record.
 
         Check `get_leader_term` afterwards.
         """
-        self._notice_time(now)
+        self._handle_expired_deadlines(now)
         if fence is not None:
-            self._voter.established = max(self._voter.established, fence.term)
+            self._voter.established_term = max(self._voter.established_term, fence.term)
         if self._leader_term is not None:
-            reason = self._leader_term.seen(fence, version, now)
+            reason = self._leader_term.handle_fence_read(fence, version, now)
             if reason:
-                self._lose(reason, now)
+                self._lose_leadership(reason, now)
             else:
-                self._write_fence(self._leader_term, now)
+                self._write_fence_if_due(self._leader_term, now)
         self._fence = fence or self._fence  # the voters of a record that vanished elect the next leader
-        if self._candidacy is not None and self._candidacy.phase is Phase.READING:
-            self._begin(self._candidacy, version, now)
-        self._newest = max(self._newest, version)
-        return self._take()
+        if self._candidacy is not None and self._candidacy.phase is CandidacyPhase.READING:
+            self._start_campaign(self._candidacy, version, now)
+        self._newest_fence_version = max(self._newest_fence_version, version)
+        return self._drain_effects()
 
-    def fence_unreadable(self, now: float) -> list[Effect]:
+    def on_fence_read_failed(self, now: float) -> list[Effect]:
         """Handle a failed read: storage is unavailable, or the record is invalid. No votes have been requested yet."""
-        self._notice_time(now)
-        if self._candidacy is not None and self._candidacy.phase is Phase.READING:
-            self._withdraw(self._candidacy, now)
-            self._try_at = now + self._config.renew_every
-        return self._take()
+        self._handle_expired_deadlines(now)
+        if self._candidacy is not None and self._candidacy.phase is CandidacyPhase.READING:
+            self._withdraw_candidacy(self._candidacy, now)
+            self._next_attempt_at = now + self._config.renew_interval
+        return self._drain_effects()
 
-    def fence_written(self, write: WriteFence, outcome: Written, now: float) -> list[Effect]:
+    def on_fence_written(self, write: WriteFence, outcome: FenceWriteOutcome, now: float) -> list[Effect]:
         """Handle the outcome of a write. `write` is the effect, with the time that the driver added to the record."""
-        self._notice_time(now)
+        self._handle_expired_deadlines(now)
         candidacy = self._candidacy
         if self._leader_term is not None:
-            if self._leader_term.written(write, outcome, now):
-                self._out.append(ReadFence())
-            self._write_fence(
+            if self._leader_term.handle_write_outcome(write, outcome, now):
+                self._effects.append(ReadFence())
+            self._write_fence_if_due(
                 self._leader_term, now
             )  # if two voters left, remove the second before its promise expires
-        elif candidacy is not None and candidacy.write is not None and write.is_same(candidacy.write):
-            if candidacy.phase is Phase.CLAIMING:
-                self._claimed(candidacy, outcome, now)
-            elif outcome is Written.OK and now < candidacy.lease.until(candidacy.voters):
+        elif (
+            candidacy is not None
+            and candidacy.pending_write is not None
+            and write.is_same_write(candidacy.pending_write)
+        ):
+            if candidacy.phase is CandidacyPhase.CLAIMING:
+                self._handle_takeover_claim_result(candidacy, outcome, now)
+            elif outcome is FenceWriteOutcome.OK and now < candidacy.lease.get_majority_expiry(candidacy.voters):
                 self._begin_term(candidacy, write, now)
             else:
-                self._abandon(now)
-        return self._take()
+                self._abandon_candidacy(now)
+        return self._drain_effects()
 
-    def members_changed(self, peers: Iterable[Candidate], now: float) -> list[Effect]:
+    def update_members(self, peers: Iterable[ElectionPeer], now: float) -> list[Effect]:
         """Update the list of all members, including this node."""
-        self._notice_time(now)
+        self._handle_expired_deadlines(now)
         self._peers = {peer.name: peer for peer in peers}
         if self._leader_term is not None:
-            self._write_fence(self._leader_term, now)
-        return self._take()
+            self._write_fence_if_due(self._leader_term, now)
+        return self._drain_effects()
 
-    def forget(self, name: str, now: float) -> list[Effect]:
+    def forget_voter(self, name: str, now: float) -> list[Effect]:
         """Remove a gone voter from the list immediately. Has no effect on a follower, or if the voter is present."""
-        self._notice_time(now)
+        self._handle_expired_deadlines(now)
         if self._leader_term is not None:
-            self._leader_term.forgotten.add(name)
-            self._write_fence(self._leader_term, now)
-        return self._take()
+            self._leader_term.forgotten_voters.add(name)
+            self._write_fence_if_due(self._leader_term, now)
+        return self._drain_effects()
 
     def resign(self, now: float) -> list[Effect]:
         """Prepare to stop: hand over if this node leads, and don't try to lead again. The node continues to vote.
 
         The driver may close as soon as it gets LeaderChanged with another node's name, or after a bounded wait.
         """
-        self._notice_time(now)
-        self._releases = []
+        self._handle_expired_deadlines(now)
+        self._scheduled_releases = []
         if self._leader_term is not None:
-            self._lose(HANDING_OVER, now, self._leader_term.successor(self._peers, now))
+            self._lose_leadership(HANDING_OVER, now, self._leader_term.choose_successor(self._peers, now))
         elif self._candidacy is not None:
-            self._abandon(now)
-        return self._take()
+            self._abandon_candidacy(now)
+        return self._drain_effects()
 
-    def vacate(self, fence: Fence | None, version: int) -> WriteFence | None:
+    def build_vacancy_write(self, fence: FenceRecord | None, version: int) -> WriteFence | None:
         """After `resign`, return the write that marks the leadership as vacant, or None if this node must not write it.
 
         `fence` is the record that was just read. Only its holder can know that its term is over. Voters that have not
         left gracefully may still be running.
         """
         last_known_fence = self._fence
-        if self._releases is None or fence is None or last_known_fence is None:
+        if self._scheduled_releases is None or fence is None or last_known_fence is None:
             return None
-        other_voters = [self._peers.get(name) for name in fence.voters if name != self._me]
+        other_voters = [self._peers.get(name) for name in fence.voters if name != self._local_name]
         all_others_left = all(peer is not None and peer.status is MemberStatus.LEFT for peer in other_voters)
-        is_own_term = (fence.holder, fence.term) == (self._me, last_known_fence.term)
+        is_own_term = (fence.holder, fence.term) == (self._local_name, last_known_fence.term)
         return WriteFence(replace(fence, voters=(), claimant=""), version) if is_own_term and all_others_left else None
 
-    def storage_replaced(self) -> None:
+    def on_storage_replaced(self) -> None:
         """Record that an administrator has accepted another storage, whose version numbers are unrelated."""
-        self._newest = 0
-        self._replaced = True
+        self._newest_fence_version = 0
+        self._storage_was_replaced = True
 
     def force_new_cluster(self) -> None:
         """Make this node the only voter in its next term, for the case that a majority is permanently gone."""
-        self._forced = True
+        self._force_new_cluster = True
 
     # --- as a voter
 
-    def _vote_asked(self, name: str, asked: VoteRequest, now: float) -> None:
-        claim = LeaderClaim(asked.term, name, asked.life)
-        grant = self._voter.would_grant if asked.trial else self._voter.grant
-        granted = self._may_lead(name, asked) and grant(claim, now)
-        reply = VoteReply(asked.term, asked.life, asked.number, asked.trial, granted, self._voter.known)
-        if granted and not asked.trial:
-            self._make_way(now)
-            self._try_at = self._voter.bound_until + self._delay()
-        self._out.append(Send(name, reply))
+    def _handle_vote_request(self, sender: str, request: VoteRequest, now: float) -> None:
+        claim = LeaderClaim(request.term, sender, request.boot_id)
+        grant = self._voter.would_grant_vote if request.pre_vote else self._voter.grant_vote
+        granted = self._is_eligible_candidate(sender, request) and grant(claim, now)
+        reply = VoteReply(
+            request.term,
+            request.boot_id,
+            request.request_number,
+            request.pre_vote,
+            granted,
+            self._voter.highest_known_term,
+        )
+        if granted and not request.pre_vote:
+            self._step_down_for_other_node(now)
+            self._next_attempt_at = self._voter.promise_expires_at + self._compute_candidacy_delay()
+        self._effects.append(SendElectionMessage(sender, reply))
 
-    def _may_lead(self, name: str, asked: VoteRequest) -> bool:
+    def _is_eligible_candidate(self, name: str, request: VoteRequest) -> bool:
         """Return True if the candidate's release can read the storage format, and it has read the newest record."""
         outdated = name in self._peers and self._peers[name].outdated
-        return not outdated and (asked.version == 0 or not self._went_back(asked.version))
+        return not outdated and (request.version == 0 or not self._is_stale_fence_version(request.version))
 
-    def _renewal_asked(self, name: str, asked: Renew, now: float) -> None:
-        claim = LeaderClaim(asked.term, name, asked.life)
-        granted = self._voter.renew(claim, now, asked.promise / 1000 or self._config.lease)
+    def _handle_lease_renewal(self, sender: str, request: LeaseRenewalRequest, now: float) -> None:
+        claim = LeaderClaim(request.term, sender, request.boot_id)
+        granted = self._voter.renew_lease(claim, now, request.promise_ms / 1000 or self._config.lease)
         if granted:
-            self._make_way(now)
-            self._newest = asked.version
-            self._failures = 0
-            self._try_at = self._voter.bound_until + self._delay_after(asked.successor, self._config.stagger)
-            if self._releases is not None:
-                self._releases = []
-            if self._heard != claim:
-                self._heard = claim
-                self._out.append(LeaderChanged(name, claim.term))
-        self._out.append(Send(name, RenewReply(asked.term, asked.life, asked.number, granted, self._voter.established)))
+            self._step_down_for_other_node(now)
+            self._newest_fence_version = request.version
+            self._failed_attempts = 0
+            self._next_attempt_at = self._voter.promise_expires_at + self._compute_delay_behind_successor(
+                request.successor, self._config.candidacy_stagger
+            )
+            if self._scheduled_releases is not None:
+                self._scheduled_releases = []
+            if self._followed_leader != claim:
+                self._followed_leader = claim
+                self._effects.append(LeaderChanged(sender, claim.term))
+        self._effects.append(
+            SendElectionMessage(
+                sender,
+                LeaseRenewalReply(
+                    request.term, request.boot_id, request.request_number, granted, self._voter.established_term
+                ),
+            )
+        )
 
-    def _make_way(self, now: float) -> None:
+    def _step_down_for_other_node(self, now: float) -> None:
         """End this node's term or candidacy, because another node leads or is about to."""
         if self._leader_term is not None:
-            self._lose("another node took over", now)
+            self._lose_leadership("another node took over", now)
         if self._candidacy is not None:
-            self._withdraw(self._candidacy, now)
+            self._withdraw_candidacy(self._candidacy, now)
 
-    def _released(self, name: str, release: Release, now: float) -> None:
-        claim = LeaderClaim(release.term, name, release.life)
-        if not self._voter.release(claim, now):
+    def _handle_lease_release(self, sender: str, release: LeaseRelease, now: float) -> None:
+        claim = LeaderClaim(release.term, sender, release.boot_id)
+        if not self._voter.release_promise(claim, now):
             return
-        self._forget_leader()
-        self._try_at = now + self._delay_after(release.successor, self._config.round)
+        self._clear_followed_leader()
+        self._next_attempt_at = now + self._compute_delay_behind_successor(release.successor, self._config.vote_timeout)
 
     # --- as a candidate
 
-    def _begin(self, candidacy: Candidacy, version: int, now: float) -> None:
+    def _start_campaign(self, candidacy: Candidacy, version: int, now: float) -> None:
         """Choose the next step after reading the fence record: wait, claim the record, vote, or run a pre-vote."""
-        recorded_voters = self._fence.voters if self._fence is not None and not self._forced else ()
-        candidacy.voters = recorded_voters or (self._me,)
+        recorded_voters = self._fence.voters if self._fence is not None and not self._force_new_cluster else ()
+        candidacy.voters = recorded_voters or (self._local_name,)
         candidacy.version = version
-        candidacy.told = 0 if self._replaced else version
-        self._takeover.seen(version, now)
-        if not candidacy.alone and not self._voter.would_grant(LeaderClaim(0, self._me, self._life), now):
+        candidacy.advertised_version = 0 if self._storage_was_replaced else version
+        self._takeover.record_read_version(version, now)
+        if not candidacy.is_sole_voter and not self._voter.would_grant_vote(
+            LeaderClaim(0, self._local_name, self._boot_id), now
+        ):
             self._candidacy = None
-            self._try_at = max(now, self._voter.free_from) + self._delay()
-        elif self._me not in candidacy.voters or self._went_back(version):
-            self._claim(candidacy, now)
-        elif candidacy.voters == (self._me,):
-            self._vote(candidacy, now)
+            self._next_attempt_at = max(now, self._voter.can_vote_from) + self._compute_candidacy_delay()
+        elif self._local_name not in candidacy.voters or self._is_stale_fence_version(version):
+            self._attempt_takeover(candidacy, now)
+        elif candidacy.voters == (self._local_name,):
+            self._request_votes(candidacy, now)
         else:
-            self._out += candidacy.begin_trial(now)
+            self._effects += candidacy.begin_pre_vote(now)
 
-    def _vote_answered(self, name: str, reply: VoteReply, now: float) -> None:
+    def _handle_vote_reply(self, sender: str, reply: VoteReply, now: float) -> None:
         candidacy = self._candidacy
-        if candidacy is None or not candidacy.answered(name, reply):
+        if candidacy is None or not candidacy.record_vote_reply(sender, reply):
             return
-        if candidacy.phase is Phase.TRIAL:
-            self._vote(candidacy, now)
+        if candidacy.phase is CandidacyPhase.PRE_VOTE:
+            self._request_votes(candidacy, now)
         else:
-            self._out.append(candidacy.begin_write(now))
+            self._effects.append(candidacy.begin_fence_write(now))
 
-    def _vote(self, candidacy: Candidacy, now: float) -> None:
-        term = max(candidacy.known, self._voter.known) + 1
+    def _request_votes(self, candidacy: Candidacy, now: float) -> None:
+        term = max(candidacy.highest_known_term, self._voter.highest_known_term) + 1
         sends = candidacy.begin_vote(term, self._voter, now)
         if sends is None:
-            self._abandon(now)
+            self._abandon_candidacy(now)
         elif candidacy.has_majority():
-            self._out.append(candidacy.begin_write(now))
+            self._effects.append(candidacy.begin_fence_write(now))
         else:
-            self._out += sends
+            self._effects += sends
 
-    def _claim(self, candidacy: Candidacy, now: float) -> None:
+    def _attempt_takeover(self, candidacy: Candidacy, now: float) -> None:
         """Without a majority, claim the fence record. Once no other node can be leading, become the only voter."""
-        if self._takeover.succeeds(now):
-            candidacy.voters = (self._me,)
+        if self._takeover.can_take_over(now):
+            candidacy.voters = (self._local_name,)
             candidacy.forced = True
-            self._vote(candidacy, now)
-        elif self.may_claim and self._fence is not None and self._takeover.may_claim(now):
-            self._out.append(candidacy.begin_claim(self._fence, now))
+            self._request_votes(candidacy, now)
+        elif self.takeover_enabled and self._fence is not None and self._takeover.can_claim(now):
+            self._effects.append(candidacy.begin_takeover_claim(self._fence, now))
         else:
-            self._abandon(now)
+            self._abandon_candidacy(now)
 
-    def _went_back(self, version: int) -> bool:
+    def _is_stale_fence_version(self, version: int) -> bool:
         """Return True if this version of the fence record is older than the newest that this node knows of.
 
         Such a record was read from a lagging standby, or storage was restored from a snapshot. A leader with other
         voters may exist, and will write its own record again. So neither the record's voters nor a vacancy are trusted.
         """
-        return self.may_claim and version < self._newest
+        return self.takeover_enabled and version < self._newest_fence_version
 
-    def _claimed(self, candidacy: Candidacy, outcome: Written, now: float) -> None:
-        if outcome is Written.OK:
-            self._takeover.claimed(candidacy.version + 1, candidacy.sent, now)
+    def _handle_takeover_claim_result(self, candidacy: Candidacy, outcome: FenceWriteOutcome, now: float) -> None:
+        if outcome is FenceWriteOutcome.OK:
+            self._takeover.record_successful_claim(candidacy.version + 1, candidacy.write_sent_at, now)
         self._candidacy = None
-        self._try_at = now + self._config.claim_every
+        self._next_attempt_at = now + self._config.claim_interval
 
-    def _abandon(self, now: float) -> None:
+    def _abandon_candidacy(self, now: float) -> None:
         """End a failed attempt, and schedule the next one."""
         assert self._candidacy is not None
-        self._withdraw(self._candidacy, now)
-        self._failures += 1
-        self._try_at = now + self._delay()
+        self._withdraw_candidacy(self._candidacy, now)
+        self._failed_attempts += 1
+        self._next_attempt_at = now + self._compute_candidacy_delay()
 
-    def _withdraw(self, candidacy: Candidacy, now: float) -> None:
+    def _withdraw_candidacy(self, candidacy: Candidacy, now: float) -> None:
         """End the attempt, and release its voters from their promises."""
         self._candidacy = None
         if candidacy.claim is not None:
-            self._voter.release(candidacy.claim, now)
-            release = Release(candidacy.claim.term, self._life, "")
-            self._out += [Send(name, release) for name in candidacy.voters if name != self._me]
+            self._voter.release_promise(candidacy.claim, now)
+            release = LeaseRelease(candidacy.claim.term, self._boot_id, "")
+            self._effects += [
+                SendElectionMessage(name, release) for name in candidacy.voters if name != self._local_name
+            ]
 
-    def _delay(self) -> float:
+    def _compute_candidacy_delay(self) -> float:
         """Return the seconds until this node tries to lead. Safety does not depend on it; speed and fairness do."""
         voters = self._fence.voters if self._fence is not None else ()
-        ranking = in_line(peer for peer in self._peers.values() if peer.name in voters)
-        rank = ranking.index(self._me) if self._me in ranking else 0
-        jitter = self._rng.random() * 2.0 ** min(self._failures, _MOST_DOUBLINGS)
-        return self._config.stagger * (rank + jitter)
+        ranking = rank_leader_candidates(peer for peer in self._peers.values() if peer.name in voters)
+        rank = ranking.index(self._local_name) if self._local_name in ranking else 0
+        jitter = self._rng.random() * 2.0 ** min(self._failed_attempts, _MAX_JITTER_DOUBLINGS)
+        return self._config.candidacy_stagger * (rank + jitter)
 
-    def _delay_after(self, successor: str, start: float) -> float:
+    def _compute_delay_behind_successor(self, successor: str, head_start: float) -> float:
         """Return the seconds until this node runs for leader, giving the leader's named successor a head start."""
-        if successor == self._me:
+        if successor == self._local_name:
             return 0.0
-        return self._delay() + (start if successor else 0.0)
+        return self._compute_candidacy_delay() + (head_start if successor else 0.0)
 
     # --- as the leader
 
     def _begin_term(self, candidacy: Candidacy, write: WriteFence, now: float) -> None:
         assert candidacy.claim is not None
         self._candidacy = None
-        self._forced = False
-        self._replaced = False
-        self._failures = 0
+        self._force_new_cluster = False
+        self._storage_was_replaced = False
+        self._failed_attempts = 0
         self._leader_term = LeaderTerm(
             claim=candidacy.claim,
             config=self._config,
             fence=write.fence,
-            version=write.expected + 1,
+            version=write.expected_version + 1,
             votes=candidacy.lease,
-            began=now,
-            written_at=candidacy.sent,
+            started_at=now,
+            written_at=candidacy.write_sent_at,
         )
-        self._out += [BecameLeader(candidacy.claim.term, self._leader_term.until())]
-        self._out += [LeaderChanged(self._me, candidacy.claim.term)]
-        self._lead(self._leader_term, now)
+        self._effects += [BecameLeader(candidacy.claim.term, self._leader_term.get_leadership_expiry())]
+        self._effects += [LeaderChanged(self._local_name, candidacy.claim.term)]
+        self._renew_lease_and_fence(self._leader_term, now)
 
-    def _lead(self, leader_term: LeaderTerm, now: float) -> None:
-        self._out += leader_term.renewals(self._voter, self._peers, now)
-        self._write_fence(leader_term, now)
+    def _renew_lease_and_fence(self, leader_term: LeaderTerm, now: float) -> None:
+        self._effects += leader_term.build_due_renewals(self._voter, self._peers, now)
+        self._write_fence_if_due(leader_term, now)
 
-    def _renewal_answered(self, name: str, reply: RenewReply, now: float) -> None:
+    def _handle_renewal_reply(self, sender: str, reply: LeaseRenewalReply, now: float) -> None:
         leader_term = self._leader_term
-        if leader_term is None or (reply.life, reply.term) != (self._life, leader_term.claim.term):
+        if leader_term is None or (reply.boot_id, reply.term) != (self._boot_id, leader_term.claim.term):
             return
         if reply.granted:
-            leader_term.lease.promised(name, reply.number)
-            self._write_fence(leader_term, now)
-        elif reply.known > leader_term.claim.term and ((peer := self._peers.get(name)) is None or peer.storage):
+            leader_term.lease.record_promise(sender, reply.request_number)
+            self._write_fence_if_due(leader_term, now)
+        elif reply.established_term > leader_term.claim.term and (
+            (peer := self._peers.get(sender)) is None or peer.has_cluster_storage
+        ):
             # Storage may not know that term, if it was restored from a snapshot. The next term must be higher.
-            self._voter.established = max(self._voter.established, reply.known)
-            self._lose(f"{name} knows of term {reply.known}", now)
+            self._voter.established_term = max(self._voter.established_term, reply.established_term)
+            self._lose_leadership(f"{sender} knows of term {reply.established_term}", now)
 
-    def _write_fence(self, leader_term: LeaderTerm, now: float) -> None:
-        write = leader_term.write_due(self._peers, now)
+    def _write_fence_if_due(self, leader_term: LeaderTerm, now: float) -> None:
+        write = leader_term.start_due_fence_write(self._peers, now)
         if write is not None:
-            self._out.append(write)
+            self._effects.append(write)
 
-    def _lose(self, reason: str, now: float, successor: str = "") -> None:
+    def _lose_leadership(self, reason: str, now: float, successor: str = "") -> None:
         """End the term: stop first, then release the voters from their promises."""
         leader_term = self._leader_term
         self._leader_term = None
         assert leader_term is not None
         self._fence = leader_term.fence
-        self._newest = leader_term.version
-        self._out += [LostLeadership(leader_term.claim.term, reason), LeaderChanged(None, leader_term.claim.term)]
-        self._voter.release(leader_term.claim, now)
-        release = Release(leader_term.claim.term, self._life, successor)
-        sends = [Send(name, release) for name in leader_term.everyone(self._peers)]
-        self._out += sends
-        if self._releases is not None:
-            resend_interval = self._config.repeat_every / 2
-            self._releases = [
-                (now + repetition * resend_interval, send) for repetition in range(1, _RELEASES) for send in sends
+        self._newest_fence_version = leader_term.version
+        self._effects += [LostLeadership(leader_term.claim.term, reason), LeaderChanged(None, leader_term.claim.term)]
+        self._voter.release_promise(leader_term.claim, now)
+        release = LeaseRelease(leader_term.claim.term, self._boot_id, successor)
+        sends = [SendElectionMessage(name, release) for name in leader_term.list_renewal_recipients(self._peers)]
+        self._effects += sends
+        if self._scheduled_releases is not None:
+            resend_interval = self._config.resend_interval / 2
+            self._scheduled_releases = [
+                (now + repetition * resend_interval, send)
+                for repetition in range(1, _RELEASE_SEND_COUNT)
+                for send in sends
             ]
-        self._try_at = now + self._config.round + self._delay()
+        self._next_attempt_at = now + self._config.vote_timeout + self._compute_candidacy_delay()
 
     # --- time
 
-    def _notice_time(self, now: float) -> None:
+    def _handle_expired_deadlines(self, now: float) -> None:
         """Handle an expired lease, candidacy or promise. Runs before every other event."""
-        if self._leader_term is not None and now >= self._leader_term.until():
+        if self._leader_term is not None and now >= self._leader_term.get_leadership_expiry():
             term = self._leader_term
-            self._lose("storage is unavailable" if now >= term.gives_up_at else "the lease expired", now)
-        if self._candidacy is not None and self._candidacy.over(now):
-            if self._candidacy.phase is Phase.TRIAL:
-                self._claim(self._candidacy, now)
+            self._lose_leadership(
+                "storage is unavailable" if now >= term.storage_deadline else "the lease expired", now
+            )
+        if self._candidacy is not None and self._candidacy.has_expired(now):
+            if self._candidacy.phase is CandidacyPhase.PRE_VOTE:
+                self._attempt_takeover(self._candidacy, now)
             else:
-                self._abandon(now)
-        if self._heard is not None and now >= self._voter.bound_until:
-            self._forget_leader()
+                self._abandon_candidacy(now)
+        if self._followed_leader is not None and now >= self._voter.promise_expires_at:
+            self._clear_followed_leader()
 
-    def _forget_leader(self) -> None:
-        previous_leader = self._heard
-        self._heard = None
+    def _clear_followed_leader(self) -> None:
+        previous_leader = self._followed_leader
+        self._followed_leader = None
         if previous_leader is not None:
-            self._out.append(LeaderChanged(None, previous_leader.term))
+            self._effects.append(LeaderChanged(None, previous_leader.term))
 
-    def _take(self) -> list[Effect]:
-        effects = self._out
-        self._out = []
+    def _drain_effects(self) -> list[Effect]:
+        effects = self._effects
+        self._effects = []
         return effects

@@ -14,11 +14,11 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.ring.election.fence import Fence
+from acme_manager.ring.election.fence import FenceRecord
 from acme_manager.ring.types import BadPacket
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**53 - 1)]  # not every JSON reader of the fence record can hold more
-_Life = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+_BootId = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 _Name = Annotated[str, msgspec.Meta(max_length=255)]
 
 
@@ -29,9 +29,9 @@ class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """
 
     term: _Count
-    life: _Life
-    number: _Count
-    trial: bool
+    boot_id: _BootId
+    request_number: _Count
+    pre_vote: bool
     version: _Count = 0
 
 
@@ -39,14 +39,14 @@ class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The reply to the VoteRequest with this boot ID and request number."""
 
     term: _Count
-    life: _Life
-    number: _Count
-    trial: bool
+    boot_id: _BootId
+    request_number: _Count
+    pre_vote: bool
     granted: bool
-    known: _Count
+    highest_known_term: _Count
 
 
-class Renew(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class LeaseRenewalRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """A leader's request to renew its lease, which also announces the leader to all nodes.
 
     `version` is the version of the fence record at the leader's last write. `promise_ms` is the requested duration; 0
@@ -55,43 +55,43 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """
 
     term: _Count
-    life: _Life
-    number: _Count
+    boot_id: _BootId
+    request_number: _Count
     version: _Count = 0
-    promise: _Count = 0
+    promise_ms: _Count = 0
     successor: Annotated[str, msgspec.Meta(max_length=255)] = ""
 
 
-class RenewReply(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class LeaseRenewalReply(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The reply to a renewal request. `established_term` is the highest term known to have had a leader."""
 
     term: _Count
-    life: _Life
-    number: _Count
+    boot_id: _BootId
+    request_number: _Count
     granted: bool
-    known: _Count
+    established_term: _Count
 
 
-class Release(msgspec.Struct, frozen=True, array_like=True, tag=5):
+class LeaseRelease(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """The sender will never use the lease of this term again. `successor` (may be empty) should try first."""
 
     term: _Count
-    life: _Life
+    boot_id: _BootId
     successor: _Name
 
 
-Message = VoteRequest | VoteReply | Renew | RenewReply | Release
+Message = VoteRequest | VoteReply | LeaseRenewalRequest | LeaseRenewalReply | LeaseRelease
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(tuple[Annotated[str, msgspec.Meta(min_length=1, max_length=255)], Message])
 
 
-def encode(sender: str, message: Message) -> bytes:
+def encode_election_message(sender: str, message: Message) -> bytes:
     """Return the body of a packet, without its PayloadKind byte."""
     return _encoder.encode((sender, message))
 
 
-def parse_untrusted(body: bytes) -> tuple[str, Message]:
+def parse_election_message_untrusted(body: bytes) -> tuple[str, Message]:
     """Return the sender's name and the message. Raises BadPacket, and nothing else."""
     try:
         return _decoder.decode(body)
@@ -99,7 +99,7 @@ def parse_untrusted(body: bytes) -> tuple[str, Message]:
         raise BadPacket(f"not a message about leadership: {error}") from error
 
 
-class Send(msgspec.Struct, frozen=True):
+class SendElectionMessage(msgspec.Struct, frozen=True):
     """Effect: send one packet directly to a member. Delivery is not guaranteed."""
 
     to: str
@@ -116,15 +116,17 @@ class WriteFence(msgspec.Struct, frozen=True):
     If `fence.since` is empty, the driver fills in the time, and passes the completed effect back.
     """
 
-    fence: Fence
-    expected: int
+    fence: FenceRecord
+    expected_version: int
 
-    def is_same(self, other: WriteFence) -> bool:
+    def is_same_write(self, other: WriteFence) -> bool:
         """Return True if both effects are the same write, ignoring `fence.since`."""
-        return self.expected == other.expected and replace(self.fence, since="") == replace(other.fence, since="")
+        return self.expected_version == other.expected_version and replace(self.fence, since="") == replace(
+            other.fence, since=""
+        )
 
 
-class Written(enum.Enum):
+class FenceWriteOutcome(enum.Enum):
     """The outcome of writing the fence record."""
 
     OK = enum.auto()
@@ -153,4 +155,4 @@ class LeaderChanged(msgspec.Struct, frozen=True):
     term: int
 
 
-Effect = Send | ReadFence | WriteFence | BecameLeader | LostLeadership | LeaderChanged
+Effect = SendElectionMessage | ReadFence | WriteFence | BecameLeader | LostLeadership | LeaderChanged

@@ -14,60 +14,64 @@ from acme_manager.ring.election.leases import LeaseConfig
 
 
 @attrs.define(kw_only=True, eq=False)
-class Takeover:
+class TakeoverTracker:
     """Tracks how long no other node has written the fence record: first by reading, then between this node's claims."""
 
     config: LeaseConfig
     _version: int | None = None  # of the record as last read or written
-    _alone_since: float = math.inf
-    _claimed_at: float = math.inf  # when the first claim succeeded
-    _sent_at: float = math.inf
-    _longest: float = 0.0  # seconds between two claims in which another write may have happened
-    _rewritten: bool = False  # another node wrote the record twice within a short time
+    _unchanged_since: float = math.inf
+    _first_claim_at: float = math.inf  # when the first claim succeeded
+    _last_claim_sent_at: float = math.inf
+    _longest_gap: float = 0.0  # seconds between two claims in which another write may have happened
+    _rewritten_by_rival: bool = False  # another node wrote the record twice within a short time
 
-    def seen(self, version: int, now: float) -> None:
+    def record_read_version(self, version: int, now: float) -> None:
         """Record the version that was read. If another node has written the record, the wait restarts."""
         if version != self._version:
-            self._rewritten = self._touched_lately(now)
+            self._rewritten_by_rival = self._was_changed_recently(now)
             self._version = version
-            self._alone_since = now
-            self._claimed_at = self._sent_at = math.inf
-            self._longest = 0.0
+            self._unchanged_since = now
+            self._first_claim_at = self._last_claim_sent_at = math.inf
+            self._longest_gap = 0.0
 
-    def claimed(self, version: int, sent: float, now: float) -> None:
+    def record_successful_claim(self, version: int, sent_at: float, now: float) -> None:
         """Record that a claim succeeded. `version` is the record's version after the claim."""
-        if self._claimed_at == math.inf:
-            self._claimed_at = now
+        if self._first_claim_at == math.inf:
+            self._first_claim_at = now
         else:
-            self._longest = max(self._longest, now - self._sent_at)
-            self._rewritten = False
+            self._longest_gap = max(self._longest_gap, now - self._last_claim_sent_at)
+            self._rewritten_by_rival = False
         self._version = version
-        self._sent_at = sent
+        self._last_claim_sent_at = sent_at
 
-    def may_claim(self, now: float) -> bool:
+    def can_claim(self, now: float) -> bool:
         """Return True if the record seems to have no leader. A claim costs an existing leader an additional write."""
-        return now >= self._alone_since + self.config.quiet
+        return now >= self._unchanged_since + self.config.takeover_quiet_period
 
-    def has_rival(self, now: float) -> bool:
+    def has_rival_writer(self, now: float) -> bool:
         """Return True if another node keeps writing the record, as a leader does."""
-        return self._rewritten and self._touched_lately(now)
+        return self._rewritten_by_rival and self._was_changed_recently(now)
 
-    def succeeds(self, now: float) -> bool:
+    def can_take_over(self, now: float) -> bool:
         """Return True if no other node can still be leading, provided that a write sent now succeeds."""
-        return now >= self._claimed_at + self._needed(now)
+        return now >= self._first_claim_at + self._compute_required_wait(now)
 
-    def remaining(self, now: float) -> float:
+    def seconds_until_takeover(self, now: float) -> float:
         """Return the seconds until this node takes over, if no other node writes the record."""
-        claims_start_at = min(self._claimed_at, max(now, self._alone_since + self.config.quiet))
-        return max(0.0, claims_start_at + self._needed(now) - now)
+        claims_start_at = min(self._first_claim_at, max(now, self._unchanged_since + self.config.takeover_quiet_period))
+        return max(0.0, claims_start_at + self._compute_required_wait(now) - now)
 
-    def _touched_lately(self, now: float) -> bool:
-        return 0 <= now - self._alone_since < 2 * self.config.quiet  # reads may be rarer than changes
+    def _was_changed_recently(self, now: float) -> bool:
+        return (
+            0 <= now - self._unchanged_since < 2 * self.config.takeover_quiet_period
+        )  # reads may be rarer than changes
 
-    def _needed(self, now: float) -> float:
+    def _compute_required_wait(self, now: float) -> float:
         """Return twice the longest time that a leader can lead without a write, by the slowest clock, plus the gap.
 
         Once would suffice if storage were never rolled back. A rollback can hide a leader's writes from one gap.
         """
-        gap = max(self._longest, now - self._sent_at + self.config.lease)
-        return 2 * self.config.storage_patience * (1 + self.config.drift) / (1 - self.config.drift) + max(0.0, gap)
+        gap = max(self._longest_gap, now - self._last_claim_sent_at + self.config.lease)
+        return 2 * self.config.storage_outage_timeout * (1 + self.config.drift) / (1 - self.config.drift) + max(
+            0.0, gap
+        )

@@ -15,13 +15,13 @@ import attrs
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from acme_manager.ring.protocol.messages import Type
+from acme_manager.ring.protocol.messages import MessageType
 from acme_manager.ring.types import BadPacket
 
-MAX_LABEL = 255
-OVERHEAD = 29
-_NONCE = 12
-_VERSION = b"\1"  # used by peers with memberlist protocol 2 or later
+MAX_LABEL_BYTES = 255
+ENCRYPTION_OVERHEAD_BYTES = 29
+_NONCE_BYTES = 12
+_ENCRYPTION_VERSION = b"\1"  # used by peers with memberlist protocol 2 or later
 
 
 # An encrypted blob is `version(1) | nonce(12) | ciphertext | tag(16)`. The protocol has no replay protection.
@@ -36,7 +36,7 @@ class Keyring:
 
     _ciphers: tuple[AESGCM | None, ...]
     encrypts: bool  # whether outgoing traffic is encrypted
-    reads_plaintext: bool
+    accepts_plaintext: bool
 
     def __init__(self, *keys: bytes | None) -> None:
         """Use the first key to encrypt and all keys to decrypt.
@@ -49,38 +49,38 @@ class Keyring:
     def __repr__(self) -> str:
         return f"<Keyring of {len(self._ciphers)}>"
 
-    def seal(self, text: bytes, associated: bytes) -> bytes:
+    def encrypt(self, plaintext: bytes, associated_data: bytes) -> bytes:
         """Encrypt with the first key, unless that key is None. Decryption needs the same `associated_data`."""
         cipher = self._ciphers[0]
-        nonce = secrets.token_bytes(_NONCE)
+        nonce = secrets.token_bytes(_NONCE_BYTES)
         if cipher is None:
-            return text
-        return _VERSION + nonce + cipher.encrypt(nonce, text, associated)
+            return plaintext
+        return _ENCRYPTION_VERSION + nonce + cipher.encrypt(nonce, plaintext, associated_data)
 
-    def open_untrusted(self, blob: bytes, associated: bytes) -> bytes:
+    def decrypt_untrusted(self, blob: bytes, associated_data: bytes) -> bytes:
         """Try each key, and return the plaintext. Raises only BadPacket."""
-        if len(blob) < OVERHEAD or not blob.startswith(_VERSION):
+        if len(blob) < ENCRYPTION_OVERHEAD_BYTES or not blob.startswith(_ENCRYPTION_VERSION):
             raise BadPacket("a message is too short, not encrypted, or in an unknown way")
         for cipher in filter(None, self._ciphers):
             with suppress(InvalidTag):
-                return cipher.decrypt(blob[1 : 1 + _NONCE], blob[1 + _NONCE :], associated)
+                return cipher.decrypt(blob[1 : 1 + _NONCE_BYTES], blob[1 + _NONCE_BYTES :], associated_data)
         raise BadPacket("a message is encrypted with a key, or for a label, that this node does not use")
 
 
 @attrs.frozen(kw_only=True)
-class Envelope:
+class GossipEnvelope:
     """Adds and removes the cluster label and encryption. Create a new envelope to change the label or the keys.
 
     `label` may be empty. `accepts_any_label` also accepts other labels and no label, for changing the label.
     """
 
-    label: bytes = attrs.field(default=b"", validator=attrs.validators.max_len(MAX_LABEL))
+    label: bytes = attrs.field(default=b"", validator=attrs.validators.max_len(MAX_LABEL_BYTES))
     keyring: Keyring = Keyring()
-    any_label: bool = False
+    accepts_any_label: bool = False
 
     def wrap_packet(self, payload: bytes) -> bytes:
         """Encrypt a payload and prepend the label."""
-        return self.header() + self.keyring.seal(payload, self.label)
+        return self.encode_label_header() + self.keyring.encrypt(payload, self.label)
 
     def unwrap_packet_untrusted(self, packet: bytes) -> bytes:
         """Check a packet's label, and return its decrypted content for `parse_packet_untrusted`.
@@ -88,7 +88,7 @@ class Envelope:
         Raises only BadPacket.
         """
         label = b""
-        if packet[:1] == bytes([Type.LABEL]):
+        if packet[:1] == bytes([MessageType.LABEL]):
             label_end = 2 + int.from_bytes(packet[1:2])
             if not 2 < label_end <= len(packet):
                 raise BadPacket("a packet's label is empty or truncated")
@@ -96,33 +96,33 @@ class Envelope:
             packet = packet[label_end:]
         self.check_label(label)
         try:
-            return self.keyring.open_untrusted(packet, label)
+            return self.keyring.decrypt_untrusted(packet, label)
         except BadPacket:
-            if not self.keyring.reads_plaintext:
+            if not self.keyring.accepts_plaintext:
                 raise
             return packet  # plaintext may begin with the same byte as ciphertext
 
-    def wrap_stream(self, plain: bytes) -> bytes:
+    def wrap_stream(self, plaintext: bytes) -> bytes:
         """Encrypt a TCP request and prepend the label."""
-        return self.header() + self.wrap_reply(plain, self.label)
+        return self.encode_label_header() + self.wrap_reply(plaintext, self.label)
 
-    def wrap_reply(self, plain: bytes, label: bytes) -> bytes:
+    def wrap_reply(self, plaintext: bytes, label: bytes) -> bytes:
         """Encrypt a TCP reply. `label` is the label of the request."""
         if not self.keyring.encrypts:
-            return plain
-        header = sealed_header(len(plain) + OVERHEAD)
-        return header + self.keyring.seal(plain, header + label)
+            return plaintext
+        header = encode_encrypted_stream_header(len(plaintext) + ENCRYPTION_OVERHEAD_BYTES)
+        return header + self.keyring.encrypt(plaintext, header + label)
 
-    def header(self) -> bytes:
+    def encode_label_header(self) -> bytes:
         """Return the encoded label that precedes a message; empty if there is none."""
-        return bytes([Type.LABEL, len(self.label)]) + self.label if self.label else b""
+        return bytes([MessageType.LABEL, len(self.label)]) + self.label if self.label else b""
 
     def check_label(self, label: bytes) -> None:
         """Raise BadPacket for another cluster's label."""
-        if label != self.label and not self.any_label:
+        if label != self.label and not self.accepts_any_label:
             raise BadPacket(f"the label {label!r} belongs to another cluster")
 
 
-def sealed_header(length: int) -> bytes:
+def encode_encrypted_stream_header(length: int) -> bytes:
     """Return the five bytes that precede `length` encrypted bytes in a stream."""
-    return bytes([Type.ENCRYPT]) + length.to_bytes(4, "big")
+    return bytes([MessageType.ENCRYPT]) + length.to_bytes(4, "big")

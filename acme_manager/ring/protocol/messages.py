@@ -16,29 +16,29 @@ import attrs
 import msgspec
 
 from acme_manager.ring.protocol.fields import (
-    MAX_META,
-    Body,
+    MAX_META_BYTES,
     BoolField,
     BytesField,
     EndpointField,
+    MsgpackMap,
     NumberField,
     TextField,
     VersionsField,
-    pack,
-    read,
-    unpack_untrusted,
+    decode_record,
+    pack_record,
+    unpack_map_untrusted,
 )
 from acme_manager.ring.protocol.lzw import decompress_untrusted
 from acme_manager.ring.types import Address, BadPacket, MemberStatus
 
-MAX_INFLATED = 1 << 20  # for all compressed parts of one packet together
-MAX_MESSAGES = 1024  # peers pack at most 255
-_MAX_LAYERS = 4  # nested compression and compounds; peers use two
-_MAX_PART = 0xFFFF
-_LZW = 0
+MAX_DECOMPRESSED_BYTES = 1 << 20  # for all compressed parts of one packet together
+MAX_MESSAGES_PER_PACKET = 1024  # peers pack at most 255
+_MAX_NESTING_DEPTH = 4  # nested compression and compounds; peers use two
+_MAX_PART_BYTES = 0xFFFF
+_LZW_ALGORITHM = 0
 
 
-class Type(IntEnum):
+class MessageType(IntEnum):
     """The first byte of every message."""
 
     PING = 0
@@ -63,8 +63,8 @@ class Ping(msgspec.Struct, frozen=True, kw_only=True):
 
     sequence: Annotated[int, NumberField(b"SeqNo")]
     node: Annotated[str, TextField(b"Node")] = ""
-    source: Annotated[Address | None, EndpointField(b"SourceAddr", b"SourcePort", omit=True)] = None
-    source_node: Annotated[str, TextField(b"SourceNode", omit=True)] = ""
+    source: Annotated[Address | None, EndpointField(b"SourceAddr", b"SourcePort", optional=True)] = None
+    source_node: Annotated[str, TextField(b"SourceNode", omit_if_empty=True)] = ""
 
 
 class IndirectPing(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,8 +74,8 @@ class IndirectPing(msgspec.Struct, frozen=True, kw_only=True):
     target: Annotated[Address, EndpointField(b"Target", b"Port")]
     node: Annotated[str, TextField(b"Node")] = ""
     nack: Annotated[bool, BoolField(b"Nack")] = False
-    source: Annotated[Address | None, EndpointField(b"SourceAddr", b"SourcePort", omit=True)] = None
-    source_node: Annotated[str, TextField(b"SourceNode", omit=True)] = ""
+    source: Annotated[Address | None, EndpointField(b"SourceAddr", b"SourcePort", optional=True)] = None
+    source_node: Annotated[str, TextField(b"SourceNode", omit_if_empty=True)] = ""
 
 
 @attrs.frozen(kw_only=True)
@@ -83,7 +83,9 @@ class Ack:
     """The response to a ping."""
 
     sequence: Annotated[int, NumberField(b"SeqNo")]
-    payload: Annotated[bytes, BytesField(b"Payload", _MAX_PART, nil=True)] = attrs.field(default=b"", repr=False)
+    payload: Annotated[bytes, BytesField(b"Payload", _MAX_PART_BYTES, empty_as_nil=True)] = attrs.field(
+        default=b"", repr=False
+    )
 
 
 class Nack(msgspec.Struct, frozen=True, kw_only=True):
@@ -92,7 +94,7 @@ class Nack(msgspec.Struct, frozen=True, kw_only=True):
     sequence: Annotated[int, NumberField(b"SeqNo")]
 
 
-class Suspect(msgspec.Struct, frozen=True, kw_only=True):
+class SuspectMessage(msgspec.Struct, frozen=True, kw_only=True):
     """A claim that `node` may be down, because it does not respond to the node `by`."""
 
     incarnation: Annotated[int, NumberField(b"Incarnation")]
@@ -100,7 +102,7 @@ class Suspect(msgspec.Struct, frozen=True, kw_only=True):
     by: Annotated[str, TextField(b"From")]
 
 
-class Dead(msgspec.Struct, frozen=True, kw_only=True):
+class DeadMessage(msgspec.Struct, frozen=True, kw_only=True):
     """A claim by the node `by` that `node` is dead. If both names are equal, the node has left."""
 
     incarnation: Annotated[int, NumberField(b"Incarnation")]
@@ -108,13 +110,13 @@ class Dead(msgspec.Struct, frozen=True, kw_only=True):
     by: Annotated[str, TextField(b"From")]
 
 
-class Alive(msgspec.Struct, frozen=True, kw_only=True):
+class AliveMessage(msgspec.Struct, frozen=True, kw_only=True):
     """A claim that `node` is alive at `address`. `vsn` always has six bytes."""
 
     incarnation: Annotated[int, NumberField(b"Incarnation")]
     node: Annotated[str, TextField(b"Node", required=True)]
     address: Annotated[Address, EndpointField(b"Addr", b"Port")]
-    meta: Annotated[bytes, BytesField(b"Meta", MAX_META)] = b""
+    meta: Annotated[bytes, BytesField(b"Meta", MAX_META_BYTES)] = b""
     vsn: Annotated[bytes, VersionsField(b"Vsn")]
 
 
@@ -125,15 +127,15 @@ class User:
     payload: bytes = attrs.field(repr=False)
 
 
-class PushNode(msgspec.Struct, frozen=True, kw_only=True):
+class PushPullNodeState(msgspec.Struct, frozen=True, kw_only=True):
     """A peer's view of one node in a push/pull exchange. `vsn` always has six bytes."""
 
     incarnation: Annotated[int, NumberField(b"Incarnation")]
     name: Annotated[str, TextField(b"Name", required=True)]
     address: Annotated[Address, EndpointField(b"Addr", b"Port")]
-    meta: Annotated[bytes, BytesField(b"Meta", MAX_META)] = b""
+    meta: Annotated[bytes, BytesField(b"Meta", MAX_META_BYTES)] = b""
     vsn: Annotated[bytes, VersionsField(b"Vsn")]
-    status: Annotated[MemberStatus, NumberField(b"State", 2, into=MemberStatus)] = MemberStatus.ALIVE
+    status: Annotated[MemberStatus, NumberField(b"State", 2, value_type=MemberStatus)] = MemberStatus.ALIVE
 
 
 class Err(msgspec.Struct, frozen=True, kw_only=True):
@@ -142,7 +144,7 @@ class Err(msgspec.Struct, frozen=True, kw_only=True):
     error: Annotated[str, TextField(b"Error", 1024)]
 
 
-class UnreadablePart(msgspec.Struct, frozen=True):
+class UnreadableCompoundPart(msgspec.Struct, frozen=True):
     """An unreadable part of a compound message.
 
     The other parts are still processed, so that one node's invalid name does not cause acks to be lost.
@@ -151,121 +153,121 @@ class UnreadablePart(msgspec.Struct, frozen=True):
     reason: str
 
 
-Message = Ping | IndirectPing | Ack | Nack | Suspect | Alive | Dead | User | UnreadablePart
-Mapped = Ping | IndirectPing | Ack | Nack | Suspect | Alive | Dead | Err
+Message = Ping | IndirectPing | Ack | Nack | SuspectMessage | AliveMessage | DeadMessage | User | UnreadableCompoundPart
+MsgpackMessage = Ping | IndirectPing | Ack | Nack | SuspectMessage | AliveMessage | DeadMessage | Err
 
-_TYPES: dict[type, Type] = {
-    Ping: Type.PING,
-    IndirectPing: Type.INDIRECT_PING,
-    Ack: Type.ACK,
-    Nack: Type.NACK,
-    Suspect: Type.SUSPECT,
-    Alive: Type.ALIVE,
-    Dead: Type.DEAD,
-    Err: Type.ERR,
+_TYPE_BY_CLASS: dict[type, MessageType] = {
+    Ping: MessageType.PING,
+    IndirectPing: MessageType.INDIRECT_PING,
+    Ack: MessageType.ACK,
+    Nack: MessageType.NACK,
+    SuspectMessage: MessageType.SUSPECT,
+    AliveMessage: MessageType.ALIVE,
+    DeadMessage: MessageType.DEAD,
+    Err: MessageType.ERR,
 }
-_KINDS: dict[int, type[Message]] = {
-    message_type: message_class for message_class, message_type in _TYPES.items() if message_class is not Err
+_CLASS_BY_TYPE: dict[int, type[Message]] = {
+    message_type: message_class for message_class, message_type in _TYPE_BY_CLASS.items() if message_class is not Err
 }
 
 
-class _Compressed(msgspec.Struct, frozen=True):
+class _CompressedMessage(msgspec.Struct, frozen=True):
     algorithm: Annotated[int, NumberField(b"Algo", 8)]
-    data: Annotated[bytes, BytesField(b"Buf", _MAX_PART)]
+    data: Annotated[bytes, BytesField(b"Buf", _MAX_PART_BYTES)]
 
 
-def encode(message: Mapped | User) -> bytes:
+def encode_message(message: MsgpackMessage | User) -> bytes:
     """Encode a single message. Raises ValueError for values that a peer could not read."""
     if isinstance(message, User):
-        return bytes([Type.USER]) + message.payload
-    return bytes([_TYPES[type(message)]]) + pack(message)
+        return bytes([MessageType.USER]) + message.payload
+    return bytes([_TYPE_BY_CLASS[type(message)]]) + pack_record(message)
 
 
-def compound(parts: Sequence[bytes]) -> bytes:
+def encode_compound_packet(parts: Sequence[bytes]) -> bytes:
     """Pack up to 255 messages, of at most 65,535 bytes each, into one packet. A single message is not wrapped."""
     if len(parts) == 1:
         return parts[0]
     lengths = b"".join(len(part).to_bytes(2, "big") for part in parts)
-    return bytes([Type.COMPOUND, len(parts)]) + lengths + b"".join(parts)
+    return bytes([MessageType.COMPOUND, len(parts)]) + lengths + b"".join(parts)
 
 
-def parse_untrusted(packet: bytes) -> list[Message]:
+def parse_packet_untrusted(packet: bytes) -> list[Message]:
     """Parse the messages of a decrypted packet. Raises only BadPacket, whatever the input.
 
     An error in the outer layers (checksum, compression, compound lengths) rejects the whole packet. An unreadable part
     within a compound becomes an UnreadableCompoundPart.
     """
-    if packet[:1] == bytes([Type.CRC]):
+    if packet[:1] == bytes([MessageType.CRC]):
         checksum = packet[1:5]
         packet = packet[5:]
         if zlib.crc32(packet).to_bytes(4, "big") != checksum:
             raise BadPacket("the packet does not match its checksum")
-    parser = _Unwrapping()
-    parser.unwrap(packet, 0)
+    parser = _PacketParser()
+    parser.parse_message(packet, 0)
     return parser.messages
 
 
-class _TooMuch(BadPacket):
+class _PacketLimitExceeded(BadPacket):
     """The packet as a whole exceeds a limit, so all of its parts are rejected."""
 
 
-class _Unwrapping:
+class _PacketParser:
     """Parses nested compound and compressed messages, and enforces the limits of the whole packet."""
 
     def __init__(self) -> None:
         self.messages: list[Message] = []
-        self._room = MAX_INFLATED
+        self._remaining_bytes = MAX_DECOMPRESSED_BYTES
 
-    def unwrap(self, octets: bytes, layers: int) -> None:
-        if layers > _MAX_LAYERS:
-            raise _TooMuch("the packet has too many layers")
+    def parse_message(self, octets: bytes, depth: int) -> None:
+        if depth > _MAX_NESTING_DEPTH:
+            raise _PacketLimitExceeded("the packet has too many layers")
         if not octets:
             raise BadPacket("a message is missing")
         message_type = octets[0]
-        if message_type == Type.COMPOUND:
-            self._take_apart(octets, layers)
-        elif message_type == Type.COMPRESS:
-            self.unwrap(self._inflate(octets), layers + 1)
-        elif message_type == Type.USER:
-            self._add(User(octets[1:]))
-        elif message_type in _KINDS:
-            self._add(read(_KINDS[message_type], _body(octets)))
+        if message_type == MessageType.COMPOUND:
+            self._parse_compound(octets, depth)
+        elif message_type == MessageType.COMPRESS:
+            self.parse_message(self._decompress(octets), depth + 1)
+        elif message_type == MessageType.USER:
+            self._append_message(User(octets[1:]))
+        elif message_type in _CLASS_BY_TYPE:
+            self._append_message(decode_record(_CLASS_BY_TYPE[message_type], _unpack_message_body(octets)))
         else:
             raise BadPacket(f"a packet can't contain a message of type {message_type}")
 
-    def _take_apart(self, octets: bytes, layers: int) -> None:
+    def _parse_compound(self, octets: bytes, depth: int) -> None:
         start = 2 + 2 * octets[1] if len(octets) > 1 else 2
         lengths = [int.from_bytes(octets[offset : offset + 2], "big") for offset in range(2, start, 2)]
         if start + sum(lengths) != len(octets):
             raise BadPacket("the parts of a compound do not add up to its length")
         for length in lengths:
             try:
-                self.unwrap(octets[start : start + length], layers + 1)
-            except _TooMuch:
+                self.parse_message(octets[start : start + length], depth + 1)
+            except _PacketLimitExceeded:
                 raise
             except BadPacket as error:
-                self._add(UnreadablePart(str(error)))
+                self._append_message(UnreadableCompoundPart(str(error)))
             start += length
 
-    def _inflate(self, octets: bytes) -> bytes:
-        compressed = read(_Compressed, _body(octets))
-        if compressed.algorithm != _LZW:
+    def _decompress(self, octets: bytes) -> bytes:
+        compressed = decode_record(_CompressedMessage, _unpack_message_body(octets))
+        if compressed.algorithm != _LZW_ALGORITHM:
             raise BadPacket(f"the packet is compressed with an unknown algorithm: {compressed.algorithm}")
         # The budget stays 0 if decompression fails, because a single failure may have used all of it.
-        remaining_bytes = self._room
-        self._room = 0
+        remaining_bytes = self._remaining_bytes
+        self._remaining_bytes = 0
         decompressed = decompress_untrusted(compressed.data, remaining_bytes)
-        self._room = remaining_bytes - len(decompressed)
+        self._remaining_bytes = remaining_bytes - len(decompressed)
         return decompressed
 
-    def _add(self, message: Message) -> None:
-        if len(self.messages) == MAX_MESSAGES:
-            raise _TooMuch(f"the packet has more than {MAX_MESSAGES} messages")
+    def _append_message(self, message: Message) -> None:
+        if len(self.messages) == MAX_MESSAGES_PER_PACKET:
+            raise _PacketLimitExceeded(f"the packet has more than {MAX_MESSAGES_PER_PACKET} messages")
         self.messages.append(message)
 
 
-def _body(octets: bytes) -> Body:
-    unpacked = unpack_untrusted(octets[1:])
+def _unpack_message_body(octets: bytes) -> MsgpackMap:
+    unpacked = unpack_map_untrusted(octets[1:])
     if unpacked is None:
         raise BadPacket("a message ends too early")
     return unpacked[0]

@@ -22,16 +22,16 @@ import msgspec
 from acme_manager.domain import sizes
 from acme_manager.ring.types import BadPacket
 
-MAX_KEY = sizes.KEY
-MAX_VALUE = sizes.ENTRY
-MAX_MESSAGE = 1024 * 1024  # for reading; the messages that this node writes are far smaller
+MAX_KEY_BYTES = sizes.MAX_MAP_KEY_BYTES
+MAX_VALUE_BYTES = sizes.MAX_MAP_ENTRY_BYTES
+MAX_MESSAGE_BYTES = 1024 * 1024  # for reading; the messages that this node writes are far smaller
 
-_OVERHEAD = 32  # by which an encoded entry may exceed its key and value
-_MEMBER = "member/"
+_ENTRY_OVERHEAD_BYTES = 32  # by which an encoded entry may exceed its key and value
+_MEMBER_KEY_PREFIX = "member/"
 
 T = TypeVar("T")
 _Count = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
-_MOST_AHEAD = 10_000  # above this, only a sync closes the gaps
+_MAX_OUT_OF_ORDER_STAMPS = 10_000  # above this, only a sync closes the gaps
 
 
 class Stamp(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
@@ -41,28 +41,32 @@ class Stamp(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
     sequence: _Count
 
 
-ZERO = Stamp(0, 0)  # before every write
+ZERO_STAMP = Stamp(0, 0)  # before every write
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class SharedMapEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One write. A `value` of None is a tombstone. Raises ValueError if the key or value exceeds the limits."""
 
     key: str
     stamp: Stamp
-    value: Annotated[bytes, msgspec.Meta(max_length=MAX_VALUE)] | None
+    value: Annotated[bytes, msgspec.Meta(max_length=MAX_VALUE_BYTES)] | None
 
     def __post_init__(self) -> None:
-        if not 0 < key_size(self.key) <= MAX_KEY:
-            raise ValueError(f"a key of the shared map must have 1 to {MAX_KEY} bytes, not {key_size(self.key)}")
-        if self.value is not None and len(self.value) > MAX_VALUE:
-            raise ValueError(f"the value of {self.key!r} has {len(self.value)} bytes; at most {MAX_VALUE} are allowed")
+        if not 0 < key_size_bytes(self.key) <= MAX_KEY_BYTES:
+            raise ValueError(
+                f"a key of the shared map must have 1 to {MAX_KEY_BYTES} bytes, not {key_size_bytes(self.key)}"
+            )
+        if self.value is not None and len(self.value) > MAX_VALUE_BYTES:
+            raise ValueError(
+                f"the value of {self.key!r} has {len(self.value)} bytes; at most {MAX_VALUE_BYTES} are allowed"
+            )
 
     @property
-    def size(self) -> int:
+    def max_encoded_bytes(self) -> int:
         """An upper bound for the bytes of the encoded entry."""
-        return _OVERHEAD + key_size(self.key) + len(self.value or b"")
+        return _ENTRY_OVERHEAD_BYTES + key_size_bytes(self.key) + len(self.value or b"")
 
-    def supersedes(self, other: Entry) -> bool:
+    def supersedes(self, other: SharedMapEntry) -> bool:
         """Return True if this entry wins over another entry with the same key.
 
         A stamp belongs to a single write, so a tie indicates a fault. Then a deletion wins, else the larger value. The
@@ -73,81 +77,81 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return (self.value is None, self.value or b"") > (other.value is None, other.value or b"")
 
 
-def key_size(key: str) -> int:
+def key_size_bytes(key: str) -> int:
     """Return a key's length in UTF-8 bytes. Raises UnicodeEncodeError, which is a ValueError, for lone surrogates."""
     return len(key) if key.isascii() else len(key.encode())
 
 
-def is_fact(key: str) -> bool:
+def is_member_key(key: str) -> bool:
     """Return whether a key belongs to a member, not to the leader."""
-    return key.startswith(_MEMBER)
+    return key.startswith(_MEMBER_KEY_PREFIX)
 
 
-encode = msgspec.msgpack.Encoder().encode
+encode_map_message = msgspec.msgpack.Encoder().encode
 """Encodes entries and delta sync messages, without their PayloadKind byte."""
-ENTRIES = msgspec.msgpack.Decoder(list[Entry])
+ENTRIES_DECODER = msgspec.msgpack.Decoder(list[SharedMapEntry])
 
 
-def parse_untrusted(decoder: msgspec.msgpack.Decoder[T], body: bytes) -> T:
+def parse_map_message_untrusted(decoder: msgspec.msgpack.Decoder[T], body: bytes) -> T:
     """Decode a peer's shared map message. Raises only BadPacket."""
-    if len(body) > MAX_MESSAGE:
-        raise BadPacket(f"not about the shared map: {len(body)} bytes; at most {MAX_MESSAGE} are allowed")
+    if len(body) > MAX_MESSAGE_BYTES:
+        raise BadPacket(f"not about the shared map: {len(body)} bytes; at most {MAX_MESSAGE_BYTES} are allowed")
     try:
         return decoder.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise BadPacket(f"not about the shared map: {error}") from error
 
 
-class GapDetector:
+class StampGapDetector:
     """Detects missing writes by gaps in the leader's consecutive sequence numbers. Gossip or a sync closes the gaps.
 
     Only the leader knows the first sequence number of its term, so `mark_complete_until` must be called in each term.
     """
 
     def __init__(self) -> None:
-        self.until = ZERO
-        self._ahead: set[Stamp] = set()
+        self.complete_until = ZERO_STAMP
+        self._out_of_order: set[Stamp] = set()
 
-    def add(self, stamp: Stamp) -> None:
+    def record_arrival(self, stamp: Stamp) -> None:
         """Record that an entry with this stamp has arrived."""
-        if stamp <= self.until:
+        if stamp <= self.complete_until:
             return
-        if len(self._ahead) < _MOST_AHEAD:
-            self._ahead.add(stamp)
-        self._close()
+        if len(self._out_of_order) < _MAX_OUT_OF_ORDER_STAMPS:
+            self._out_of_order.add(stamp)
+        self._advance_over_consecutive_stamps()
 
-    def complete(self, until: Stamp) -> None:
+    def mark_complete_until(self, last_stamp: Stamp) -> None:
         """Record that the local map has every write up to a stamp, even if their arrival was not recorded."""
-        self.until = max(self.until, until)
-        self._ahead = {stamp for stamp in self._ahead if stamp > self.until}
-        self._close()
+        self.complete_until = max(self.complete_until, last_stamp)
+        self._out_of_order = {stamp for stamp in self._out_of_order if stamp > self.complete_until}
+        self._advance_over_consecutive_stamps()
 
-    def _close(self) -> None:
-        while (next_stamp := Stamp(self.until.term, self.until.sequence + 1)) in self._ahead:
-            self._ahead.discard(next_stamp)
-            self.until = next_stamp
-
-
-BUCKETS = 256
-SIZE = BUCKETS * 8
-
-_sums = struct.Struct(f">{BUCKETS}Q")
-_stamp = struct.Struct(">QQ")
+    def _advance_over_consecutive_stamps(self) -> None:
+        while (next_stamp := Stamp(self.complete_until.term, self.complete_until.sequence + 1)) in self._out_of_order:
+            self._out_of_order.discard(next_stamp)
+            self.complete_until = next_stamp
 
 
-def bucket_of(key: str) -> int:
+BUCKET_COUNT = 256
+BUCKET_SUMS_BYTES = BUCKET_COUNT * 8
+
+_bucket_sums_struct = struct.Struct(f">{BUCKET_COUNT}Q")
+_stamp_struct = struct.Struct(">QQ")
+
+
+def hash_key_to_bucket(key: str) -> int:
     """Return a key's bucket, which is the same on every node."""
-    return zlib.crc32(key.encode()) % BUCKETS
+    return zlib.crc32(key.encode()) % BUCKET_COUNT
 
 
-def fingerprint(entry: Entry) -> int:
+def compute_entry_fingerprint(entry: SharedMapEntry) -> int:
     """Return 64 bits that differ for any other key, stamp or value."""
-    stamp = _stamp.pack(entry.stamp.term, entry.stamp.sequence)
+    stamp = _stamp_struct.pack(entry.stamp.term, entry.stamp.sequence)
     value = b"-" if entry.value is None else b"+%d:%b" % (len(entry.value), entry.value)
     return int.from_bytes(blake2b(stamp + value + entry.key.encode(), digest_size=8).digest())
 
 
-class Digest:
+class SharedMapDigest:
     """An incremental digest of the map, whose update cost does not depend on the map's size.
 
     Keys fall into 256 buckets. A bucket's digest is the sum, modulo 2^64, of one 64-bit number per entry, so an entry
@@ -156,33 +160,35 @@ class Digest:
     """
 
     def __init__(self) -> None:
-        self._sums = [0] * BUCKETS
+        self._sums = [0] * BUCKET_COUNT
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: SharedMapEntry) -> None:
         """Add an entry."""
-        self._change(entry.key, fingerprint(entry))
+        self._add_to_bucket_sum(entry.key, compute_entry_fingerprint(entry))
 
-    def discard(self, entry: Entry) -> None:
+    def discard(self, entry: SharedMapEntry) -> None:
         """Remove an entry that was added before."""
-        self._change(entry.key, -fingerprint(entry))
+        self._add_to_bucket_sum(entry.key, -compute_entry_fingerprint(entry))
 
-    def _change(self, key: str, by: int) -> None:
-        bucket = bucket_of(key)
-        self._sums[bucket] = (self._sums[bucket] + by) % 2**64
+    def _add_to_bucket_sum(self, key: str, delta: int) -> None:
+        bucket = hash_key_to_bucket(key)
+        self._sums[bucket] = (self._sums[bucket] + delta) % 2**64
 
-    def root(self, horizon: Stamp) -> bytes:
+    def compute_root_hash(self, horizon: Stamp) -> bytes:
         """Return an eight-byte hash of all entries and the tombstone horizon (see store.py)."""
-        hasher = blake2b(self.buckets(), digest_size=8)
-        hasher.update(_stamp.pack(horizon.term, horizon.sequence))
+        hasher = blake2b(self.encode_bucket_sums(), digest_size=8)
+        hasher.update(_stamp_struct.pack(horizon.term, horizon.sequence))
         return hasher.digest()
 
-    def buckets(self) -> bytes:
+    def encode_bucket_sums(self) -> bytes:
         """Return BUCKET_SUMS_BYTES bytes: the sum of each bucket, big-endian."""
-        return _sums.pack(*self._sums)
+        return _bucket_sums_struct.pack(*self._sums)
 
 
-def differing(mine: bytes, theirs: bytes) -> Iterator[tuple[int, bool]]:
+def find_differing_buckets(local_sums: bytes, remote_sums: bytes) -> Iterator[tuple[int, bool]]:
     """Yield each bucket whose encoded sums differ, and whether the remote bucket is empty."""
-    for bucket, (local_sum, remote_sum) in enumerate(zip(_sums.unpack(mine), _sums.unpack(theirs), strict=True)):
+    for bucket, (local_sum, remote_sum) in enumerate(
+        zip(_bucket_sums_struct.unpack(local_sums), _bucket_sums_struct.unpack(remote_sums), strict=True)
+    ):
         if local_sum != remote_sum:
             yield bucket, remote_sum == 0

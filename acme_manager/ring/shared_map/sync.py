@@ -25,31 +25,31 @@ from typing import Annotated
 import msgspec
 
 from acme_manager.ring.shared_map.entries import (
-    BUCKETS,
-    MAX_KEY,
-    SIZE,
-    ZERO,
-    Entry,
+    BUCKET_COUNT,
+    BUCKET_SUMS_BYTES,
+    MAX_KEY_BYTES,
+    ZERO_STAMP,
+    SharedMapEntry,
     Stamp,
-    differing,
-    fingerprint,
-    is_fact,
-    key_size,
+    compute_entry_fingerprint,
+    find_differing_buckets,
+    is_member_key,
+    key_size_bytes,
 )
-from acme_manager.ring.shared_map.store import ReplicatedMap, counts, forgotten
+from acme_manager.ring.shared_map.store import ReplicatedMap, is_included_in_digest, is_purged_deletion
 from acme_manager.ring.types import BadPacket
 
-BATCH = 256 * 1024  # of entries or keys per message: a few milliseconds of work on each side
+MAX_BATCH_BYTES = 256 * 1024  # of entries or keys per message: a few milliseconds of work on each side
 
-_Key = Annotated[str, msgspec.Meta(max_length=MAX_KEY)]
-_Check = Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
-MAX_REQUESTS = 20_000  # enough for over a million certificates; bounds a misbehaving peer
-MAX_ENTRIES = 256  # watchers are notified of all of them before another task runs
-MAX_KNOWN = 1024  # both sides have to hash each listed entry
-_KNOWN_OVERHEAD = 32  # in addition to the key
+_Key = Annotated[str, msgspec.Meta(max_length=MAX_KEY_BYTES)]
+_Checksum = Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
+MAX_REQUESTS_PER_SYNC = 20_000  # enough for over a million certificates; bounds a misbehaving peer
+MAX_ENTRIES_PER_MESSAGE = 256  # watchers are notified of all of them before another task runs
+MAX_DESCRIPTORS_PER_LISTING = 1024  # both sides have to hash each listed entry
+_DESCRIPTOR_OVERHEAD_BYTES = 32  # in addition to the key
 
 
-class Summary(msgspec.Struct, frozen=True, array_like=True):
+class SharedMapSummary(msgspec.Struct, frozen=True, array_like=True):
     """A summary of a whole copy in about 30 bytes, for push/pulls and packets (PayloadKind.DIGEST)."""
 
     root: Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
@@ -57,239 +57,275 @@ class Summary(msgspec.Struct, frozen=True, array_like=True):
     highest: Stamp
 
 
-class Position(msgspec.Struct, frozen=True, order=True, array_like=True):
+class SyncPosition(msgspec.Struct, frozen=True, order=True, array_like=True):
     """How far a comparison has progressed in the order of (bucket, key); everything up to here is done."""
 
-    bucket: Annotated[int, msgspec.Meta(ge=0, le=BUCKETS)]
+    bucket: Annotated[int, msgspec.Meta(ge=0, le=BUCKET_COUNT)]
     key: _Key
 
 
-START = Position(0, "")
-END = Position(BUCKETS, "")
+START_POSITION = SyncPosition(0, "")
+END_POSITION = SyncPosition(BUCKET_COUNT, "")
 
 
-class Compare(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class CompareDigestsRequest(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Requests the differences after a position. `digests` holds the initiator's bucket sums."""
 
     horizon: Stamp
-    digests: Annotated[bytes, msgspec.Meta(min_length=SIZE, max_length=SIZE)]
-    after: Position
+    digests: Annotated[bytes, msgspec.Meta(min_length=BUCKET_SUMS_BYTES, max_length=BUCKET_SUMS_BYTES)]
+    after: SyncPosition
 
 
-class Exchange(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class ExchangeEntriesRequest(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Delivers the entries that the responder lacks, and requests the entries that the initiator lacks."""
 
     horizon: Stamp
-    entries: list[Entry]
-    wanted: list[_Key]
+    entries: list[SharedMapEntry]
+    requested_keys: list[_Key]
 
 
-class Known(msgspec.Struct, frozen=True, array_like=True):
+class EntryDescriptor(msgspec.Struct, frozen=True, array_like=True):
     """An entry without its value. `checksum` is the low 32 bits of its fingerprint, or None for a tombstone."""
 
     key: _Key
     stamp: Stamp
-    check: _Check | None
+    checksum: _Checksum | None
 
 
-class BucketEntries(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class BucketListingReply(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """The responder's entries in the buckets that differ, from the requested position up to `until`.
 
     If the initiator's bucket is empty, the complete `entries` are sent, otherwise only `descriptors`.
     """
 
     horizon: Stamp
-    differing: Annotated[list[Annotated[int, msgspec.Meta(ge=0, lt=BUCKETS)]], msgspec.Meta(max_length=BUCKETS)]
-    known: list[Known]
-    entries: list[Entry]
-    until: Position
+    differing_buckets: Annotated[
+        list[Annotated[int, msgspec.Meta(ge=0, lt=BUCKET_COUNT)]], msgspec.Meta(max_length=BUCKET_COUNT)
+    ]
+    descriptors: list[EntryDescriptor]
+    entries: list[SharedMapEntry]
+    until: SyncPosition
 
 
-class SentEntries(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class ExchangeEntriesReply(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The entries for the first `served_count` requested keys. Keys that no longer exist are left out."""
 
     horizon: Stamp
-    entries: list[Entry]
-    served: Annotated[int, msgspec.Meta(ge=0, lt=2**31)]
+    entries: list[SharedMapEntry]
+    served_count: Annotated[int, msgspec.Meta(ge=0, lt=2**31)]
 
 
-Request = Compare | Exchange
-Reply = BucketEntries | SentEntries
+SyncRequest = CompareDigestsRequest | ExchangeEntriesRequest
+SyncReply = BucketListingReply | ExchangeEntriesReply
 
-SUMMARY = msgspec.msgpack.Decoder(Summary)
-REQUEST: msgspec.msgpack.Decoder[Request] = msgspec.msgpack.Decoder(Request)
-REPLY: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
+SUMMARY_DECODER = msgspec.msgpack.Decoder(SharedMapSummary)
+REQUEST_DECODER: msgspec.msgpack.Decoder[SyncRequest] = msgspec.msgpack.Decoder(SyncRequest)
+REPLY_DECODER: msgspec.msgpack.Decoder[SyncReply] = msgspec.msgpack.Decoder(SyncReply)
 
 
-def summary(copy: ReplicatedMap) -> Summary:
+def summarize_map(local_map: ReplicatedMap) -> SharedMapSummary:
     """Return the summary to send to peers. A peer needs to sync if the root hash differs from its own."""
-    return Summary(copy.root(), len(copy), copy.highest)
+    return SharedMapSummary(local_map.compute_root_hash(), len(local_map), local_map.highest_stamp)
 
 
 # --- the responder
 
 
-def answer(copy: ReplicatedMap, request: Request, now: float) -> tuple[Reply, list[Entry]]:
+def answer_sync_request(
+    local_map: ReplicatedMap, request: SyncRequest, now: float
+) -> tuple[SyncReply, list[SharedMapEntry]]:
     """Return the reply and the entries that changed locally. The changes are for watchers, not for gossip."""
-    if isinstance(request, Compare):
-        return _list(copy, request), []
-    changes = copy.merge(request.entries, now, request.horizon)
-    return _deliver(copy, request.wanted), changes
+    if isinstance(request, CompareDigestsRequest):
+        return _list_differing_entries(local_map, request), []
+    changes = local_map.merge_entries(request.entries, now, request.horizon)
+    return _collect_requested_entries(local_map, request.requested_keys), changes
 
 
-def _list(copy: ReplicatedMap, request: Compare) -> BucketEntries:
-    remaining_bytes = BATCH
+def _list_differing_entries(local_map: ReplicatedMap, request: CompareDigestsRequest) -> BucketListingReply:
+    remaining_bytes = MAX_BATCH_BYTES
     listed_buckets = list[int]()
-    descriptors = list[Known]()
-    entries = list[Entry]()
-    for bucket, remote_is_empty in differing(copy.digest.buckets(), request.digests):
+    descriptors = list[EntryDescriptor]()
+    entries = list[SharedMapEntry]()
+    for bucket, remote_is_empty in find_differing_buckets(local_map.digest.encode_bucket_sums(), request.digests):
         if bucket < request.after.bucket:
             continue
         listed_buckets.append(bucket)
-        reached = max(request.after, Position(bucket, ""))
-        for entry in copy.bucket(bucket):
-            position = Position(bucket, entry.key)
-            if position <= reached or (remote_is_empty and not counts(entry)):
+        reached = max(request.after, SyncPosition(bucket, ""))
+        for entry in local_map.list_bucket_entries(bucket):
+            position = SyncPosition(bucket, entry.key)
+            if position <= reached or (remote_is_empty and not is_included_in_digest(entry)):
                 continue
-            remaining_bytes -= entry.size if remote_is_empty else _KNOWN_OVERHEAD + key_size(entry.key)
-            if remaining_bytes < 0 or len(descriptors) == MAX_KNOWN or len(entries) == MAX_ENTRIES:
-                return BucketEntries(copy.horizon, listed_buckets, descriptors, entries, reached)
+            remaining_bytes -= (
+                entry.max_encoded_bytes if remote_is_empty else _DESCRIPTOR_OVERHEAD_BYTES + key_size_bytes(entry.key)
+            )
+            if (
+                remaining_bytes < 0
+                or len(descriptors) == MAX_DESCRIPTORS_PER_LISTING
+                or len(entries) == MAX_ENTRIES_PER_MESSAGE
+            ):
+                return BucketListingReply(local_map.horizon, listed_buckets, descriptors, entries, reached)
             if remote_is_empty:
                 entries.append(entry)
             else:
-                descriptors.append(_known(entry))
+                descriptors.append(_build_entry_descriptor(entry))
             reached = position
-    return BucketEntries(copy.horizon, listed_buckets, descriptors, entries, END)
+    return BucketListingReply(local_map.horizon, listed_buckets, descriptors, entries, END_POSITION)
 
 
-def _known(entry: Entry) -> Known:
-    return Known(entry.key, entry.stamp, None if entry.value is None else fingerprint(entry) % 2**32)
+def _build_entry_descriptor(entry: SharedMapEntry) -> EntryDescriptor:
+    return EntryDescriptor(
+        entry.key, entry.stamp, None if entry.value is None else compute_entry_fingerprint(entry) % 2**32
+    )
 
 
-def _deliver(copy: ReplicatedMap, wanted: Sequence[str]) -> SentEntries:
-    remaining_bytes = BATCH
-    entries = list[Entry]()
-    for served_count, key in enumerate(wanted):
-        entry = copy.entry(key)
+def _collect_requested_entries(local_map: ReplicatedMap, requested_keys: Sequence[str]) -> ExchangeEntriesReply:
+    remaining_bytes = MAX_BATCH_BYTES
+    entries = list[SharedMapEntry]()
+    for served_count, key in enumerate(requested_keys):
+        entry = local_map.get_entry(key)
         if entry is None:
             continue
-        remaining_bytes -= entry.size
+        remaining_bytes -= entry.max_encoded_bytes
         if remaining_bytes < 0:
-            return SentEntries(copy.horizon, entries, served_count)
+            return ExchangeEntriesReply(local_map.horizon, entries, served_count)
         entries.append(entry)
-    return SentEntries(copy.horizon, entries, len(wanted))
+    return ExchangeEntriesReply(local_map.horizon, entries, len(requested_keys))
 
 
 # --- the initiator
 
 
-class Sync:
+class DeltaSyncInitiator:
     """The initiator's side of one sync. Call `start`, then `handle_reply` until it returns no further request."""
 
     def __init__(self) -> None:
-        self._asked: Request | None = None
-        self._requests = 0
-        self._position = START
-        self._horizon = ZERO
+        self._pending_request: SyncRequest | None = None
+        self._request_count = 0
+        self._position = START_POSITION
+        self._peer_horizon = ZERO_STAMP
         self._verified = False
-        self._lacking: deque[Entry] = deque()
-        self._wanted: deque[str] = deque()
+        self._entries_to_send: deque[SharedMapEntry] = deque()
+        self._keys_to_fetch: deque[str] = deque()
 
-    def start(self, copy: ReplicatedMap) -> Request:
+    def start(self, local_map: ReplicatedMap) -> SyncRequest:
         """Return the first request."""
-        return self._ask(Compare(copy.horizon, copy.digest.buckets(), START))
+        return self._register_pending_request(
+            CompareDigestsRequest(local_map.horizon, local_map.digest.encode_bucket_sums(), START_POSITION)
+        )
 
-    def receive(self, copy: ReplicatedMap, reply: Reply, now: float) -> tuple[Request | None, list[Entry]]:
+    def handle_reply(
+        self, local_map: ReplicatedMap, reply: SyncReply, now: float
+    ) -> tuple[SyncRequest | None, list[SharedMapEntry]]:
         """Return the next request (None at the end), and the local changes, which are for watchers, not for gossip.
 
         Raises BadPacket, which ends the sync, if the reply does not match the request or makes no progress.
         """
-        request = self._asked
-        self._asked = None
-        if isinstance(request, Compare) and isinstance(reply, BucketEntries):
-            changes = self._listed(copy, request, reply, now)
-        elif isinstance(request, Exchange) and isinstance(reply, SentEntries):
-            changes = self._delivered(copy, request, reply, now)
+        request = self._pending_request
+        self._pending_request = None
+        if isinstance(request, CompareDigestsRequest) and isinstance(reply, BucketListingReply):
+            changes = self._handle_listing_reply(local_map, request, reply, now)
+        elif isinstance(request, ExchangeEntriesRequest) and isinstance(reply, ExchangeEntriesReply):
+            changes = self._handle_exchange_reply(local_map, request, reply, now)
         else:
             raise BadPacket("a delta sync reply does not match its request")
-        return self._next(copy), changes
+        return self._build_next_request(local_map), changes
 
-    def _listed(self, copy: ReplicatedMap, asked: Compare, reply: BucketEntries, now: float) -> list[Entry]:
-        if reply.until <= asked.after:
+    def _handle_listing_reply(
+        self, local_map: ReplicatedMap, request: CompareDigestsRequest, reply: BucketListingReply, now: float
+    ) -> list[SharedMapEntry]:
+        if reply.until <= request.after:
             raise BadPacket("a delta sync listing makes no progress")
         self._position = reply.until
-        self._horizon = reply.horizon
-        unchanged = copy.digest.buckets() == asked.digests
-        changes = copy.merge(reply.entries, now, reply.horizon)
-        unmerged_entries = [entry for entry in reply.entries if copy.entry(entry.key) is not entry]
-        for descriptor in (*reply.known, *map(_known, unmerged_entries)):
-            self._weigh(copy, descriptor)
-        remote_keys = {descriptor.key for descriptor in reply.known} | {entry.key for entry in reply.entries}
-        purged_at_peer = list[Entry]()
+        self._peer_horizon = reply.horizon
+        unchanged = local_map.digest.encode_bucket_sums() == request.digests
+        changes = local_map.merge_entries(reply.entries, now, reply.horizon)
+        unmerged_entries = [entry for entry in reply.entries if local_map.get_entry(entry.key) is not entry]
+        for descriptor in (*reply.descriptors, *map(_build_entry_descriptor, unmerged_entries)):
+            self._queue_transfer_of_newer_entry(local_map, descriptor)
+        remote_keys = {descriptor.key for descriptor in reply.descriptors} | {entry.key for entry in reply.entries}
+        purged_at_peer = list[SharedMapEntry]()
         examined_count = 0
-        for bucket in sorted(set(reply.differing)):
-            if examined_count > MAX_KNOWN:  # the peer has far fewer entries: continue in later steps
-                self._position = min(self._position, Position(bucket, ""))
+        for bucket in sorted(set(reply.differing_buckets)):
+            if examined_count > MAX_DESCRIPTORS_PER_LISTING:  # the peer has far fewer entries: continue in later steps
+                self._position = min(self._position, SyncPosition(bucket, ""))
                 break
-            local_entries = copy.bucket(bucket)
+            local_entries = local_map.list_bucket_entries(bucket)
             examined_count += len(local_entries)
             for entry in local_entries:
-                covered = asked.after < Position(bucket, entry.key) <= reply.until
-                if covered and entry.key not in remote_keys and counts(entry):
-                    if forgotten(entry.key, entry.stamp, here=reply.horizon, there=copy.horizon):
+                covered = request.after < SyncPosition(bucket, entry.key) <= reply.until
+                if covered and entry.key not in remote_keys and is_included_in_digest(entry):
+                    if is_purged_deletion(
+                        entry.key, entry.stamp, lacking_horizon=reply.horizon, holding_horizon=local_map.horizon
+                    ):
                         purged_at_peer.append(entry)
                     else:
-                        self._lacking.append(entry)
-        compared_in_one_step = asked.after == START and self._position == END and unchanged
-        if compared_in_one_step and not (reply.entries or self._lacking or self._wanted):
-            changes += copy.drop(purged_at_peer)
-            copy.adopt(reply.horizon)
+                        self._entries_to_send.append(entry)
+        compared_in_one_step = request.after == START_POSITION and self._position == END_POSITION and unchanged
+        if compared_in_one_step and not (reply.entries or self._entries_to_send or self._keys_to_fetch):
+            changes += local_map.purge_entries(purged_at_peer)
+            local_map.adopt_horizon(reply.horizon)
             return changes
         # Keep tombstones until the horizon that replaces them has been adopted. Until then, a node with a lower horizon
         # could resurrect deleted entries.
-        return changes + copy.drop(entry for entry in purged_at_peer if entry.value is not None)
+        return changes + local_map.purge_entries(entry for entry in purged_at_peer if entry.value is not None)
 
-    def _weigh(self, copy: ReplicatedMap, theirs: Known) -> None:
+    def _queue_transfer_of_newer_entry(self, local_map: ReplicatedMap, remote: EntryDescriptor) -> None:
         """Queue a listed key for fetching or sending, depending on the stamps; for both if a stamp was used twice."""
-        local = copy.entry(theirs.key)
+        local = local_map.get_entry(remote.key)
         if local is None:
-            is_relevant = theirs.check is not None or not is_fact(theirs.key)
-            if is_relevant and not forgotten(theirs.key, theirs.stamp, here=copy.horizon, there=self._horizon):
-                self._wanted.append(theirs.key)
-        elif _known(local) != theirs:
-            if theirs.stamp >= local.stamp:
-                self._wanted.append(theirs.key)
-            if theirs.stamp <= local.stamp:
-                self._lacking.append(local)
+            is_relevant = remote.checksum is not None or not is_member_key(remote.key)
+            if is_relevant and not is_purged_deletion(
+                remote.key, remote.stamp, lacking_horizon=local_map.horizon, holding_horizon=self._peer_horizon
+            ):
+                self._keys_to_fetch.append(remote.key)
+        elif _build_entry_descriptor(local) != remote:
+            if remote.stamp >= local.stamp:
+                self._keys_to_fetch.append(remote.key)
+            if remote.stamp <= local.stamp:
+                self._entries_to_send.append(local)
 
-    def _delivered(self, copy: ReplicatedMap, asked: Exchange, reply: SentEntries, now: float) -> list[Entry]:
-        if not min(1, len(asked.wanted)) <= reply.served <= len(asked.wanted):
-            raise BadPacket(f"a delta sync delivery serves {reply.served} of {len(asked.wanted)} keys")
-        for _ in range(reply.served):
-            self._wanted.popleft()
-        return copy.merge(reply.entries, now, reply.horizon)
+    def _handle_exchange_reply(
+        self, local_map: ReplicatedMap, request: ExchangeEntriesRequest, reply: ExchangeEntriesReply, now: float
+    ) -> list[SharedMapEntry]:
+        if not min(1, len(request.requested_keys)) <= reply.served_count <= len(request.requested_keys):
+            raise BadPacket(f"a delta sync delivery serves {reply.served_count} of {len(request.requested_keys)} keys")
+        for _ in range(reply.served_count):
+            self._keys_to_fetch.popleft()
+        return local_map.merge_entries(reply.entries, now, reply.horizon)
 
-    def _next(self, copy: ReplicatedMap) -> Request | None:
-        if self._lacking or self._wanted:
-            return self._ask(Exchange(copy.horizon, self._take_lacking(), list(islice(self._wanted, MAX_ENTRIES))))
-        if self._position < END:
-            return self._ask(Compare(copy.horizon, copy.digest.buckets(), self._position))
-        if self._horizon > copy.horizon and not self._verified:
+    def _build_next_request(self, local_map: ReplicatedMap) -> SyncRequest | None:
+        if self._entries_to_send or self._keys_to_fetch:
+            return self._register_pending_request(
+                ExchangeEntriesRequest(
+                    local_map.horizon,
+                    self._take_batch_to_send(),
+                    list(islice(self._keys_to_fetch, MAX_ENTRIES_PER_MESSAGE)),
+                )
+            )
+        if self._position < END_POSITION:
+            return self._register_pending_request(
+                CompareDigestsRequest(local_map.horizon, local_map.digest.encode_bucket_sums(), self._position)
+            )
+        if self._peer_horizon > local_map.horizon and not self._verified:
             self._verified = True
-            return self.start(copy)
+            return self.start(local_map)
         return None
 
-    def _take_lacking(self) -> list[Entry]:
-        remaining_bytes = BATCH
-        batch = list[Entry]()
-        while self._lacking and self._lacking[0].size <= remaining_bytes and len(batch) < MAX_ENTRIES:
-            batch.append(self._lacking.popleft())
-            remaining_bytes -= batch[-1].size
+    def _take_batch_to_send(self) -> list[SharedMapEntry]:
+        remaining_bytes = MAX_BATCH_BYTES
+        batch = list[SharedMapEntry]()
+        while (
+            self._entries_to_send
+            and self._entries_to_send[0].max_encoded_bytes <= remaining_bytes
+            and len(batch) < MAX_ENTRIES_PER_MESSAGE
+        ):
+            batch.append(self._entries_to_send.popleft())
+            remaining_bytes -= batch[-1].max_encoded_bytes
         return batch
 
-    def _ask(self, request: Request) -> Request:
-        self._requests += 1
-        if self._requests > MAX_REQUESTS:
-            raise BadPacket(f"a delta sync has not finished after {MAX_REQUESTS} requests")
-        self._asked = request
+    def _register_pending_request(self, request: SyncRequest) -> SyncRequest:
+        self._request_count += 1
+        if self._request_count > MAX_REQUESTS_PER_SYNC:
+            raise BadPacket(f"a delta sync has not finished after {MAX_REQUESTS_PER_SYNC} requests")
+        self._pending_request = request
         return request

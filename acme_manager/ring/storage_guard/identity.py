@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain import formats
 from acme_manager.domain.formats import RECORD_OWNER
-from acme_manager.ring.election.fence import Fence
+from acme_manager.ring.election.fence import FenceRecord
 
 
 class StorageIdentity(msgspec.Struct, frozen=True, kw_only=True):
@@ -29,7 +29,7 @@ class StorageIdentity(msgspec.Struct, frozen=True, kw_only=True):
     restoring: str = ""
 
 
-class Mark(msgspec.Struct, frozen=True, kw_only=True):
+class StorageWatermark(msgspec.Struct, frozen=True, kw_only=True):
     """The leader's last write of the identity record: its `version`, and the storage's location (`place`).
 
     `before` is the ID of the cluster's previous storage, if an administrator has accepted this storage instead.
@@ -43,12 +43,12 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
     before: str = ""
     tokens: str = ""
 
-    def after(self, other: Mark | None) -> Mark:
+    def with_previous_storage_id(self, previous: StorageWatermark | None) -> StorageWatermark:
         """Return this watermark with `before` set for succeeding the `previous` watermark."""
-        if other is None:
+        if previous is None:
             return self
-        storage_changed = other.identity.id != self.identity.id
-        return msgspec.structs.replace(self, before=other.identity.id if storage_changed else other.before)
+        storage_changed = previous.identity.id != self.identity.id
+        return msgspec.structs.replace(self, before=previous.identity.id if storage_changed else previous.before)
 
 
 def identity_to_json(identity: StorageIdentity) -> dict[str, Any]:
@@ -61,18 +61,23 @@ def identity_from_json(record: Mapping[str, Any]) -> StorageIdentity:
     return msgspec.convert({"format": None, **record}, StorageIdentity)
 
 
-def mark_to_json(mark: Mark) -> dict[str, Any]:
+def watermark_to_json(watermark: StorageWatermark) -> dict[str, Any]:
     """Return the watermark as it is published in the shared map."""
-    optional_fields = {name: value for name in ("before", "tokens") if (value := getattr(mark, name))}
-    return {**msgspec.structs.asdict(mark.identity), "version": mark.version, "place": mark.place, **optional_fields}
+    optional_fields = {name: value for name in ("before", "tokens") if (value := getattr(watermark, name))}
+    return {
+        **msgspec.structs.asdict(watermark.identity),
+        "version": watermark.version,
+        "place": watermark.place,
+        **optional_fields,
+    }
 
 
-def mark_from_json(record: Mapping[str, Any]) -> Mark:
+def watermark_from_json(record: Mapping[str, Any]) -> StorageWatermark:
     """Parse a watermark. Raises ValueError naming the field; unknown fields are ignored."""
-    return msgspec.convert({**record, "identity": record}, Mark)
+    return msgspec.convert({**record, "identity": record}, StorageWatermark)
 
 
-class Standing(enum.Enum):
+class StorageStatus(enum.Enum):
     """How a node's storage relates to the cluster's. Only COPY and OTHER keep the node from using it."""
 
     SAME = "the cluster's"
@@ -82,103 +87,115 @@ class Standing(enum.Enum):
     OTHER = "not the cluster's"
 
 
-class StorageView(msgspec.Struct, frozen=True, kw_only=True):
+class StorageVerificationState(msgspec.Struct, frozen=True, kw_only=True):
     """A node's knowledge of its storage. Immutable: the transition methods return the next state.
 
     Storage that lacks writes of the leader is a copy, unless this node has already read a version there that was
     written after it joined. In that case it is the cluster's storage, restored from a snapshot.
     """
 
-    standing: Standing = Standing.SAME
+    status: StorageStatus = StorageStatus.SAME
     identity: StorageIdentity | None = None  # the record in storage
     version: int = 0  # of that record
-    tokens: str = ""  # of this node's API tokens
-    first: int = 0  # the watermark's version when this node joined
-    proven: bool = False  # storage has had a later version, so it is not a copy
-    accepted: tuple[Mark | None] | None = None  # from which storage may differ
-    moving: bool = False  # an administrator has accepted a different storage
-    behind: bool = False  # storage lacks writes, and no leader has reconciled the cluster yet
+    token_path: str = ""  # of this node's API tokens
+    version_at_join: int = 0  # the watermark's version when this node joined
+    is_proven_original: bool = False  # storage has had a later version, so it is not a copy
+    accepted_watermark: tuple[StorageWatermark | None] | None = None  # from which storage may differ
+    is_switching_storage: bool = False  # an administrator has accepted a different storage
+    is_rolled_back: bool = False  # storage lacks writes, and no leader has reconciled the cluster yet
 
-    def looked(
-        self, mark: Mark | None, led: Fence | None, fence: Fence | None, *, leads: bool, lost: bool = False
-    ) -> StorageView:
+    def after_watermark_check(
+        self,
+        watermark: StorageWatermark | None,
+        cluster_fence: FenceRecord | None,
+        stored_fence: FenceRecord | None,
+        *,
+        is_leader: bool,
+        writes_lost: bool = False,
+    ) -> StorageVerificationState:
         """Return the state after comparing storage with the cluster's watermark and fence record.
 
         `stored_fence` is needed if storage has no identity record. `writes_lost` means that storage no longer has
         changes that this node made as the leader.
         """
-        status = Standing.ACCEPTED
-        proven = self.proven
-        if self.accepted != (mark,):
-            status = self._compared(mark, led, fence)
-            if status is Standing.SAME and lost:
-                status = Standing.COPY
-            elif status is Standing.SAME and mark is not None and mark.version > self.first:
+        status = StorageStatus.ACCEPTED
+        proven = self.is_proven_original
+        if self.accepted_watermark != (watermark,):
+            status = self._classify_storage(watermark, cluster_fence, stored_fence)
+            if status is StorageStatus.SAME and writes_lost:
+                status = StorageStatus.COPY
+            elif status is StorageStatus.SAME and watermark is not None and watermark.version > self.version_at_join:
                 proven = True
-            if status is Standing.COPY and proven:
-                status = Standing.RESTORED
-        is_rolled_back = status is Standing.RESTORED or (self.behind and leads)  # else the new leader handles it
-        return replace(self, standing=status, proven=proven, behind=is_rolled_back)
+            if status is StorageStatus.COPY and proven:
+                status = StorageStatus.RESTORED
+        is_rolled_back = status is StorageStatus.RESTORED or (
+            self.is_rolled_back and is_leader
+        )  # else the new leader handles it
+        return replace(self, status=status, is_proven_original=proven, is_rolled_back=is_rolled_back)
 
-    def _compared(self, mark: Mark | None, led: Fence | None, fence: Fence | None) -> Standing:
+    def _classify_storage(
+        self, watermark: StorageWatermark | None, cluster_fence: FenceRecord | None, stored_fence: FenceRecord | None
+    ) -> StorageStatus:
         """Return SAME, OTHER, or COPY for storage that lacks writes of the leader.
 
         Nodes of the first release write no identity, so a cluster without a watermark recognizes storage only by the
         fence record. Storage with that record but no identity is the cluster's: it has just been upgraded, or the
         identity record was deleted.
         """
-        if self.identity is None and fence is None:
-            return Standing.SAME if mark is None and led is None else Standing.OTHER
-        if mark is None:
-            return Standing.SAME
+        if self.identity is None and stored_fence is None:
+            return StorageStatus.SAME if watermark is None and cluster_fence is None else StorageStatus.OTHER
+        if watermark is None:
+            return StorageStatus.SAME
         if self.identity is None:
-            is_older = led is not None and fence is not None and fence.term < led.term
-        elif self.identity.id != mark.identity.id or mark.tokens not in {"", self.tokens}:
-            return Standing.OTHER
+            is_older = cluster_fence is not None and stored_fence is not None and stored_fence.term < cluster_fence.term
+        elif self.identity.id != watermark.identity.id or watermark.tokens not in {"", self.token_path}:
+            return StorageStatus.OTHER
         else:
-            is_older = self.version < mark.version
-        return Standing.COPY if is_older else Standing.SAME
+            is_older = self.version < watermark.version
+        return StorageStatus.COPY if is_older else StorageStatus.SAME
 
-    def caught_up(self, mark: Mark | None) -> StorageView:
+    def after_rollback_acknowledged(self, watermark: StorageWatermark | None) -> StorageVerificationState:
         """Return the state after the leader has reconciled the cluster with the older storage."""
-        return replace(self, behind=False, accepted=(mark,))
+        return replace(self, is_rolled_back=False, accepted_watermark=(watermark,))
 
-    def moved(self, mark: Mark | None) -> StorageView:
+    def after_storage_adopted(self, watermark: StorageWatermark | None) -> StorageVerificationState:
         """Return the state after an administrator has accepted storage that is not the cluster's."""
-        return replace(self, accepted=(mark,), moving=True)
+        return replace(self, accepted_watermark=(watermark,), is_switching_storage=True)
 
-    def identified(self, identity: StorageIdentity) -> StorageView:
+    def after_identity_written(self, identity: StorageIdentity) -> StorageVerificationState:
         """Return the state after this node has written the identity record as the leader."""
-        return replace(self, identity=identity, version=self.version + 1, proven=True, moving=False)
+        return replace(
+            self, identity=identity, version=self.version + 1, is_proven_original=True, is_switching_storage=False
+        )
 
-    def mark(self, place: str) -> Mark:
+    def build_watermark(self, location: str) -> StorageWatermark:
         """Return the watermark to publish. This node must have read or written the identity record."""
         assert self.identity is not None
-        return Mark(identity=self.identity, version=self.version, place=place, tokens=self.tokens)
+        return StorageWatermark(identity=self.identity, version=self.version, place=location, tokens=self.token_path)
 
-    def why_not(self, mark: Mark | None, reads: int) -> str:
+    def explain_why_unusable(self, watermark: StorageWatermark | None, max_readable_format: int) -> str:
         """Return why this node must not use its storage, or an empty string if it may. The text is safe to publish."""
-        if self.identity is not None and self.identity.format > reads:
+        if self.identity is not None and self.identity.format > max_readable_format:
             return (
                 f"storage has format version {self.identity.format}, but this release reads only up to version "
-                f"{reads}. Upgrade ACME Manager on this node"
+                f"{max_readable_format}. Upgrade ACME Manager on this node"
             )
         if self.identity is not None and self.identity.restoring:
             return (
                 "storage is being restored from a backup: wait, or run the same `restore` command again if it was "
                 "interrupted"
             )
-        if self.standing not in {Standing.COPY, Standing.OTHER}:
+        if self.status not in {StorageStatus.COPY, StorageStatus.OTHER}:
             return ""
-        local_identity = _name(self.identity)
-        cluster_identity = _name(mark.identity if mark else None)
-        if self.standing is Standing.OTHER and local_identity == cluster_identity:
+        local_identity = _describe_storage_identity(self.identity)
+        cluster_identity = _describe_storage_identity(watermark.identity if watermark else None)
+        if self.status is StorageStatus.OTHER and local_identity == cluster_identity:
             return "storage.vault.token_prefix of this node differs from the cluster's; use the same value on all nodes"
         return (
-            f"the storage of this node ({local_identity}) is {self.standing.value} ({cluster_identity}); check that "
+            f"the storage of this node ({local_identity}) is {self.status.value} ({cluster_identity}); check that "
             "all nodes have the same storage settings"
         )
 
 
-def _name(identity: StorageIdentity | None) -> str:
+def _describe_storage_identity(identity: StorageIdentity | None) -> str:
     return f"identity {identity.id}" if identity else "no identity"

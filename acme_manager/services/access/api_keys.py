@@ -10,7 +10,7 @@ import msgspec
 import trio
 from typing_extensions import override
 
-from acme_manager.config.key_rotation import Replaced, Replacement
+from acme_manager.config.key_rotation import ApiKeyReplacement, ApiKeyReplacements
 from acme_manager.config.model import Config
 from acme_manager.domain.formats import RECORD_OWNER
 from acme_manager.errors import Unavailable
@@ -18,12 +18,12 @@ from acme_manager.ports.storage import Storage
 from acme_manager.services.settings import Reconfigurable, Settings
 from acme_manager.storage import keys
 
-NAMELESS = "common.api_key_hash"  # the purpose of a key that has none
-_PATIENCE = 5.0  # while a configuration waits to be applied
+DEFAULT_API_KEY_PURPOSE = "common.api_key_hash"  # the purpose of a key that has none
+_STORAGE_TIMEOUT_SECONDS = 5.0  # while a configuration waits to be applied
 
 
 @attrs.frozen(eq=False, repr=False)
-class ReplacedKeys:
+class ApiKeyRotationStore:
     """The stored record of API key rotations, which the command `api-key` writes.
 
     `prefix` is the storage prefix of certificates.
@@ -32,46 +32,49 @@ class ReplacedKeys:
     storage: Storage
     prefix: str
 
-    async def read(self) -> tuple[Replaced, int]:
+    async def read_rotations(self) -> tuple[ApiKeyReplacements, int]:
         """Return the rotations and the version of their record.
 
         Raises StorageUnavailable, StorageDenied, and ValueError if the record is damaged.
         """
-        stored = await self.storage.get(keys.REPLACED_API_KEYS.at(self.prefix))
-        return msgspec.convert((stored.value or {}).get("keys", {}), dict[str, Replacement]), stored.version
+        stored = await self.storage.get(keys.REPLACED_API_KEYS.build_path(self.prefix))
+        return msgspec.convert((stored.value or {}).get("keys", {}), dict[str, ApiKeyReplacement]), stored.version
 
-    async def change(self, change: Callable[[Replaced], Replaced]) -> None:
+    async def update_rotations(self, transform: Callable[[ApiKeyReplacements], ApiKeyReplacements]) -> None:
         """Apply a function to the stored rotations. Raises StaleVersion and the errors of `read_rotations`."""
-        rotations, version = await self.read()
-        record = {"owner": RECORD_OWNER, "keys": msgspec.to_builtins(change(rotations))}
-        await self.storage.put(keys.REPLACED_API_KEYS.at(self.prefix), record, expected=version)
+        rotations, version = await self.read_rotations()
+        record = {"owner": RECORD_OWNER, "keys": msgspec.to_builtins(transform(rotations))}
+        await self.storage.put(keys.REPLACED_API_KEYS.build_path(self.prefix), record, expected=version)
 
 
 @attrs.frozen(eq=False, repr=False)
-class KnownReplacements(Reconfigurable):
+class ApiKeyRotationLoader(Reconfigurable):
     """Applies the stored API key rotations on this node.
 
     While storage is unavailable, the rotations that were last read stay in effect.
     """
 
-    record: ReplacedKeys
+    store: ApiKeyRotationStore
     settings: Settings
 
-    async def follow(self) -> None:
+    async def refresh_rotations(self) -> None:
         """Copy the stored rotations into the settings. Raises ValueError if the record is damaged."""
         with suppress(Unavailable):
-            self.settings.replaced_keys, _ = await self.record.read()
+            self.settings.replaced_keys, _ = await self.store.read_rotations()
 
-    async def learn(self) -> None:
+    async def preload_rotations(self) -> None:
         """Read the rotations before a configuration file is applied.
 
         Otherwise the file alone would decide which keys are valid until the next refresh.
         """
-        with trio.move_on_after(_PATIENCE), suppress(ValueError):  # each periodic refresh raises the ValueError again
-            await self.follow()
+        with (
+            trio.move_on_after(_STORAGE_TIMEOUT_SECONDS),
+            suppress(ValueError),
+        ):  # each periodic refresh raises the ValueError again
+            await self.refresh_rotations()
 
     @override
     @asynccontextmanager
-    async def prepared(self, _old: Config, _new: Config) -> AsyncIterator[Callable[[], None]]:
-        await self.learn()
+    async def prepare_reconfiguration(self, _old: Config, _new: Config) -> AsyncIterator[Callable[[], None]]:
+        await self.preload_rotations()
         yield lambda: None

@@ -13,20 +13,20 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.domain.approval import ALL_ISSUERS, ApprovalRequest, Status, approval_id
-from acme_manager.domain.certificate import OWNER
+from acme_manager.domain.approval import ALL_ISSUERS, ApprovalRequest, ApprovalStatus, derive_approval_id
+from acme_manager.domain.certificate import SERVER_OWNER
 from acme_manager.domain.team import Team
-from acme_manager.services.access.teams import Teams
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.runtime.stored_entries import StoredEntries
-from acme_manager.services.state.tables import Entries
+from acme_manager.services.access.teams import TeamStore
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.stored_entries import ReplicatedRecordStore
+from acme_manager.services.state.tables import SharedMapRecords
 from acme_manager.storage import keys
 
-PREFIX = "approval/"
-LEGACY_PREFIX = "asked/"
+APPROVAL_PREFIX = "approval/"
+LEGACY_APPROVAL_PREFIX = "asked/"
 
 
-class LegacyEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class LegacyApprovalEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An approval request as format 16 shares it, keyed by `<owner>/<name>`.
 
     Earlier releases ignore `request`, and may drop it.
@@ -42,63 +42,63 @@ class LegacyEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 class ApprovalStore:
     """Reads and writes approval requests.
 
-    Methods that write raise the errors of `StoredEntries` and `Teams.update_team`.
+    Methods that write raise the errors of `ReplicatedRecordStore` and `TeamStore.update_team`.
     """
 
-    def __init__(self, base: Base, teams: Teams) -> None:
-        self._state = base.state
+    def __init__(self, deps: NodeDeps, teams: TeamStore) -> None:
+        self._state = deps.state
         self._teams = teams
-        self._current = StoredEntries(base, keys.APPROVAL, PREFIX, ApprovalRequest, _key_of)
-        self._legacy = Entries(base.ring, LEGACY_PREFIX, LegacyEntry)
+        self._current = ReplicatedRecordStore(deps, keys.APPROVAL, APPROVAL_PREFIX, ApprovalRequest, _build_request_key)
+        self._legacy = SharedMapRecords(deps.ring, LEGACY_APPROVAL_PREFIX, LegacyApprovalEntry)
 
-    def protecting_teams(self, owner: str, name: str) -> Sequence[str]:
+    def find_protecting_teams(self, owner: str, name: str) -> Sequence[str]:
         """Return the other teams that protect a name. The server's own certificates need no approval."""
-        if owner == OWNER:
+        if owner == SERVER_OWNER:
             return []
         teams = self._state.teams.items()
-        return sorted(other for other, team in teams if other != owner and team.guards and team.has_a_say(name))
+        return sorted(other for other, team in teams if other != owner and team.guards and team.protects_name(name))
 
-    def get(self, owner: str, issuer: str, name: str) -> ApprovalRequest | None:
+    def get_request(self, owner: str, issuer: str, name: str) -> ApprovalRequest | None:
         """Return the request for exactly this issuer, as it was last written."""
         if issuer == ALL_ISSUERS:
-            return self._read_legacy(owner, name)
-        return self._current.get(f"{owner}/{approval_id(owner, issuer, name)}")
+            return self._read_legacy_request(owner, name)
+        return self._current.get(f"{owner}/{derive_approval_id(owner, issuer, name)}")
 
-    def all(self, owner: str = "") -> Iterator[ApprovalRequest]:
+    def iter_requests(self, owner: str = "") -> Iterator[ApprovalRequest]:
         """Yield the requests of an owner, or of all owners, in no particular order."""
-        yield from self._current.all(owner)
+        yield from self._current.iter_records(owner)
         legacy_keys = {key for key, _ in self._legacy.items(f"{owner}/" if owner else "")}
         for team_name, team in self._state.teams.items():
             if owner in {"", team_name}:
                 legacy_keys.update(f"{team_name}/{name}" for name in team.agreed)
         for key in legacy_keys:
-            request = self._read_legacy(*key.split("/", 1))
+            request = self._read_legacy_request(*key.split("/", 1))
             if request is not None:
                 yield request
 
     def put_pending(self, request: ApprovalRequest) -> None:
         """Share a pending request without waiting for storage; `flush` stores it. Raises NotLeader, NoQuorum."""
         if request.issuer == ALL_ISSUERS:
-            self._share_legacy(request)
+            self._publish_legacy_request(request)
             return
-        self._current.put_soon(request)
-        self._remove_legacy(request)  # the request with an issuer replaces it
+        self._current.put_deferred(request)
+        self._remove_legacy_request(request)  # the request with an issuer replaces it
 
     async def put(self, request: ApprovalRequest) -> None:
         """Store a request after a decision."""
         if request.issuer != ALL_ISSUERS:
             await self._current.put(request)
             return
-        await self._set_agreed(request, approved=request.status is Status.APPROVED)
-        if request.status is Status.WITHDRAWN:  # earlier releases would show the entry as pending
-            self._remove_legacy(request)
+        await self._set_name_approved(request, approved=request.status is ApprovalStatus.APPROVED)
+        if request.status is ApprovalStatus.WITHDRAWN:  # earlier releases would show the entry as pending
+            self._remove_legacy_request(request)
         else:
-            self._share_legacy(request)
+            self._publish_legacy_request(request)
 
     async def remove(self, request: ApprovalRequest) -> None:
         """Remove a request. A name in the team's approved names stays there."""
         if request.issuer == ALL_ISSUERS:
-            self._remove_legacy(request)
+            self._remove_legacy_request(request)
         else:
             await self._current.remove(request)
 
@@ -106,64 +106,64 @@ class ApprovalStore:
         """Store the pending requests that are only in the shared map."""
         await self._current.flush()
 
-    async def load(self) -> None:
+    async def load_requests(self) -> None:
         """As a new leader, read the requests from storage."""
-        await self._current.load(_is_unsaved)
+        await self._current.load_from_storage(_is_unsaved_request)
 
-    def _read_legacy(self, owner: str, name: str) -> ApprovalRequest | None:
+    def _read_legacy_request(self, owner: str, name: str) -> ApprovalRequest | None:
         entry = self._legacy.get(f"{owner}/{name}")
-        approved = name in self._state.team(owner).agreed
+        approved = name in self._state.get_team(owner).agreed
         if entry is not None and entry.request is not None:
-            was_approved = entry.request.status is Status.APPROVED
+            was_approved = entry.request.status is ApprovalStatus.APPROVED
             if was_approved == approved:
                 return entry.request
             if was_approved:
                 return None  # an administrator has removed the name from the team
         if entry is None and not approved:
             return None
-        request = ApprovalRequest(owner=owner, name=name, teams=tuple(self.protecting_teams(owner, name)))
+        request = ApprovalRequest(owner=owner, name=name, teams=tuple(self.find_protecting_teams(owner, name)))
         if entry is not None:
             applicants = tuple(filter(None, (entry.by, entry.person)))
             request = replace(request, requested_by=entry.by, requested_at=entry.at, applicants=applicants)
         if approved:
-            return request.with_decision(request.teams, Status.APPROVED)
+            return request.with_decision(request.teams, ApprovalStatus.APPROVED)
         if entry is not None and entry.refused_by:
-            return request.with_decision(request.teams, Status.DENIED, by=entry.refused_by, at=entry.at)
+            return request.with_decision(request.teams, ApprovalStatus.DENIED, by=entry.refused_by, at=entry.at)
         return request
 
-    def _share_legacy(self, request: ApprovalRequest) -> None:
-        entry = LegacyEntry(
+    def _publish_legacy_request(self, request: ApprovalRequest) -> None:
+        entry = LegacyApprovalEntry(
             by=request.requested_by,
             at=request.changed_at,
-            refused_by=", ".join(request.decided_by(Status.DENIED)),
+            refused_by=", ".join(request.list_deciders(ApprovalStatus.DENIED)),
             person=next((person for person in request.applicants if person != request.requested_by), ""),
             request=request,
         )
         self._legacy.put(f"{request.owner}/{request.name}", entry)
 
-    def _remove_legacy(self, request: ApprovalRequest) -> None:
+    def _remove_legacy_request(self, request: ApprovalRequest) -> None:
         key = f"{request.owner}/{request.name}"
-        if self._legacy.text(key) is not None:
+        if self._legacy.get_raw(key) is not None:
             self._legacy.remove(key)
 
-    async def _set_agreed(self, request: ApprovalRequest, *, approved: bool) -> None:
+    async def _set_name_approved(self, request: ApprovalRequest, *, approved: bool) -> None:
         def update_approved_names(team: Team) -> Team:
             names = [name for name in team.agreed if name != request.name]
             if approved:
                 names.append(request.name)
             return attrs.evolve(team, agreed=tuple(names))
 
-        if approved != (request.name in self._state.team(request.owner).agreed):
-            await self._teams.change(request.owner, update_approved_names)
+        if approved != (request.name in self._state.get_team(request.owner).agreed):
+            await self._teams.update_team(request.owner, update_approved_names)
 
 
-def _key_of(request: ApprovalRequest) -> str:
+def _build_request_key(request: ApprovalRequest) -> str:
     return f"{request.owner}/{request.id}"
 
 
-def _is_unsaved(shared: ApprovalRequest, stored: ApprovalRequest | None) -> bool:
+def _is_unsaved_request(shared: ApprovalRequest, stored: ApprovalRequest | None) -> bool:
     """Return True if a shared request still has to be written to storage.
 
     Only pending requests are shared before they are stored. Decisions reach storage first.
     """
-    return shared.status is Status.PENDING and (stored is None or shared.requested_at > stored.changed_at)
+    return shared.status is ApprovalStatus.PENDING and (stored is None or shared.requested_at > stored.changed_at)

@@ -13,25 +13,31 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.domain import formats
-from acme_manager.domain.approval import ALL_ISSUERS, MAX_PURPOSE_CHARACTERS, ApprovalRequest, Participant, Status
+from acme_manager.domain.approval import (
+    ALL_ISSUERS,
+    MAX_PURPOSE_CHARACTERS,
+    ApprovalParticipant,
+    ApprovalRequest,
+    ApprovalStatus,
+)
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.names import names_at_once
-from acme_manager.domain.request import listed
-from acme_manager.domain.times import from_milliseconds, milliseconds
-from acme_manager.domain.token import maker_of
+from acme_manager.domain.names import collect_certificate_names
+from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
+from acme_manager.domain.token import get_creating_team_member
 from acme_manager.errors import (
+    AccessDenied,
     ApprovalPending,
     ApprovalRequired,
     Conflict,
-    Denied,
     InvalidRequest,
     NameNotAllowed,
     NotFound,
 )
 from acme_manager.services.access.approval_store import ApprovalStore
-from acme_manager.services.access.teams import Teams
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.util.concurrency import Bell
+from acme_manager.services.access.teams import TeamStore
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.concurrency import WakeupEvent
 
 RETENTION = timedelta(days=30)  # of everything but approvals, after the last change
 MAX_OPEN_REQUESTS_PER_OWNER = 200  # pending or denied
@@ -44,55 +50,60 @@ class Approvals:
     Methods that write raise StorageUnavailable, StorageDenied and OutcomeUnknown.
     """
 
-    def __init__(self, base: Base, teams: Teams) -> None:
-        self._base = base
-        self._store = ApprovalStore(base, teams)
+    def __init__(self, deps: NodeDeps, teams: TeamStore) -> None:
+        self._deps = deps
+        self._store = ApprovalStore(deps, teams)
         self._lock = trio.Lock()
-        self.changed = Bell()  # rings when there is a request to store, or a decision to act on
+        self.changed = WakeupEvent()  # rings when there is a request to store, or a decision to act on
 
-    def missing(self, owner: str, issuer: str, names: Iterable[str]) -> Mapping[str, Sequence[str]]:
+    def find_unapproved_names(self, owner: str, issuer: str, names: Iterable[str]) -> Mapping[str, Sequence[str]]:
         """Return the names that still need approval for an owner and issuer, each with the teams that must approve."""
         missing = {}
         for name in names:
-            teams = self._outstanding_teams(owner, issuer, name)
+            teams = self._find_outstanding_teams(owner, issuer, name)
             if teams:
                 missing[name] = teams
-        held = self.held_names(owner, issuer) if missing else set()
+        held = self.get_held_names(owner, issuer) if missing else set()
         return {name: teams for name, teams in missing.items() if name not in held}
 
-    def held_names(self, owner: str, issuer: str) -> set[str]:
+    def get_held_names(self, owner: str, issuer: str) -> set[str]:
         """Return the names in the owner's certificates from an issuer, or from `ALL_ISSUERS`."""
         held = set[str]()
-        for certificate in self._base.state.certificates.of(owner):
+        for certificate in self._deps.state.certificates.records_of_owner(owner):
             if issuer in {ALL_ISSUERS, certificate.issuer, certificate.next_issuer}:
-                held.update(names_at_once(certificate.domain, certificate.san))
+                held.update(collect_certificate_names(certificate.domain, certificate.san))
         return held
 
-    def require(self, wanted: Certificate, *, requested_by: str = "") -> None:
+    def require_approval(self, requested: Certificate, *, requested_by: str = "") -> None:
         """Raise ApprovalRequired if a name of the certificate still needs approval.
 
         With `requested_by` (the caller's token ID), send the approval requests and raise ApprovalPending instead; only
         the leader can do that. Raises NameNotAllowed if a name was denied, or the owner has too many open requests.
         """
-        owner = wanted.owner
-        missing = self.missing(owner, wanted.issuer, [identifier.value for identifier in wanted.identifiers])
+        owner = requested.owner
+        missing = self.find_unapproved_names(
+            owner, requested.issuer, [identifier.value for identifier in requested.identifiers]
+        )
         if not missing:
             return
         for name in missing:
-            self._check_not_denied(owner, wanted.issuer, name)
+            self._check_not_denied(owner, requested.issuer, name)
         names = list(missing)
         teams = sorted({team for outstanding in missing.values() for team in outstanding})
-        protection = f"{listed(names)} {'is' if len(names) == 1 else 'are'} protected by {self._describe(teams)}"
+        protection = (
+            f"{format_truncated_name_list(names)} {'is' if len(names) == 1 else 'are'} protected by "
+            f"{self._describe_teams(teams)}"
+        )
         if not requested_by:
             raise ApprovalRequired(
-                f"{protection}, and '{owner}' has no approval for the issuer '{wanted.issuer}': request approval with "
-                "POST /api/v1/approvals",
+                f"{protection}, and '{owner}' has no approval for the issuer '{requested.issuer}': request approval "
+                "with POST /api/v1/approvals",
                 names[0],
             )
-        issuer = wanted.issuer if self._base.ring.format() >= formats.APPROVALS else ALL_ISSUERS
+        issuer = requested.issuer if self._deps.ring.get_data_format() >= formats.APPROVALS else ALL_ISSUERS
         new_names = [name for name in names if not self._is_pending(owner, issuer, name)]
-        self._check_capacity(owner, new_names)
-        requests = [self._send(owner, issuer, name, requested_by) for name in names]
+        self._check_open_request_limit(owner, new_names)
+        requests = [self._submit_request(owner, issuer, name, requested_by) for name in names]
         raise ApprovalPending(
             f"pending approval: {protection}. An approval request was sent; repeat this request once it is approved",
             names[0],
@@ -102,24 +113,24 @@ class Approvals:
 
     def is_in_use(self) -> bool:
         """Return True if any team protects names, or any request is left from when one did."""
-        return any(team.guards for _, team in self._base.state.teams.items()) or any(self._store.all())
+        return any(team.guards for _, team in self._deps.state.teams.items()) or any(self._store.iter_requests())
 
-    def all(self, owner: str = "") -> Sequence[ApprovalRequest]:
+    def list_requests(self, owner: str = "") -> Sequence[ApprovalRequest]:
         """Return the requests of an owner, or of all owners, oldest first."""
-        requests = [self._up_to_date(request) for request in self._store.all(owner)]
+        requests = [self._with_current_teams(request) for request in self._store.iter_requests(owner)]
         return sorted(requests, key=lambda request: (request.requested_at, request.owner, request.name, request.issuer))
 
-    def visible_to(self, participant: Participant) -> Sequence[ApprovalRequest]:
+    def list_visible_requests(self, participant: ApprovalParticipant) -> Sequence[ApprovalRequest]:
         """Return the requests that the participant may view, oldest first. Raises StillStarting."""
-        self._base.state.require_loaded()
-        return [request for request in self.all() if participant.may_view(request)]
+        self._deps.state.require_loaded()
+        return [request for request in self.list_requests() if participant.may_view(request)]
 
-    def find(self, request_id: str, participant: Participant) -> ApprovalRequest:
+    def get_request(self, request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
         """Return a request. Raises NotFound, also if the participant has nothing to do with the request."""
-        self._base.state.require_loaded()
-        for stored in self._store.all():
+        self._deps.state.require_loaded()
+        for stored in self._store.iter_requests():
             if stored.id == request_id:
-                request = self._up_to_date(stored)
+                request = self._with_current_teams(stored)
                 if participant.is_auditor or participant.is_involved(request):
                     return request
         raise NotFound(
@@ -127,137 +138,153 @@ class Approvals:
             "the Approvals page or GET /api/v1/approvals"
         )
 
-    def requester_of(self, request: ApprovalRequest) -> str:
+    def describe_requester(self, request: ApprovalRequest) -> str:
         """Return the requester's display name: a person's name, or a token with its purpose."""
-        return request.requester or self._display_name(request.requested_by)
+        return request.requester or self._get_display_name(request.requested_by)
 
-    def is_applicant(self, participant: Participant, request: ApprovalRequest) -> bool:
+    def is_applicant(self, participant: ApprovalParticipant, request: ApprovalRequest) -> bool:
         """Return True if the participant asked for this approval, in person or with a token that they created."""
-        return not set(self._identities(participant.name)).isdisjoint(request.applicants)
+        return not set(self._get_caller_identities(participant.name)).isdisjoint(request.applicants)
 
     async def set_purpose(self, owner: str, request_ids: Sequence[str], purpose: str) -> None:
         """Add a purpose to pending requests that have none, and store them."""
         async with self._lock:
-            for request in list(self._store.all(owner)):
-                if purpose and request.id in request_ids and request.status is Status.PENDING and not request.purpose:
+            for request in list(self._store.iter_requests(owner)):
+                if (
+                    purpose
+                    and request.id in request_ids
+                    and request.status is ApprovalStatus.PENDING
+                    and not request.purpose
+                ):
                     self._store.put_pending(replace(request, purpose=purpose))
             await self._store.flush()
 
-    async def approve(self, request_id: str, participant: Participant) -> ApprovalRequest:
+    async def approve(self, request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
         """Approve a pending or denied request for the participant's team. An administrator approves for all teams.
 
         Raises NotFound, Denied, and Conflict for the participant's own request or one in another state.
         """
         async with self._lock:
-            request = self.find(request_id, participant)
-            _check_status(request, "approved", {Status.PENDING, Status.DENIED, Status.APPROVED})
-            teams = [team for team in _deciding_teams(request, participant) if not request.is_approved_by(team)]
+            request = self.get_request(request_id, participant)
+            _check_status_allows_action(
+                request, "approved", {ApprovalStatus.PENDING, ApprovalStatus.DENIED, ApprovalStatus.APPROVED}
+            )
+            teams = [team for team in _require_deciding_teams(request, participant) if not request.is_approved_by(team)]
             if self.is_applicant(participant, request):
                 raise Conflict(
                     f"you can't approve your own request for {request.name}: "
-                    f"ask another member of {self._describe(request.teams)}, or another administrator"
+                    f"ask another member of {self._describe_teams(request.teams)}, or another administrator"
                 )
-            return await self._decide(request, teams, Status.APPROVED, participant)
+            return await self._record_decision(request, teams, ApprovalStatus.APPROVED, participant)
 
-    async def deny(self, request_id: str, participant: Participant) -> ApprovalRequest:
+    async def deny(self, request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
         """Deny a request, which blocks the same request for `RETENTION`. Raises NotFound, Denied, Conflict."""
         async with self._lock:
-            request = self.find(request_id, participant)
-            _check_status(request, "denied", {Status.PENDING, Status.DENIED})
-            return await self._decide(request, _deciding_teams(request, participant), Status.DENIED, participant)
+            request = self.get_request(request_id, participant)
+            _check_status_allows_action(request, "denied", {ApprovalStatus.PENDING, ApprovalStatus.DENIED})
+            return await self._record_decision(
+                request, _require_deciding_teams(request, participant), ApprovalStatus.DENIED, participant
+            )
 
-    async def withdraw(self, request_id: str, participant: Participant) -> ApprovalRequest:
+    async def withdraw(self, request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
         """Withdraw a pending request as its requester, or an approval as a team that gave it.
 
         Certificates that were issued stay. Raises NotFound, Denied, Conflict.
         """
         async with self._lock:
-            request = self.find(request_id, participant)
-            _check_status(request, "withdrawn", {Status.PENDING, Status.APPROVED})
-            if request.status is Status.APPROVED:
-                return await self._decide(request, _deciding_teams(request, participant), Status.WITHDRAWN, participant)
+            request = self.get_request(request_id, participant)
+            _check_status_allows_action(request, "withdrawn", {ApprovalStatus.PENDING, ApprovalStatus.APPROVED})
+            if request.status is ApprovalStatus.APPROVED:
+                return await self._record_decision(
+                    request, _require_deciding_teams(request, participant), ApprovalStatus.WITHDRAWN, participant
+                )
             if not participant.may_cancel(request):
-                raise Denied(
+                raise AccessDenied(
                     f"only '{request.owner}' can withdraw its pending request for {request.name} (required scope: "
                     "'create' or 'update'). If you are an approver, you can deny the request instead"
                 )
             await self._store.remove(request)
-            self.changed.ring()
-            return request.with_decision(request.teams, Status.WITHDRAWN, by=self._display_name(participant.name))
+            self.changed.notify()
+            return request.with_decision(
+                request.teams, ApprovalStatus.WITHDRAWN, by=self._get_display_name(participant.name)
+            )
 
-    async def forget_owner(self, owner: str) -> None:
+    async def remove_owner_requests(self, owner: str) -> None:
         """Remove the requests and approvals of an owner whose team is deleted."""
         async with self._lock:
-            for request in list(self._store.all(owner)):
+            for request in list(self._store.iter_requests(owner)):
                 await self._store.remove(request)
-        self.changed.ring()
+        self.changed.notify()
 
-    async def flush(self) -> None:
+    async def flush_pending_requests(self) -> None:
         """As the leader, store the requests that `require_approval` has sent."""
         async with self._lock:
             await self._store.flush()
 
-    async def load(self) -> None:
+    async def load_requests(self) -> None:
         """As a new leader, read the requests from storage."""
         async with self._lock:
-            await self._store.load()
+            await self._store.load_requests()
 
-    async def remove_expired(self) -> None:
+    async def remove_expired_requests(self) -> None:
         """As the leader, remove requests that have not changed for `RETENTION`. Approvals last until withdrawn."""
-        now = self._base.clock.passed()
+        now = self._deps.clock.certainly_passed_time()
         async with self._lock:
-            for request in list(self._store.all()):
-                is_approval = request.status is Status.APPROVED and request.issuer != ALL_ISSUERS
-                if not is_approval and now - from_milliseconds(request.changed_at) >= RETENTION:
+            for request in list(self._store.iter_requests()):
+                is_approval = request.status is ApprovalStatus.APPROVED and request.issuer != ALL_ISSUERS
+                if not is_approval and now - from_unix_milliseconds(request.changed_at) >= RETENTION:
                     await self._store.remove(request)
 
-    def _outstanding_teams(self, owner: str, issuer: str, name: str) -> Sequence[str]:
-        teams = self._store.protecting_teams(owner, name)
-        if not teams or name in self._base.state.team(owner).agreed:
+    def _find_outstanding_teams(self, owner: str, issuer: str, name: str) -> Sequence[str]:
+        teams = self._store.find_protecting_teams(owner, name)
+        if not teams or name in self._deps.state.get_team(owner).agreed:
             return []
-        request = self._store.get(owner, issuer, name)
+        request = self._store.get_request(owner, issuer, name)
         return [team for team in teams if request is None or not request.is_approved_by(team)]
 
-    def _up_to_date(self, request: ApprovalRequest) -> ApprovalRequest:
+    def _with_current_teams(self, request: ApprovalRequest) -> ApprovalRequest:
         """Return an open request addressed to the teams that protect its name now."""
-        if request.status in {Status.APPROVED, Status.WITHDRAWN}:
+        if request.status in {ApprovalStatus.APPROVED, ApprovalStatus.WITHDRAWN}:
             return request
-        if not self._outstanding_teams(request.owner, request.issuer, request.name):
-            return request.for_teams(())
-        return request.for_teams(self._store.protecting_teams(request.owner, request.name))
+        if not self._find_outstanding_teams(request.owner, request.issuer, request.name):
+            return request.with_teams(())
+        return request.with_teams(self._store.find_protecting_teams(request.owner, request.name))
 
     def _is_pending(self, owner: str, issuer: str, name: str) -> bool:
-        request = self._store.get(owner, issuer, name)
-        return request is not None and self._up_to_date(request).status is Status.PENDING
+        request = self._store.get_request(owner, issuer, name)
+        return request is not None and self._with_current_teams(request).status is ApprovalStatus.PENDING
 
     def _check_not_denied(self, owner: str, issuer: str, name: str) -> None:
-        for stored in (self._store.get(owner, issuer, name), self._store.get(owner, ALL_ISSUERS, name)):
-            request = None if stored is None else self._up_to_date(stored)
-            if request is not None and request.status is Status.DENIED:
-                teams = [decision.team for decision in request.decisions if decision.status is Status.DENIED]
+        for stored in (self._store.get_request(owner, issuer, name), self._store.get_request(owner, ALL_ISSUERS, name)):
+            request = None if stored is None else self._with_current_teams(stored)
+            if request is not None and request.status is ApprovalStatus.DENIED:
+                teams = [decision.team for decision in request.decisions if decision.status is ApprovalStatus.DENIED]
                 raise NameNotAllowed(
                     f"the approval request of '{owner}' for {name} was denied by "
-                    f"{listed(request.decided_by(Status.DENIED))}. Ask {self._describe(teams)} to reconsider: a "
-                    "denied request can still be approved on the Approvals page",
+                    f"{format_truncated_name_list(request.list_deciders(ApprovalStatus.DENIED))}. Ask "
+                    f"{self._describe_teams(teams)} to reconsider: a denied request can still be approved on the "
+                    "Approvals page",
                     name,
                 )
 
-    def _check_capacity(self, owner: str, new_names: Sequence[str]) -> None:
+    def _check_open_request_limit(self, owner: str, new_names: Sequence[str]) -> None:
         if not new_names:
             return
-        open_requests = sum(request.status in {Status.PENDING, Status.DENIED} for request in self.all(owner))
+        open_requests = sum(
+            request.status in {ApprovalStatus.PENDING, ApprovalStatus.DENIED} for request in self.list_requests(owner)
+        )
         if open_requests + len(new_names) > MAX_OPEN_REQUESTS_PER_OWNER:
             raise NameNotAllowed(
-                f"no approval request was sent for {listed(new_names)}: '{owner}' may have at most "
+                f"no approval request was sent for {format_truncated_name_list(new_names)}: '{owner}' may have at most "
                 f"{MAX_OPEN_REQUESTS_PER_OWNER} pending or denied requests, and has {open_requests}. Withdraw "
                 "pending requests on the Approvals page, ask the approvers to reconsider denied requests, or ask "
                 "for fewer names",
                 new_names[0],
             )
 
-    def _send(self, owner: str, issuer: str, name: str, requested_by: str) -> ApprovalRequest:
+    def _submit_request(self, owner: str, issuer: str, name: str, requested_by: str) -> ApprovalRequest:
         """Create a pending request, or add the caller to the applicants of the existing one."""
-        stored = self._store.get(owner, issuer, name)
+        stored = self._store.get_request(owner, issuer, name)
         if stored is not None and self._is_pending(owner, issuer, name):
             request = stored
         else:
@@ -266,70 +293,73 @@ class Approvals:
                 owner=owner,
                 issuer=issuer,
                 name=name,
-                decisions=tuple(decision for decision in earlier_decisions if decision.status is Status.APPROVED),
+                decisions=tuple(
+                    decision for decision in earlier_decisions if decision.status is ApprovalStatus.APPROVED
+                ),
                 requested_by=requested_by,
-                requester=self._display_name(requested_by),
-                requested_at=milliseconds(self._base.clock.now()),
+                requester=self._get_display_name(requested_by),
+                requested_at=to_unix_milliseconds(self._deps.clock.now()),
             )
         # A token of the requester can't approve anyway, so only the person behind a further token is recorded.
-        person = self._identities(requested_by)[-1]
+        person = self._get_caller_identities(requested_by)[-1]
         applicants = tuple(dict.fromkeys((request.requested_by, *request.applicants, person)))
         request = replace(request, applicants=applicants[:_MAX_APPLICANTS])
-        request = request.for_teams(self._store.protecting_teams(owner, name))
+        request = request.with_teams(self._store.find_protecting_teams(owner, name))
         if request != stored:
             self._store.put_pending(request)
-            self.changed.ring()
+            self.changed.notify()
         return request
 
-    async def _decide(
-        self, request: ApprovalRequest, teams: Sequence[str], status: Status, participant: Participant
+    async def _record_decision(
+        self, request: ApprovalRequest, teams: Sequence[str], status: ApprovalStatus, participant: ApprovalParticipant
     ) -> ApprovalRequest:
-        now = milliseconds(self._base.clock.now())
-        decided = request.with_decision(teams, status, by=self._display_name(participant.name), at=now)
+        now = to_unix_milliseconds(self._deps.clock.now())
+        decided = request.with_decision(teams, status, by=self._get_display_name(participant.name), at=now)
         await self._store.put(decided)
-        self.changed.ring()
+        self.changed.notify()
         return decided
 
-    def _identities(self, caller_id: str) -> Sequence[str]:
+    def _get_caller_identities(self, caller_id: str) -> Sequence[str]:
         """Return a caller's ID and, for a token that a team member created, that person."""
-        token = self._base.state.tokens.get(caller_id)
-        creator = maker_of(token) if token is not None else ""
+        token = self._deps.state.tokens.get(caller_id)
+        creator = get_creating_team_member(token) if token is not None else ""
         return [caller_id, f"oidc {creator}"] if creator else [caller_id]
 
-    def _display_name(self, caller_id: str) -> str:
-        token = self._base.state.tokens.get(caller_id)
+    def _get_display_name(self, caller_id: str) -> str:
+        token = self._deps.state.tokens.get(caller_id)
         if token is None:
             return caller_id.removeprefix("oidc ")
         return f"{token.purpose} (token {token.id})" if token.purpose else f"token {token.id}"
 
-    def _describe(self, teams: Sequence[str]) -> str:
+    def _describe_teams(self, teams: Sequence[str]) -> str:
         """Return a phrase such as "the team 'security' (security@example.com)"."""
         described = []
         for team in teams:
-            contact = self._base.state.team(team).contact
+            contact = self._deps.state.get_team(team).contact
             described.append(f"'{team}' ({contact})" if contact else f"'{team}'")
-        return f"the {'team' if len(teams) == 1 else 'teams'} {listed(described)}"
+        return f"the {'team' if len(teams) == 1 else 'teams'} {format_truncated_name_list(described)}"
 
 
-def check_purpose(purpose: str) -> None:
+def check_purpose_length(purpose: str) -> None:
     """Raise InvalidRequest if the purpose of an approval request is too long."""
     if len(purpose) > MAX_PURPOSE_CHARACTERS:
         message = f"'purpose' has {len(purpose)} characters; at most {MAX_PURPOSE_CHARACTERS} are allowed"
         raise InvalidRequest(message, "purpose")
 
 
-def _deciding_teams(request: ApprovalRequest, participant: Participant) -> Sequence[str]:
-    teams = participant.decides_for(request)
+def _require_deciding_teams(request: ApprovalRequest, participant: ApprovalParticipant) -> Sequence[str]:
+    teams = participant.list_represented_teams(request)
     if not teams:
-        raise Denied(
-            f"you may not approve or deny the request for {request.name}. Ask a member of {listed(request.teams)} or "
-            "an administrator, or use an approving team's token that has the scope 'update'"
+        raise AccessDenied(
+            f"you may not approve or deny the request for {request.name}. Ask a member of "
+            f"{format_truncated_name_list(request.teams)} or an administrator, or use an approving team's token that "
+            "has the scope 'update'"
         )
     return teams
 
 
-def _check_status(request: ApprovalRequest, action: str, allowed: set[Status]) -> None:
-    if request.status not in allowed:
+def _check_status_allows_action(request: ApprovalRequest, action: str, allowed_statuses: set[ApprovalStatus]) -> None:
+    if request.status not in allowed_statuses:
         status = request.status.replace("_", " ")
         raise Conflict(
             f"the approval request of '{request.owner}' for {request.name} can't be {action}: its status is {status}. "

@@ -18,67 +18,74 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.keys import same_key
+from acme_manager.domain.keys import csrs_have_same_key
 from acme_manager.domain.names import Identifier
-from acme_manager.domain.request import listed
-from acme_manager.domain.restrictions import allows_issuer, check_token_restrictions, has_grant, refused_names
-from acme_manager.domain.token import Token, maker_of
+from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.restrictions import (
+    allows_issuer,
+    check_token_restrictions,
+    has_issuer_grant,
+    list_disallowed_names,
+)
+from acme_manager.domain.token import Token, get_creating_team_member
 from acme_manager.errors import NameNotAllowed
 from acme_manager.services.access.approvals import Approvals
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.runtime.dependencies import NodeDeps
 
 _TEAM_ADVICE = "ask an administrator to change the team's limits on the Teams page"
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class Authorization:
+class CertificateAuthorizer:
     """The rules for who may hold which names. Any node can check them; only the leader knows the orders in progress.
 
     `open_order_keys` returns the keys of the certificates that have an unfinished order at a CA.
     """
 
-    base: Base
+    deps: NodeDeps
     approvals: Approvals
     open_order_keys: Callable[[], Iterable[str]]
     _reservations: Counter[str] = attrs.field(factory=Counter, init=False)  # by certificate key
 
-    def check(self, caller: Token, wanted: Certificate, *, move_to: str = "", request_approval: bool = False) -> None:
+    def authorize_certificate(
+        self, caller: Token, requested: Certificate, *, move_to: str = "", request_approval: bool = False
+    ) -> None:
         """Raise NameNotAllowed unless the caller may have this certificate for its owner.
 
         The order is: token restrictions, restricted issuer, the team's issuers and names, its quota, protected names.
         `move_to` is the issuer that a bulk operation is to move the certificate to. With `request_approval`, an
         approval request is sent if nothing else is missing; only the leader can do that.
         """
-        check_token_restrictions(caller, wanted.issuer, wanted.identifiers)
-        existing = self.base.state.certificates.get(wanted.id.key)
-        issuer, added = self._additions(wanted, existing)
+        check_token_restrictions(caller, requested.issuer, requested.identifiers)
+        existing = self.deps.state.certificates.get(requested.id.key)
+        issuer, added = self._find_added_names(requested, existing)
         if added or move_to:
-            self._check_issuer(caller, wanted.owner, move_to or issuer)
-        elif existing is not None and _certifies_another_key(wanted, existing):
-            self._check_grant(caller, wanted.owner, issuer)
+            self._check_issuer_allowed(caller, requested.owner, move_to or issuer)
+        elif existing is not None and _certifies_another_key(requested, existing):
+            self._check_restricted_issuer_grant(caller, requested.owner, issuer)
         if added:
-            self._check_team_names(wanted.owner, issuer, added)
-            self._check_quota(wanted)
-            ordered = replace(wanted, issuer=issuer)  # approvers have to see the issuer that it was moved to
-            self.approvals.require(ordered, requested_by=caller.id if request_approval else "")
+            self._check_team_names(requested.owner, issuer, added)
+            self._check_certificate_quota(requested)
+            ordered = replace(requested, issuer=issuer)  # approvers have to see the issuer that it was moved to
+            self.approvals.require_approval(ordered, requested_by=caller.id if request_approval else "")
 
     def may_use_issuer(self, caller: Token, issuer: str) -> bool:
         """Return True if the caller may request new names from an issuer."""
         try:
             check_token_restrictions(caller, issuer, ())
-            self._check_issuer(caller, caller.username, issuer)
+            self._check_issuer_allowed(caller, caller.username, issuer)
         except NameNotAllowed:
             return False
         return True
 
     @contextmanager
-    def reserve_quota(self, wanted: Certificate) -> Iterator[None]:
+    def reserve_quota(self, requested: Certificate) -> Iterator[None]:
         """Count a certificate towards its owner's quota while the block creates it.
 
         Raises NameNotAllowed if other requests have used up the quota since `authorize_certificate`.
         """
-        self._check_quota(wanted)
-        key = wanted.id.key
+        self._check_certificate_quota(requested)
+        key = requested.id.key
         self._reservations[key] += 1
         try:
             yield
@@ -87,34 +94,36 @@ class Authorization:
             if not self._reservations[key]:
                 del self._reservations[key]
 
-    def _additions(self, wanted: Certificate, present: Certificate | None) -> tuple[str, Sequence[Identifier]]:
+    def _find_added_names(
+        self, requested: Certificate, existing: Certificate | None
+    ) -> tuple[str, Sequence[Identifier]]:
         """Return the issuer that gets the order, and the names that the certificate doesn't have from it yet."""
-        if present is None:
-            return wanted.next_issuer, wanted.identifiers
-        current_issuer = self.base.state.demands_on(present).move_to or present.next_issuer
-        if wanted.issuer not in {present.issuer, current_issuer}:
-            return wanted.issuer, wanted.identifiers
-        held = set(present.identifiers)
-        return current_issuer, [identifier for identifier in wanted.identifiers if identifier not in held]
+        if existing is None:
+            return requested.next_issuer, requested.identifiers
+        current_issuer = self.deps.state.bulk_requirements_for(existing).move_to or existing.next_issuer
+        if requested.issuer not in {existing.issuer, current_issuer}:
+            return requested.issuer, requested.identifiers
+        held = set(existing.identifiers)
+        return current_issuer, [identifier for identifier in requested.identifiers if identifier not in held]
 
-    def _check_issuer(self, caller: Token, owner: str, issuer: str) -> None:
-        team = self.base.state.team(owner)
+    def _check_issuer_allowed(self, caller: Token, owner: str, issuer: str) -> None:
+        team = self.deps.state.get_team(owner)
         if not allows_issuer(team.issuers, issuer):
             message = (
                 f"'{owner}' may not use the issuer '{issuer}'. Use one of the allowed issuers "
-                f"({listed(team.issuers)}), or {_TEAM_ADVICE}"
+                f"({format_truncated_name_list(team.issuers)}), or {_TEAM_ADVICE}"
             )
             raise NameNotAllowed(message, issuer)
-        self._check_grant(caller, owner, issuer)
+        self._check_restricted_issuer_grant(caller, owner, issuer)
 
-    def _check_grant(self, caller: Token, owner: str, issuer: str) -> None:
+    def _check_restricted_issuer_grant(self, caller: Token, owner: str, issuer: str) -> None:
         """Raise NameNotAllowed if the issuer is restricted, and neither the token nor its team names it."""
-        team = self.base.state.team(owner)
-        config = self.base.context.settings.issuers.get(issuer)
-        if config is None or not config.restricted or has_grant(caller, team, issuer):
+        team = self.deps.state.get_team(owner)
+        config = self.deps.context.settings.issuers.get(issuer)
+        if config is None or not config.restricted or has_issuer_grant(caller, team, issuer):
             return
         grantees = f"the team '{owner}'"
-        if self.base.state.tokens.get(caller.id) is not None and not maker_of(caller):
+        if self.deps.state.tokens.get(caller.id) is not None and not get_creating_team_member(caller):
             grantees = f"the token {caller.id}, or of {grantees}"
         raise NameNotAllowed(
             f"the issuer '{issuer}' is restricted: ask an administrator to add '{issuer}' to the allowed issuers of "
@@ -123,28 +132,28 @@ class Authorization:
         )
 
     def _check_team_names(self, owner: str, issuer: str, identifiers: Sequence[Identifier]) -> None:
-        patterns = self.base.state.team(owner).names
-        refused = self._not_held(owner, issuer, refused_names(patterns, identifiers))
+        patterns = self.deps.state.get_team(owner).names
+        refused = self._filter_out_held_names(owner, issuer, list_disallowed_names(patterns, identifiers))
         if refused:
             message = (
-                f"'{owner}' may not request {listed(refused)}. Use the team's allowed names ({listed(patterns)}), or "
-                f"{_TEAM_ADVICE}"
+                f"'{owner}' may not request {format_truncated_name_list(refused)}. Use the team's allowed names "
+                f"({format_truncated_name_list(patterns)}), or {_TEAM_ADVICE}"
             )
             raise NameNotAllowed(message, refused[0])
 
-    def _check_quota(self, wanted: Certificate) -> None:
-        owner = wanted.owner
-        certificates = self.base.state.certificates
-        quota = self.base.state.team(owner).most_certificates
-        if not quota or certificates.get(wanted.id.key) is not None:
+    def _check_certificate_quota(self, requested: Certificate) -> None:
+        owner = requested.owner
+        certificates = self.deps.state.certificates
+        quota = self.deps.state.get_team(owner).most_certificates
+        if not quota or certificates.get(requested.id.key) is not None:
             return
-        _, stored = certificates.page(owner, slice(0))
-        unfinished = {*self._reservations, *self.open_order_keys()} - {wanted.id.key}
+        _, stored = certificates.page_of_owner(owner, slice(0))
+        unfinished = {*self._reservations, *self.open_order_keys()} - {requested.id.key}
         in_progress = sum(key.startswith(f"{owner}/") and certificates.get(key) is None for key in unfinished)
         if stored + in_progress < quota:
             return
-        names = [identifier.value for identifier in wanted.identifiers]
-        if wanted.acme_account and not self._not_held(owner, wanted.issuer, names):
+        names = [identifier.value for identifier in requested.identifiers]
+        if requested.acme_account and not self._filter_out_held_names(owner, requested.issuer, names):
             return  # an ACME client that has lost its account renews under a new key
         usage = f"{stored} certificates"
         if in_progress:
@@ -155,18 +164,18 @@ class Authorization:
             names[0],
         )
 
-    def _not_held(self, owner: str, issuer: str, names: Sequence[str]) -> Sequence[str]:
+    def _filter_out_held_names(self, owner: str, issuer: str, names: Sequence[str]) -> Sequence[str]:
         """Return the names that no certificate of the owner has from this issuer."""
         if not names:
             return ()
-        held = self.approvals.held_names(owner, issuer)
+        held = self.approvals.get_held_names(owner, issuer)
         return [name for name in names if name not in held]
 
 
-def _certifies_another_key(wanted: Certificate, present: Certificate) -> bool:
+def _certifies_another_key(requested: Certificate, existing: Certificate) -> bool:
     """Return True if a request brings its own new key. An ACME account may renew its certificate with a new key."""
-    if not wanted.csr or wanted.csr == present.csr:
+    if not requested.csr or requested.csr == existing.csr:
         return False
-    if wanted.acme_account and wanted.acme_account == present.acme_account:
+    if requested.acme_account and requested.acme_account == existing.acme_account:
         return False
-    return not present.csr or not same_key(wanted.csr, present.csr)
+    return not existing.csr or not csrs_have_same_key(requested.csr, existing.csr)

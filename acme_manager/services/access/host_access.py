@@ -7,11 +7,11 @@ from collections.abc import Sequence
 import attrs
 
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.token import Scope, Token, has_expired
+from acme_manager.domain.token import Scope, Token, has_token_expired
 from acme_manager.errors import NotFound
-from acme_manager.services.access.enrollment import HostCodes, host_of
-from acme_manager.services.activity.host_reports import HostReport, Reports
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.access.enrollment import HostEnrollment, get_token_host_name
+from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry
+from acme_manager.services.runtime.dependencies import NodeDeps
 
 
 @attrs.frozen(kw_only=True)
@@ -30,7 +30,7 @@ class HostCertificate:
     shared_with: Sequence[str]
 
     @property
-    def is_replaced(self) -> bool:
+    def needs_key_replacement(self) -> bool:
         """Whether a lock-out replaces its key instead of deleting it: other hosts can't request it again."""
         return bool(self.shared_with) and not self.certificate.csr
 
@@ -50,53 +50,66 @@ class LockOutPlan:
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class HostAccess:
+class HostAccessInspector:
     """Looks up the tokens and certificates that a host can access. Read-only, and works on every node."""
 
-    base: Base
-    reports: Reports
-    host_codes: HostCodes
+    deps: NodeDeps
+    reports: HostReportRegistry
+    enrollment: HostEnrollment
 
-    def tokens(self, report: HostReport) -> list[HostToken]:
+    def list_valid_tokens(self, report: HostReport) -> list[HostToken]:
         """Return the valid tokens that a host has reported with."""
         if report.senders:
-            tokens = [token for token in map(self.base.state.tokens.get, report.senders) if token is not None]
+            tokens = [token for token in map(self.deps.state.tokens.get, report.senders) if token is not None]
         else:  # an earlier release stored the report
-            tokens = self.host_codes.behind(report)
-        now = self.base.clock.now()
+            tokens = self.enrollment.find_host_tokens(report)
+        now = self.deps.clock.now()
         return [
-            HostToken(token=token, shared_with=[host for host in self.hosts_using(token) if host != report.report.host])
+            HostToken(
+                token=token,
+                shared_with=[host for host in self.list_hosts_using_token(token) if host != report.report.host],
+            )
             for token in tokens
-            if token.username == report.owner and not has_expired(token, now)
+            if token.username == report.owner and not has_token_expired(token, now)
         ]
 
-    def hosts_using(self, token: Token) -> list[str]:
+    def list_hosts_using_token(self, token: Token) -> list[str]:
         """Return the names of the hosts that have reported with a token."""
-        return sorted(report.report.host for report in self.reports.all().values() if token.id in report.senders)
+        return sorted(
+            report.report.host for report in self.reports.all_reports().values() if token.id in report.senders
+        )
 
-    def lock_out_plan(self, owner: str, host: str) -> LockOutPlan:
+    def plan_lock_out(self, owner: str, host: str) -> LockOutPlan:
         """Return what locking a host out would revoke. Raises NotFound if the host has not reported."""
-        self.base.state.require_loaded()
-        host_reports = self.reports.of_host(owner, host)
+        self.deps.state.require_loaded()
+        host_reports = self.reports.reports_of_host(owner, host)
         if not host_reports:
             raise NotFound(f"'{owner}' has no host '{host}': use the host name shown on the Hosts page")
         report = host_reports[0]
-        tokens = self.tokens(report)
-        keys = {installed.key(owner) for installed in report.report.certificates}
+        tokens = self.list_valid_tokens(report)
+        keys = {installed.build_certificate_key(owner) for installed in report.report.certificates}
         for host_token in tokens:
-            if host_of(host_token.token):  # includes certificates that a compromised host omits from its report
+            if get_token_host_name(
+                host_token.token
+            ):  # includes certificates that a compromised host omits from its report
                 keys.update(host_token.token.certificates)
-        existing = [certificate for certificate in map(self.base.state.certificates.get, sorted(keys)) if certificate]
+        existing = [certificate for certificate in map(self.deps.state.certificates.get, sorted(keys)) if certificate]
         certificates = [
-            HostCertificate(certificate=certificate, shared_with=self._other_hosts(certificate, report))
+            HostCertificate(
+                certificate=certificate, shared_with=self._list_other_hosts_with_certificate(certificate, report)
+            )
             for certificate in existing
         ]
         return LockOutPlan(report=report, tokens=tokens, certificates=certificates)
 
-    def _other_hosts(self, certificate: Certificate, report: HostReport) -> list[str]:
-        return [other.report.host for other, _ in self.reports.of(certificate.id) if other.key != report.key]
+    def _list_other_hosts_with_certificate(self, certificate: Certificate, report: HostReport) -> list[str]:
+        return [
+            other.report.host
+            for other, _ in self.reports.hosts_with_certificate(certificate.id)
+            if other.key != report.key
+        ]
 
 
-def can_request(tokens: Sequence[HostToken]) -> bool:
+def can_request_certificates(tokens: Sequence[HostToken]) -> bool:
     """Return whether one of a host's tokens allows it to request certificates."""
     return any(Scope.CREATE in host_token.token.scope for host_token in tokens)

@@ -15,21 +15,21 @@ from datetime import datetime, timedelta
 import attrs
 import msgspec
 
-from acme_manager.domain.clock_skew import waits
+from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.formats import RECORD_OWNER
-from acme_manager.domain.throttle import Throttle
-from acme_manager.domain.times import rfc3339
+from acme_manager.domain.throttle import FailedAuthenticationThrottle
+from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import Conflict, NotFound, StaleVersion, Unavailable
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys
 from acme_manager.util.cache import ExpiringCache
 
-LIFETIME = timedelta(hours=1)
+INVITATION_LIFETIME = timedelta(hours=1)
 # The cache of invitation IDs that were not found.
-_AGAIN = 60.0
-_MOST = 1000
-_ID = re.compile(r"[0-9a-f]{32}")
+_MISSING_ID_CACHE_SECONDS = 60.0
+_MAX_CACHED_MISSING_IDS = 1000
+_INVITATION_ID_PATTERN = re.compile(r"[0-9a-f]{32}")
 
 
 class Invitation(msgspec.Struct, frozen=True):
@@ -55,7 +55,7 @@ class Invitation(msgspec.Struct, frozen=True):
         return self.record.get("actor_purpose", "")
 
     @property
-    def sealed(self) -> str:
+    def sealed_payload(self) -> str:
         """The payload for the invited node or host. Raises Conflict if the invitation was used."""
         if "sealed" not in self.record:
             raise Conflict(
@@ -67,42 +67,50 @@ class Invitation(msgspec.Struct, frozen=True):
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class Invitations:
+class InvitationStore:
     """Creates, finds and redeems invitations. `prefix` is the storage prefix of certificates."""
 
     storage: Storage
     clock: Clock
     prefix: str
-    wrong: Throttle = attrs.field(factory=Throttle)  # throttles callers that ask for unknown invitations
-    missing: ExpiringCache[bool] = attrs.field(factory=lambda: ExpiringCache(_AGAIN, _MOST))
+    failed_lookups: FailedAuthenticationThrottle = attrs.field(
+        factory=FailedAuthenticationThrottle
+    )  # throttles callers that ask for unknown invitations
+    missing_ids: ExpiringCache[bool] = attrs.field(
+        factory=lambda: ExpiringCache(_MISSING_ID_CACHE_SECONDS, _MAX_CACHED_MISSING_IDS)
+    )
 
-    async def leave(
-        self, id: str, sealed: str, *, node: str = "", actor: str = "", actor_purpose: str = ""
+    async def create_invitation(
+        self, invitation_id: str, sealed: str, *, node: str = "", actor: str = "", actor_purpose: str = ""
     ) -> datetime:
         """Store an invitation for a node's address, and return its expiry time. Also removes expired invitations."""
-        for key in await self.storage.list(keys.INVITATION.at(self.prefix)):
+        for key in await self.storage.list(keys.INVITATION.build_path(self.prefix)):
             record = (await self.storage.get(key)).value
-            if record is None or not self._lasts(record):
+            if record is None or not self._is_unexpired(record):
                 await self.storage.purge(key)
-        expires = self.clock.now() + LIFETIME
-        record = {"owner": RECORD_OWNER, "expires": rfc3339(expires), "sealed": sealed, "node": node}
+        expires = self.clock.now() + INVITATION_LIFETIME
+        record = {"owner": RECORD_OWNER, "expires": format_rfc3339(expires), "sealed": sealed, "node": node}
         if actor:
             record |= {"actor": actor, "actor_purpose": actor_purpose}
-        await self.storage.put(keys.INVITATION.at(self.prefix, id), record, expected=0)
+        await self.storage.put(keys.INVITATION.build_path(self.prefix, invitation_id), record, expected=0)
         return expires
 
-    def _lasts(self, record: Mapping[str, str]) -> bool:
+    def _is_unexpired(self, record: Mapping[str, str]) -> bool:
         expires = datetime.fromisoformat(record["expires"])
-        return waits(expires.timestamp(), self.clock.now().timestamp(), LIFETIME.total_seconds())
+        return should_wait_until(expires.timestamp(), self.clock.now().timestamp(), INVITATION_LIFETIME.total_seconds())
 
-    async def find(self, id: str) -> Invitation:
+    async def get_invitation(self, invitation_id: str) -> Invitation:
         """Return an invitation, even if it was used. Raises NotFound and storage errors."""
-        key = keys.INVITATION.at(self.prefix, id) if _ID.fullmatch(id) and not self.missing.get(id) else ""
-        stored = await self.storage.get_current(key) if key else None
+        key = (
+            keys.INVITATION.build_path(self.prefix, invitation_id)
+            if _INVITATION_ID_PATTERN.fullmatch(invitation_id) and not self.missing_ids.get(invitation_id)
+            else ""
+        )
+        stored = await self.storage.get_consistent(key) if key else None
         record = stored.value if stored else None
-        if stored is None or record is None or not self._lasts(record):
+        if stored is None or record is None or not self._is_unexpired(record):
             if key:
-                self.missing.put(id, True)
+                self.missing_ids.put(invitation_id, True)
             raise NotFound(
                 "the code is wrong, or older than an hour: check it for typing errors, or "
                 "create a new code with 'acme-manager-server invite' (for a node) "
@@ -110,15 +118,15 @@ class Invitations:
             )
         return Invitation(key, stored.version, record)
 
-    async def note(self, invitation: Invitation, facts: Mapping[str, str]) -> None:
+    async def annotate_invitation(self, invitation: Invitation, fields: Mapping[str, str]) -> None:
         """Add fields to an invitation, for its creator to read. Raises StaleVersion if it has just been used."""
-        await self.storage.put(invitation.key, {**invitation.record, **facts}, expected=invitation.version)
+        await self.storage.put(invitation.key, {**invitation.record, **fields}, expected=invitation.version)
 
-    async def take(self, invitation: Invitation, by: str) -> str:
+    async def redeem_invitation(self, invitation: Invitation, by: str) -> str:
         """Mark an invitation as used, and return its payload. Raises Conflict if already used, and storage errors."""
-        sealed = invitation.sealed
+        sealed = invitation.sealed_payload
         redeemed_record = {name: value for name, value in invitation.record.items() if name != "sealed"}
-        redeemed_record |= {"taken": rfc3339(self.clock.now()), "by": by}
+        redeemed_record |= {"taken": format_rfc3339(self.clock.now()), "by": by}
         try:
             await self.storage.put(invitation.key, redeemed_record, expected=invitation.version)
         except StaleVersion:
@@ -129,5 +137,5 @@ class Invitations:
                 "or on the page 'Add a host' (for an agent)"
             ) from None
         with suppress(Unavailable):  # best effort: the caller needs the payload, and the old version is encrypted
-            await self.storage.destroy(invitation.key, [invitation.version])
+            await self.storage.destroy_versions(invitation.key, [invitation.version])
         return sealed

@@ -6,47 +6,53 @@ from collections.abc import Mapping, Sequence
 
 import attrs
 
-from acme_manager.domain.certificate import OWNER
-from acme_manager.domain.confusables import likeness, lookalike, lookalikes
+from acme_manager.domain.certificate import SERVER_OWNER
+from acme_manager.domain.confusables import find_confusable_name, group_confusable_names, normalize_confusable_name
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.settings import Settings
-from acme_manager.services.state.state import State
+from acme_manager.services.state.state import ClusterState
 
 
 @attrs.frozen(eq=False, repr=False)
-class Owners:
+class OwnerDirectory:
     """The owner names that this node knows. Works on every node."""
 
-    state: State
+    state: ClusterState
     settings: Settings
 
-    def all(self, *, besides: str = "") -> frozenset[str]:
+    def list_owners(self, *, excluded_token_id: str = "") -> frozenset[str]:
         """Return the owners of all certificates, teams, `ui.oidc` entries, and tokens other than the excluded token."""
         oidc = self.settings.config.ui.oidc
         configured = (entry.owner for entry in oidc.owners) if oidc else ()
-        tokens = (token.username for token_id, token in self.state.tokens.items() if token_id != besides)
+        tokens = (token.username for token_id, token in self.state.tokens.items() if token_id != excluded_token_id)
         return self.state.certificates.owners().union(configured, tokens, self.state.teams.keys())
 
-    def meant_by(self, text: str) -> str:
+    def resolve_owner_name(self, text: str) -> str:
         """Return the owner that a user typed or selected. Surrounding spaces are kept only if that owner exists."""
-        return text if text in self.all() else text.strip()
+        return text if text in self.list_owners() else text.strip()
 
-    def lookalikes(self) -> Mapping[str, tuple[str, ...]]:
+    def find_confusable_owners(self) -> Mapping[str, tuple[str, ...]]:
         """Return each owner that could be confused with other owners, mapped to these owners."""
-        return lookalikes(self.all())
+        return group_confusable_names(self.list_owners())
 
-    def twins(self, owner: str) -> Sequence[str]:
+    def find_similar_owners(self, owner: str) -> Sequence[str]:
         """Return the other owners whose names could be mistaken for `owner`."""
-        return [other for other in self.all() if other != owner and likeness(other) == likeness(owner)]
+        return [
+            other
+            for other in self.list_owners()
+            if other != owner and normalize_confusable_name(other) == normalize_confusable_name(owner)
+        ]
 
-    def check_new(self, owner: str, where: str, *, besides: str = "") -> None:
+    def check_new_owner_name(self, owner: str, field: str, *, excluded_token_id: str = "") -> None:
         """Raise InvalidRequest if a new owner's name resembles that of an existing owner, or of this server."""
-        existing = lookalike(owner, sorted({*self.all(besides=besides), OWNER}))
+        existing = find_confusable_name(
+            owner, sorted({*self.list_owners(excluded_token_id=excluded_token_id), SERVER_OWNER})
+        )
         if existing is not None:
             reason = f"'{owner}' is too similar to the existing owner '{existing}'"
             remedy = (
                 "choose a different name"
-                if existing == OWNER
+                if existing == SERVER_OWNER
                 else "use exactly the existing name, or choose a clearly different name"
             )
-            raise InvalidRequest(f"invalid '{where}' parameter: {reason}: {remedy}", where)
+            raise InvalidRequest(f"invalid '{field}' parameter: {reason}: {remedy}", field)

@@ -25,23 +25,23 @@ import trio
 from cryptography.fernet import Fernet, InvalidToken
 
 from acme_manager.config.model import ApiKey
-from acme_manager.domain.clock_skew import is_ahead
+from acme_manager.domain.clock_skew import is_recorded_in_future
 from acme_manager.domain.formats import RECORD_OWNER
 from acme_manager.domain.session import (
-    LoginRights,
+    LoginMethod,
+    LoginPermissions,
+    LoginSession,
     OidcOwner,
-    Proof,
-    Session,
-    acting_for,
-    end_of,
-    granted_by,
-    is_over,
+    compute_session_expiry,
+    compute_truncated_sha256,
+    has_session_ended,
+    map_groups_to_team_owners,
+    merge_owner_grants,
     session_from_json,
     session_to_json,
-    short_hash,
 )
-from acme_manager.domain.throttle import Buckets
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.throttle import PerSourceTokenBuckets
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.token import Token
 from acme_manager.errors import (
     LoginDenied,
@@ -52,104 +52,104 @@ from acme_manager.errors import (
     StorageUnavailable,
     Unavailable,
 )
-from acme_manager.observability.deduplication import Told
+from acme_manager.observability.deduplication import DeduplicatingErrorLogger
 from acme_manager.services.access.tokens import Tokens
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.state.tables import Entries, Fact
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.tables import NodeAttribute, SharedMapRecords
 from acme_manager.storage import keys
-from acme_manager.storage.records import in_time, read_or_make
-from acme_manager.util.concurrency import Bell, together
-from acme_manager.util.files import replace_text
+from acme_manager.storage.records import limit_storage_wait, read_or_create_shared_key
+from acme_manager.util.concurrency import WakeupEvent, map_concurrently
+from acme_manager.util.files import write_text_atomically
 
 _log = structlog.get_logger(__name__)
 
 # Intervals between reads of the session key. The shorter one applies while the key is missing or logouts are unsaved.
-_LOOK_AGAIN = 600.0
-_RETRY = 5.0
-_LONGEST_COOKIE = 4096
-_MUCH = 2970  # browsers silently drop longer cookies; earlier releases open only uncompressed ones
-_LOGINS = {"burst": 500, "refill": 30}  # per user or key: each logout adds a record to storage
+_KEY_REFRESH_SECONDS = 600.0
+_RETRY_SECONDS = 5.0
+_MAX_COOKIE_CHARACTERS = 4096
+_MAX_UNCOMPRESSED_BYTES = 2970  # browsers silently drop longer cookies; earlier releases open only uncompressed ones
+_LOGIN_RATE_LIMIT = {"burst": 500, "refill": 30}  # per user or key: each logout adds a record to storage
 
 
-class Sessions:
+class WebSessions:
     """Creates web UI sessions at login, and validates them on every request."""
 
-    def __init__(self, base: Base, tokens: Tokens) -> None:
-        self._storage = base.storage
-        self._state = base.state
-        self._clock = base.clock
+    def __init__(self, deps: NodeDeps, tokens: Tokens) -> None:
+        self._storage = deps.storage
+        self._state = deps.state
+        self._clock = deps.clock
         self._tokens = tokens
-        self._settings = base.context.settings
-        self.ended = EndedSessions(base)
-        self._logins = Buckets(**_LOGINS)
-        self._where = keys.SESSION_KEY.at(base.prefix)
+        self._settings = deps.context.settings
+        self.revocations = RevokedSessions(deps)
+        self._login_buckets = PerSourceTokenBuckets(**_LOGIN_RATE_LIMIT)
+        self._key_path = keys.SESSION_KEY.build_path(deps.certificate_prefix)
         self._key: bytes | None = None
-        self._turn = trio.Lock()
+        self._key_lock = trio.Lock()
 
-    async def run(self) -> None:
+    async def run_key_refresh_loop(self) -> None:
         """Load the session key before the first login, then reload it and save logouts periodically. Never returns."""
-        error_log = Told(
+        error_log = DeduplicatingErrorLogger(
             _log,
             "the session key could not be read from storage; web UI logins fail until this node has the key. Check "
             "that storage is reachable and unsealed",
         )
         while True:
             try:
-                await self._read()
-                error_log.over()
+                await self._reload_encryption_key()
+                error_log.log_recovery()
             except (StorageUnavailable, StorageDenied) as error:
-                error_log.say(error, logins_possible=self._key is not None)
+                error_log.log_failure(error, logins_possible=self._key is not None)
             else:
-                await self.ended.settle()
-            if self._key is None or self.ended.unsaved:
-                await trio.sleep(_RETRY)
+                await self.revocations.sync_with_storage()
+            if self._key is None or self.revocations.unsaved_count:
+                await trio.sleep(_RETRY_SECONDS)
             else:
-                with trio.move_on_after(_LOOK_AGAIN):
-                    await self.ended.left.wait()
+                with trio.move_on_after(_KEY_REFRESH_SECONDS):
+                    await self.revocations.save_needed.wait()
 
-    def with_api_key(self, key: str) -> Session:
+    def log_in_with_api_key(self, key: str) -> LoginSession:
         """Log in an administrator. Raises NotAuthenticated."""
-        api_key = self._tokens.check_api_key(key)
+        api_key = self._tokens.authenticate_api_key(key)
         name = api_key.purpose or "administrator"
-        rights = LoginRights(admin=not api_key.read_only, auditor=api_key.read_only)
-        return self._new(Proof.API_KEY, api_key.hash, name, rights)
+        rights = LoginPermissions(admin=not api_key.read_only, auditor=api_key.read_only)
+        return self._create_session(LoginMethod.API_KEY, api_key.hash, name, rights)
 
-    def with_token(self, bearer: str) -> Session:
+    def log_in_with_token(self, bearer: str) -> LoginSession:
         """Log in an owner. Raises NotAuthenticated, StorageUnavailable."""
         token = self._tokens.authenticate(bearer)
         if token.is_report_only:
             raise NotAuthenticated(
                 "a token with only the scope 'report' can't log in: use a token with the scope 'read'"
             )
-        rights = LoginRights(owner=token.username, scope=token.scope)
-        return self._new(Proof.TOKEN, token.token_hash, token.username, rights, token)
+        rights = LoginPermissions(owner=token.username, scope=token.scope)
+        return self._create_session(LoginMethod.TOKEN, token.token_hash, token.username, rights, token)
 
-    def with_identity(self, name: str, rights: LoginRights) -> Session:
+    def log_in_with_oidc(self, name: str, rights: LoginPermissions) -> LoginSession:
         """Log in a user whom an OpenID provider has authenticated. Raises NotAuthenticated, LoginDenied."""
-        credential = self._oidc_ground()
+        credential = self._serialize_oidc_settings()
         if credential is None:
             raise NotAuthenticated(
                 "single sign-on (ui.oidc) is not configured: log in with a token or the admin API key"
             )
-        if self._is_locked(name):
+        if self._is_user_locked_out(name):
             raise LoginDenied(
                 f"the user '{name}' is locked out: ask an administrator to remove the user from ui.oidc.locked_users"
             )
-        return self._new(Proof.OIDC, credential, name, rights)
+        return self._create_session(LoginMethod.OIDC, credential, name, rights)
 
-    def granted_to(self, session: Session) -> Mapping[str, OidcOwner]:
+    def get_granted_owners(self, session: LoginSession) -> Mapping[str, OidcOwner]:
         """Return the owners that the user can switch to, or has for some names only, with the rights for each."""
         oidc = self._settings.config.ui.oidc
-        configured = granted_by(oidc.owners, session.entries) if oidc else {}
-        return {**configured, **acting_for(session.groups, dict(self._state.teams.items()))}
+        configured = merge_owner_grants(oidc.owners, session.entries) if oidc else {}
+        return {**configured, **map_groups_to_team_owners(session.groups, dict(self._state.teams.items()))}
 
-    def leads(self, session: Session) -> bool:
+    def is_team_member(self, session: LoginSession) -> bool:
         """Return True if the user is a member of the team that the session acts for."""
-        return not {*session.groups}.isdisjoint(self._state.team(session.owner).groups)
+        return not {*session.groups}.isdisjoint(self._state.get_team(session.owner).groups)
 
-    def as_owner(self, session: Session, owner: str) -> Session:
+    def switch_owner(self, session: LoginSession, owner: str) -> LoginSession:
         """Return a copy of the session that acts for another owner. Raises LoginDenied."""
-        granted = self.granted_to(session)
+        granted = self.get_granted_owners(session)
         if owner not in granted:
             raise LoginDenied(
                 f"none of your SSO groups may act for the owner '{owner}': ask an administrator to add one of your "
@@ -157,119 +157,123 @@ class Sessions:
             )
         return msgspec.structs.replace(session, owner=owner, scope=granted[owner].scope)
 
-    async def seal(self, session: Session) -> str:
+    async def encrypt_session(self, session: LoginSession) -> str:
         """Return the session as a cookie value. Raises StorageUnavailable, StorageDenied."""
-        return await self.seal_record(session_to_json(session))
+        return await self.encrypt_cookie(session_to_json(session))
 
-    async def seal_record(self, record: Mapping[str, Any]) -> str:
+    async def encrypt_cookie(self, record: Mapping[str, Any]) -> str:
         """Encrypt a record that a browser must return unchanged. Raises StorageUnavailable, StorageDenied."""
         text = json.dumps(record, separators=(",", ":")).encode()
-        if len(text) > _MUCH:  # the user is in dozens of teams
+        if len(text) > _MAX_UNCOMPRESSED_BYTES:  # the user is in dozens of teams
             text = zlib.compress(text)
         now = int(self._clock.now().timestamp())
-        return Fernet(await self._sealing_key()).encrypt_at_time(text, now).decode()
+        return Fernet(await self._get_encryption_key()).encrypt_at_time(text, now).decode()
 
-    async def open_record(self, cookie: str) -> Mapping[str, Any] | None:
+    async def decrypt_cookie(self, cookie: str) -> Mapping[str, Any] | None:
         """Return the record that `encrypt_cookie` encrypted, or None if the cookie is invalid.
 
         A cookie with a future timestamp is invalid, because its expiry time is wrong too. Raises StorageUnavailable,
         StorageDenied.
         """
-        if not cookie or len(cookie) > _LONGEST_COOKIE:
+        if not cookie or len(cookie) > _MAX_COOKIE_CHARACTERS:
             return None
-        fernet = Fernet(await self._sealing_key())
+        fernet = Fernet(await self._get_encryption_key())
         now = self._clock.now().timestamp()
         try:
             text = fernet.decrypt(cookie.encode())
             record = json.loads(text if text.startswith(b"{") else zlib.decompress(text))
-            if is_ahead(fernet.extract_timestamp(cookie.encode()), now):
+            if is_recorded_in_future(fernet.extract_timestamp(cookie.encode()), now):
                 return None
         except (InvalidToken, ValueError):
             return None
         return record if isinstance(record, dict) else None
 
-    async def open(self, cookie: str) -> Session | None:
+    async def load_session(self, cookie: str) -> LoginSession | None:
         """Return the session in a cookie, or None if it has ended or is invalid.
 
         Raises StorageUnavailable, StorageDenied.
         """
-        record = await self.open_record(cookie)
+        record = await self.decrypt_cookie(cookie)
         try:
             session = session_from_json(record or {})
         except ValueError:
             return None
-        if is_over(session, self._ground_of(session), self._clock.now()):
+        if has_session_ended(session, self._get_current_credential(session), self._clock.now()):
             return None
-        return None if session in self.ended else session
+        return None if session in self.revocations else session
 
-    def could_log_in_again(self, session: Session) -> bool:
+    def is_credential_still_valid(self, session: LoginSession) -> bool:
         """Return True if the session's API key, token or team membership is still valid, whatever the session's age."""
-        credential = self._ground_of(session)
-        return credential is not None and short_hash(credential) == session.ground
+        credential = self._get_current_credential(session)
+        return credential is not None and compute_truncated_sha256(credential) == session.ground
 
-    def token_of(self, session: Session) -> Token | None:
+    def get_login_token(self, session: LoginSession) -> Token | None:
         """Return the token that the user logged in with, in its current state."""
         return self._state.tokens.get(session.token_id) if session.token_id else None
 
-    def purpose_of(self, session: Session) -> str:
+    def get_credential_purpose(self, session: LoginSession) -> str:
         """Return the purpose of the token or the API key that the user logged in with."""
-        token = self.token_of(session)
-        key = self._api_key_of(session)
+        token = self.get_login_token(session)
+        key = self._find_login_api_key(session)
         if token:
             return token.purpose
         return key.purpose if key else ""
 
-    async def form_token(self, id: str) -> str:
+    async def compute_csrf_token(self, session_id: str) -> str:
         """Return the CSRF token that a session's forms must include. Raises StorageUnavailable, StorageDenied."""
-        return hmac.new(await self._sealing_key(), f"form {id}".encode(), hashlib.sha256).hexdigest()
+        return hmac.new(await self._get_encryption_key(), f"form {session_id}".encode(), hashlib.sha256).hexdigest()
 
-    def _new(self, proof: Proof, ground: str, name: str, rights: LoginRights, token: Token | None = None) -> Session:
-        bucket_key = f"{ground} {name}"
+    def _create_session(
+        self, auth_method: LoginMethod, credential: str, name: str, rights: LoginPermissions, token: Token | None = None
+    ) -> LoginSession:
+        bucket_key = f"{credential} {name}"
         now = trio.current_time()
-        wait = self._logins.wait(bucket_key, now)
+        wait = self._login_buckets.compute_wait_seconds(bucket_key, now)
         if wait > 0:
             raise RateLimited(f"'{name}' has logged in too often: try again in {wait + 0.5:.0f} s", wait)
-        self._logins.take(bucket_key, now)
-        return Session(
+        self._login_buckets.record_attempt(bucket_key, now)
+        return LoginSession(
             id=secrets.token_urlsafe(18),
-            proof=proof,
-            ground=short_hash(ground),
+            proof=auth_method,
+            ground=compute_truncated_sha256(credential),
             name=name,
-            ends=end_of(self._clock.now().astimezone(UTC), self._settings.config.ui.session_duration, token),
+            ends=compute_session_expiry(
+                self._clock.now().astimezone(UTC), self._settings.config.ui.session_duration, token
+            ),
             token_id=token.id if token else "",
             **msgspec.structs.asdict(rights),
         )
 
-    def _ground_of(self, session: Session) -> str | None:
+    def _get_current_credential(self, session: LoginSession) -> str | None:
         """Return the current value of the credential that a session was created with, or None if it is invalid now."""
         match session.proof:
-            case Proof.API_KEY:
-                key = self._api_key_of(session)
+            case LoginMethod.API_KEY:
+                key = self._find_login_api_key(session)
                 return key.hash if key and key.read_only is session.auditor else None
-            case Proof.OIDC:
-                if session.groups and session.owner not in self.granted_to(session):
+            case LoginMethod.OIDC:
+                if session.groups and session.owner not in self.get_granted_owners(session):
                     # once the state is loaded, this means that the team's groups have changed
                     self._state.require_loaded()
                     return None
-                return None if self._is_locked(session.name) else self._oidc_ground()
-            case Proof.TOKEN:
-                token = self.token_of(session)
+                return None if self._is_user_locked_out(session.name) else self._serialize_oidc_settings()
+            case LoginMethod.TOKEN:
+                token = self.get_login_token(session)
                 if token is None or token.is_report_only:
                     self._state.require_loaded()  # once the state is loaded, this means that the token was revoked
                 if token is None or (token.username, token.scope) != (session.owner, session.scope):
                     return None
                 return token.token_hash
 
-    def _api_key_of(self, session: Session) -> ApiKey | None:
-        valid_keys = self._settings.administrators(self._clock.now()) if session.proof is Proof.API_KEY else ()
-        return next((key for key in valid_keys if short_hash(key.hash) == session.ground), None)
+    def _find_login_api_key(self, session: LoginSession) -> ApiKey | None:
+        valid_keys = self._settings.valid_api_keys(self._clock.now()) if session.proof is LoginMethod.API_KEY else ()
+        return next((key for key in valid_keys if compute_truncated_sha256(key.hash) == session.ground), None)
 
-    def _is_locked(self, name: str) -> bool:
+    def _is_user_locked_out(self, name: str) -> bool:
         """Return True if an SSO user is locked out. The comparison ignores case."""
         oidc = self._settings.config.ui.oidc
         return oidc is not None and name.casefold() in map(str.casefold, oidc.locked_users)
 
-    def _oidc_ground(self) -> str | None:
+    def _serialize_oidc_settings(self) -> str | None:
         """Return the OpenID Connect settings as text: changed rights must also apply to existing sessions."""
         oidc = self._settings.config.ui.oidc
         if oidc is None:
@@ -279,22 +283,26 @@ class Sessions:
             text = text.replace(empty_field, "")
         return text
 
-    async def _sealing_key(self) -> bytes:
-        return await self._read() if self._key is None else self._key
+    async def _get_encryption_key(self) -> bytes:
+        return await self._reload_encryption_key() if self._key is None else self._key
 
-    async def _read(self) -> bytes:
+    async def _reload_encryption_key(self) -> bytes:
         previous_key = self._key
-        async with self._turn:
+        async with self._key_lock:
             if self._key is None or self._key is previous_key:  # else another task has just read it
-                with in_time():
-                    await self.ended.learn()
-                    self._key = await read_or_make(
-                        self._storage, self._where, self._clock, read=_usable, make=Fernet.generate_key
+                with limit_storage_wait():
+                    await self.revocations.load_from_storage()
+                    self._key = await read_or_create_shared_key(
+                        self._storage,
+                        self._key_path,
+                        self._clock,
+                        parse_key=_parse_fernet_key,
+                        generate_key=Fernet.generate_key,
                     )
             return self._key
 
 
-def _usable(key: str) -> bytes:
+def _parse_fernet_key(key: str) -> bytes:
     """Return the key as bytes, or empty bytes if it is not a valid Fernet key."""
     try:
         Fernet(key.encode())
@@ -303,13 +311,13 @@ def _usable(key: str) -> bytes:
     return key.encode()
 
 
-_MOST_TOLD = 1000  # per node: a gossiped value holds at most 64 KiB
-_GLANCE = 2.0
-_AT_ONCE = 8
-_MARK = re.compile(r"[0-9a-f]{32}")  # a digest of a session's ID
+_MAX_GOSSIPED_LOGOUTS = 1000  # per node: a gossiped value holds at most 64 KiB
+_LOGOUT_SAVE_TIMEOUT_SECONDS = 2.0
+_MAX_CONCURRENT_WRITES = 8
+_SESSION_DIGEST_PATTERN = re.compile(r"[0-9a-f]{32}")  # a digest of a session's ID
 
 
-class EndedSessions:
+class RevokedSessions:
     """Tracks sessions that were logged out before their expiry, on all nodes and across restarts.
 
     The browser may not have the only copy of its cookie, so a logout must outlive all nodes. Storage has an empty
@@ -322,137 +330,143 @@ class EndedSessions:
     Enter `watch_peer_logouts` before use, and call `load_from_storage` before the first session is opened.
     """
 
-    def __init__(self, base: Base) -> None:
-        self._storage = base.storage
-        self._ring = base.ring
-        self._clock = base.clock
-        ring = base.ring
-        root = base.context.settings.common.rootpath_certificate
-        self._shared = Entries(
-            ring, "session-ended/", _read_end, lambda expires_at: b"%d" % expires_at
+    def __init__(self, deps: NodeDeps) -> None:
+        self._storage = deps.storage
+        self._ring = deps.ring
+        self._clock = deps.clock
+        ring = deps.ring
+        root = deps.context.settings.common.rootpath_certificate
+        self._shared = SharedMapRecords(
+            ring, "session-ended/", _parse_session_expiry, lambda expires_at: b"%d" % expires_at
         )  # as `_revoked`
-        self._fact = Fact(ring, "ended-sessions")  # the sessions that a node has revoked without a leader
-        self._folder = keys.ENDED_SESSION.at(base.prefix)
+        self._gossip = NodeAttribute(ring, "ended-sessions")  # the sessions that a node has revoked without a leader
+        self._folder = keys.ENDED_SESSION.build_path(deps.certificate_prefix)
         name = f"ended-sessions-{quote(ring.name, safe='')}.json"
         self._file = None if root is None else root / ".acme-manager" / name
-        self._ended: dict[str, int] = {}  # expiry times in Unix milliseconds, by session digest
+        self._revoked: dict[str, int] = {}  # expiry times in Unix milliseconds, by session digest
         self._stored: dict[str, int] = {}  # the logouts that `load_from_storage` found
         self._unsaved: set[str] = set()
-        self._trouble = Told(
+        self._error_log = DeduplicatingErrorLogger(
             _log,
             "logouts could not be saved to storage; they are in effect, and saving will be retried. Check that "
             "storage is reachable and unsealed",
         )
-        self._told: list[str] = []  # digests that this node has announced without a leader
-        self.left = Bell()  # rings when there are logouts to store
+        self._gossiped: list[str] = []  # digests that this node has announced without a leader
+        self.save_needed = WakeupEvent()  # rings when there are logouts to store
 
     @contextmanager
-    def following(self) -> Iterator[None]:
+    def watch_peer_logouts(self) -> Iterator[None]:
         """Load unsaved logouts from disk, and receive logouts from other nodes while the block runs."""
-        self._load()
-        with self._fact.watched_by(self._heard):
+        self._load_unsaved_from_disk()
+        with self._gossip.watch_changes(self._on_peer_revocations):
             yield
 
-    def __contains__(self, session: Session) -> bool:
-        digest = short_hash(session.id)
-        return digest in self._ended or self._shared.get(digest) is not None
+    def __contains__(self, session: LoginSession) -> bool:
+        digest = compute_truncated_sha256(session.id)
+        return digest in self._revoked or self._shared.get(digest) is not None
 
     @property
-    def unsaved(self) -> int:
+    def unsaved_count(self) -> int:
         """The number of logouts that are not in storage yet."""
         return len(self._unsaved)
 
-    async def add(self, session: Session) -> None:
+    async def revoke_session(self, session: LoginSession) -> None:
         """Revoke a session on all nodes.
 
         Returns once the logout is stored, or after a short timeout; `sync_with_storage` then retries.
         """
-        digest = short_hash(session.id)
-        self._take({digest: milliseconds(session.ends)})
-        self._tell(digest)
-        with trio.move_on_after(_GLANCE), suppress(StorageUnavailable, StorageDenied):
-            await self._save()
+        digest = compute_truncated_sha256(session.id)
+        self._merge_revocations({digest: to_unix_milliseconds(session.ends)})
+        self._broadcast_revocation(digest)
+        with trio.move_on_after(_LOGOUT_SAVE_TIMEOUT_SECONDS), suppress(StorageUnavailable, StorageDenied):
+            await self._save_pending_revocations()
         if self._unsaved:
-            self.left.ring()
+            self.save_needed.notify()
 
-    async def learn(self) -> None:
+    async def load_from_storage(self) -> None:
         """Read the revoked sessions from storage. Raises StorageUnavailable, StorageDenied."""
-        self._stored = dict(map(_read_name, await self._storage.list(self._folder)))
-        self._ended |= self._stored
+        self._stored = dict(map(_parse_revocation_path, await self._storage.list(self._folder)))
+        self._revoked |= self._stored
         self._unsaved -= self._stored.keys()
 
-    async def settle(self) -> None:
+    async def sync_with_storage(self) -> None:
         """Store unsaved logouts and remove expired ones. Storage errors are only logged."""
         try:
-            await self._settle()
-            self._trouble.over()
+            await self._save_and_purge_expired()
+            self._error_log.log_recovery()
         except (StorageUnavailable, StorageDenied) as error:
-            self._trouble.say(error, waiting=len(self._unsaved))
+            self._error_log.log_failure(error, waiting=len(self._unsaved))
 
-    async def _settle(self) -> None:
-        cutoff = self._oldest()
-        is_leader = self._ring.leads()
+    async def _save_and_purge_expired(self) -> None:
+        cutoff = self._get_expiry_cutoff_ms()
+        is_leader = self._ring.is_leader()
         if is_leader:  # include logouts that an earlier release only shared, or that restored storage lacks
-            self._take(dict(self._shared.items()))
-            self._unsaved |= self._ended.keys() - self._stored.keys()
-        expired = {digest: expires_at for digest, expires_at in self._ended.items() if expires_at <= cutoff}
-        self._ended = {digest: expires_at for digest, expires_at in self._ended.items() if digest not in expired}
+            self._merge_revocations(dict(self._shared.items()))
+            self._unsaved |= self._revoked.keys() - self._stored.keys()
+        expired = {digest: expires_at for digest, expires_at in self._revoked.items() if expires_at <= cutoff}
+        self._revoked = {digest: expires_at for digest, expires_at in self._revoked.items() if digest not in expired}
         self._unsaved -= expired.keys()
-        await self._save()
+        await self._save_pending_revocations()
         if is_leader:
             expired_paths = [
-                self._place(digest, expires_at) for digest, expires_at in expired.items() if digest in self._stored
+                self._build_storage_path(digest, expires_at)
+                for digest, expires_at in expired.items()
+                if digest in self._stored
             ]
-            await together(self._storage.purge, expired_paths, at_once=_AT_ONCE)
+            await map_concurrently(self._storage.purge, expired_paths, max_concurrency=_MAX_CONCURRENT_WRITES)
 
-    async def forget(self) -> None:
+    async def prune_shared_map(self) -> None:
         """As the leader, remove expired logouts from the shared map. Raises NotLeader, NoQuorum."""
-        cutoff = self._oldest()
+        cutoff = self._get_expiry_cutoff_ms()
         await self._shared.tidy(lambda _, expires_at: expires_at <= cutoff)
 
-    def _oldest(self) -> int:
-        return milliseconds(self._clock.passed())
+    def _get_expiry_cutoff_ms(self) -> int:
+        return to_unix_milliseconds(self._clock.certainly_passed_time())
 
-    def _take(self, ended: Mapping[str, int]) -> None:
-        self._unsaved |= ended.keys() - self._ended.keys()
-        self._ended |= ended
+    def _merge_revocations(self, revocations: Mapping[str, int]) -> None:
+        self._unsaved |= revocations.keys() - self._revoked.keys()
+        self._revoked |= revocations
 
-    def _tell(self, mark: str) -> None:
+    def _broadcast_revocation(self, digest: str) -> None:
         """Send a logout to the other nodes: through the shared map on the leader, otherwise by gossip."""
         try:
-            self._shared.put(mark, self._ended[mark])
+            self._shared.put(digest, self._revoked[digest])
         except Unavailable:  # only the leader can write to the shared map
-            self._told = [*self._told, mark][-_MOST_TOLD:]
-            self._fact.tell(self._text(self._told))
+            self._gossiped = [*self._gossiped, digest][-_MAX_GOSSIPED_LOGOUTS:]
+            self._gossip.publish(self._encode_revocations(self._gossiped))
 
-    def _heard(self, node: str, told: bytes | None) -> None:
-        if told is not None:
-            self._take(_read_text(told, node))
-            self.left.ring()
+    def _on_peer_revocations(self, node: str, payload: bytes | None) -> None:
+        if payload is not None:
+            self._merge_revocations(_decode_revocations(payload, node))
+            self.save_needed.notify()
 
-    async def _save(self) -> None:
+    async def _save_pending_revocations(self) -> None:
         """Write unsaved logouts to storage, and keep any that fail on disk."""
         try:
-            await together(self._store, [(digest, self._ended[digest]) for digest in self._unsaved], at_once=_AT_ONCE)
+            await map_concurrently(
+                self._store_revocation,
+                [(digest, self._revoked[digest]) for digest in self._unsaved],
+                max_concurrency=_MAX_CONCURRENT_WRITES,
+            )
         finally:
-            self._spool()
+            self._write_unsaved_to_disk()
 
-    async def _store(self, ended: tuple[str, int]) -> None:
-        digest, expires_at = ended
+    async def _store_revocation(self, revocation: tuple[str, int]) -> None:
+        digest, expires_at = revocation
         with suppress(StaleVersion):  # already stored
-            await self._storage.put(self._place(digest, expires_at), {"owner": RECORD_OWNER}, expected=0)
+            await self._storage.put(self._build_storage_path(digest, expires_at), {"owner": RECORD_OWNER}, expected=0)
         self._unsaved.discard(digest)
 
-    def _place(self, mark: str, ends: int) -> str:
-        return f"{self._folder}/{ends}-{mark}"
+    def _build_storage_path(self, digest: str, expires_at: int) -> str:
+        return f"{self._folder}/{expires_at}-{digest}"
 
-    def _spool(self) -> None:
+    def _write_unsaved_to_disk(self) -> None:
         if self._file is None:
             return
         try:
             if self._unsaved:
                 self._file.parent.mkdir(mode=0o750, parents=True, exist_ok=True)
-                replace_text(self._file, self._text(self._unsaved).decode())
+                write_text_atomically(self._file, self._encode_revocations(self._unsaved).decode())
             else:
                 self._file.unlink(missing_ok=True)
         except OSError as error:
@@ -464,10 +478,10 @@ class EndedSessions:
                 error=str(error),
             )
 
-    def _load(self) -> None:
+    def _load_unsaved_from_disk(self) -> None:
         try:
             if self._file is not None:
-                self._take(_read_text(self._file.read_bytes(), str(self._file)))
+                self._merge_revocations(_decode_revocations(self._file.read_bytes(), str(self._file)))
         except FileNotFoundError:
             pass
         except OSError as error:
@@ -478,22 +492,22 @@ class EndedSessions:
                 error=str(error),
             )
 
-    def _text(self, marks: Iterable[str]) -> bytes:
-        return msgspec.json.encode({digest: self._ended[digest] for digest in marks if digest in self._ended})
+    def _encode_revocations(self, digests: Iterable[str]) -> bytes:
+        return msgspec.json.encode({digest: self._revoked[digest] for digest in digests if digest in self._revoked})
 
 
-def _read_end(mark: str, value: bytes) -> int:
-    if not _MARK.fullmatch(mark):
+def _parse_session_expiry(digest: str, value: bytes) -> int:
+    if not _SESSION_DIGEST_PATTERN.fullmatch(digest):
         raise ValueError("not a digest")
     return int(value)
 
 
-def _read_name(path: str) -> tuple[str, int]:
+def _parse_revocation_path(path: str) -> tuple[str, int]:
     expires_at, _, digest = path.rpartition("/")[2].partition("-")
     return digest, int(expires_at) if expires_at.isdecimal() else 0
 
 
-def _read_text(text: bytes, where: str) -> Mapping[str, int]:
+def _decode_revocations(text: bytes, source: str) -> Mapping[str, int]:
     try:
         revocations = msgspec.json.decode(text, type=dict[str, int])
     except ValueError as error:  # written by a node of another version, or damaged
@@ -501,8 +515,10 @@ def _read_text(text: bytes, where: str) -> Mapping[str, int]:
             "a stored list of logouts is damaged and was skipped, so web UI sessions that were logged out may be "
             "valid again until they expire. To end the sessions that were opened with a token or API key, rotate "
             "that token or key",
-            where=where,
+            where=source,
             error=str(error),
         )
         return {}
-    return {digest: expires_at for digest, expires_at in revocations.items() if _MARK.fullmatch(digest)}
+    return {
+        digest: expires_at for digest, expires_at in revocations.items() if _SESSION_DIGEST_PATTERN.fullmatch(digest)
+    }

@@ -9,7 +9,7 @@ import attrs
 from acme_manager.domain.token import Token
 from acme_manager.errors import TokenNotFound
 from acme_manager.services.access.approvals import Approvals
-from acme_manager.services.access.teams import Teams
+from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.access.tokens import Tokens
 
 
@@ -17,31 +17,31 @@ from acme_manager.services.access.tokens import Tokens
 class TeamDeletion:
     """Removes a team with its approvals and, on request, its tokens. Certificates stay, and are renewed."""
 
-    teams: Teams
+    teams: TeamStore
     tokens: Tokens
     approvals: Approvals
 
-    def tokens_of(self, owner: str) -> Sequence[Token]:
+    def list_team_tokens(self, owner: str) -> Sequence[Token]:
         """Return the tokens that would lose the team's limits, including those of hosts and ACME clients."""
-        return [token for token in self.tokens.list() if token.username == owner]
+        return [token for token in self.tokens.list_tokens() if token.username == owner]
 
-    async def delete(self, owner: str, *, revoke_tokens: bool, on_revoked: Callable[[Token], None]) -> None:
+    async def delete_team(self, owner: str, *, revoke_tokens: bool, on_revoked: Callable[[Token], None]) -> None:
         """Delete a team. Its record goes last, so its limits apply until then, and a failed deletion can be repeated.
 
         Raises NotFound, StorageUnavailable, StorageDenied, OutcomeUnknown.
         """
-        self.teams.get(owner)
+        self.teams.get_team(owner)
         if revoke_tokens:
             await self._revoke_tokens(owner, on_revoked)
-        await self.approvals.forget_owner(owner)
-        await self.teams.remove(owner)
+        await self.approvals.remove_owner_requests(owner)
+        await self.teams.remove_team(owner)
         if revoke_tokens:
             await self._revoke_tokens(owner, on_revoked)  # a member may have created one meanwhile
 
     async def _revoke_tokens(self, owner: str, on_revoked: Callable[[Token], None]) -> None:
-        for token in self.tokens_of(owner):
+        for token in self.list_team_tokens(owner):
             try:
-                await self.tokens.revoke(token.id)
+                await self.tokens.revoke_token(token.id)
             except TokenNotFound:  # already revoked by another request
                 continue
             on_revoked(token)

@@ -7,123 +7,129 @@ from collections.abc import Callable, Mapping, Sequence
 import attrs
 import trio
 
-from acme_manager.config.ui import OidcConfig, rights_of
+from acme_manager.config.ui import OidcConfig, resolve_login_rights
 from acme_manager.domain import formats
-from acme_manager.domain.certificate import OWNER, RESERVED
-from acme_manager.domain.patterns import check_effort, check_issuer_pattern, check_name_pattern, matches
-from acme_manager.domain.request import listed
-from acme_manager.domain.session import Identity, LoginRights
-from acme_manager.domain.sizes import check_sizes
+from acme_manager.domain.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER
+from acme_manager.domain.patterns import (
+    matches_any_pattern,
+    validate_issuer_pattern,
+    validate_name_pattern,
+    validate_pattern_complexity,
+)
+from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.session import LoginPermissions, OidcIdentity
+from acme_manager.domain.sizes import validate_field_sizes
 from acme_manager.domain.team import Team
-from acme_manager.domain.validation_errors import Complaints
+from acme_manager.domain.validation_errors import ValidationErrorCollector
 from acme_manager.errors import Conflict, InvalidRequest, LoginDenied, NotFound
-from acme_manager.services.access.owners import Owners
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.access.owners import OwnerDirectory
+from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
-from acme_manager.storage.records import Records
+from acme_manager.storage.records import RecordStore
 
 
 @attrs.frozen(eq=False, repr=False)
-class Teams:
+class TeamStore:
     """Stores the teams. Every node enforces their limits; only the leader writes."""
 
-    base: Base
-    owners: Owners
-    _turn: trio.Lock = attrs.field(factory=trio.Lock, init=False)
+    deps: NodeDeps
+    owners: OwnerDirectory
+    _write_lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
 
     @property
-    def _records(self) -> Records[Team]:
-        return self.base.records(keys.TEAM, Team)
+    def _records(self) -> RecordStore[Team]:
+        return self.deps.make_record_store(keys.TEAM, Team)
 
-    async def stored(self) -> Mapping[str, Team]:
+    async def read_stored_teams(self) -> Mapping[str, Team]:
         """Return the teams in storage, by owner. Raises StorageUnavailable, StorageDenied."""
-        return {path.rpartition("/")[2]: team for path, team in (await self._records.all()).items()}
+        return {path.rpartition("/")[2]: team for path, team in (await self._records.read_all()).items()}
 
-    async def load(self) -> None:
+    async def sync_with_storage(self) -> None:
         """As the leader, update the shared map from storage, after restoring teams that a storage rollback lost.
 
         Raises StorageUnavailable, StorageDenied.
         """
-        async with self._turn:  # a concurrent change would otherwise be lost
-            stored = dict(await self.stored())
-            if await self.base.ring.storage.is_behind():
-                for owner, team in {*self.base.state.teams.items()} - stored.items():
+        async with self._write_lock:  # a concurrent change would otherwise be lost
+            stored = dict(await self.read_stored_teams())
+            if await self.deps.ring.storage.is_rolled_back():
+                for owner, team in {*self.deps.state.teams.items()} - stored.items():
                     await self._records.put(team, owner)
                     stored[owner] = team
-            self.base.state.teams.match(stored)
+            self.deps.state.teams.sync_with_storage(stored)
 
-    def all(self) -> Mapping[str, Team]:
+    def list_teams(self) -> Mapping[str, Team]:
         """Return all teams, by owner. Raises StillStarting."""
-        self.base.state.require_loaded()
-        return dict(self.base.state.teams.items())
+        self.deps.state.require_loaded()
+        return dict(self.deps.state.teams.items())
 
-    def get(self, owner: str) -> Team:
+    def get_team(self, owner: str) -> Team:
         """Return a team. Raises NotFound, StillStarting."""
-        team = self.all().get(owner)
+        team = self.list_teams().get(owner)
         if team is None:
             raise NotFound(f"there is no team '{owner}': check the name on the Teams page")
         return team
 
-    def rights_of(self, person: Identity, config: OidcConfig) -> LoginRights:
+    def get_login_rights(self, person: OidcIdentity, config: OidcConfig) -> LoginPermissions:
         """Return an SSO user's rights. Raises LoginDenied, and StillStarting if the teams are not loaded yet."""
         try:
-            return rights_of(person, config, dict(self.base.state.teams.items()))
+            return resolve_login_rights(person, config, dict(self.deps.state.teams.items()))
         except LoginDenied:
-            self.base.state.require_loaded()
+            self.deps.state.require_loaded()
             raise
 
-    async def put(self, owner: str, team: Team) -> None:
+    async def save_team(self, owner: str, team: Team) -> None:
         """Create or replace a team. Raises InvalidRequest, Conflict, StorageUnavailable, StorageDenied."""
-        await self.change(owner, lambda _: team)
+        await self.update_team(owner, lambda _: team)
 
-    async def change(self, owner: str, change: Callable[[Team], Team]) -> None:
+    async def update_team(self, owner: str, transform: Callable[[Team], Team]) -> None:
         """Apply a function to a team under the write lock, and store the result. Raises the errors of `save_team`."""
-        if self.base.ring.format() < formats.TEAMS:
+        if self.deps.ring.get_data_format() < formats.TEAMS:
             raise Conflict("teams can't be used while some nodes run an older release: upgrade all nodes first")
-        async with self._turn:
-            current = self.base.state.team(owner)
-            team = change(current).normalized()
-            _check(owner, team)
-            if team.max_token_days and self.base.ring.format() < formats.TOKEN_LIFETIMES:
+        async with self._write_lock:
+            current = self.deps.state.get_team(owner)
+            team = transform(current).normalized()
+            _validate_team(owner, team)
+            if team.max_token_days and self.deps.ring.get_data_format() < formats.TOKEN_LIFETIMES:
                 raise Conflict(
                     "'max_token_days' can't be set while some nodes run an older release: upgrade all nodes first"
                 )
             self._check_issuers_exist([pattern for pattern in team.issuers if pattern not in current.issuers])
-            if owner not in self.owners.all():
-                self.owners.check_new(owner, "owner")
+            if owner not in self.owners.list_owners():
+                self.owners.check_new_owner_name(owner, "owner")
             await self._records.put(team, owner)
-            self.base.state.teams.publish(owner, team)
+            self.deps.state.teams.publish(owner, team)
 
     def _check_issuers_exist(self, patterns: Sequence[str]) -> None:
-        configured = list(self.base.context.settings.issuers)
+        configured = list(self.deps.context.settings.issuers)
         for pattern in patterns:
-            if not any(matches(issuer, (pattern,)) for issuer in configured):
+            if not any(matches_any_pattern(issuer, (pattern,)) for issuer in configured):
                 raise InvalidRequest(
-                    f"invalid 'issuers' parameter: '{pattern}' matches no issuer. Choose from: {listed(configured)}",
+                    f"invalid 'issuers' parameter: '{pattern}' matches no issuer. Choose from: "
+                    f"{format_truncated_name_list(configured)}",
                     "issuers",
                 )
 
-    async def remove(self, owner: str) -> None:
+    async def remove_team(self, owner: str) -> None:
         """Remove a team's record; `TeamDeletion` does the rest. Raises NotFound and the errors of `save_team`."""
-        self.get(owner)
-        async with self._turn:
-            await self._records.forget(owner)
-            self.base.state.teams.withdraw(owner)
+        self.get_team(owner)
+        async with self._write_lock:
+            await self._records.delete_record(owner)
+            self.deps.state.teams.unpublish(owner)
 
 
-def _check(owner: str, team: Team) -> None:
-    check_sizes(team)
-    errors = Complaints()
-    errors.collect(keys.check_owner, owner, "owner")
-    if owner == OWNER:
-        errors.add("owner", f"invalid 'owner' parameter: '{OWNER}' {RESERVED}")
+def _validate_team(owner: str, team: Team) -> None:
+    validate_field_sizes(team)
+    errors = ValidationErrorCollector()
+    errors.run_and_collect(keys.reject_reserved_owner, owner, "owner")
+    if owner == SERVER_OWNER:
+        errors.add_error("owner", f"invalid 'owner' parameter: '{SERVER_OWNER}' {RESERVED_OWNER_MESSAGE}")
     for field in ("names", "guards"):
         for pattern in getattr(team, field):
-            errors.collect(check_name_pattern, pattern, field)
-        errors.collect(check_effort, getattr(team, field), field)
+            errors.run_and_collect(validate_name_pattern, pattern, field)
+        errors.run_and_collect(validate_pattern_complexity, getattr(team, field), field)
     for pattern in team.issuers:
-        errors.collect(check_issuer_pattern, pattern, "issuers")
+        errors.run_and_collect(validate_issuer_pattern, pattern, "issuers")
     for field in ("most_certificates", "orders_a_week", "max_token_days"):
         if getattr(team, field) < 0:
-            errors.add(field, f"invalid '{field}' parameter: enter a whole number, or 0 for no limit")
+            errors.add_error(field, f"invalid '{field}' parameter: enter a whole number, or 0 for no limit")
     errors.raise_if_any()

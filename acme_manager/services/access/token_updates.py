@@ -9,15 +9,15 @@ import attrs
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.token import Token
 
-ALL_FIELDS = frozenset(field.name for field in attrs.fields(TokenParams))
-_STORED_FIELDS = ALL_FIELDS & {field.name for field in attrs.fields(Token)}
+ALL_TOKEN_FIELDS = frozenset(field.name for field in attrs.fields(TokenParams))
+_STORED_FIELDS = ALL_TOKEN_FIELDS & {field.name for field in attrs.fields(Token)}
 
 
-def params_of(token: Token) -> TokenParams:
+def token_to_params(token: Token) -> TokenParams:
     """Return the request that describes a token. `renewable_for` is empty: a token stores a date instead."""
     return TokenParams(**{name: getattr(token, name) for name in _STORED_FIELDS})
 
 
-def with_current_values(params: TokenParams, sent: Collection[str], token: Token) -> TokenParams:
+def fill_omitted_fields(params: TokenParams, sent_fields: Collection[str], token: Token) -> TokenParams:
     """Return `params` with the token's current value in every field that is not in `sent_fields`."""
-    return attrs.evolve(params, **{name: getattr(token, name) for name in _STORED_FIELDS if name not in sent})
+    return attrs.evolve(params, **{name: getattr(token, name) for name in _STORED_FIELDS if name not in sent_fields})

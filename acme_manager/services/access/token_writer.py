@@ -14,10 +14,10 @@ import attrs
 import structlog
 import trio
 
-from acme_manager.domain.token import Token, token_from_json, token_to_secret
+from acme_manager.domain.token import Token, token_from_json, token_to_storage_record
 from acme_manager.errors import InvalidRequest, OutcomeUnknown, StaleVersion, StorageUnavailable, Unavailable
 from acme_manager.ports.storage import Storage
-from acme_manager.services.state.state import State
+from acme_manager.services.state.state import ClusterState
 from acme_manager.storage import keys
 
 _log = structlog.get_logger(__name__)
@@ -28,88 +28,90 @@ class TokenWriter:
     """Writes tokens on the leader. Callers must serialize operations on the same token."""
 
     storage: Storage
-    state: State
+    state: ClusterState
     prefix: str
-    dated: Callable[[], bool]  # whether records include the creation time (domain/formats.py)
-    doubtful: dict[str, tuple[Token | None, Token]] = attrs.field(factory=dict, init=False)
+    can_store_timestamps: Callable[[], bool]  # whether records include the creation time (domain/formats.py)
+    unconfirmed_writes: dict[str, tuple[Token | None, Token]] = attrs.field(factory=dict, init=False)
     """Writes that may need a rollback, by token ID: the old token, if any, and the new token."""
 
-    def key(self, token: Token) -> str:
+    def build_storage_path(self, token: Token) -> str:
         """Return the storage path of a token."""
-        return keys.token_key(self.prefix, token.username, token.id)
+        return keys.build_token_path(self.prefix, token.username, token.id)
 
-    async def stored(self, token: Token) -> tuple[Token | None, int]:
+    async def read_stored_token(self, token: Token) -> tuple[Token | None, int]:
         """Return the stored token (None if missing or damaged) and its version.
 
         Raises StorageUnavailable, StorageDenied.
         """
-        stored = await self.storage.get(self.key(token))
+        stored = await self.storage.get(self.build_storage_path(token))
         with suppress(ValueError):
             return token_from_json(token.id, stored.value) if stored.value else None, stored.version
         return None, stored.version
 
-    async def change(self, token: Token, version: int) -> None:
+    async def update_keeping_secret(self, token: Token, version: int) -> None:
         """Store and publish a token whose secrets stay valid, replacing the record at `version`.
 
         Raises StorageUnavailable, StorageDenied, StaleVersion.
         """
-        await self.storage.put(self.key(token), self._record(token), expected=version)
+        await self.storage.put(self.build_storage_path(token), self._serialize_token(token), expected=version)
         self.state.tokens.publish(token.id, token)
 
-    def _record(self, token: Token) -> dict[str, Any]:
-        return token_to_secret(token, dated=self.dated())
+    def _serialize_token(self, token: Token) -> dict[str, Any]:
+        return token_to_storage_record(token, include_updated_at=self.can_store_timestamps())
 
-    async def write(self, new: Token, old: Token | None = None) -> None:
+    async def write_with_new_secret(self, new: Token, old: Token | None = None) -> None:
         """Store and publish a token with a new secret, replacing `old` if given.
 
         Raises StorageUnavailable, StorageDenied or InvalidRequest if nothing has changed, and OutcomeUnknown otherwise.
         """
-        stored = await self.storage.get(self.key(new))
-        self.doubtful[new.id] = old, new
+        stored = await self.storage.get(self.build_storage_path(new))
+        self.unconfirmed_writes[new.id] = old, new
         try:
-            await self.storage.put(self.key(new), self._record(new), expected=stored.version)
+            await self.storage.put(self.build_storage_path(new), self._serialize_token(new), expected=stored.version)
             await trio.lowlevel.checkpoint()  # cancellation point, in case the caller has stopped waiting
             self.state.tokens.publish(new.id, new)
         except OutcomeUnknown as error:  # this node no longer leads
-            raise _unknown(error, new, old) from error
+            raise _build_outcome_unknown_error(error, new, old) from error
         except (StorageUnavailable, InvalidRequest) as error:
             try:
-                await self.undo(new.id)  # noqa: ASYNC120 if cancelled, the write stays unconfirmed
+                await self.roll_back_write(new.id)  # noqa: ASYNC120 if cancelled, the write stays unconfirmed
             except (Unavailable, StaleVersion) as rollback_error:
-                raise _unknown(rollback_error, new, old) from error
+                raise _build_outcome_unknown_error(rollback_error, new, old) from error
             raise
-        del self.doubtful[new.id]
-        if old is not None and self.key(old) != self.key(new):
-            await self._clear(self.key(old))
+        del self.unconfirmed_writes[new.id]
+        if old is not None and self.build_storage_path(old) != self.build_storage_path(new):
+            await self._purge_old_path(self.build_storage_path(old))
 
-    async def undo(self, id: str) -> None:
+    async def roll_back_write(self, token_id: str) -> None:
         """Roll back an unconfirmed write if it reached storage.
 
         Raises StorageUnavailable, StorageDenied, StaleVersion.
         """
-        old, new = self.doubtful[id]
-        if not _has((await self.storage.get(self.key(new))).value, new):
+        old, new = self.unconfirmed_writes[token_id]
+        if not _has_same_secret((await self.storage.get(self.build_storage_path(new))).value, new):
             return
         if old is not None:
-            stored_old = await self.storage.get(self.key(old))
-            if not _has(stored_old.value, old):
-                await self.storage.put(self.key(old), self._record(old), expected=stored_old.version)
-        if old is None or self.key(old) != self.key(new):
-            await self.storage.purge(self.key(new))
-        published = self.state.tokens.get(id)
+            stored_old = await self.storage.get(self.build_storage_path(old))
+            if not _has_same_secret(stored_old.value, old):
+                await self.storage.put(
+                    self.build_storage_path(old), self._serialize_token(old), expected=stored_old.version
+                )
+        if old is None or self.build_storage_path(old) != self.build_storage_path(new):
+            await self.storage.purge(self.build_storage_path(new))
+        published = self.state.tokens.get(token_id)
         if published is not None and published.token_hash == new.token_hash:  # a resync has published the new token
             if old is None:
-                self.state.tokens.withdraw(id)
+                self.state.tokens.unpublish(token_id)
             else:
                 self.state.tokens.publish(old.id, old)
         _log.warning(
             "creating or replacing a token was rolled back because its new secret never reached the caller; repeat "
             "the request to create or replace the token",
-            id=id,
+            id=token_id,
             replaced=old is not None,
         )
 
-    async def _clear(self, key: str) -> None:
+    async def _purge_old_path(self, key: str) -> None:
         """Remove a token from its old owner's path. If that fails, the next resync removes it."""
         try:
             await self.storage.purge(key)
@@ -122,11 +124,11 @@ class TokenWriter:
             )
 
 
-def _has(record: Mapping[str, Any] | None, token: Token) -> bool:
+def _has_same_secret(record: Mapping[str, Any] | None, token: Token) -> bool:
     return record is not None and record.get("tokenHash") == token.token_hash
 
 
-def _unknown(error: Exception, new: Token, old: Token | None) -> OutcomeUnknown:
+def _build_outcome_unknown_error(error: Exception, new: Token, old: Token | None) -> OutcomeUnknown:
     if old is None:
         outcome = (
             "was created. Its secret was never shown: if the token is listed on the Tokens page, revoke it, then "
@@ -137,17 +139,17 @@ def _unknown(error: Exception, new: Token, old: Token | None) -> OutcomeUnknown:
     return OutcomeUnknown(f"{error}. It is not known whether token '{new.id}' {outcome}")
 
 
-async def places_of(storage: Storage, prefix: str, token_id: str) -> Sequence[str]:
+async def find_token_paths(storage: Storage, prefix: str, token_id: str) -> Sequence[str]:
     """Return every storage path that holds a token, newest first. Raises StorageUnavailable, StorageDenied."""
     paths = await storage.list(prefix)
-    return await latest_first(
-        storage, [key for key in paths if (keys.token_id_from_key(prefix, key) or ("", ""))[1] == token_id]
+    return await sort_paths_newest_first(
+        storage, [key for key in paths if (keys.parse_token_path(prefix, key) or ("", ""))[1] == token_id]
     )
 
 
-async def latest_first(storage: Storage, places: Sequence[str]) -> Sequence[str]:
+async def sort_paths_newest_first(storage: Storage, paths: Sequence[str]) -> Sequence[str]:
     """Sort the paths of one token by when they were last written. Raises StorageUnavailable, StorageDenied."""
-    if len(places) < 2:
-        return places
-    write_times = {key: [version.created for version in await storage.versions(key)] for key in places}
-    return sorted(places, key=lambda key: (write_times[key][-1:], key), reverse=True)
+    if len(paths) < 2:
+        return paths
+    write_times = {key: [version.created for version in await storage.list_versions(key)] for key in paths}
+    return sorted(paths, key=lambda key: (write_times[key][-1:], key), reverse=True)

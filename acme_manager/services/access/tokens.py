@@ -19,73 +19,73 @@ from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from acme_manager.config.model import ApiKey
 from acme_manager.domain import formats
-from acme_manager.domain.certificate import OWNER, RESERVED, Certificate
+from acme_manager.domain.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER, Certificate
 from acme_manager.domain.invitation_code import InvitationCode
-from acme_manager.domain.names import bare_patterns
-from acme_manager.domain.patterns import check_effort, check_issuer_pattern, check_name_pattern
+from acme_manager.domain.names import clean_pasted_patterns
+from acme_manager.domain.patterns import validate_issuer_pattern, validate_name_pattern, validate_pattern_complexity
 from acme_manager.domain.request import TokenParams
-from acme_manager.domain.sanitize import unwrapped
-from acme_manager.domain.sizes import check_sizes
-from acme_manager.domain.times import milliseconds, parse_go_duration, parse_prometheus_duration
+from acme_manager.domain.sanitize import clean_pasted_secret
+from acme_manager.domain.sizes import validate_field_sizes
+from acme_manager.domain.times import parse_go_duration, parse_prometheus_duration, to_unix_milliseconds
 from acme_manager.domain.token import (
-    NEVER,
+    NEVER_EXPIRES,
     Scope,
     Token,
-    allowed,
-    authenticate,
-    bearer_value,
-    end_of,
-    expiry_text,
-    has_expired,
+    copy_token_validity,
+    decode_bearer_token,
+    encode_bearer_token,
+    format_token_expiry,
+    generate_token_secret,
+    has_token_expired,
     hash_secret,
-    is_due,
-    make_secret,
-    matches_hash,
-    renewed,
-    split_bearer,
+    is_token_renewal_due,
+    parse_token_expiry,
+    renew_token_if_due,
+    secret_matches_hash,
+    set_token_renewal_period,
     token_from_json,
-    with_validity_of,
+    verify_token_secret,
 )
-from acme_manager.domain.validation_errors import Complaints
+from acme_manager.domain.validation_errors import ValidationErrorCollector
 from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, NotAuthenticated, TokenNotFound
 from acme_manager.ports.cluster import Cluster
-from acme_manager.services.access.owners import Owners
-from acme_manager.services.access.token_lifetime import allowed_days, check_lifetime
-from acme_manager.services.access.token_updates import ALL_FIELDS, with_current_values
-from acme_manager.services.access.token_writer import TokenWriter, places_of
-from acme_manager.services.audit.log import Audit
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.access.owners import OwnerDirectory
+from acme_manager.services.access.token_lifetime import cap_token_days, check_token_lifetime
+from acme_manager.services.access.token_updates import ALL_TOKEN_FIELDS, fill_omitted_fields
+from acme_manager.services.access.token_writer import TokenWriter, find_token_paths
+from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
-from acme_manager.util.concurrency import KeyedLocks, aside, together
+from acme_manager.util.concurrency import KeyedLocks, map_concurrently, run_in_thread_if
 
 _log = structlog.get_logger(__name__)
 
-_MANY = 200  # more domain patterns are validated in a thread
+_MAX_INLINE_PATTERNS = 200  # more domain patterns are validated in a thread
 # A line of a certificate that contains a URL is the base64 of a text with a colon, like a bearer value.
 _PEM_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]*-----END CERTIFICATE-----")
 # Shorter words can resemble a token by chance, and longer words are something else. Host names have dots.
 _WORD = re.compile(r"(?<![\w.+/-])[\w+/-]{16,200}={0,2}(?![\w.+/=-])")
-_LONG = 43  # a token's secret is this long, and hardly any other word
-_NEW = 5.0  # a cluster that still writes an older format after this has older nodes
+_MIN_SECRET_CHARACTERS = 43  # a token's secret is this long, and hardly any other word
+_FORMAT_UPGRADE_TIMEOUT_SECONDS = 5.0  # a cluster that still writes an older format after this has older nodes
 
 
 class Tokens:
     """Manages and authenticates API tokens. Implements the actions of `/api/v1/token`."""
 
-    def __init__(self, base: Base, owners: Owners) -> None:
-        self._storage = base.storage
-        self._state = base.state
-        self._clock = base.clock
-        self._cluster = base.ring
+    def __init__(self, deps: NodeDeps, owners: OwnerDirectory) -> None:
+        self._storage = deps.storage
+        self._state = deps.state
+        self._clock = deps.clock
+        self._cluster = deps.ring
         self._owners = owners
-        self._settings = base.context.settings
-        self._prefix = base.token_prefix
-        can_store_timestamps = partial(self.keep, formats.RENEWED_TOKENS)
-        self._writer = TokenWriter(base.storage, base.state, self._prefix, can_store_timestamps)
+        self._settings = deps.context.settings
+        self._prefix = deps.token_prefix
+        can_store_timestamps = partial(self.cluster_supports_format, formats.RENEWED_TOKENS)
+        self._writer = TokenWriter(deps.storage, deps.state, self._prefix, can_store_timestamps)
         # Storage has no conditional deletion, so operations on the same token are serialized.
-        self._turns = KeyedLocks()
+        self._token_locks = KeyedLocks()
 
-    async def create(
+    async def create_token(
         self, params: TokenParams, certificates: tuple[str, ...] = (), *, by: str = ""
     ) -> tuple[Token, str]:
         """Create a token, and return it with its bearer value, which can't be retrieved again.
@@ -97,11 +97,16 @@ class Tokens:
         """
         self._state.require_loaded()
         token_id = str(uuid.uuid4())
-        async with self._turns.hold(token_id):
-            return await self._write(token_id, params, None, certificates, by=by)
+        async with self._token_locks.hold(token_id):
+            return await self._validate_and_store_token(token_id, params, None, certificates, by=by)
 
-    async def replace(
-        self, params: TokenParams, *, sent: Collection[str] = ALL_FIELDS, known: str = "", by: str = ""
+    async def replace_token(
+        self,
+        params: TokenParams,
+        *,
+        sent_fields: Collection[str] = ALL_TOKEN_FIELDS,
+        expected_version: str = "",
+        by: str = "",
     ) -> tuple[Token, str]:
         """Give a token new rights and a new secret, and return it with its bearer value (empty with `keep_secret`).
 
@@ -112,12 +117,16 @@ class Tokens:
         Raises TokenNotFound, InvalidRequest, Conflict if the token has been changed meanwhile or would stay expired,
         and the errors of `TokenWriter.write_with_new_secret`.
         """
-        known = known or mark(self.get(params.id))
-        async with self._turns.hold(params.id):
-            old = self._seen(params.id, known)
-            return await self._write(old.id, with_current_values(params, sent, old), old, sent=sent, by=by)
+        expected_version = expected_version or compute_secret_version(self.get_token(params.id))
+        async with self._token_locks.hold(params.id):
+            old = self._get_if_unchanged(params.id, expected_version)
+            return await self._validate_and_store_token(
+                old.id, fill_omitted_fields(params, sent_fields, old), old, sent_fields=sent_fields, by=by
+            )
 
-    async def rotate(self, token_id: str, *, known: str = "", by: str = "", purpose: str = "") -> tuple[Token, str]:
+    async def rotate_secret(
+        self, token_id: str, *, expected_version: str = "", by: str = "", purpose: str = ""
+    ) -> tuple[Token, str]:
         """Give a token a new secret, and return it with its bearer value. Its rights and expiry date stay the same.
 
         `expected_version` and `by` are as for `replace_token`. A `purpose` replaces the current purpose.
@@ -125,125 +134,129 @@ class Tokens:
         Raises TokenNotFound, Conflict if the token has expired or been changed meanwhile, and the errors of
         `TokenWriter.write_with_new_secret`.
         """
-        known = known or mark(self.get(token_id))
-        async with self._turns.hold(token_id):
-            self._seen(token_id, known)
-            old, _ = await self._stored(token_id)
+        expected_version = expected_version or compute_secret_version(self.get_token(token_id))
+        async with self._token_locks.hold(token_id):
+            self._get_if_unchanged(token_id, expected_version)
+            old, _ = await self._read_for_update(token_id)
             self._require_unexpired(old)
-            secret = make_secret()
+            secret = generate_token_secret()
             token = attrs.evolve(
-                with_validity_of(old, old),
+                copy_token_validity(old, old),
                 token_hash=hash_secret(secret),
-                updated_at=milliseconds(self._clock.now()),
-                created_by=self._creator(by),
+                updated_at=to_unix_milliseconds(self._clock.now()),
+                created_by=self._get_storable_creator(by),
                 purpose=purpose or old.purpose,
             )
-            await self._writer.write(token, old)
-            return token, bearer_value(token_id, secret)
+            await self._writer.write_with_new_secret(token, old)
+            return token, encode_bearer_token(token_id, secret)
 
     def check_lifetime(self, token: Token) -> None:
         """Raise InvalidRequest if a token exceeds the maximum token lifetime of its team."""
-        check_lifetime(self._state.team(token.username), token, self._clock.now())
+        check_token_lifetime(self._state.get_team(token.username), token, self._clock.now())
 
-    def allowed_days(self, owner: str, days: int) -> int:
+    def cap_token_days(self, owner: str, days: int) -> int:
         """Return `days`, or the maximum token lifetime of the owner's team if that is shorter."""
-        return allowed_days(self._state.team(owner), days)
+        return cap_token_days(self._state.get_team(owner), days)
 
-    def default_validity(self, params: TokenParams, days: int, renewable_days: int = 0) -> TokenParams:
+    def apply_default_lifetime(self, params: TokenParams, days: int, renewable_days: int = 0) -> TokenParams:
         """Return `params` with `duration` and `renewable_for` set, as far as the team and all nodes allow."""
-        days = self.allowed_days(params.username, days)
-        renewable_days = self.allowed_days(params.username, renewable_days)
-        is_renewable = renewable_days > days and self.keep(formats.RENEWED_TOKENS)
+        days = self.cap_token_days(params.username, days)
+        renewable_days = self.cap_token_days(params.username, renewable_days)
+        is_renewable = renewable_days > days and self.cluster_supports_format(formats.RENEWED_TOKENS)
         return attrs.evolve(params, duration=f"{days}d", renewable_for=f"{renewable_days}d" if is_renewable else "")
 
     def _require_unexpired(self, token: Token) -> None:
         """Raise Conflict if a new secret with the token's expiry date would be useless."""
-        if has_expired(token, self._clock.now()):
+        if has_token_expired(token, self._clock.now()):
             raise Conflict(
                 f"token '{token.id}' has expired, and rotating its secret would not extend it. To make it valid "
                 "again, select Replace on the Tokens page, or send PUT /api/v1/token with a new 'duration'"
             )
 
-    def _creator(self, name: str) -> str:
+    def _get_storable_creator(self, name: str) -> str:
         """Return the value for `created_by`: empty until every node keeps that field."""
-        return name if self.keep(formats.TOKEN_CREATORS) else ""
+        return name if self.cluster_supports_format(formats.TOKEN_CREATORS) else ""
 
-    async def limit_reading(self, token_id: str) -> None:
+    async def restrict_read_access(self, token_id: str) -> None:
         """Let a token see only certificates that it can change. Raises TokenNotFound, StorageUnavailable."""
-        await self._change(token_id, limits_reading=True)
+        await self._update_token_fields(token_id, limits_reading=True)
 
-    async def allow_renewal(self, token_id: str, text: str) -> Token:
+    async def set_renewal_period(self, token_id: str, period: str) -> Token:
         """Allow a token to be renewed for `period` from now, and return the updated token.
 
         An empty period disables renewal. Raises TokenNotFound, InvalidRequest, StorageUnavailable, StorageDenied, and
         Conflict if older nodes can't store renewals or the token has expired.
         """
-        await self.require_kept(renewal=bool(text))
-        async with self._turns.hold(token_id):
-            token, version = await self._stored(token_id)
-            renewal_period = renewable_for(text, token.duration)
-            if renewal_period and end_of(token.expires) <= self._clock.now():
+        await self.wait_for_field_support(renewal=bool(period))
+        async with self._token_locks.hold(token_id):
+            token, version = await self._read_for_update(token_id)
+            renewal_period = parse_renewal_period(period, token.duration)
+            if renewal_period and parse_token_expiry(token.expires) <= self._clock.now():
                 raise Conflict(
                     "the token has expired, so it can't be made renewable: select Replace on the Tokens page, or "
                     "send PUT /api/v1/token with a new 'duration'. Then give the new secret to the token's user"
                 )
-            token = allowed(token, None if renewal_period is None else self._clock.now() + renewal_period)
+            token = set_token_renewal_period(
+                token, None if renewal_period is None else self._clock.now() + renewal_period
+            )
             if renewal_period is not None:
                 self.check_lifetime(token)
-            await self._writer.change(token, version)
+            await self._writer.update_keeping_secret(token, version)
             return token
 
-    async def extend(self, token_id: str, certificate: Certificate) -> Token:
+    async def grant_certificate(self, token_id: str, certificate: Certificate) -> Token:
         """Give a host's token access to one more certificate, and return the updated token.
 
         Raises TokenNotFound, StorageUnavailable, StorageDenied.
         """
-        async with self._turns.hold(token_id):
-            token, version = await self._stored(token_id)
-            names, issuers = patterns_of(certificate)
+        async with self._token_locks.hold(token_id):
+            token, version = await self._read_for_update(token_id)
+            names, issuers = build_token_patterns(certificate)
             token = attrs.evolve(
                 token,
-                domains=_joined(token.domains, names),
-                issuers=_joined(token.issuers, issuers),
+                domains=_merge_unique(token.domains, names),
+                issuers=_merge_unique(token.issuers, issuers),
                 # A token from an earlier release matches by name until `HostTokenBinder` has bound it.
-                certificates=_joined(token.certificates, (certificate.key,)) if token.certificates else (),
+                certificates=_merge_unique(token.certificates, (certificate.key,)) if token.certificates else (),
             )
-            await self._writer.change(token, version)
+            await self._writer.update_keeping_secret(token, version)
             return token
 
-    async def follow(self, token_id: str, certificates: Collection[str]) -> None:
+    async def bind_to_certificates(self, token_id: str, certificates: Collection[str]) -> None:
         """Limit a token to exactly the certificates with these keys. Raises the errors of `grant_certificate`."""
-        await self._change(token_id, certificates=tuple(certificates))
+        await self._update_token_fields(token_id, certificates=tuple(certificates))
 
-    async def _change(self, token_id: str, **facts: Any) -> None:
-        async with self._turns.hold(token_id):
-            token, version = await self._stored(token_id)
-            await self._writer.change(attrs.evolve(token, **facts), version)
+    async def _update_token_fields(self, token_id: str, **changes: Any) -> None:
+        async with self._token_locks.hold(token_id):
+            token, version = await self._read_for_update(token_id)
+            await self._writer.update_keeping_secret(attrs.evolve(token, **changes), version)
 
-    async def renew(self, bearer: str) -> tuple[Token, str]:
+    async def renew_token(self, bearer: str) -> tuple[Token, str]:
         """Advance a token to its next secret (domain/token.py), and return the token and its bearer value.
 
         Both are unchanged if renewal is not due or not allowed. Raises NotAuthenticated, TokenNotFound,
         StorageUnavailable, StorageDenied, StaleVersion.
         """
-        token_id, secret = split_bearer(bearer)
-        async with self._turns.hold(token_id):
+        token_id, secret = decode_bearer_token(bearer)
+        async with self._token_locks.hold(token_id):
             published = self.authenticate(bearer)
-            stored, version = await self._stored(token_id)
+            stored, version = await self._read_for_update(token_id)
             now = self._clock.now()
-            authenticate(stored, secret, now)
-            token, next_secret = renewed(stored, secret, now)
+            verify_token_secret(stored, secret, now)
+            token, next_secret = renew_token_if_due(stored, secret, now)
             if token is not stored:
-                await self._writer.change(token, version)
+                await self._writer.update_keeping_secret(token, version)
             elif token.renewal != published.renewal:  # a leader stopped after storing the renewal, before publishing it
                 self._state.tokens.publish(token.id, token)
-        return token, bearer_value(token_id, next_secret)
+        return token, encode_bearer_token(token_id, next_secret)
 
-    def renewal_due(self, token: Token, bearer: str) -> bool:
+    def is_renewal_due(self, token: Token, bearer: str) -> bool:
         """Return True if the sender of this valid bearer value should renew the token."""
-        return token.renewal is not None and is_due(token, split_bearer(bearer)[1], self._clock.now())
+        return token.renewal is not None and is_token_renewal_due(
+            token, decode_bearer_token(bearer)[1], self._clock.now()
+        )
 
-    def get(self, token_id: str) -> Token:
+    def get_token(self, token_id: str) -> Token:
         """Return a token. Raises TokenNotFound."""
         self._state.require_loaded()
         token = self._state.tokens.get(token_id)
@@ -251,32 +264,32 @@ class Tokens:
             raise TokenNotFound(token_id)
         return token
 
-    async def _stored(self, token_id: str) -> tuple[Token, int]:
+    async def _read_for_update(self, token_id: str) -> tuple[Token, int]:
         """Return a token and its version from storage, because it may have been revoked there directly.
 
         Raises TokenNotFound, StorageUnavailable, StorageDenied.
         """
-        published = self.get(token_id)
-        stored, version = await self._writer.stored(published)
+        published = self.get_token(token_id)
+        stored, version = await self._writer.read_stored_token(published)
         if stored is None or stored.token_hash != published.token_hash:
             raise TokenNotFound(token_id)
         return stored, version
 
-    def _seen(self, token_id: str, known: str) -> Token:
+    def _get_if_unchanged(self, token_id: str, expected_version: str) -> Token:
         """Return a token if it matches `expected_version`, or if that is empty. Raises TokenNotFound, Conflict."""
-        token = self.get(token_id)
-        if known not in {"", mark(token), state(token)}:
+        token = self.get_token(token_id)
+        if expected_version not in {"", compute_secret_version(token), compute_token_version(token)}:
             raise Conflict(
                 f"token '{token_id}' was changed by another request in the meantime: review the token, then repeat "
                 "your request"
             )
         return token
 
-    def keep(self, format: int) -> bool:
+    def cluster_supports_format(self, format: int) -> bool:
         """Return True if every node preserves the token fields of this record format (domain/formats.py)."""
-        return self._cluster.format() >= format
+        return self._cluster.get_data_format() >= format
 
-    async def require_kept(self, *, purpose: bool = False, renewal: bool = False) -> None:
+    async def wait_for_field_support(self, *, purpose: bool = False, renewal: bool = False) -> None:
         """Wait until every node can store a token's purpose or renewal. Raises Conflict after a short timeout."""
         if renewal:
             format = formats.RENEWED_TOKENS
@@ -284,53 +297,53 @@ class Tokens:
             format = formats.PURPOSES
         else:
             format = formats.FIRST
-        with trio.move_on_after(_NEW):
-            while not self.keep(format):  # noqa: ASYNC110 a cluster doesn't announce changes
+        with trio.move_on_after(_FORMAT_UPGRADE_TIMEOUT_SECONDS):
+            while not self.cluster_supports_format(format):  # noqa: ASYNC110 a cluster doesn't announce changes
                 await trio.sleep(0.1)
             return
         change = "made renewable" if renewal else "given a purpose"
         raise Conflict(f"a token can't be {change} while some nodes run an older release: upgrade all nodes first")
 
-    def purpose_of(self, actor: str) -> str:
+    def get_actor_purpose(self, actor: str) -> str:
         """Return the purpose of an audit log actor's token, or "" if the token no longer exists."""
         token = self._state.tokens.get(actor.removeprefix("token "))
         return token.purpose if token else ""
 
-    def list(self) -> Sequence[Token]:
+    def list_tokens(self) -> Sequence[Token]:
         """Return every token, sorted by id."""
         self._state.require_loaded()
         return [token for _, token in self._state.tokens.items()]
 
-    async def revoke(self, token_id: str, *, known: str = "") -> None:
+    async def revoke_token(self, token_id: str, *, expected_version: str = "") -> None:
         """Destroy a token and its history. Raises TokenNotFound, and Conflict as `replace_token` does."""
-        async with self._turns.hold(token_id):
-            self._seen(token_id, known)
-            await self._destroy(token_id, await places_of(self._storage, self._prefix, token_id))
+        async with self._token_locks.hold(token_id):
+            self._get_if_unchanged(token_id, expected_version)
+            await self._purge_token(token_id, await find_token_paths(self._storage, self._prefix, token_id))
 
-    def expired(self, *, surely: bool = False) -> Sequence[Token]:
+    def list_expired_tokens(self, *, allow_for_clock_error: bool = False) -> Sequence[Token]:
         """Return the expired tokens, except those without a readable expiry date.
 
         With `allow_for_clock_error`, return only tokens that have expired even if the clock is wrong.
         """
-        cutoff = self._clock.passed() if surely else self._clock.now()
-        return [token for _, token in self._state.tokens.items() if has_expired(token, cutoff)]
+        cutoff = self._clock.certainly_passed_time() if allow_for_clock_error else self._clock.now()
+        return [token for _, token in self._state.tokens.items() if has_token_expired(token, cutoff)]
 
-    def reserved(self) -> Sequence[Token]:
+    def list_tokens_with_reserved_owner(self) -> Sequence[Token]:
         """Return the tokens whose owner name is reserved for the server, which new tokens can't have."""
-        return [token for _, token in self._state.tokens.items() if token.username == OWNER]
+        return [token for _, token in self._state.tokens.items() if token.username == SERVER_OWNER]
 
-    async def remove_expired(self, token_id: str) -> bool:
+    async def remove_expired_token(self, token_id: str) -> bool:
         """As the leader, destroy an expired token and its history. Raises StorageUnavailable, StorageDenied.
 
         Storage is authoritative: returns False if it holds a newer token by now, or an unreadable record.
         """
-        async with self._turns.hold(token_id):
+        async with self._token_locks.hold(token_id):
             if self._state.tokens.get(token_id) is None:
                 return False
-            paths = await places_of(self._storage, self._prefix, token_id)
+            paths = await find_token_paths(self._storage, self._prefix, token_id)
             value = (await self._storage.get(paths[0])).value if paths else None
             if value is None:  # soft-deleted in storage, and may be undeleted
-                self._state.tokens.withdraw(token_id)
+                self._state.tokens.unpublish(token_id)
                 return True
             try:
                 stored = token_from_json(token_id, value)
@@ -342,54 +355,54 @@ class Tokens:
                     error=str(error),
                 )
                 return False
-            if not has_expired(stored, self._clock.passed()):
+            if not has_token_expired(stored, self._clock.certainly_passed_time()):
                 return False  # replaced directly in storage: the reconciler will publish it
-            await self._destroy(token_id, paths)
+            await self._purge_token(token_id, paths)
             return True
 
-    async def settle(self) -> None:
+    async def roll_back_unconfirmed_writes(self) -> None:
         """As the leader, roll back writes with an unknown outcome. Raises StorageUnavailable, StorageDenied."""
-        for token_id in tuple(self._writer.doubtful):
-            async with self._turns.hold(token_id):
-                if token_id in self._writer.doubtful:
-                    await self._writer.undo(token_id)
-                    del self._writer.doubtful[token_id]
+        for token_id in tuple(self._writer.unconfirmed_writes):
+            async with self._token_locks.hold(token_id):
+                if token_id in self._writer.unconfirmed_writes:
+                    await self._writer.roll_back_write(token_id)
+                    del self._writer.unconfirmed_writes[token_id]
 
     def authenticate(self, bearer: str) -> Token:
         """Return the token that a bearer value belongs to. Raises NotAuthenticated."""
-        token_id, secret = split_bearer(bearer)
+        token_id, secret = decode_bearer_token(bearer)
         token = self._state.tokens.get(token_id)
         self._state.require_loaded(None if token is None else token.username)
         if token is None:
             raise NotAuthenticated(f"token id '{token_id}' not found")
-        authenticate(token, secret, self._clock.now())
+        verify_token_secret(token, secret, self._clock.now())
         return token
 
-    def check_api_key(self, text: str) -> ApiKey:
+    def authenticate_api_key(self, text: str) -> ApiKey:
         """Return the administrator API key that matches `text`. Raises NotAuthenticated."""
-        variants = (text, unwrapped(text), f"{text}\n")  # `echo` adds a line break to the key that is hashed
-        for key in self._settings.administrators(self._clock.now()):
-            if any(matches_hash(variant, key.hash) for variant in variants):
+        variants = (text, clean_pasted_secret(text), f"{text}\n")  # `echo` adds a line break to the key that is hashed
+        for key in self._settings.valid_api_keys(self._clock.now()):
+            if any(secret_matches_hash(variant, key.hash) for variant in variants):
                 return key
         raise NotAuthenticated("API Key not valid")
 
     def is_credential(self, text: str) -> bool:
         """Return whether a text is the API key, a bearer value, the secret of a token, or a code for a host or node."""
         with suppress(NotAuthenticated):
-            split_bearer(text)
+            decode_bearer_token(text)
             return True
         with suppress(NotAuthenticated):
-            self.check_api_key(text)
+            self.authenticate_api_key(text)
             return True
         with suppress(InvalidRequest):
-            return InvitationCode.read(text).text == text
+            return InvitationCode.parse(text).text == text
         secret = text.rpartition(":")[2]
-        if len(secret) < _LONG:
+        if len(secret) < _MIN_SECRET_CHARACTERS:
             return False
         digest = hash_secret(secret)
-        return any(digest in token.hashes for _, token in self._state.tokens.items())
+        return any(digest in token.secret_hashes for _, token in self._state.tokens.items())
 
-    def refuse_credentials(self, value: object, where: str) -> None:
+    def reject_embedded_credentials(self, value: object, field: str) -> None:
         """Raise InvalidRequest if the value of a request field (a text or a tuple of texts) contains a credential."""
         texts = value if isinstance(value, tuple) else (value,)
         searched = [_PEM_CERTIFICATE.sub("", text) for text in texts if isinstance(text, str)]
@@ -398,32 +411,34 @@ class Tokens:
                 "the value contains an API key, a token or an enrollment code, which other users could read. Remove "
                 "the secret from the request, and rotate the secret if anyone has seen it"
             )
-            raise InvalidRequest(f"invalid '{where}' parameter: {reason}", where)
+            raise InvalidRequest(f"invalid '{field}' parameter: {reason}", field)
 
-    async def _write(
+    async def _validate_and_store_token(
         self,
         token_id: str,
         params: TokenParams,
         old: Token | None,
         certificates: tuple[str, ...] = (),
         *,
-        sent: Collection[str] = ALL_FIELDS,
+        sent_fields: Collection[str] = ALL_TOKEN_FIELDS,
         by: str,
     ) -> tuple[Token, str]:
         params = attrs.evolve(
             params,
-            domains=bare_patterns(params.domains),
+            domains=clean_pasted_patterns(params.domains),
             issuers=tuple(issuer.strip() for issuer in params.issuers),
             purpose=params.purpose.strip(),
         )
-        validity = await aside(len(params.domains) > _MANY, check_token_params, params)
+        validity = await run_in_thread_if(len(params.domains) > _MAX_INLINE_PATTERNS, check_token_params, params)
         if old is None or old.username != params.username:  # earlier releases accepted such owner names
-            keys.check_owner(params.username, "username")
-            if params.username == OWNER:
-                raise InvalidRequest(f"invalid 'username' parameter: '{OWNER}' {RESERVED}", "username")
-        self._owners.check_new(params.username, "username", besides=token_id)
-        await self.require_kept(purpose=bool(params.purpose), renewal=validity.renewable is not None)
-        if Scope.REPORT in params.scope and not self.keep(formats.SIGHTINGS):
+            keys.reject_reserved_owner(params.username, "username")
+            if params.username == SERVER_OWNER:
+                raise InvalidRequest(
+                    f"invalid 'username' parameter: '{SERVER_OWNER}' {RESERVED_OWNER_MESSAGE}", "username"
+                )
+        self._owners.check_new_owner_name(params.username, "username", excluded_token_id=token_id)
+        await self.wait_for_field_support(purpose=bool(params.purpose), renewal=validity.renewable is not None)
+        if Scope.REPORT in params.scope and not self.cluster_supports_format(formats.DISCOVERY):
             raise Conflict(
                 f"a token can't have the scope '{Scope.REPORT}' while some nodes run an older release: upgrade all "
                 "nodes first"
@@ -431,71 +446,74 @@ class Tokens:
         if old and (old.username, old.domains, old.issuers) == (params.username, params.domains, params.issuers):
             certificates = old.certificates
         now = self._clock.now()
-        secret = make_secret()
+        secret = generate_token_secret()
         token = Token(
             id=token_id,
             token_hash=hash_secret(secret),
             username=params.username,
             scope=tuple(Scope(scope) for scope in params.scope),
-            expires=expiry_text(None if validity.lifetime is None else now + validity.lifetime),
+            expires=format_token_expiry(None if validity.lifetime is None else now + validity.lifetime),
             duration=params.duration,
-            updated_at=milliseconds(now),
+            updated_at=to_unix_milliseconds(now),
             rate_limit_window=params.rate_limit_window,
             rate_limit_max_requests=params.rate_limit_max_requests,
             domains=params.domains,
             issuers=params.issuers,
             purpose=params.purpose,
             certificates=certificates,
-            created_by=self._creator(by),
+            created_by=self._get_storable_creator(by),
         )
-        if token.write_access.limited:  # an old agent would take hidden certificates for deleted ones
-            limits_reading = old is None or old.limits_reading or not old.write_access.limited
+        if token.write_access.is_restricted:  # an old agent would take hidden certificates for deleted ones
+            limits_reading = old is None or old.limits_reading or not old.write_access.is_restricted
             token = attrs.evolve(token, limits_reading=limits_reading)
         if params.keep_secret and old is not None:
-            stored, version = await self._stored(token_id)
-            token = attrs.evolve(token, **{name: getattr(stored, name) for name in _OF_SECRET})
-            await self._writer.change(token, version)
+            stored, version = await self._read_for_update(token_id)
+            token = attrs.evolve(token, **{name: getattr(stored, name) for name in _SECRET_BOUND_FIELDS})
+            await self._writer.update_keeping_secret(token, version)
             return token, ""
-        token = self._with_validity(token, old, sent, None if validity.renewable is None else now + validity.renewable)
-        await self._writer.write(token, old)
-        return token, bearer_value(token_id, secret)
+        token = self._apply_validity(
+            token, old, sent_fields, None if validity.renewable is None else now + validity.renewable
+        )
+        await self._writer.write_with_new_secret(token, old)
+        return token, encode_bearer_token(token_id, secret)
 
-    def _with_validity(
-        self, token: Token, old: Token | None, sent: Collection[str], renewable_until: datetime | None
+    def _apply_validity(
+        self, token: Token, old: Token | None, sent_fields: Collection[str], renewable_until: datetime | None
     ) -> Token:
         """Return a token with the expiry date and renewal from the request if they were sent, or else from `old`.
 
         Raises Conflict if the token would stay expired, and InvalidRequest if it would exceed its team's limit.
         """
-        if old is not None and "duration" not in sent:
+        if old is not None and "duration" not in sent_fields:
             self._require_unexpired(old)
-            token = with_validity_of(token, old)
-        elif old is not None and token.expires != NEVER:
-            token = attrs.evolve(with_validity_of(token, old), expires=token.expires)
-        if "renewable_for" in sent:
-            token = allowed(token, renewable_until)
-        if old is None or old.username != token.username or "duration" in sent or "renewable_for" in sent:
+            token = copy_token_validity(token, old)
+        elif old is not None and token.expires != NEVER_EXPIRES:
+            token = attrs.evolve(copy_token_validity(token, old), expires=token.expires)
+        if "renewable_for" in sent_fields:
+            token = set_token_renewal_period(token, renewable_until)
+        if old is None or old.username != token.username or "duration" in sent_fields or "renewable_for" in sent_fields:
             self.check_lifetime(token)
         return token
 
-    async def _destroy(self, token_id: str, places: Sequence[str]) -> None:
+    async def _purge_token(self, token_id: str, paths: Sequence[str]) -> None:
         """Purge all stored copies of a token. The newest goes last, or an older copy could become valid again."""
-        for key in reversed(places):
+        for key in reversed(paths):
             await self._storage.purge(key)
-        self._state.tokens.withdraw(token_id)
+        self._state.tokens.unpublish(token_id)
 
 
-def mark(token: Token) -> str:
+def compute_secret_version(token: Token) -> str:
     """Return a digest that changes whenever a token gets a new secret, and reveals nothing about the secret."""
     return hashlib.sha256(token.token_hash.encode()).hexdigest()[:16]
 
 
-def state(token: Token) -> str:
+def compute_token_version(token: Token) -> str:
     """Return a digest that changes with a token's secret or any of its editable settings."""
-    return f"{mark(token)}{hashlib.sha256(repr(facts_of(token)).encode()).hexdigest()[:16]}"
+    fields_digest = hashlib.sha256(repr(get_token_audit_fields(token)).encode()).hexdigest()[:16]
+    return f"{compute_secret_version(token)}{fields_digest}"
 
 
-def patterns_of(certificate: Certificate) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def build_token_patterns(certificate: Certificate) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the name and issuer patterns for a token that may access one certificate.
 
     Wildcards are escaped, so the patterns match no other names below a wildcard.
@@ -504,7 +522,7 @@ def patterns_of(certificate: Certificate) -> tuple[tuple[str, ...], tuple[str, .
     return names, (certificate.issuer,)
 
 
-def facts_of(token: Token) -> Mapping[str, Any]:
+def get_token_audit_fields(token: Token) -> Mapping[str, Any]:
     """Return a token's editable settings, for the audit log."""
     return {
         "owner": token.username,
@@ -519,11 +537,11 @@ def facts_of(token: Token) -> Mapping[str, Any]:
     }
 
 
-def _joined(known: tuple[str, ...], more: tuple[str, ...]) -> tuple[str, ...]:
-    return tuple(dict.fromkeys((*known, *more)))
+def _merge_unique(existing: tuple[str, ...], added: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys((*existing, *added)))
 
 
-_OF_SECRET = (
+_SECRET_BOUND_FIELDS = (
     "token_hash",
     "username",
     "expires",
@@ -532,52 +550,52 @@ _OF_SECRET = (
     "renewal",
     "created_by",
 )  # unchanged with `keep_secret`
-_PURPOSE = 100
+_MAX_PURPOSE_CHARACTERS = 100
 
 
-class Terms(msgspec.Struct, frozen=True):
+class TokenValidity(msgspec.Struct, frozen=True):
     """A token's lifetime (None: unlimited), and the period in which it may be renewed (None: not renewable)."""
 
     lifetime: timedelta | None
     renewable: timedelta | None
 
 
-def check_token_params(params: TokenParams) -> Terms:
+def check_token_params(params: TokenParams) -> TokenValidity:
     """Validate a token request, and return the requested validity. Raises InvalidRequest."""
-    check_sizes(params)
-    errors = Complaints()
+    validate_field_sizes(params)
+    errors = ValidationErrorCollector()
     if params.username:
-        errors.collect(keys.token_key, "", params.username, "id")
+        errors.run_and_collect(keys.build_token_path, "", params.username, "id")
     else:
-        errors.add("username", "missing/empty 'username' parameter")
+        errors.add_error("username", "missing/empty 'username' parameter")
     if not params.scope:
-        errors.add("scope", "missing/empty 'scope' parameter")
+        errors.add_error("scope", "missing/empty 'scope' parameter")
     for scope in params.scope:
         if scope not in set(Scope):
-            errors.add("scope", f"invalid scope value '{scope}', must be in [create read update delete]")
-    if len(params.purpose) > _PURPOSE or not params.purpose.isprintable():
-        errors.add("purpose", f"'purpose' must be one line with at most {_PURPOSE} characters")
-    errors.collect(_check_window, params.rate_limit_window)
+            errors.add_error("scope", f"invalid scope value '{scope}', must be in [create read update delete]")
+    if len(params.purpose) > _MAX_PURPOSE_CHARACTERS or not params.purpose.isprintable():
+        errors.add_error("purpose", f"'purpose' must be one line with at most {_MAX_PURPOSE_CHARACTERS} characters")
+    errors.run_and_collect(_check_rate_limit_window, params.rate_limit_window)
     if params.rate_limit_max_requests < 0:
-        errors.add("rate_limit_max_requests", "rate_limit_max_requests must be non-negative")
+        errors.add_error("rate_limit_max_requests", "rate_limit_max_requests must be non-negative")
     for pattern in params.domains:
-        errors.collect(check_name_pattern, pattern, "domains")
+        errors.run_and_collect(validate_name_pattern, pattern, "domains")
     for pattern in params.issuers:
-        errors.collect(check_issuer_pattern, pattern, "issuers")
-    errors.collect(check_effort, params.domains, "domains")
-    errors.collect(check_effort, params.issuers, "issuers")
-    lifetime = errors.collect(_lifetime, params.duration)
-    renewable = errors.collect(renewable_for, params.renewable_for, params.duration)
+        errors.run_and_collect(validate_issuer_pattern, pattern, "issuers")
+    errors.run_and_collect(validate_pattern_complexity, params.domains, "domains")
+    errors.run_and_collect(validate_pattern_complexity, params.issuers, "issuers")
+    lifetime = errors.run_and_collect(_parse_token_lifetime, params.duration)
+    renewable = errors.run_and_collect(parse_renewal_period, params.renewable_for, params.duration)
     if lifetime and renewable and renewable <= lifetime:
-        errors.add(
+        errors.add_error(
             "renewable_for",
             "'renewable_for' must be longer than 'duration': increase it, or omit it for a token that is not renewable",
         )
     errors.raise_if_any()
-    return Terms(lifetime, renewable)
+    return TokenValidity(lifetime, renewable)
 
 
-def renewable_for(text: str, duration: str) -> timedelta | None:
+def parse_renewal_period(text: str, duration: str) -> timedelta | None:
     """Return for how long a token with this `duration` may be renewed; None if `text` is empty.
 
     Raises InvalidRequest.
@@ -595,7 +613,7 @@ def renewable_for(text: str, duration: str) -> timedelta | None:
         raise InvalidRequest(f"invalid 'renewable_for' parameter: {error}", field) from error
 
 
-def _check_window(window: str) -> None:
+def _check_rate_limit_window(window: str) -> None:
     try:
         if window:
             parse_go_duration(window)
@@ -603,17 +621,17 @@ def _check_window(window: str) -> None:
         raise InvalidRequest(f"invalid rate_limit_window '{window}': {error}", "rate_limit_window") from error
 
 
-def _lifetime(duration: str) -> timedelta | None:
+def _parse_token_lifetime(duration: str) -> timedelta | None:
     try:
         return timedelta(seconds=parse_prometheus_duration(duration)) if duration else None
     except (ValueError, OverflowError) as error:
         raise InvalidRequest(f"invalid duration for 'expires' parameter: {error}", "duration") from error
 
 
-_AT_ONCE = 4
+_MAX_CONCURRENT_REMOVALS = 4
 
 
-class TokenExpiry:
+class ExpiredTokenCleaner:
     """Reports expired tokens and removes them from the cluster.
 
     Tokens are refused from the moment they expire, and every node reports them. A day later (the clock may be wrong),
@@ -621,39 +639,39 @@ class TokenExpiry:
     caller are rolled back immediately (token_writer.py).
     """
 
-    def __init__(self, tokens: Tokens, cluster: Cluster, registry: CollectorRegistry, audit: Audit) -> None:
+    def __init__(self, tokens: Tokens, cluster: Cluster, registry: CollectorRegistry, audit: AuditLog) -> None:
         self._tokens = tokens
         self._cluster = cluster
         self._audit = audit
-        self._reported: frozenset[str] = frozenset()
-        self._misnamed: frozenset[str] = frozenset()
-        self._there = Gauge(
+        self._logged_expired_ids: frozenset[str] = frozenset()
+        self._logged_reserved_ids: frozenset[str] = frozenset()
+        self._expired_gauge = Gauge(
             "acme_manager_tokens_expired",
             "Number of expired API tokens that have not been removed from storage yet",
             registry=registry,
         )
-        self._removed = Counter(
+        self._removed_counter = Counter(
             "acme_manager_tokens_removed",
             "Number of expired API tokens that this node has removed from storage as the leader",
             registry=registry,
         )
-        self._reserved = Gauge(
+        self._reserved_gauge = Gauge(
             "acme_manager_tokens_reserved",
-            f"Number of API tokens with the owner '{OWNER}', which is reserved for the server itself. If above 0, "
-            "replace these tokens with tokens of another owner",
+            f"Number of API tokens with the owner '{SERVER_OWNER}', which is reserved for the server itself. If above "
+            "0, replace these tokens with tokens of another owner",
             registry=registry,
         )
 
-    async def look(self) -> None:
+    async def report_and_remove_expired(self) -> None:
         """Report expired tokens and, as the leader, remove them.
 
         A failed removal does not block the others. The first error is raised at the end: StorageUnavailable,
         StorageDenied, OutcomeUnknown.
         """
-        self._report_reserved()
-        expired = self._tokens.expired()
+        self._report_reserved_owner_tokens()
+        expired = self._tokens.list_expired_tokens()
         for token in expired:
-            if token.id not in self._reported:
+            if token.id not in self._logged_expired_ids:
                 _log.info(
                     "API token has expired and is refused from now on. If a client still uses it, give that client a "
                     "new token",
@@ -661,34 +679,37 @@ class TokenExpiry:
                     username=token.username,
                     expired=token.expires,
                 )
-        self._reported = frozenset(token.id for token in expired)
-        if self._cluster.leads():
-            removable = self._tokens.expired(surely=True)
-            results = [await self._settle(), *await together(self._remove, removable, at_once=_AT_ONCE)]
+        self._logged_expired_ids = frozenset(token.id for token in expired)
+        if self._cluster.is_leader():
+            removable = self._tokens.list_expired_tokens(allow_for_clock_error=True)
+            results = [
+                await self._try_roll_back_writes(),
+                *await map_concurrently(self._try_remove_token, removable, max_concurrency=_MAX_CONCURRENT_REMOVALS),
+            ]
             errors = [error for error in results if error is not None]
-            self._there.set(len(self._tokens.expired()))
+            self._expired_gauge.set(len(self._tokens.list_expired_tokens()))
             if errors:
                 raise errors[0]
         else:
-            self._there.set(len(expired))
+            self._expired_gauge.set(len(expired))
 
-    def _report_reserved(self) -> None:
+    def _report_reserved_owner_tokens(self) -> None:
         """Report tokens that earlier releases created with the owner name of the server's own certificates."""
-        tokens_by_id = {token.id: token for token in self._tokens.reserved()}
-        for token_id in tokens_by_id.keys() - self._misnamed:
+        tokens_by_id = {token.id: token for token in self._tokens.list_tokens_with_reserved_owner()}
+        for token_id in tokens_by_id.keys() - self._logged_reserved_ids:
             _log.error(
                 "token uses the owner name that is reserved for the server's own certificates. The token can't access "
                 "these certificates now, but may have read their keys in an earlier release. Replace it with a token "
-                f"of another owner, and renew all certificates of '{OWNER}'",
+                f"of another owner, and renew all certificates of '{SERVER_OWNER}'",
                 id=token_id,
                 username=tokens_by_id[token_id].username,
             )
-        self._misnamed = frozenset(tokens_by_id)
-        self._reserved.set(len(tokens_by_id))
+        self._logged_reserved_ids = frozenset(tokens_by_id)
+        self._reserved_gauge.set(len(tokens_by_id))
 
-    async def _settle(self) -> AcmeManagerError | None:
+    async def _try_roll_back_writes(self) -> AcmeManagerError | None:
         try:
-            await self._tokens.settle()
+            await self._tokens.roll_back_unconfirmed_writes()
         except AcmeManagerError as error:
             _log.error(
                 "a token was created or changed, but the caller never received the new secret. The change could not "
@@ -699,14 +720,14 @@ class TokenExpiry:
             return error
         return None
 
-    async def _remove(self, token: Token) -> AcmeManagerError | None:
+    async def _try_remove_token(self, token: Token) -> AcmeManagerError | None:
         try:
-            if await self._tokens.remove_expired(token.id):
-                self._removed.inc()
+            if await self._tokens.remove_expired_token(token.id):
+                self._removed_counter.inc()
                 _log.info(
                     "expired API token removed from storage. No action is needed", id=token.id, username=token.username
                 )
-                self._audit.note_own("token.expire", token.id)
+                self._audit.record_system_action("token.expire", token.id)
         except AcmeManagerError as error:
             _log.error(
                 "expired token could not be removed from storage; the token is refused, and removal will be retried. "

@@ -4,79 +4,83 @@ from __future__ import annotations
 
 import attrs
 
-from acme_manager.domain.throttle import Throttle
-from acme_manager.oidc.providers import OpenIdProviders
-from acme_manager.services.access.api_key_audit import KeyChanges
-from acme_manager.services.access.approval_store import LEGACY_PREFIX
+from acme_manager.domain.throttle import FailedAuthenticationThrottle
+from acme_manager.oidc.providers import OidcClientCache
+from acme_manager.services.access.api_key_audit import ApiKeyChangeAuditor
+from acme_manager.services.access.approval_store import LEGACY_APPROVAL_PREFIX
 from acme_manager.services.access.approvals import Approvals
-from acme_manager.services.access.enrollment import HostCodes, HostTokens
-from acme_manager.services.access.invitations import Invitations
-from acme_manager.services.access.owners import Owners
-from acme_manager.services.access.sessions import Sessions
+from acme_manager.services.access.enrollment import HostEnrollment, HostTokenBinder
+from acme_manager.services.access.invitations import InvitationStore
+from acme_manager.services.access.owners import OwnerDirectory
+from acme_manager.services.access.sessions import WebSessions
 from acme_manager.services.access.team_deletion import TeamDeletion
-from acme_manager.services.access.teams import Teams
-from acme_manager.services.access.tokens import TokenExpiry, Tokens
-from acme_manager.services.audit.log import Audit
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.access.teams import TeamStore
+from acme_manager.services.access.tokens import ExpiredTokenCleaner, Tokens
+from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.runtime.dependencies import NodeDeps
 
-_KEYS_INTERVAL = 30.0  # a run reads one record
-_HOSTS_INTERVAL = 3600.0  # most runs have nothing to do
+_API_KEY_AUDIT_INTERVAL_SECONDS = 30.0  # a run reads one record
+_HOST_TOKEN_BINDING_INTERVAL_SECONDS = 3600.0  # most runs have nothing to do
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class AccessServices:
     """The services for authentication and authorization."""
 
-    owners: Owners
+    owners: OwnerDirectory
     approvals: Approvals
-    teams: Teams
+    teams: TeamStore
     team_deletion: TeamDeletion
     tokens: Tokens
-    wrong_api_keys: Throttle
-    sessions: Sessions
-    oidc: OpenIdProviders
-    invitations: Invitations  # of nodes
-    host_codes: HostCodes
-    host_tokens: HostTokens
+    failed_api_key_attempts: FailedAuthenticationThrottle
+    sessions: WebSessions
+    oidc: OidcClientCache
+    invitations: InvitationStore  # of nodes
+    host_enrollment: HostEnrollment
+    host_token_binder: HostTokenBinder
 
 
-def make_access(base: Base, audit: Audit) -> AccessServices:
+def build_access_services(deps: NodeDeps, audit: AuditLog) -> AccessServices:
     """Build the access services and register their background tasks."""
-    context = base.context
-    storage = base.storage
-    ring = base.ring
-    state = base.state
-    tasks = base.duties
+    context = deps.context
+    storage = deps.storage
+    ring = deps.ring
+    state = deps.state
+    tasks = deps.tasks
     settings = context.settings
     clock = context.clock
-    owners = Owners(state, settings)
-    teams = Teams(base, owners)
-    tokens = Tokens(base, owners)
-    approvals = Approvals(base, teams)
-    sessions = Sessions(base, tokens)
-    token_cleaner = TokenExpiry(tokens, ring, context.registry, audit)
-    host_token_binder = HostTokens(base=base, tokens=tokens)
-    api_key_auditor = KeyChanges(base, audit)
+    owners = OwnerDirectory(state, settings)
+    teams = TeamStore(deps, owners)
+    tokens = Tokens(deps, owners)
+    approvals = Approvals(deps, teams)
+    sessions = WebSessions(deps, tokens)
+    token_cleaner = ExpiredTokenCleaner(tokens, ring, context.registry, audit)
+    host_token_binder = HostTokenBinder(deps=deps, tokens=tokens)
+    api_key_auditor = ApiKeyChangeAuditor(deps, audit)
 
-    tasks.follow(sessions.ended.following)
-    tasks.always.run(tasks.once_loaded(sessions.run))
-    tasks.always.every(context.flags.check_token_interval, "token expiry", token_cleaner.look)
-    tasks.leading.every(_KEYS_INTERVAL, "API keys", api_key_auditor.run_once)
-    tasks.leading.every(_HOSTS_INTERVAL, "tokens of hosts", host_token_binder.run_once)
-    tasks.upkeep += (sessions.ended.forget, approvals.remove_expired)
-    tasks.loaders.append(approvals.load)
-    tasks.kept.append(LEGACY_PREFIX)
-    invitations = Invitations(storage=storage, clock=clock, prefix=base.prefix)
+    tasks.add_subscriptions(sessions.revocations.watch_peer_logouts)
+    tasks.on_every_node.add_loops(tasks.delay_until_state_loaded(sessions.run_key_refresh_loop))
+    tasks.on_every_node.add_periodic_worker(
+        context.flags.check_token_interval, "token expiry", token_cleaner.report_and_remove_expired
+    )
+    tasks.on_leader.add_periodic_worker(_API_KEY_AUDIT_INTERVAL_SECONDS, "API keys", api_key_auditor.audit_key_changes)
+    tasks.on_leader.add_periodic_worker(
+        _HOST_TOKEN_BINDING_INTERVAL_SECONDS, "tokens of hosts", host_token_binder.bind_legacy_tokens
+    )
+    tasks.map_cleanups += (sessions.revocations.prune_shared_map, approvals.remove_expired_requests)
+    tasks.loaders.append(approvals.load_requests)
+    tasks.kept.append(LEGACY_APPROVAL_PREFIX)
+    invitations = InvitationStore(storage=storage, clock=clock, prefix=deps.certificate_prefix)
     return AccessServices(
         owners=owners,
         approvals=approvals,
         team_deletion=TeamDeletion(teams=teams, tokens=tokens, approvals=approvals),
         teams=teams,
         tokens=tokens,
-        wrong_api_keys=Throttle(),
+        failed_api_key_attempts=FailedAuthenticationThrottle(),
         sessions=sessions,
-        oidc=OpenIdProviders(clock),
+        oidc=OidcClientCache(clock),
         invitations=invitations,
-        host_codes=HostCodes(invitations=invitations, tokens=tokens, state=state),
-        host_tokens=host_token_binder,
+        host_enrollment=HostEnrollment(invitations=invitations, tokens=tokens, state=state),
+        host_token_binder=host_token_binder,
     )

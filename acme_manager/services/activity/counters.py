@@ -23,25 +23,25 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import Unavailable
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
-from acme_manager.ports.issuance import Step
-from acme_manager.services.activity.attempts import IssuanceProgress
-from acme_manager.services.state.state import State
-from acme_manager.services.state.tables import Entries
-from acme_manager.util.concurrency import Gently
+from acme_manager.ports.issuance import IssuanceStep
+from acme_manager.services.activity.attempts import IssuanceStepPublisher
+from acme_manager.services.state.state import ClusterState
+from acme_manager.services.state.tables import SharedMapRecords
+from acme_manager.util.concurrency import CooperativeIterator
 
 CREATED, RENEWED, REVOKED = EVENTS = ("created", "renewed", "revoked")
 
 Labels = tuple[str, str, str, str]  # issuer, owner, domain, name
 
-_PAUSE = 1.0  # a burst of events costs one write for each count
-_SEEN = timedelta(hours=1)  # after the last change; then the counts are added to a sum
+_WRITE_INTERVAL_SECONDS = 1.0  # a burst of events costs one write for each count
+_DELETED_COUNT_RETENTION = timedelta(hours=1)  # after the last change; then the counts are added to a sum
 
 
-class Count(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+class CertificateEventCounts(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """How often each event has happened to a certificate, and when the last one did, in Unix milliseconds."""
 
     labels: Labels = msgspec.field(name="of")
@@ -60,95 +60,95 @@ class Count(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         return not any(self.labels[2:])
 
 
-class Counters:
+class CertificateEventCounter:
     """Counts the events that `progress` publishes, by certificate. Enter `subscribed`, and run `flush_forever`."""
 
-    def __init__(self, shared: SharedMap, state: State, progress: IssuanceProgress, clock: Clock) -> None:
+    def __init__(self, shared: SharedMap, state: ClusterState, progress: IssuanceStepPublisher, clock: Clock) -> None:
         self._state = state
         self._progress = progress
         self._clock = clock
-        self._entries = Entries(shared, "counter/", _read)
-        self._counts: dict[str, Count] = {}  # by key in the map
+        self._entries = SharedMapRecords(shared, "counter/", _decode_event_counts)
+        self._counts: dict[str, CertificateEventCounts] = {}  # by key in the map
         self._pending: dict[Labels, Counter[str]] = {}
-        self._waiting = trio.Event()
+        self._has_pending = trio.Event()
 
-    def all(self) -> Collection[Count]:
+    def all_counts(self) -> Collection[CertificateEventCounts]:
         """Return a view of all counts, which never decrease."""
         return self._counts.values()
 
-    def add(self, event: str, id: CertificateId) -> None:
+    def count_event(self, event: str, id: CertificateId) -> None:
         """Count one event; it shows within about a second."""
         self._pending.setdefault((id.issuer, id.owner, id.domain, id.name), Counter())[event] += 1
-        self._waiting.set()
+        self._has_pending.set()
 
     @contextmanager
-    def following(self) -> Iterator[None]:
+    def subscribed(self) -> Iterator[None]:
         """Follow the shared map and the issuance steps while the block runs."""
-        with self._entries.watched_by(self._changed), self._progress.watched_by(self._see):
+        with self._entries.watch_changes(self._on_counts_changed), self._progress.watch_steps(self._count_step):
             yield
 
-    async def run(self) -> None:
+    async def flush_forever(self) -> None:
         """Write new counts to the map, immediately after an idle period. Never returns."""
         try:
             while True:
-                await self._waiting.wait()
-                self._write()
-                await trio.sleep(_PAUSE)
+                await self._has_pending.wait()
+                self._flush_pending()
+                await trio.sleep(_WRITE_INTERVAL_SECONDS)
         finally:
-            self._write()
+            self._flush_pending()
 
-    async def add_up_gone(self) -> None:
+    async def aggregate_deleted_certificates(self) -> None:
         """As the leader, add the counts of deleted certificates to sums. Raises NotLeader, NoQuorum."""
-        cutoff = milliseconds(self._clock.now() - _SEEN)
-        async for key in Gently(tuple(self._counts)):
+        cutoff = to_unix_milliseconds(self._clock.now() - _DELETED_COUNT_RETENTION)
+        async for key in CooperativeIterator(tuple(self._counts)):
             counts = self._counts.get(key)
-            if counts is not None and counts.at < cutoff and not counts.is_sum and not self._there(counts):
+            if counts is not None and counts.at < cutoff and not counts.is_sum and not self._certificate_exists(counts):
                 self._entries.remove(key)
-                self._put((*counts.labels[:2], "", ""), counts)
+                self._add_to_shared_counts((*counts.labels[:2], "", ""), counts)
 
-    def _see(self, id: CertificateId, step: Step) -> None:
-        if step is Step.REVOKED:
-            self.add(REVOKED, id)
-        elif step is Step.STORED:
+    def _count_step(self, id: CertificateId, step: IssuanceStep) -> None:
+        if step is IssuanceStep.REVOKED:
+            self.count_event(REVOKED, id)
+        elif step is IssuanceStep.STORED:
             certificate = self._state.certificates.get(id.key)
-            self.add(RENEWED if certificate is not None and certificate.renewal_count else CREATED, id)
+            self.count_event(RENEWED if certificate is not None and certificate.renewal_count else CREATED, id)
 
-    def _there(self, one: Count) -> bool:
-        issuer, owner, domain, name = one.labels
+    def _certificate_exists(self, counts: CertificateEventCounts) -> bool:
+        issuer, owner, domain, name = counts.labels
         return self._state.certificates.get(CertificateId(owner, issuer, domain, name).key) is not None
 
-    def _write(self) -> None:
+    def _flush_pending(self) -> None:
         try:
             for labels, counted in tuple(self._pending.items()):
-                self._put(labels, counted)
+                self._add_to_shared_counts(labels, counted)
                 del self._pending[labels]
         except Unavailable:
             return  # no longer the leader: the rest is added if it leads again
-        self._waiting = trio.Event()
+        self._has_pending = trio.Event()
 
-    def _put(self, labels: Labels, more: Counter[str] | Count) -> None:
-        key = _key(labels)
-        current = self._counts.get(key) or Count(labels)
-        sums = {event: current[event] + more[event] for event in EVENTS}
-        self._entries.put(key, Count(labels, milliseconds(self._clock.now()), **sums))
+    def _add_to_shared_counts(self, labels: Labels, increments: Counter[str] | CertificateEventCounts) -> None:
+        key = _hash_labels(labels)
+        current = self._counts.get(key) or CertificateEventCounts(labels)
+        sums = {event: current[event] + increments[event] for event in EVENTS}
+        self._entries.put(key, CertificateEventCounts(labels, to_unix_milliseconds(self._clock.now()), **sums))
 
-    def _changed(self, key: str, new: Count | None) -> None:
+    def _on_counts_changed(self, key: str, new: CertificateEventCounts | None) -> None:
         if new is None:
             self._counts.pop(key, None)
             return
         current = self._counts.get(key, new)
         # A leader that missed its predecessor's last write starts below it, but a counter must not decrease.
-        self._counts[key] = Count(
+        self._counts[key] = CertificateEventCounts(
             current.labels, new.at, **{event: max(current[event], new[event]) for event in EVENTS}
         )
 
 
-def _key(labels: Labels) -> str:
+def _hash_labels(labels: Labels) -> str:
     # Hashed, because names can be too long for a key and can contain any separator.
     return hashlib.blake2b(json.dumps(labels).encode(), digest_size=16).hexdigest()
 
 
-def _read(_key: str, value: bytes) -> Count:
-    counts = msgspec.json.decode(value, type=Count)
+def _decode_event_counts(_key: str, value: bytes) -> CertificateEventCounts:
+    counts = msgspec.json.decode(value, type=CertificateEventCounts)
     issuer, owner, domain, name = counts.labels
     return replace(counts, labels=(intern(issuer), intern(owner), domain, name))

@@ -21,32 +21,32 @@ from msgspec.json import decode, encode
 from msgspec.structs import astuple
 
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.times import from_milliseconds, milliseconds
+from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.errors import InvalidRequest, Unavailable
 from acme_manager.ports.clock import Clock
-from acme_manager.ports.cluster import RingPort
-from acme_manager.services.state.state import State
-from acme_manager.services.state.tables import Entries, Fact
-from acme_manager.util.concurrency import Gently
+from acme_manager.ports.cluster import ClusterPort
+from acme_manager.services.state.state import ClusterState
+from acme_manager.services.state.tables import NodeAttribute, SharedMapRecords
+from acme_manager.util.concurrency import CooperativeIterator
 
 _log = structlog.get_logger(__name__)
 
-FACT = "fetches"
-_MOST = 3
-_AGAIN = 300_000  # for the same caller
-_KEPT = timedelta(days=90)
-_MONTH = timedelta(days=32)
-_DAY = timedelta(days=1)
-_LONGEST = 90  # of a program's name, and of its address including a proxy's
-_MOST_WAITING = 20_000  # on this node
-_MOST_BYTES = 48 * 1024  # a node attribute takes at most 64 KiB
-_PAUSE = 4.0
-_BETWEEN = 10.0  # gives the leader time to see a node's previous batch
+FETCHES_ATTRIBUTE = "fetches"
+_MAX_CALLERS_PER_CERTIFICATE = 3
+_RECORD_INTERVAL_MS = 300_000  # for the same caller
+_RETENTION = timedelta(days=90)
+_TOKEN_USE_WINDOW = timedelta(days=32)
+_TOKEN_RECORD_INTERVAL = timedelta(days=1)
+_MAX_FIELD_CHARS = 90  # of a program's name, and of its address including a proxy's
+_MAX_PENDING_RECORDS = 20_000  # on this node
+_MAX_BATCH_BYTES = 48 * 1024  # a node attribute takes at most 64 KiB
+_FLUSH_INTERVAL_SECONDS = 4.0
+_BATCH_INTERVAL_SECONDS = 10.0  # gives the leader time to see a node's previous batch
 
-Note = tuple[str, "Fetch"]  # the certificate's key, and its download
+KeyedFetch = tuple[str, "CertificateFetch"]  # the certificate's key, and its download
 
 
-class Fetch(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """A caller, and when it last received the certificate (give or take five minutes), in Unix milliseconds.
 
     `by` is as in the audit log: `token <id>`, `ACME account <id>`. `program` is the product that the caller claims to
@@ -61,142 +61,159 @@ class Fetch(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     @property
     def when(self) -> datetime:
         """The time, in UTC."""
-        return from_milliseconds(self.at)
+        return from_unix_milliseconds(self.at)
 
     @property
     def caller(self) -> tuple[str, str, str]:
         """The fields that identify the caller."""
         return self.by, self.address, self.program
 
-    def is_before(self, issued_at: int) -> bool:
+    def predates_issuance(self, issued_at: int) -> bool:
         """Return whether the download was before the certificate issued at that time existed."""
-        return self.at + _AGAIN < issued_at
+        return self.at + _RECORD_INTERVAL_MS < issued_at
 
 
-class Fetches:
+class CertificateFetchLog:
     """Logs certificate downloads and token use. Any node records them, and the leader writes them to the shared map.
 
     Enter `subscribed` and start `flush_forever` before use.
     """
 
-    def __init__(self, ring: RingPort, state: State, clock: Clock) -> None:
+    def __init__(self, ring: ClusterPort, state: ClusterState, clock: Clock) -> None:
         self._ring = ring
         self._state = state
         self._clock = clock
-        self._waiting: dict[tuple[str, tuple[str, str, str]], Fetch] = {}  # by the certificate's key and the caller
-        self._shared = Entries(ring, "fetch/", lambda _, value: decode(value, type=list[Fetch]))  # by key
-        self._fact = Fact(ring, FACT)
+        self._pending: dict[
+            tuple[str, tuple[str, str, str]], CertificateFetch
+        ] = {}  # by the certificate's key and the caller
+        self._shared = SharedMapRecords(
+            ring, "fetch/", lambda _, value: decode(value, type=list[CertificateFetch])
+        )  # by key
+        self._attribute = NodeAttribute(ring, FETCHES_ATTRIBUTE)
         self._batches: dict[str, bytes] = {}  # the latest batch of each node
         self._next_batch = -math.inf  # trio.current_time() from which it may be sent
 
-    def of(self, id: CertificateId) -> Sequence[Fetch]:
+    def latest_fetches(self, id: CertificateId) -> Sequence[CertificateFetch]:
         """Return the last three callers, latest first."""
         return self._shared.get(id.key) or ()
 
-    def note(self, id: CertificateId, *, by: str, address: str, user_agent: str) -> None:
+    def record_fetch(self, id: CertificateId, *, by: str, address: str, user_agent: str) -> None:
         """Record a download of a certificate. Never raises, and takes microseconds."""
-        now = milliseconds(self._clock.now())
-        self._note(id.key, Fetch(by=by, address=address[:_LONGEST], program=program_of(user_agent), at=now))
+        now = to_unix_milliseconds(self._clock.now())
+        self._queue_record(
+            id.key,
+            CertificateFetch(
+                by=by, address=address[:_MAX_FIELD_CHARS], program=product_from_user_agent(user_agent), at=now
+            ),
+        )
 
-    def note_use(self, token: str) -> None:
+    def record_token_use(self, token_id: str) -> None:
         """Record a use of a token, once a day. Never raises, and takes microseconds."""
-        self._note(token, Fetch(by="", address="", program="", at=milliseconds(self._clock.now())))
+        self._queue_record(
+            token_id, CertificateFetch(by="", address="", program="", at=to_unix_milliseconds(self._clock.now()))
+        )
 
-    def last_use(self, token: str) -> datetime | None:
+    def last_token_use(self, token_id: str) -> datetime | None:
         """Return a token's last use, give or take a day; None if it was unused for longer than a monthly job's
         interval.
         """
-        since = self._clock.passed() - _MONTH
-        return next((use.when for use in self._shared.get(token) or () if use.when > since), None)
+        since = self._clock.certainly_passed_time() - _TOKEN_USE_WINDOW
+        return next((use.when for use in self._shared.get(token_id) or () if use.when > since), None)
 
-    def _note(self, key: str, fetch: Fetch) -> None:
+    def _queue_record(self, key: str, fetch: CertificateFetch) -> None:
         pending_key = key, fetch.caller
         recorded = self._shared.get(key) or ()
-        if pending_key not in self._waiting and len(self._waiting) < _MOST_WAITING and _with(fetch, recorded):
-            self._waiting[pending_key] = fetch
+        if (
+            pending_key not in self._pending
+            and len(self._pending) < _MAX_PENDING_RECORDS
+            and _merge_into_latest_fetches(fetch, recorded)
+        ):
+            self._pending[pending_key] = fetch
 
-    def following(self) -> AbstractContextManager[None]:
+    def subscribed(self) -> AbstractContextManager[None]:
         """Receive the batches of other nodes while the block runs."""
-        return self._fact.watched_by(self._told)
+        return self._attribute.watch_changes(self._on_batch_received)
 
-    async def run(self) -> None:
+    async def flush_forever(self) -> None:
         """Write the records while this node leads, else publish them for the leader. Never returns."""
         while True:
-            await trio.sleep(_PAUSE)
+            await trio.sleep(_FLUSH_INTERVAL_SECONDS)
             with suppress(Unavailable):  # no longer the leader
-                await self.look()
+                await self.flush()
 
-    async def look(self) -> None:
+    async def flush(self) -> None:
         """Write the pending records as the leader, or publish them for the leader. Raises NotLeader, NoQuorum."""
-        if self._ring.leads():
-            pending = self._waiting
-            self._waiting = {}
+        if self._ring.is_leader():
+            pending = self._pending
+            self._pending = {}
             batches = self._batches
             self._batches = {}
-            await self._write((key, fetch) for (key, _), fetch in pending.items())
+            await self._write_to_shared_map((key, fetch) for (key, _), fetch in pending.items())
             for batch in batches.values():
-                await self._write(_decode_batch(batch))
-        elif self._waiting and trio.current_time() >= self._next_batch:
-            self._next_batch = trio.current_time() + _BETWEEN
-            self._hand_in()
+                await self._write_to_shared_map(_decode_fetch_batch(batch))
+        elif self._pending and trio.current_time() >= self._next_batch:
+            self._next_batch = trio.current_time() + _BATCH_INTERVAL_SECONDS
+            self._publish_batch_for_leader()
 
-    async def forget_old(self) -> None:
+    async def delete_expired_records(self) -> None:
         """As the leader, drop records older than 90 days or of deleted objects. Raises NotLeader, NoQuorum."""
-        cutoff = milliseconds(self._clock.passed() - _KEPT)
-        await self._shared.tidy(lambda key, fetches: not fetches or fetches[0].at < cutoff or not self._is_there(key))
+        cutoff = to_unix_milliseconds(self._clock.certainly_passed_time() - _RETENTION)
+        await self._shared.tidy(
+            lambda key, fetches: not fetches or fetches[0].at < cutoff or not self._certificate_or_token_exists(key)
+        )
 
-    def _is_there(self, key: str) -> bool:
+    def _certificate_or_token_exists(self, key: str) -> bool:
         return (self._state.certificates if "/" in key else self._state.tokens).get(key) is not None
 
-    def _hand_in(self) -> None:
+    def _publish_batch_for_leader(self) -> None:
         records: list[bytes] = []
         size = 0
-        for (key, _), fetch in self._waiting.items():
+        for (key, _), fetch in self._pending.items():
             record = encode([key, *astuple(fetch)])
             size += len(record) + 1
-            if size > _MOST_BYTES:
+            if size > _MAX_BATCH_BYTES:
                 break
             records.append(record)
-        for pending_key in tuple(islice(self._waiting, len(records))):
-            del self._waiting[pending_key]
-        self._fact.tell(b"[" + b",".join(records) + b"]")
+        for pending_key in tuple(islice(self._pending, len(records))):
+            del self._pending[pending_key]
+        self._attribute.publish(b"[" + b",".join(records) + b"]")
 
-    def _told(self, node: str, batch: bytes | None) -> None:
+    def _on_batch_received(self, node: str, batch: bytes | None) -> None:
         if batch is None:
             self._batches.pop(node, None)
         else:
             self._batches[node] = batch  # for the next leader; processing it twice does no harm
 
-    async def _write(self, notes: Iterable[Note]) -> None:
-        async for key, fetch in Gently(notes):
+    async def _write_to_shared_map(self, fetches: Iterable[KeyedFetch]) -> None:
+        async for key, fetch in CooperativeIterator(fetches):
             recorded = self._shared.get(key) or ()
-            if not self._is_there(key):
+            if not self._certificate_or_token_exists(key):
                 continue
-            merged = _with(fetch, recorded)
+            merged = _merge_into_latest_fetches(fetch, recorded)
             if merged:
                 with suppress(InvalidRequest):  # its key is too long for the map
                     self._shared.put(key, merged)
 
 
-def program_of(user_agent: str) -> str:
+def product_from_user_agent(user_agent: str) -> str:
     """Return the product that a caller claims to be, with its version."""
-    program = user_agent.partition(" ")[0][:_LONGEST]
+    program = user_agent.partition(" ")[0][:_MAX_FIELD_CHARS]
     return program if program.isprintable() else ""
 
 
-def _with(fetch: Fetch, known: Sequence[Fetch]) -> list[Fetch]:
+def _merge_into_latest_fetches(fetch: CertificateFetch, recorded: Sequence[CertificateFetch]) -> list[CertificateFetch]:
     """Return the latest callers including this one; empty if there is nothing to update."""
-    min_interval_ms = _AGAIN if fetch.by else _DAY / timedelta(milliseconds=1)
-    if any(other.caller == fetch.caller and fetch.at < other.at + min_interval_ms for other in known):
+    min_interval_ms = _RECORD_INTERVAL_MS if fetch.by else _TOKEN_RECORD_INTERVAL / timedelta(milliseconds=1)
+    if any(other.caller == fetch.caller and fetch.at < other.at + min_interval_ms for other in recorded):
         return []
-    others = [other for other in known if other.caller != fetch.caller]
-    latest = sorted([fetch, *others], key=lambda entry: entry.at, reverse=True)[:_MOST]
+    others = [other for other in recorded if other.caller != fetch.caller]
+    latest = sorted([fetch, *others], key=lambda entry: entry.at, reverse=True)[:_MAX_CALLERS_PER_CERTIFICATE]
     return latest if fetch in latest else []
 
 
-def _decode_batch(batch: bytes) -> list[Note]:
+def _decode_fetch_batch(batch: bytes) -> list[KeyedFetch]:
     try:
-        return [(str(key), msgspec.convert(fetch, Fetch)) for key, *fetch in decode(batch)]
+        return [(str(key), msgspec.convert(fetch, CertificateFetch)) for key, *fetch in decode(batch)]
     except (ValueError, TypeError) as error:
         _log.warning(
             "another node sent certificate download records that can't be decoded; these records are ignored. If this "

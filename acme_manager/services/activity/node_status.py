@@ -11,37 +11,39 @@ from contextlib import suppress
 import msgspec
 import trio
 
-from acme_manager.domain.sizes import ENTRY
-from acme_manager.observability.recent_warnings import Warned, memory
-from acme_manager.ports.cluster import RingPort
+from acme_manager.domain.sizes import MAX_MAP_ENTRY_BYTES
+from acme_manager.observability.recent_warnings import LoggedWarning, recent_warnings
+from acme_manager.ports.cluster import ClusterPort
 from acme_manager.services.settings import Settings
-from acme_manager.services.state.tables import Fact
+from acme_manager.services.state.tables import NodeAttribute
 
-_EVERY = 10.0
-_MOST_WARNED = 20
-_KEPT = 7  # rates cover the last minute
-_DIGITS = 12
+_SAMPLE_INTERVAL_SECONDS = 10.0
+_MAX_PUBLISHED_WARNINGS = 20
+_MAX_SAMPLES = 7  # rates cover the last minute
+_DIGEST_LENGTH = 12
 
 
-class NodeWatch:
+class NodeStatusExchange:
     """Measures this node's traffic rates, and exchanges configuration digests and log warnings with all nodes."""
 
-    def __init__(self, ring: RingPort, settings: Settings) -> None:
+    def __init__(self, ring: ClusterPort, settings: Settings) -> None:
         self._ring = ring
         self._settings = settings
-        self._shown = Fact(ring, "config")
-        self._warned = Fact(ring, "warned")
-        self._samples = deque[tuple[float, Mapping[str, int]]](maxlen=_KEPT)
+        self._config_attribute = NodeAttribute(ring, "config")
+        self._warnings_attribute = NodeAttribute(ring, "warned")
+        self._samples = deque[tuple[float, Mapping[str, int]]](maxlen=_MAX_SAMPLES)
 
-    async def run(self) -> None:
+    async def sample_and_publish_forever(self) -> None:
         """Sample the traffic, and publish the configuration digests and warnings. Never returns."""
         while True:
-            self._samples.append((trio.current_time(), dict(self._ring.statistics().get("traffic", {}))))
-            self._shown.tell(self._fact())
-            self._warned.tell(msgspec.json.encode(memory.latest()[:_MOST_WARNED]))
-            await trio.sleep(_EVERY)
+            self._samples.append((trio.current_time(), dict(self._ring.get_statistics().get("traffic", {}))))
+            self._config_attribute.publish(self._encode_config_digests())
+            self._warnings_attribute.publish(
+                msgspec.json.encode(recent_warnings.list_newest_first()[:_MAX_PUBLISHED_WARNINGS])
+            )
+            await trio.sleep(_SAMPLE_INTERVAL_SECONDS)
 
-    def rates(self) -> Mapping[str, float]:
+    def traffic_rates(self) -> Mapping[str, float]:
         """Return rates per second, by the names in the statistics' `traffic`; empty until there are two samples."""
         if len(self._samples) < 2:
             return {}
@@ -50,32 +52,36 @@ class NodeWatch:
         elapsed = last_time - first_time
         return {name: (count - first_counts.get(name, 0)) / elapsed for name, count in last_counts.items()}
 
-    def warned(self) -> Mapping[str, Sequence[Warned]]:
+    def log_warnings_by_node(self) -> Mapping[str, Sequence[LoggedWarning]]:
         """Return each node's log warnings, the latest first. They may name certificates of any owner."""
-        warnings = {self._ring.name: memory.latest()}
-        for node, encoded in self._warned.others().items():
+        warnings = {self._ring.name: recent_warnings.list_newest_first()}
+        for node, encoded in self._warnings_attribute.values_of_other_nodes().items():
             with suppress(msgspec.DecodeError):  # it has another version
-                warnings[node] = msgspec.json.decode(encoded, type=tuple[Warned, ...])
+                warnings[node] = msgspec.json.decode(encoded, type=tuple[LoggedWarning, ...])
         return warnings
 
-    def _fact(self) -> bytes:
+    def _encode_config_digests(self) -> bytes:
         """Return the configuration's digest, which is all that earlier releases write and read, and the issuers."""
         urls = {name: issuer.ca_dir_url.encode(errors="replace") for name, issuer in self._settings.issuers.items()}
-        issuers = {name: hashlib.sha256(url).hexdigest()[:_DIGITS] for name, url in urls.items()}
-        return (self.configuration.encode() + json.dumps(issuers).encode())[:ENTRY]  # a truncated list is ignored
+        issuers = {name: hashlib.sha256(url).hexdigest()[:_DIGEST_LENGTH] for name, url in urls.items()}
+        return (self.config_digest.encode() + json.dumps(issuers).encode())[
+            :MAX_MAP_ENTRY_BYTES
+        ]  # a truncated list is ignored
 
     @property
-    def configuration(self) -> str:
+    def config_digest(self) -> str:
         """The shortened digest of the `config.yml` in use."""
-        return self._settings.config.digest[:_DIGITS]
+        return self._settings.config.digest[:_DIGEST_LENGTH]
 
-    def configuration_of(self, member: str) -> str:
+    def config_digest_of_member(self, member: str) -> str:
         """Return a member's configuration digest; empty if it has not published one."""
-        return (self._shown.of(member) or b"").decode(errors="replace")[:_DIGITS]
+        return (self._config_attribute.value_of_node(member) or b"").decode(errors="replace")[:_DIGEST_LENGTH]
 
-    def issuers_of(self, member: str) -> Mapping[str, str]:
+    def issuer_digests_of_member(self, member: str) -> Mapping[str, str]:
         """Return a digest of the CA's address for each issuer of a member; empty if it has not published them."""
         try:
-            return msgspec.json.decode((self._shown.of(member) or b"")[_DIGITS:], type=dict[str, str])
+            return msgspec.json.decode(
+                (self._config_attribute.value_of_node(member) or b"")[_DIGEST_LENGTH:], type=dict[str, str]
+            )
         except ValueError:
             return {}

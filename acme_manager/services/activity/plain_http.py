@@ -10,21 +10,21 @@ import msgspec
 import trio
 from prometheus_client import CollectorRegistry, Gauge
 
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.ports.clock import Clock
-from acme_manager.ports.cluster import RingPort
-from acme_manager.services.activity.fetches import program_of
-from acme_manager.services.state.tables import Fact
+from acme_manager.ports.cluster import ClusterPort
+from acme_manager.services.activity.fetches import product_from_user_agent
+from acme_manager.services.state.tables import NodeAttribute
 
 _MAX_FIELD_LENGTH = 90  # characters of a client address or an owner
 _CALLER_RETENTION = timedelta(days=1)
 
 
-_MOST_CALLERS = 300  # per node; a node attribute takes at most 64 KiB
-_EVERY = 10.0
+_MAX_CALLERS = 300  # per node; a node attribute takes at most 64 KiB
+_PUBLISH_INTERVAL_SECONDS = 10.0
 
 
-class PlainCaller(msgspec.Struct, frozen=True, array_like=True):
+class PlainHttpCaller(msgspec.Struct, frozen=True, array_like=True):
     """A client that connected without TLS. `owner` is the token's owner, if any; `at` is in Unix milliseconds."""
 
     address: str
@@ -36,7 +36,7 @@ class PlainCaller(msgspec.Struct, frozen=True, array_like=True):
         return f"{self.address} ({', '.join(filter(None, (self.program, self.owner)))})".removesuffix(" ()")
 
 
-class PlainHttp:
+class PlainHttpMonitor:
     """Tracks whether the API is exposed without TLS, and which clients use plain HTTP although TLS is enabled.
 
     Each node records its own clients. The API keeps `exposed` and `serves_plain_with_tls` up to date.
@@ -45,11 +45,11 @@ class PlainHttp:
     exposed = False  # no TLS, reachable from other hosts, and not declared as intended
     since: datetime | None = None  # when the node began to serve plain HTTP in addition to TLS
 
-    def __init__(self, ring: RingPort, clock: Clock, registry: CollectorRegistry) -> None:
+    def __init__(self, ring: ClusterPort, clock: Clock, registry: CollectorRegistry) -> None:
         self._clock = clock
-        self._fact = Fact(ring, "plain")
-        self._seen: dict[tuple[str, str, str], int] = {}
-        self._told: Sequence[tuple[str, str, str]] = ()
+        self._attribute = NodeAttribute(ring, "plain")
+        self._last_seen: dict[tuple[str, str, str], int] = {}
+        self._published_callers: Sequence[tuple[str, str, str]] = ()
         Gauge(
             "acme_manager_api_unencrypted",
             "1 if this node's API has no TLS and is reachable from other hosts, so API tokens cross the network "
@@ -61,57 +61,61 @@ class PlainHttp:
             "Number of API clients that used plain HTTP on this node in the last 24 hours, although TLS is enabled. "
             "If above 0, switch these clients to HTTPS",
             registry=registry,
-        ).set_function(lambda: len(self._recent()))
+        ).set_function(lambda: len(self._prune_and_list_local_callers()))
 
     @property
-    def beside_tls(self) -> bool:
+    def serves_plain_with_tls(self) -> bool:
         """Whether there is TLS, and requests without it are served, too."""
         return self.since is not None
 
-    def serve_beside_tls(self, yes: bool) -> None:
+    def set_serves_plain_with_tls(self, enabled: bool) -> None:
         """Record whether plain HTTP is served in addition to TLS."""
-        self.since = (self.since or self._clock.now()) if yes else None
+        self.since = (self.since or self._clock.now()) if enabled else None
 
     @property
-    def is_left_over(self) -> bool:
+    def is_plain_http_unused(self) -> bool:
         """Whether no client has used plain HTTP during the whole retention period."""
-        return self.since is not None and self.since < self._clock.now() - _CALLER_RETENTION and not self.callers()
+        return (
+            self.since is not None and self.since < self._clock.now() - _CALLER_RETENTION and not self.recent_callers()
+        )
 
-    def note(self, address: str, owner: str, user_agent: str) -> None:
+    def record_caller(self, address: str, owner: str, user_agent: str) -> None:
         """Record that a client has connected without TLS."""
-        if not self.beside_tls:
+        if not self.serves_plain_with_tls:
             return
-        caller = address[:_MAX_FIELD_LENGTH], owner[:_MAX_FIELD_LENGTH], program_of(user_agent)
-        if caller in self._seen or len(self._seen) < _MOST_CALLERS:
-            self._seen[caller] = milliseconds(self._clock.now())
+        caller = address[:_MAX_FIELD_LENGTH], owner[:_MAX_FIELD_LENGTH], product_from_user_agent(user_agent)
+        if caller in self._last_seen or len(self._last_seen) < _MAX_CALLERS:
+            self._last_seen[caller] = to_unix_milliseconds(self._clock.now())
 
-    def _recent(self) -> list[PlainCaller]:
+    def _prune_and_list_local_callers(self) -> list[PlainHttpCaller]:
         """Drop the clients that were not seen for a day, and return the others."""
-        since = milliseconds(self._clock.now() - _CALLER_RETENTION) if self.beside_tls else None
-        self._seen = {caller: at for caller, at in self._seen.items() if since is not None and at > since}
-        return [PlainCaller(*caller, at) for caller, at in self._seen.items()]
+        since = to_unix_milliseconds(self._clock.now() - _CALLER_RETENTION) if self.serves_plain_with_tls else None
+        self._last_seen = {caller: at for caller, at in self._last_seen.items() if since is not None and at > since}
+        return [PlainHttpCaller(*caller, at) for caller, at in self._last_seen.items()]
 
-    async def run(self) -> None:
+    async def publish_callers_forever(self) -> None:
         """Publish this node's plain HTTP clients whenever they change. Never returns."""
         while True:
-            recent = self._recent()
-            callers = sorted(self._seen)
-            if self._told != callers:
-                self._fact.tell(msgspec.json.encode(recent))
-                self._told = callers
-            await trio.sleep(_EVERY)
+            recent = self._prune_and_list_local_callers()
+            callers = sorted(self._last_seen)
+            if self._published_callers != callers:
+                self._attribute.publish(msgspec.json.encode(recent))
+                self._published_callers = callers
+            await trio.sleep(_PUBLISH_INTERVAL_SECONDS)
 
-    def callers(self) -> Sequence[PlainCaller]:
+    def recent_callers(self) -> Sequence[PlainHttpCaller]:
         """Return the distinct clients that used plain HTTP on any node within a day, the latest first."""
-        latest = dict[tuple[str, str, str], PlainCaller]()
-        for caller in sorted((*self._recent(), *self._of_others()), key=lambda caller: -caller.at):
+        latest = dict[tuple[str, str, str], PlainHttpCaller]()
+        for caller in sorted(
+            (*self._prune_and_list_local_callers(), *self._callers_of_other_nodes()), key=lambda caller: -caller.at
+        ):
             latest.setdefault((caller.address, caller.owner, caller.program), caller)
         return list(latest.values())
 
-    def _of_others(self) -> Iterator[PlainCaller]:
-        since = milliseconds(self._clock.now() - _CALLER_RETENTION)
-        for encoded in self._fact.others(alive=False).values():
+    def _callers_of_other_nodes(self) -> Iterator[PlainHttpCaller]:
+        since = to_unix_milliseconds(self._clock.now() - _CALLER_RETENTION)
+        for encoded in self._attribute.values_of_other_nodes(alive_only=False).values():
             with suppress(ValueError):  # written by a node of another version
                 yield from (
-                    caller for caller in msgspec.json.decode(encoded, type=list[PlainCaller]) if caller.at > since
+                    caller for caller in msgspec.json.decode(encoded, type=list[PlainHttpCaller]) if caller.at > since
                 )

@@ -14,93 +14,95 @@ from itertools import takewhile
 
 import trio
 
-from acme_manager.domain.clock_skew import CLOCK
-from acme_manager.ports.cluster import RingPort
+from acme_manager.domain.clock_skew import CLOCK_ATTRIBUTE
+from acme_manager.ports.cluster import ClusterPort
 from acme_manager.services.activity import fetches
-from acme_manager.services.issuers.health import IssuerFindings
-from acme_manager.services.state.state import State
-from acme_manager.util.concurrency import Waits
+from acme_manager.services.issuers.health import IssuerHealthRegistry
+from acme_manager.services.state.state import ClusterState
+from acme_manager.util.concurrency import ChangeWaiters
 
 CERTIFICATES, ATTEMPTS, OPERATIONS, TOKENS, CLUSTER, ISSUERS, REPORTS, AUDIT, APPROVALS = TOPICS = (
     "certificates", "attempts", "operations", "tokens", "cluster", "issuers", "reports", "audit", "approvals",
 )  # fmt: skip
 
-_GLANCE = 1.0  # for state that does not announce its changes
-_EVERYBODY = ""
-_MOST = 5000  # remembered, so that restricted users are told only of visible changes
+_POLL_INTERVAL_SECONDS = 1.0  # for state that does not announce its changes
+_ALL_OWNERS = ""
+_MAX_CERTIFICATE_CHANGES = 5000  # remembered, so that restricted users are told only of visible changes
 
-Notices = Callable[[str], bool]
+VisibilityFilter = Callable[[str], bool]
 """Returns whether a user may see changes of the certificate with this key."""
 
 
-class Signals:
+class UiChangeNotifier:
     """The last change of each topic, by owner. An owner's page is not woken by changes to what others own."""
 
-    def __init__(self, state: State, ring: RingPort, findings: IssuerFindings) -> None:
+    def __init__(self, state: ClusterState, ring: ClusterPort, findings: IssuerHealthRegistry) -> None:
         self._state = state
         self._ring = ring
         self._findings = findings
         self.epoch = secrets.token_hex(4)  # numbers of another node, or of an earlier process, mean nothing here
-        self._number = 0
-        self._last: dict[str | None, dict[str, int]] = {}  # by topic, for each owner and for administrators
-        self._single = deque[tuple[int, str, str]](maxlen=_MOST)  # number, topic, and the certificate's key
-        self._waits = Waits[None]()
-        self.close_when = self._waits.close_when
+        self._sequence = 0
+        self._last_changes: dict[str | None, dict[str, int]] = {}  # by topic, for each owner and for administrators
+        self._certificate_changes = deque[tuple[int, str, str]](
+            maxlen=_MAX_CERTIFICATE_CHANGES
+        )  # number, topic, and the certificate's key
+        self._waits = ChangeWaiters[None]()
+        self.close_when = self._waits.close_on_shutdown
 
-    def now(self) -> int:
+    def next_sequence_number(self) -> int:
         """Return a number above that of every change so far, and below that of the next."""
-        self._number = max(self._number + 1, int(trio.current_time() * 1e6))
-        return self._number
+        self._sequence = max(self._sequence + 1, int(trio.current_time() * 1e6))
+        return self._sequence
 
     @property
-    def mark(self) -> str:
+    def cursor(self) -> str:
         """A cursor with which a client can later ask what has changed."""
-        return f"{self.epoch}-{self.now()}"
+        return f"{self.epoch}-{self.next_sequence_number()}"
 
     @contextmanager
-    def following(self) -> Iterator[None]:
+    def subscribed(self) -> Iterator[None]:
         """Record changes while the block runs."""
         state = self._state
         watch = self._ring.watch
         with ExitStack() as stack:
             for table, topic in ((state.certificates, CERTIFICATES), (state.renewals, CERTIFICATES)):
-                stack.enter_context(table.watched_by(partial(self._owned, topic)))
+                stack.enter_context(table.watch_changes(partial(self._record_certificate_change, topic)))
             for listed, topic in ((state.operations, OPERATIONS), (state.tokens, TOKENS)):
-                stack.enter_context(listed.watched_by(partial(self._note, topic, _EVERYBODY)))
+                stack.enter_context(listed.watch_changes(partial(self._record_change, topic, _ALL_OWNERS)))
             for prefix, topic in (("attempt/", ATTEMPTS), ("report/", REPORTS)):
-                stack.enter_context(watch(prefix, self._below(prefix, topic)))
+                stack.enter_context(watch(prefix, self._make_prefix_listener(prefix, topic)))
             for prefix in ("approval/", "asked/", "queued-request/"):
-                stack.enter_context(watch(prefix, lambda _key, _value: self._note(APPROVALS, _EVERYBODY)))
-            stack.enter_context(watch("audit/", lambda _key, _value: self._note(AUDIT, _EVERYBODY)))
-            stack.enter_context(watch("member/", self._told_by_member))
+                stack.enter_context(watch(prefix, lambda _key, _value: self._record_change(APPROVALS, _ALL_OWNERS)))
+            stack.enter_context(watch("audit/", lambda _key, _value: self._record_change(AUDIT, _ALL_OWNERS)))
+            stack.enter_context(watch("member/", self._on_node_attribute_changed))
             yield
 
-    def announce(self, topic: str) -> None:
+    def announce_change(self, topic: str) -> None:
         """Record a change of a topic that concerns all owners."""
-        self._note(topic, _EVERYBODY)
+        self._record_change(topic, _ALL_OWNERS)
 
-    async def run(self) -> None:
+    async def poll_cluster_and_issuers_forever(self) -> None:
         """Poll the state that does not announce its changes. Never returns."""
-        cluster = self._cluster_now()
-        issuers = self._issuers_now()
+        cluster = self._snapshot_cluster_status()
+        issuers = self._snapshot_issuer_status()
         while True:
-            await trio.sleep(_GLANCE)
+            await trio.sleep(_POLL_INTERVAL_SECONDS)
             previous_cluster = cluster
-            cluster = self._cluster_now()
+            cluster = self._snapshot_cluster_status()
             if cluster != previous_cluster:
-                self._note(CLUSTER, _EVERYBODY)
+                self._record_change(CLUSTER, _ALL_OWNERS)
             previous_issuers = issuers
-            issuers = self._issuers_now()
+            issuers = self._snapshot_issuer_status()
             if issuers != previous_issuers:
-                self._note(ISSUERS, _EVERYBODY)
+                self._record_change(ISSUERS, _ALL_OWNERS)
 
     @property
     def closed(self) -> bool:
         """Whether the server stops, which open pages must not hold up."""
         return self._waits.closed
 
-    async def wait(
-        self, known: int, owner: str | None, seconds: float, notices: Notices | None = None
+    async def wait_for_changed_topics(
+        self, since: int, owner: str | None, timeout: float, is_visible: VisibilityFilter | None = None
     ) -> tuple[int, set[str]]:
         """Return the new sequence number and the topics changed after `since`, for an owner or an administrator (None).
 
@@ -108,46 +110,50 @@ class Signals:
         who don't see all certificates of their owner.
         """
         topics = set[str]()
-        with trio.move_on_after(seconds):
+        with trio.move_on_after(timeout):
             while not (self.closed or topics):
-                topics = self._since(known, owner, notices)
-                known = self.now()
+                topics = self._visible_topics_since(since, owner, is_visible)
+                since = self.next_sequence_number()
                 if not topics:
-                    await self._waits.for_change(None)
-        return known, topics
+                    await self._waits.wait_for_change(None)
+        return since, topics
 
-    def _since(self, known: int, owner: str | None, notices: Notices | None) -> set[str]:
-        if notices is not None:
-            later = takewhile(lambda change: change[0] > known, reversed(self._single))
-            topics = {topic for _, topic, key in later if key.startswith(f"{owner}/") and notices(key)}
-            return topics | self._of(_EVERYBODY, known)
-        return self._of(None, known) if owner is None else self._of(_EVERYBODY, known) | self._of(owner, known)
+    def _visible_topics_since(self, since: int, owner: str | None, is_visible: VisibilityFilter | None) -> set[str]:
+        if is_visible is not None:
+            later = takewhile(lambda change: change[0] > since, reversed(self._certificate_changes))
+            topics = {topic for _, topic, key in later if key.startswith(f"{owner}/") and is_visible(key)}
+            return topics | self._owner_topics_since(_ALL_OWNERS, since)
+        return (
+            self._owner_topics_since(None, since)
+            if owner is None
+            else self._owner_topics_since(_ALL_OWNERS, since) | self._owner_topics_since(owner, since)
+        )
 
-    def _of(self, whose: str | None, known: int) -> set[str]:
-        return {topic for topic, number in self._last.get(whose, {}).items() if number > known}
+    def _owner_topics_since(self, owner: str | None, since: int) -> set[str]:
+        return {topic for topic, number in self._last_changes.get(owner, {}).items() if number > since}
 
-    def _note(self, topic: str, owner: str, _key: str = "") -> None:
-        number = self.now()
+    def _record_change(self, topic: str, owner: str, _key: str = "") -> None:
+        number = self.next_sequence_number()
         for audience in (owner, None):
-            self._last.setdefault(audience, {})[topic] = number
-        self._waits.wake(None)
+            self._last_changes.setdefault(audience, {})[topic] = number
+        self._waits.notify_change(None)
 
-    def _owned(self, topic: str, key: str) -> None:
-        self._note(topic, key.partition("/")[0])
-        self._single.append((self._number, topic, key))
+    def _record_certificate_change(self, topic: str, key: str) -> None:
+        self._record_change(topic, key.partition("/")[0])
+        self._certificate_changes.append((self._sequence, topic, key))
 
-    def _told_by_member(self, key: str, _value: bytes | None) -> None:
+    def _on_node_attribute_changed(self, key: str, _value: bytes | None) -> None:
         # Polling is not enough: a state that a page has shown may be over by the next poll.
-        if not key.endswith((f"/{fetches.FACT}", f"/{CLOCK}")):
-            self._note(CLUSTER, _EVERYBODY)
+        if not key.endswith((f"/{fetches.FETCHES_ATTRIBUTE}", f"/{CLOCK_ATTRIBUTE}")):
+            self._record_change(CLUSTER, _ALL_OWNERS)
 
-    def _below(self, prefix: str, topic: str) -> Callable[[str, bytes | None], None]:
-        return lambda key, _value: self._owned(topic, key.removeprefix(prefix))
+    def _make_prefix_listener(self, prefix: str, topic: str) -> Callable[[str, bytes | None], None]:
+        return lambda key, _value: self._record_certificate_change(topic, key.removeprefix(prefix))
 
-    def _cluster_now(self) -> object:
+    def _snapshot_cluster_status(self) -> object:
         fields = ("name", "state", "status", "incarnation", "voter")
-        members = [tuple(map(member.get, fields)) for member in self._ring.members()]
-        return self._ring.leader(), members
+        members = [tuple(map(member.get, fields)) for member in self._ring.describe_members()]
+        return self._ring.get_leader_name(), members
 
-    def _issuers_now(self) -> object:
+    def _snapshot_issuer_status(self) -> object:
         return {name: (finding.ok, finding.error) for name, finding in self._findings.all().items()}

@@ -4,89 +4,97 @@ from __future__ import annotations
 
 import attrs
 
-from acme_manager.services.activity.attempts import Attempts, IssuanceProgress
-from acme_manager.services.activity.counters import Counters
-from acme_manager.services.activity.fetches import Fetches
-from acme_manager.services.activity.host_reports import HOSTS, HostRecords, Reports
-from acme_manager.services.activity.long_poll import Changes
-from acme_manager.services.activity.node_status import NodeWatch
-from acme_manager.services.activity.plain_http import PlainHttp
-from acme_manager.services.activity.signals import Signals
-from acme_manager.services.discovery.inventory import Sightings
-from acme_manager.services.discovery.wiring import make_sightings
-from acme_manager.services.runtime.background_tasks import WorkerRuns
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.activity.attempts import IssuanceAttemptLog, IssuanceStepPublisher
+from acme_manager.services.activity.counters import CertificateEventCounter
+from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.services.activity.host_reports import HOSTS_WORKER, HostReportPersister, HostReportRegistry
+from acme_manager.services.activity.long_poll import CertificateLongPoll
+from acme_manager.services.activity.node_status import NodeStatusExchange
+from acme_manager.services.activity.plain_http import PlainHttpMonitor
+from acme_manager.services.activity.signals import UiChangeNotifier
+from acme_manager.services.discovery.inventory import DiscoveryInventory
+from acme_manager.services.discovery.wiring import build_discovery_inventory
+from acme_manager.services.runtime.background_tasks import WorkerRunTracker
+from acme_manager.services.runtime.dependencies import NodeDeps
 
-_HOSTS_INTERVAL = 60.0
+_HOST_SAVE_INTERVAL_SECONDS = 60.0
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class ActivityServices:
     """The services that record recent events and notify subscribers."""
 
-    progress: IssuanceProgress
-    attempts: Attempts
-    counters: Counters
-    changes: Changes
-    signals: Signals
-    reports: Reports
-    host_records: HostRecords
-    worker_runs: WorkerRuns
-    fetches: Fetches
-    node_watch: NodeWatch
-    plain: PlainHttp
-    sightings: Sightings
+    progress: IssuanceStepPublisher
+    attempts: IssuanceAttemptLog
+    counters: CertificateEventCounter
+    changes: CertificateLongPoll
+    signals: UiChangeNotifier
+    reports: HostReportRegistry
+    host_records: HostReportPersister
+    worker_runs: WorkerRunTracker
+    fetches: CertificateFetchLog
+    node_watch: NodeStatusExchange
+    plain: PlainHttpMonitor
+    discovery: DiscoveryInventory
 
 
-def make_activity(base: Base) -> ActivityServices:
+def make_activity_services(deps: NodeDeps) -> ActivityServices:
     """Create the services that record events on this node and on others."""
-    context = base.context
-    ring = base.ring
-    state = base.state
-    tasks = base.duties
+    context = deps.context
+    ring = deps.ring
+    state = deps.state
+    tasks = deps.tasks
     clock = context.clock
-    progress = IssuanceProgress()
-    reports = Reports(ring, clock)
+    progress = IssuanceStepPublisher()
+    reports = HostReportRegistry(ring, clock)
     worker_runs = tasks.runs
-    discovery = make_sightings(base)
+    discovery = build_discovery_inventory(deps)
     services = ActivityServices(
         progress=progress,
-        attempts=Attempts(ring, progress, clock),
-        counters=Counters(ring, state, progress, clock),
-        changes=Changes(state, clock),
-        signals=Signals(state, ring, context.findings),
+        attempts=IssuanceAttemptLog(ring, progress, clock),
+        counters=CertificateEventCounter(ring, state, progress, clock),
+        changes=CertificateLongPoll(state, clock),
+        signals=UiChangeNotifier(state, ring, context.findings),
         reports=reports,
-        host_records=HostRecords(base=base, reports=reports, forget=discovery.forget),
+        host_records=HostReportPersister(
+            deps=deps, reports=reports, on_host_removed=discovery.remove_host_observations
+        ),
         worker_runs=worker_runs,
-        fetches=Fetches(ring, state, clock),
-        node_watch=NodeWatch(ring, context.settings),
-        plain=PlainHttp(ring, clock, context.registry),
-        sightings=discovery,
+        fetches=CertificateFetchLog(ring, state, clock),
+        node_watch=NodeStatusExchange(ring, context.settings),
+        plain=PlainHttpMonitor(ring, clock, context.registry),
+        discovery=discovery,
     )
 
     async def persist_host_reports() -> None:
-        services.host_records.begin()
-        await tasks.leading.worker(_HOSTS_INTERVAL, HOSTS, services.host_records.run_once)()
+        services.host_records.begin_term()
+        await tasks.on_leader.make_periodic_loop(
+            _HOST_SAVE_INTERVAL_SECONDS, HOSTS_WORKER, services.host_records.sync_to_storage
+        )()
 
-    tasks.follow(
-        services.attempts.following,
-        services.counters.following,
-        services.changes.following,
-        services.signals.following,
-        reports.following,
-        services.fetches.following,
+    tasks.add_subscriptions(
+        services.attempts.subscribed,
+        services.counters.subscribed,
+        services.changes.subscribed,
+        services.signals.subscribed,
+        reports.subscribed,
+        services.fetches.subscribed,
     )
-    tasks.always.run(
-        services.attempts.run,
-        services.counters.run,
-        services.signals.run,
-        worker_runs.run,
-        services.fetches.run,
-        reports.run,
-        services.plain.run,
-        services.node_watch.run,
+    tasks.on_every_node.add_loops(
+        services.attempts.publish_slow_steps_forever,
+        services.counters.flush_forever,
+        services.signals.poll_cluster_and_issuers_forever,
+        worker_runs.publish_periodically,
+        services.fetches.flush_forever,
+        reports.detect_offline_hosts_forever,
+        services.plain.publish_callers_forever,
+        services.node_watch.sample_and_publish_forever,
     )
-    tasks.leading.run(persist_host_reports)
-    tasks.upkeep += (services.counters.add_up_gone, services.attempts.forget_old, services.fetches.forget_old)
-    tasks.upkeep += (reports.forget_unreadable, worker_runs.forget_old)
+    tasks.on_leader.add_loops(persist_host_reports)
+    tasks.map_cleanups += (
+        services.counters.aggregate_deleted_certificates,
+        services.attempts.delete_expired_attempts,
+        services.fetches.delete_expired_records,
+    )
+    tasks.map_cleanups += (reports.remove_undecodable_reports, worker_runs.remove_expired_runs)
     return services

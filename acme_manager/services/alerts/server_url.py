@@ -15,7 +15,9 @@ from acme_manager.services.settings import Settings
 
 def server_url(settings: Settings, cluster: Cluster) -> str:
     """Return `ui.external_url`, or else the URL that this node advertises; empty if neither is known."""
-    advertised = (str(node["url"]) for node in cluster.members() if node["name"] == cluster.name and node.get("url"))
+    advertised = (
+        str(node["url"]) for node in cluster.describe_members() if node["name"] == cluster.name and node.get("url")
+    )
     return settings.config.ui.external_url or next(advertised, "")
 
 

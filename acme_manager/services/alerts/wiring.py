@@ -4,50 +4,50 @@ from __future__ import annotations
 
 import attrs
 
-from acme_manager.ports.acme_clients import AcmeClients
+from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.wiring import AccessServices
 from acme_manager.services.activity.wiring import ActivityServices
-from acme_manager.services.alerts.alerts import Alerts
-from acme_manager.services.alerts.forecasts import Forecasts
+from acme_manager.services.alerts.alerts import AlertCollector
+from acme_manager.services.alerts.forecasts import OutageForecaster
 from acme_manager.services.alerts.server_url import ManualUrlMetric
-from acme_manager.services.alerts.system import Surroundings
+from acme_manager.services.alerts.system import SystemAlertContext
 from acme_manager.services.catalogue.wiring import CatalogueServices
-from acme_manager.services.certificate_store.shared_names import SharedNames
+from acme_manager.services.certificate_store.shared_names import SharedNameMonitor
 from acme_manager.services.certificates.identity_scan import IdentityReports
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.health.wiring import HealthServices
-from acme_manager.services.limits.budgets import Budgets
-from acme_manager.services.renewal.ari import moved_windows
-from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.limits.budgets import CaRateLimitBudgets
+from acme_manager.services.renewal.ari import moved_window_entries
+from acme_manager.services.renewal.plans import RenewalPlanner
+from acme_manager.services.runtime.dependencies import NodeDeps
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class ProblemServices:
+class AlertServices:
     """The services that compute alerts for pages and notifications."""
 
-    surroundings: Surroundings
-    alerts: Alerts
-    forecasts: Forecasts
+    alert_context: SystemAlertContext
+    alerts: AlertCollector
+    forecasts: OutageForecaster
 
 
-def make_problems(  # noqa: PLR0913, PLR0917 one parameter for each source of alerts
-    base: Base,
+def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source of alerts
+    deps: NodeDeps,
     health: HealthServices,
     activity: ActivityServices,
     catalogue: CatalogueServices,
     access: AccessServices,
-    budgets: Budgets,
-    plans: Plans,
-    shared_names: SharedNames,
+    budgets: CaRateLimitBudgets,
+    plans: RenewalPlanner,
+    shared_names: SharedNameMonitor,
     tlsa: TlsaMonitor,
-    acme_clients: AcmeClients,
-) -> ProblemServices:
+    acme_clients: AcmeClientQueries,
+) -> AlertServices:
     """Create the alert services from all sources of alerts."""
-    context = base.context
-    context.registry.register(ManualUrlMetric(context.settings, base.ring))
-    alert_context = Surroundings(
-        cluster=base.ring,
+    context = deps.context
+    context.registry.register(ManualUrlMetric(context.settings, deps.ring))
+    alert_context = SystemAlertContext(
+        cluster=deps.ring,
         settings=context.settings,
         clock=context.clock,
         health=health.health,
@@ -58,12 +58,12 @@ def make_problems(  # noqa: PLR0913, PLR0917 one parameter for each source of al
         worker_runs=activity.worker_runs,
         plain=activity.plain,
         node_watch=activity.node_watch,
-        moved_windows=moved_windows(base.ring),
-        identity_reports=IdentityReports(base.ring),
+        moved_windows=moved_window_entries(deps.ring),
+        identity_reports=IdentityReports(deps.ring),
     )
-    forecasts = Forecasts(
-        around=alert_context,
-        state=base.state,
+    forecasts = OutageForecaster(
+        context=alert_context,
+        state=deps.state,
         catalogue=catalogue.catalogue,
         tokens=access.tokens,
         fetches=activity.fetches,
@@ -71,9 +71,9 @@ def make_problems(  # noqa: PLR0913, PLR0917 one parameter for each source of al
         plans=plans,
         budgets=budgets,
     )
-    alerts = Alerts(
-        base=base,
-        around=alert_context,
+    alerts = AlertCollector(
+        deps=deps,
+        context=alert_context,
         tokens=access.tokens,
         budgets=budgets,
         catalogue=catalogue.catalogue,
@@ -82,8 +82,8 @@ def make_problems(  # noqa: PLR0913, PLR0917 one parameter for each source of al
         shared_names=shared_names,
         tlsa=tlsa,
         acme_clients=acme_clients,
-        sightings=activity.sightings,
+        discovery=activity.discovery,
         approvals=access.approvals,
         fetches=activity.fetches,
     )
-    return ProblemServices(surroundings=alert_context, alerts=alerts, forecasts=forecasts)
+    return AlertServices(alert_context=alert_context, alerts=alerts, forecasts=forecasts)

@@ -22,15 +22,15 @@ import trio
 from prometheus_client import CollectorRegistry, Counter
 
 from acme_manager.config.model import VaultConfig
-from acme_manager.domain.audit import AuditRecord, entries_of, entry_from_json, entry_to_json
+from acme_manager.domain.audit import AuditRecord, audit_entry_from_json, audit_entry_to_json, parse_segment_entries
 from acme_manager.domain.formats import RECORD_OWNER
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError, Unavailable
 from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys
 from acme_manager.storage.vault import open_vault
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import Bell, leaves
+from acme_manager.util.concurrency import WakeupEvent, flatten_exception_group
 
 _log = structlog.get_logger(__name__)
 
@@ -45,27 +45,27 @@ class AuditJournal:
 
     def __init__(self, root: Path | None, node: str) -> None:
         self._path = None if root is None else root / ".acme-manager" / f"audit-{quote(node, safe='')}.jsonl"
-        self.holds = 0
+        self.entry_count = 0
 
-    def add(self, entry: AuditRecord) -> None:
+    def append_entry(self, entry: AuditRecord) -> None:
         """Append an entry."""
-        if self._path is not None and self._written(self._path, [entry]):
-            self.holds += 1
+        if self._path is not None and self._try_append_to_file(self._path, [entry]):
+            self.entry_count += 1
 
-    def keep(self, entries: Collection[AuditRecord]) -> None:
+    def replace_entries(self, entries: Collection[AuditRecord]) -> None:
         """Replace the file's content with these entries."""
-        if self._path is None or not (entries or self.holds):
+        if self._path is None or not (entries or self.entry_count):
             return
         temporary_path = self._path.with_suffix(".new")
         try:
             temporary_path.unlink(missing_ok=True)
             if not entries:
                 self._path.unlink(missing_ok=True)
-            elif self._written(temporary_path, entries):
+            elif self._try_append_to_file(temporary_path, entries):
                 temporary_path.replace(self._path)
             else:
                 return
-            self.holds = len(entries)
+            self.entry_count = len(entries)
         except OSError as error:
             _log.warning(
                 "can't clean up the local buffer file of the audit log; the entries in storage are not affected. If "
@@ -74,7 +74,7 @@ class AuditJournal:
                 error=str(error),
             )
 
-    def read(self) -> Sequence[AuditRecord]:
+    def read_entries(self) -> Sequence[AuditRecord]:
         """Return the entries that an earlier process has left in the file."""
         if self._path is None:
             return ()
@@ -82,7 +82,7 @@ class AuditJournal:
         try:
             for line in self._path.read_bytes().splitlines():
                 try:
-                    entries.append(entry_from_json(json.loads(line)))
+                    entries.append(audit_entry_from_json(json.loads(line)))
                 except (ValueError, TypeError) as error:  # the last line may have been cut off
                     _log.warning(
                         "an entry in the local buffer file of the audit log can't be read and was skipped; a crash "
@@ -99,12 +99,14 @@ class AuditJournal:
                 path=str(self._path),
                 error=str(error),
             )
-        self.holds = len(entries)
+        self.entry_count = len(entries)
         return entries
 
-    def _written(self, path: Path, entries: Iterable[AuditRecord]) -> bool:
+    def _try_append_to_file(self, path: Path, entries: Iterable[AuditRecord]) -> bool:
         """Append entries to a file, all or none; return whether that worked."""
-        lines = "".join(json.dumps(entry_to_json(entry), separators=(",", ":")) + "\n" for entry in entries).encode()
+        lines = "".join(
+            json.dumps(audit_entry_to_json(entry), separators=(",", ":")) + "\n" for entry in entries
+        ).encode()
         try:
             path.parent.mkdir(mode=0o750, parents=True, exist_ok=True)
             with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "wb", buffering=0) as file:
@@ -122,20 +124,20 @@ class AuditJournal:
         return True
 
 
-_TOGETHER = 5.0
-_PAUSE = 30.0
-_MOST = 200
-_MOST_WAITING = 10_000
-_PATIENCE = 30.0
-_LAST_CHANCE = 3.0
+_BATCH_DELAY_SECONDS = 5.0
+_RETRY_DELAY_SECONDS = 30.0
+_MAX_BATCH_ENTRIES = 200
+_MAX_PENDING_ENTRIES = 10_000
+_STORAGE_TIMEOUT_SECONDS = 30.0
+_SHUTDOWN_TIMEOUT_SECONDS = 3.0
 
 
-class LeftEntries(msgspec.Struct, frozen=True):
+class AuditInboxBatch(msgspec.Struct, frozen=True):
     """A batch of entries in the inbox, and its storage key. A `redelivered` batch may contain duplicates."""
 
     key: str
     entries: Sequence[AuditRecord]
-    again: bool
+    redelivered: bool
 
 
 @attrs.frozen(eq=False, repr=False)
@@ -148,33 +150,37 @@ class AuditInbox:
     storage: Storage
     prefix: str
 
-    async def leave(self, entries: Sequence[AuditRecord], *, again: bool = False) -> None:
+    async def submit_batch(self, entries: Sequence[AuditRecord], *, redelivered: bool = False) -> None:
         """Store entries for the leader. Set `redelivered` if the leader may have received them already."""
-        key = keys.AUDIT_INBOX.at(self.prefix, f"{entries[0].at}-{secrets.token_hex(8)}")  # the oldest first
-        record = {"owner": RECORD_OWNER, "again": again, "entries": [entry_to_json(entry) for entry in entries]}
+        key = keys.AUDIT_INBOX.build_path(self.prefix, f"{entries[0].at}-{secrets.token_hex(8)}")  # the oldest first
+        record = {
+            "owner": RECORD_OWNER,
+            "again": redelivered,
+            "entries": [audit_entry_to_json(entry) for entry in entries],
+        }
         await self.storage.put(key, record, expected=0)
 
-    async def find(self, most: int) -> Sequence[LeftEntries]:
+    async def read_oldest_batches(self, max_entries: int) -> Sequence[AuditInboxBatch]:
         """Return the oldest batches, until they contain at least `max_entries` entries. Never raises."""
-        batches: list[LeftEntries] = []
+        batches: list[AuditInboxBatch] = []
         try:
-            for key in sorted(await self.storage.list(keys.AUDIT_INBOX.at(self.prefix))):
+            for key in sorted(await self.storage.list(keys.AUDIT_INBOX.build_path(self.prefix))):
                 record = (await self.storage.get(key)).value or {}
-                batches.append(LeftEntries(key, entries_of(record), bool(record.get("again"))))
-                most -= len(batches[-1].entries)
-                if most <= 0:
+                batches.append(AuditInboxBatch(key, parse_segment_entries(record), bool(record.get("again"))))
+                max_entries -= len(batches[-1].entries)
+                if max_entries <= 0:
                     break
         except Unavailable as error:  # they are safe where they are
             _log.debug("can't read audit log entries from other nodes and commands, will retry", error=str(error))
         return batches
 
-    async def remove(self, deliveries: Sequence[LeftEntries]) -> None:
+    async def delete_batches(self, batches: Sequence[AuditInboxBatch]) -> None:
         """Delete batches that are in the log now."""
-        for batch in deliveries:
+        for batch in batches:
             await self.storage.purge(batch.key)
 
 
-def outbox_journal(root: Path | None, node: str) -> AuditJournal:
+def open_outbox_journal(root: Path | None, node: str) -> AuditJournal:
     """Return the disk buffer of a node's outbox. Commands may append to it while the server is stopped."""
     return AuditJournal(root, f"{node}-outbox")
 
@@ -189,49 +195,49 @@ class AuditOutbox:
         self.inbox = inbox
         self._journal = journal
         self._failures = failures
-        self._waiting: deque[AuditRecord] = deque()
-        self._again = 0  # of the first pending entries
-        self._bell = Bell()
+        self._pending: deque[AuditRecord] = deque()
+        self._maybe_delivered_count = 0  # of the first pending entries
+        self._wakeup = WakeupEvent()
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self._pending)
 
-    def add(self, entry: AuditRecord) -> bool:
+    def try_enqueue(self, entry: AuditRecord) -> bool:
         """Queue an entry for delivery. Return False if the queue is full."""
-        if len(self._waiting) >= _MOST_WAITING:
+        if len(self._pending) >= _MAX_PENDING_ENTRIES:
             return False
-        self._waiting.append(entry)
-        self._journal.add(entry)
-        self._bell.ring()
+        self._pending.append(entry)
+        self._journal.append_entry(entry)
+        self._wakeup.notify()
         return True
 
-    async def run(self) -> None:
+    async def deliver_forever(self) -> None:
         """Deliver the entries that an earlier process has left, and then all new entries. Never returns."""
-        new = set(self._waiting)
-        recovered = [entry for entry in self._journal.read() if entry not in new]
-        self._waiting.extendleft(reversed(recovered))
-        self._again = len(recovered)
+        new = set(self._pending)
+        recovered = [entry for entry in self._journal.read_entries() if entry not in new]
+        self._pending.extendleft(reversed(recovered))
+        self._maybe_delivered_count = len(recovered)
         try:
             while True:
-                if not self._waiting:
-                    await self._bell.wait()
-                delivered = await self._deliver(_PATIENCE)
-                await trio.sleep(_TOGETHER if delivered else _PAUSE)
+                if not self._pending:
+                    await self._wakeup.wait()
+                delivered = await self._try_deliver_pending(_STORAGE_TIMEOUT_SECONDS)
+                await trio.sleep(_BATCH_DELAY_SECONDS if delivered else _RETRY_DELAY_SECONDS)
         finally:
             with trio.CancelScope(shield=True):
-                await self._deliver(_LAST_CHANCE)
+                await self._try_deliver_pending(_SHUTDOWN_TIMEOUT_SECONDS)
 
-    async def _deliver(self, patience: float) -> bool:
+    async def _try_deliver_pending(self, timeout: float) -> bool:
         """Deliver all pending entries, and return whether that succeeded."""
         try:
-            with trio.fail_after(patience):
-                while batch := list(islice(self._waiting, _MOST)):
-                    redelivered = self._again > 0
-                    self._again = max(self._again, len(batch))
-                    await self.inbox.leave(batch, again=redelivered)
-                    self._again -= len(batch)
+            with trio.fail_after(timeout):
+                while batch := list(islice(self._pending, _MAX_BATCH_ENTRIES)):
+                    redelivered = self._maybe_delivered_count > 0
+                    self._maybe_delivered_count = max(self._maybe_delivered_count, len(batch))
+                    await self.inbox.submit_batch(batch, redelivered=redelivered)
+                    self._maybe_delivered_count -= len(batch)
                     for _ in batch:
-                        self._waiting.popleft()
+                        self._pending.popleft()
         except (AcmeManagerError, trio.TooSlowError) as error:
             self._failures.inc()
             _log.warning(
@@ -242,30 +248,34 @@ class AuditOutbox:
             )
             return False
         finally:
-            self._journal.keep(self._waiting)
+            self._journal.replace_entries(self._pending)
         return True
 
 
-_LOGIN = Path("/proc/self/loginuid")  # the user who logged in, even after su or sudo
-_NOBODY = 2**32 - 1
-_BEFORE = ("SUDO_USER", "DOAS_USER")
-_FAILED = 500
-_STORAGE_STARTS = 20.0
-_GLANCE = 0.5
+_LOGIN_UID_PATH = Path("/proc/self/loginuid")  # the user who logged in, even after su or sudo
+_UNSET_LOGIN_UID = 2**32 - 1
+_ORIGINAL_USER_VARIABLES = ("SUDO_USER", "DOAS_USER")
+_FAILED_STATUS = 500
+_STORAGE_START_TIMEOUT_SECONDS = 20.0
+_STORAGE_POLL_INTERVAL_SECONDS = 0.5
 
 
-def user(environ: Mapping[str, str], login: Path = _LOGIN) -> str:
+def describe_invoking_user(environ: Mapping[str, str], login_uid_path: Path = _LOGIN_UID_PATH) -> str:
     """Return the user who runs this program, preceded by the original user after su, sudo or doas."""
     uid = os.getresuid()[2]  # commands of root act as the server's user, and keep theirs as the saved one
-    original_user = next((environ[name] for name in _BEFORE if environ.get(name)), "")
+    original_user = next((environ[name] for name in _ORIGINAL_USER_VARIABLES if environ.get(name)), "")
     with suppress(OSError, ValueError):
-        login_uid = int(login.read_text())
-        if login_uid != _NOBODY:
-            original_user = _name(login_uid)
-    return _name(uid) if original_user in {"", _name(uid)} else f"{original_user} as {_name(uid)}"
+        login_uid = int(login_uid_path.read_text())
+        if login_uid != _UNSET_LOGIN_UID:
+            original_user = _username_for_uid(login_uid)
+    return (
+        _username_for_uid(uid)
+        if original_user in {"", _username_for_uid(uid)}
+        else f"{original_user} as {_username_for_uid(uid)}"
+    )
 
 
-def _name(uid: int) -> str:
+def _username_for_uid(uid: int) -> str:
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:  # as in containers
@@ -273,7 +283,7 @@ def _name(uid: int) -> str:
 
 
 @attrs.frozen
-class HostCommand:
+class AuditedCommand:
     """Describes a server command, such as `backup`, for the audit log."""
 
     command: str
@@ -281,44 +291,46 @@ class HostCommand:
     object: str = ""
     detail: str = ""
 
-    def entry(self, error: BaseException | None = None) -> AuditRecord:
+    def to_audit_record(self, error: BaseException | None = None) -> AuditRecord:
         """Return the entry for the audit log; `error` is why the command has failed."""
         host = socket.gethostname()
         return AuditRecord(
-            at=milliseconds(SystemClock().now()),
-            actor=f"{user(os.environ)} on {host}, acme-manager-server {self.command}",
+            at=to_unix_milliseconds(SystemClock().now()),
+            actor=f"{describe_invoking_user(os.environ)} on {host}, acme-manager-server {self.command}",
             action=self.action,
             object=self.object,
             detail=self.detail,
-            status=_FAILED if error else 0,
+            status=_FAILED_STATUS if error else 0,
             error=str(error or ""),
             source=host,
         )
 
 
 @asynccontextmanager
-async def noted(vault: VaultConfig, command: HostCommand) -> AsyncIterator[None]:
+async def audit_command(vault: VaultConfig, command: AuditedCommand) -> AsyncIterator[None]:
     """Record the command in the block in the audit log, even if it fails. A failure to record is only logged."""
     try:
         yield
     except Exception as error:
-        await leave(vault, command.entry(leaves(error)[0]))  # noqa: ASYNC120 the error matters more
+        await submit_audit_entry_with_retry(vault, command.to_audit_record(flatten_exception_group(error)[0]))  # noqa: ASYNC120 the error matters more
         raise
-    await leave(vault, command.entry())
+    await submit_audit_entry_with_retry(vault, command.to_audit_record())
 
 
-async def leave(vault: VaultConfig, entry: AuditRecord) -> None:
+async def submit_audit_entry_with_retry(vault: VaultConfig, entry: AuditRecord) -> None:
     """Put an entry into the leader's inbox, with retries: storage that was just restored needs a moment to start."""
     last_error = ""
-    with trio.move_on_after(_STORAGE_STARTS):
+    with trio.move_on_after(_STORAGE_START_TIMEOUT_SECONDS):
         while True:
             try:
                 async with open_vault(vault, CollectorRegistry()) as storage:
-                    await AuditInbox(storage, vault.certificate_prefix).leave([entry], again=bool(last_error))
+                    await AuditInbox(storage, vault.certificate_prefix).submit_batch(
+                        [entry], redelivered=bool(last_error)
+                    )
                     return
             except AcmeManagerError as error:
                 last_error = str(error)
-            await trio.sleep(_GLANCE)
+            await trio.sleep(_STORAGE_POLL_INTERVAL_SECONDS)
     _log.error(
         "can't record this command in the audit log: storage did not accept the entry. Check that storage is "
         "reachable and unsealed, and record the command manually if you need a complete audit trail",

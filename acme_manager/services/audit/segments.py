@@ -10,31 +10,31 @@ import structlog
 from msgspec.structs import replace
 
 from acme_manager.domain.audit import (
+    AuditChainBreak,
+    AuditChainHead,
+    AuditChainVerifier,
     AuditRecord,
-    AuditSearch,
-    ChainBreak,
-    ChainCheck,
-    Head,
-    digest,
-    entries_of,
-    head_from_json,
-    segment_of,
+    AuditSearchCriteria,
+    audit_head_from_json,
+    build_audit_segment,
+    hash_audit_segment,
+    parse_segment_entries,
 )
 from acme_manager.errors import InvalidRequest, StaleVersion, StorageDenied, StorageUnavailable
 from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys
-from acme_manager.util.concurrency import together
+from acme_manager.util.concurrency import map_concurrently
 
 _log = structlog.get_logger(__name__)
 
-_AT_ONCE = 4
-_BATCH = 32  # in memory at a time
-_MOST_REPEATED = 64  # searched for entries that an earlier leader may have stored
-_SLACK = 60_000
-_MOST_PURGED = 200  # per step; a leader that dies in a step may leave as many to its successor
+_MAX_CONCURRENT_REQUESTS = 4
+_VERIFY_BATCH_SEGMENTS = 32  # in memory at a time
+_MAX_DUPLICATE_SEARCH_SEGMENTS = 64  # searched for entries that an earlier leader may have stored
+_MAX_LEADER_CLOCK_SKEW_MS = 60_000
+_MAX_PURGED_SEGMENTS = 200  # per step; a leader that dies in a step may leave as many to its successor
 
 
-class Verdict(msgspec.Struct, frozen=True, kw_only=True):
+class AuditChainVerification(msgspec.Struct, frozen=True, kw_only=True):
     """The result of checking the chain. `next` is the segment to continue with, 0 if the last one has been checked."""
 
     first: int  # the oldest segment in storage
@@ -42,11 +42,11 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     segments: int  # checked
     entries: int
     next: int
-    breaks: tuple[ChainBreak, ...]
+    breaks: tuple[AuditChainBreak, ...]
     digest: str  # of the last segment, as that node's log has it; to compare with later
 
 
-class AuditSegments:
+class AuditSegmentStore:
     """Stores the audit log as a hash chain of segments.
 
     Any node may read; only the leader writes. All methods raise StorageUnavailable and StorageDenied.
@@ -56,29 +56,31 @@ class AuditSegments:
         self._storage = storage
         self._prefix = prefix
 
-    async def head(self) -> Head:
+    async def read_head(self) -> AuditChainHead:
         """Return the head record, which says which segments exist."""
-        secret = await self._storage.get(keys.AUDIT_HEAD.at(self._prefix))
+        secret = await self._storage.get(keys.AUDIT_HEAD.build_path(self._prefix))
         try:
             if secret.value is not None:
-                return replace(head_from_json(secret.value), version=secret.version)
+                return replace(audit_head_from_json(secret.value), version=secret.version)
         except ValueError as error:
             _log.error(
                 "the index of the audit log is unreadable, and is being rebuilt from the stored entries. No action is "
                 "needed unless this recurs",
                 error=str(error),
             )
-        return replace(await self._listed(), version=secret.version)
+        return replace(await self._rebuild_head_from_segments(), version=secret.version)
 
-    async def append(self, head: Head, entries: Sequence[AuditRecord]) -> tuple[Head, Sequence[AuditRecord]]:
+    async def append_segment(
+        self, head: AuditChainHead, entries: Sequence[AuditRecord]
+    ) -> tuple[AuditChainHead, Sequence[AuditRecord]]:
         """Store entries as the next segment, and return the new head and the entries in that segment.
 
         The entries differ if an earlier leader wrote the segment but did not update the head. Raises StaleVersion if
         another writer has changed the head in the meantime.
         """
         number = head.last + 1
-        record: Mapping[str, Any] = segment_of(number, head.digest, entries)
-        key = self._key(number)
+        record: Mapping[str, Any] = build_audit_segment(number, head.digest, entries)
+        key = self._segment_path(number)
         try:
             await self._storage.put(key, record, expected=0)
         except StaleVersion:
@@ -86,37 +88,47 @@ class AuditSegments:
             log = _log.info if existing else _log.warning  # usual after a crash, unless it was deleted
             log("segment of the audit log already exists, using its entries", segment=number)
             record = existing or {}
-            entries = entries_of(existing)
+            entries = parse_segment_entries(existing)
         newest = max((entry.number for entry in entries), default=0)
-        segment_digest = digest(record) if record else head.digest
-        new_head = await self._write(replace(head, last=number, digest=segment_digest, entry=max(head.entry, newest)))
+        segment_digest = hash_audit_segment(record) if record else head.digest
+        new_head = await self._write_head(
+            replace(head, last=number, digest=segment_digest, entry=max(head.entry, newest))
+        )
         _log.info("audit log stored", segment=new_head.last, digest=new_head.digest, entries=len(entries))
         return new_head, entries
 
-    async def newest(self, head: Head, down_to: int, most: int = _MOST_REPEATED) -> Sequence[AuditRecord]:
+    async def read_newest_entries(
+        self, head: AuditChainHead, down_to: int, max_segments: int = _MAX_DUPLICATE_SEARCH_SEGMENTS
+    ) -> Sequence[AuditRecord]:
         """Return the newest entries in order, back to number `down_to`, from at most `max_segments` segments."""
         entries: list[AuditRecord] = []
         number = head.last
-        while number >= max(head.first, head.last - most + 1) and (not entries or entries[0].number > down_to):
-            entries = [*await self.entries(number), *entries]
+        while number >= max(head.first, head.last - max_segments + 1) and (not entries or entries[0].number > down_to):
+            entries = [*await self.read_segment_entries(number), *entries]
             number -= 1
         return entries
 
-    async def entries(self, number: int) -> Sequence[AuditRecord]:
+    async def read_segment_entries(self, number: int) -> Sequence[AuditRecord]:
         """Return the entries of one segment; none if it no longer exists."""
-        return entries_of(await self._record(number))
+        return parse_segment_entries(await self._read_segment_record(number))
 
-    async def page(self, newest: int, oldest: int) -> Sequence[Sequence[AuditRecord]]:
+    async def read_segment_range(self, newest: int, oldest: int) -> Sequence[Sequence[AuditRecord]]:
         """Return the entries of each segment in a range, newest segment first."""
-        return await together(self.entries, range(newest, oldest - 1, -1), at_once=_AT_ONCE)
+        return await map_concurrently(
+            self.read_segment_entries, range(newest, oldest - 1, -1), max_concurrency=_MAX_CONCURRENT_REQUESTS
+        )
 
-    async def around(self, head: Head, since: int, until: int) -> Sequence[AuditRecord]:
+    async def read_entries_around_time_range(
+        self, head: AuditChainHead, since: int, until: int
+    ) -> Sequence[AuditRecord]:
         """Return all entries from a span of time (Unix milliseconds), and some from before and after it."""
-        oldest = await self.locate(head, lambda entry: entry.at < since - _SLACK)
-        newest = await self.locate(head, lambda entry: entry.at <= until + _SLACK)
-        return [entry for entries in await self.page(newest, max(oldest, head.first)) for entry in entries]
+        oldest = await self.bisect_segments(head, lambda entry: entry.at < since - _MAX_LEADER_CLOCK_SKEW_MS)
+        newest = await self.bisect_segments(head, lambda entry: entry.at <= until + _MAX_LEADER_CLOCK_SKEW_MS)
+        return [
+            entry for entries in await self.read_segment_range(newest, max(oldest, head.first)) for entry in entries
+        ]
 
-    async def locate(self, head: Head, fits: Callable[[AuditRecord], bool]) -> int:
+    async def bisect_segments(self, head: AuditChainHead, predicate: Callable[[AuditRecord], bool]) -> int:
         """Return the last segment whose first entry satisfies `predicate`; a number below `head.first` if none does.
 
         Segments that satisfy the predicate must precede all others.
@@ -125,31 +137,37 @@ class AuditSegments:
         high = head.last
         while low <= high:
             middle = (low + high) // 2
-            entries = await self.entries(middle)
-            if not entries or fits(entries[0]):
+            entries = await self.read_segment_entries(middle)
+            if not entries or predicate(entries[0]):
                 low = middle + 1
             else:
                 high = middle - 1
         return high
 
-    async def verify(self, begin: int, most: int) -> Verdict:
+    async def verify_hash_chain(self, first_segment: int, max_segments: int) -> AuditChainVerification:
         """Check the hash chain from `first_segment` on, for at most `max_segments` segments."""
-        await self._storage.get_current(keys.AUDIT_HEAD.at(self._prefix))  # else the newest could seem to be missing
-        head = await self.head()
-        begin = max(begin, head.first)
-        end = min(head.last, begin + most - 1)
-        check = ChainCheck(head.before)
-        if begin > head.first:
-            earlier = await self._record(begin - 1)
-            check = ChainCheck(None if earlier is None else digest(earlier))
-        for start in range(begin, end + 1, _BATCH):
-            numbers = range(start, min(start + _BATCH, end + 1))
-            for number, record in zip(numbers, await together(self._record, numbers, at_once=_AT_ONCE), strict=True):
-                check.take(number, record)
+        await self._storage.get_consistent(
+            keys.AUDIT_HEAD.build_path(self._prefix)
+        )  # else the newest could seem to be missing
+        head = await self.read_head()
+        first_segment = max(first_segment, head.first)
+        end = min(head.last, first_segment + max_segments - 1)
+        check = AuditChainVerifier(head.before)
+        if first_segment > head.first:
+            earlier = await self._read_segment_record(first_segment - 1)
+            check = AuditChainVerifier(None if earlier is None else hash_audit_segment(earlier))
+        for start in range(first_segment, end + 1, _VERIFY_BATCH_SEGMENTS):
+            numbers = range(start, min(start + _VERIFY_BATCH_SEGMENTS, end + 1))
+            for number, record in zip(
+                numbers,
+                await map_concurrently(self._read_segment_record, numbers, max_concurrency=_MAX_CONCURRENT_REQUESTS),
+                strict=True,
+            ):
+                check.verify_segment(number, record)
         if end == head.last:
-            check.end(head.digest)
-        first = (await self.head()).first  # segments purged in the meantime are not missing
-        return Verdict(
+            check.verify_final_hash(head.digest)
+        first = (await self.read_head()).first  # segments purged in the meantime are not missing
+        return AuditChainVerification(
             first=first,
             last=head.last,
             segments=check.segments,
@@ -159,65 +177,69 @@ class AuditSegments:
             digest=head.digest,
         )
 
-    async def purge(self, before: int) -> int:
+    async def purge_segments_before(self, cutoff_ms: int) -> int:
         """Remove segments that only have entries from before that time (Unix milliseconds); return how many."""
-        head = await self.head()
+        head = await self.read_head()
         number = head.first
         chain_digest = head.before
-        while number < min(head.last, head.first + _MOST_PURGED):  # the last one stays: the next one is chained to it
-            record = await self._record(number)
-            if any(entry.at >= before for entry in entries_of(record)):
+        while number < min(
+            head.last, head.first + _MAX_PURGED_SEGMENTS
+        ):  # the last one stays: the next one is chained to it
+            record = await self._read_segment_record(number)
+            if any(entry.at >= cutoff_ms for entry in parse_segment_entries(record)):
                 break
             number += 1
-            chain_digest = "" if record is None else digest(record)
+            chain_digest = "" if record is None else hash_audit_segment(record)
         if number == head.first:
             return 0
         # Update the head first, so that purged segments are never reported as missing.
-        await self._write(replace(head, first=number, before=chain_digest))
-        obsolete = range(max(1, head.first - _MOST_PURGED), number)
-        await together(self._storage.purge, list(map(self._key, obsolete)), at_once=_AT_ONCE)
+        await self._write_head(replace(head, first=number, before=chain_digest))
+        obsolete = range(max(1, head.first - _MAX_PURGED_SEGMENTS), number)
+        await map_concurrently(
+            self._storage.purge, list(map(self._segment_path, obsolete)), max_concurrency=_MAX_CONCURRENT_REQUESTS
+        )
         return number - head.first
 
-    async def _record(self, number: int) -> Mapping[str, Any] | None:
-        return (await self._storage.get(self._key(number))).value
+    async def _read_segment_record(self, number: int) -> Mapping[str, Any] | None:
+        return (await self._storage.get(self._segment_path(number))).value
 
-    def _key(self, number: int) -> str:
+    def _segment_path(self, number: int) -> str:
         """Return the path of a segment: a thousand per folder, with names that sort by number."""
-        return keys.AUDIT_SEGMENT.at(self._prefix, f"{number // 1000:06d}", f"{number:09d}")
+        return keys.AUDIT_SEGMENT.build_path(self._prefix, f"{number // 1000:06d}", f"{number:09d}")
 
-    async def _write(self, head: Head) -> Head:
+    async def _write_head(self, head: AuditChainHead) -> AuditChainHead:
         record = msgspec.structs.asdict(head)
         expected = record.pop("version")
         return replace(
-            head, version=await self._storage.put(keys.AUDIT_HEAD.at(self._prefix), record, expected=expected)
+            head, version=await self._storage.put(keys.AUDIT_HEAD.build_path(self._prefix), record, expected=expected)
         )
 
-    async def _listed(self) -> Head:
+    async def _rebuild_head_from_segments(self) -> AuditChainHead:
         """Derive the head from the segments, if it is unreadable, not written yet, or was manually removed."""
-        head_path = keys.AUDIT_HEAD.at(self._prefix)
+        head_path = keys.AUDIT_HEAD.build_path(self._prefix)
         segment_paths = [
-            key for key in await self._storage.list(keys.AUDIT_SEGMENT.at(self._prefix)) if key != head_path
+            key for key in await self._storage.list(keys.AUDIT_SEGMENT.build_path(self._prefix)) if key != head_path
         ]
         numbers = sorted(int(name) for key in segment_paths if (name := key.rpartition("/")[2]).isdecimal())
         if not numbers:
-            return Head()
-        oldest = await self._record(numbers[0])
-        newest = await self._record(numbers[-1])
-        return Head(
+            return AuditChainHead()
+        oldest = await self._read_segment_record(numbers[0])
+        newest = await self._read_segment_record(numbers[-1])
+        return AuditChainHead(
             first=numbers[0],
             before=str((oldest or {}).get("before", "")),
             last=numbers[-1],
-            digest="" if newest is None else digest(newest),
-            entry=max((entry.number for entry in entries_of(newest)), default=0),
+            digest="" if newest is None else hash_audit_segment(newest),
+            entry=max((entry.number for entry in parse_segment_entries(newest)), default=0),
         )
 
 
-_SEGMENTS_AT_ONCE = 16
-_MOST_SEGMENTS = 128
-_MORE_SLACK = 3600 * 1000  # allows for clock skew, so that a search misses nothing
-_RUN = 100  # a shorter run of old entries may come from a node that stored them late
+_SEARCH_BATCH_SEGMENTS = 16
+_MAX_SEGMENTS_PER_SEARCH = 128
+_SEARCH_TIME_SLACK_MS = 3600 * 1000  # allows for clock skew, so that a search misses nothing
+_MIN_OLDER_RUN_ENTRIES = 100  # a shorter run of old entries may come from a node that stored them late
 
-Place = tuple[int, int]  # an entry's number and time: after lost writes, a number may occur twice
+EntryPosition = tuple[int, int]  # an entry's number and time: after lost writes, a number may occur twice
 
 
 class AuditPage(msgspec.Struct, frozen=True, kw_only=True):
@@ -234,37 +256,37 @@ class AuditPage(msgspec.Struct, frozen=True, kw_only=True):
     trouble: str = ""
 
 
-class _Search:
+class _AuditSearchProgress:
     """The progress of one search."""
 
-    def __init__(self, query: AuditSearch, limit: int, before: str) -> None:
+    def __init__(self, query: AuditSearchCriteria, limit: int, before: str) -> None:
         self._query = query
         self._limit = limit
         self._before = before
-        self._end = _place(before)
-        self.found: list[AuditRecord] = []
+        self._cursor_position = _parse_search_cursor(before)
+        self.matches: list[AuditRecord] = []
         self._last: AuditRecord | None = None  # the last entry examined
 
     @property
-    def number(self) -> float:
+    def highest_remaining_number(self) -> float:
         """The highest entry number that is still to be examined."""
         if self._last is not None:
             return self._last.number
-        return self._end[0] if self._end else float("inf")
+        return self._cursor_position[0] if self._cursor_position else float("inf")
 
-    def look_at(self, entries: Iterable[AuditRecord]) -> bool:
+    def collect_matches(self, entries: Iterable[AuditRecord]) -> bool:
         """Collect the matches among entries, newest first, and return whether the page is full."""
         for entry in entries:
-            if self._end is not None and (entry.number, entry.at) >= self._end:
+            if self._cursor_position is not None and (entry.number, entry.at) >= self._cursor_position:
                 continue
-            if len(self.found) >= self._limit:
+            if len(self.matches) >= self._limit:
                 return True
             self._last = entry
             if self._query.matches(entry):
-                self.found.append(entry)
+                self.matches.append(entry)
         return False
 
-    def result(self, *, complete: bool, trouble: str = "") -> AuditPage:
+    def to_page(self, *, complete: bool, error: str = "") -> AuditPage:
         """Return the page as collected so far."""
         last = self._last
         if complete:
@@ -275,55 +297,63 @@ class _Search:
             cursor = f"{last.number}.{last.at}"
         back_to = 0 if last is None else last.at
         # Entries of other nodes are numbered when they arrive here.
-        entries = sorted(self.found, key=lambda entry: (entry.at, entry.number), reverse=True)
-        return AuditPage(entries=entries, cursor=cursor, complete=complete, back_to=back_to, trouble=trouble)
+        entries = sorted(self.matches, key=lambda entry: (entry.at, entry.number), reverse=True)
+        return AuditPage(entries=entries, cursor=cursor, complete=complete, back_to=back_to, trouble=error)
 
 
-async def search(
-    recent: Sequence[AuditRecord], segments: AuditSegments, query: AuditSearch, *, limit: int, before: str
+async def search_audit_log(
+    recent: Sequence[AuditRecord], segments: AuditSegmentStore, query: AuditSearchCriteria, *, limit: int, before: str
 ) -> AuditPage:
     """Search `recent` entries, newest first, and then storage. Raises InvalidRequest."""
-    progress = _Search(query, limit, before)
-    if progress.look_at(recent):
-        return progress.result(complete=False)
-    if recent and (recent[-1].number == 1 or _all_earlier(recent[-_RUN:], query)):
-        return progress.result(complete=True)
+    progress = _AuditSearchProgress(query, limit, before)
+    if progress.collect_matches(recent):
+        return progress.to_page(complete=False)
+    if recent and (recent[-1].number == 1 or _are_all_before_query_range(recent[-_MIN_OLDER_RUN_ENTRIES:], query)):
+        return progress.to_page(complete=True)
     try:
         return await _search_storage(progress, segments, query, recent[-1].number if recent else float("inf"))
     except (StorageUnavailable, StorageDenied) as error:
-        return progress.result(complete=False, trouble=str(error))
+        return progress.to_page(complete=False, error=str(error))
 
 
-async def _search_storage(on_its_way: _Search, segments: AuditSegments, query: AuditSearch, known: float) -> AuditPage:
+async def _search_storage(
+    progress: _AuditSearchProgress, segments: AuditSegmentStore, query: AuditSearchCriteria, below_number: float
+) -> AuditPage:
     """Search storage for entries with numbers below `below_number`. Newer entries have been examined already."""
-    head = await segments.head()
-    number = await _start(on_its_way, segments, query, head, known)
-    end = max(head.first, number - _MOST_SEGMENTS + 1)
+    head = await segments.read_head()
+    number = await _find_first_segment_to_search(progress, segments, query, head, below_number)
+    end = max(head.first, number - _MAX_SEGMENTS_PER_SEARCH + 1)
     while number >= end:
-        page = await segments.page(number, max(end, number - _SEGMENTS_AT_ONCE + 1))
+        page = await segments.read_segment_range(number, max(end, number - _SEARCH_BATCH_SEGMENTS + 1))
         for entries in page:
-            if on_its_way.look_at(entry for entry in reversed(entries) if entry.number < known):
-                return on_its_way.result(complete=False)
-        if _all_earlier([entry for entries in page for entry in entries], query):
-            return on_its_way.result(complete=True)
-        number -= _SEGMENTS_AT_ONCE
-    return on_its_way.result(complete=end == head.first)
+            if progress.collect_matches(entry for entry in reversed(entries) if entry.number < below_number):
+                return progress.to_page(complete=False)
+        if _are_all_before_query_range([entry for entries in page for entry in entries], query):
+            return progress.to_page(complete=True)
+        number -= _SEARCH_BATCH_SEGMENTS
+    return progress.to_page(complete=end == head.first)
 
 
-async def _start(on_its_way: _Search, segments: AuditSegments, query: AuditSearch, head: Head, known: float) -> int:
+async def _find_first_segment_to_search(
+    progress: _AuditSearchProgress,
+    segments: AuditSegmentStore,
+    query: AuditSearchCriteria,
+    head: AuditChainHead,
+    below_number: float,
+) -> int:
     """Return the newest segment that can contain a match."""
-    until = query.until + _MORE_SLACK if query.until else float("inf")
-    below = min(known, on_its_way.number + 1)
+    until = query.until + _SEARCH_TIME_SLACK_MS if query.until else float("inf")
+    below = min(below_number, progress.highest_remaining_number + 1)
     if below == float("inf") and until == float("inf"):
         return head.last
-    return await segments.locate(head, lambda entry: entry.number < below and entry.at <= until)
+    return await segments.bisect_segments(head, lambda entry: entry.number < below and entry.at <= until)
 
 
-def _all_earlier(entries: Sequence[AuditRecord], query: AuditSearch) -> bool:
-    return bool(entries and query.since) and max(entry.at for entry in entries) < query.since - _MORE_SLACK
+def _are_all_before_query_range(entries: Sequence[AuditRecord], query: AuditSearchCriteria) -> bool:
+    return bool(entries and query.since) and max(entry.at for entry in entries) < query.since - _SEARCH_TIME_SLACK_MS
 
 
-def _place(cursor: str) -> Place | None:
+def _parse_search_cursor(cursor: str) -> EntryPosition | None:
     if not cursor:
         return None
     number, dot, at = cursor.partition(".")

@@ -4,21 +4,24 @@ from __future__ import annotations
 
 from functools import partial
 
-from acme_manager.ports.acme_clients import AcmeClients
-from acme_manager.services.audit.log import Audit, AuditMetrics, ObjectOwners
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.ports.acme_clients import AcmeClientQueries
+from acme_manager.services.audit.log import AuditLog, AuditMetrics, AuditObjectOwnerResolver
+from acme_manager.services.runtime.dependencies import NodeDeps
 
-_UPKEEP_INTERVAL = 3600.0
+_PURGE_INTERVAL_SECONDS = 3600.0
 
 
-def make_audit(base: Base, acme_clients: AcmeClients) -> Audit:
+def make_audit_log(deps: NodeDeps, acme_clients: AcmeClientQueries) -> AuditLog:
     """Create the audit log, and register its background tasks."""
-    context = base.context
-    tasks = base.duties
-    owners = ObjectOwners(base.state, acme_clients.owner_of_account)
-    audit = Audit(base, AuditMetrics(context.registry), owners)
-    tasks.follow(audit.following)
-    purge_expired = partial(audit.forget_old, context.flags.audit_keep)
-    tasks.always.run(audit.run, tasks.leading.worker(_UPKEEP_INTERVAL, "audit upkeep", purge_expired))
-    tasks.terms.append(audit)
+    context = deps.context
+    tasks = deps.tasks
+    owners = AuditObjectOwnerResolver(deps.state, acme_clients.get_account_owner)
+    audit = AuditLog(deps, AuditMetrics(context.registry), owners)
+    tasks.add_subscriptions(audit.subscribed)
+    purge_expired = partial(audit.purge_expired_entries, context.flags.audit_keep)
+    tasks.on_every_node.add_loops(
+        audit.run_outbox_and_throttle,
+        tasks.on_leader.make_periodic_loop(_PURGE_INTERVAL_SECONDS, "audit upkeep", purge_expired),
+    )
+    tasks.term_tasks.append(audit)
     return audit

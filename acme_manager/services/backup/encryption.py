@@ -18,22 +18,22 @@ from pyrage import passphrase as protected
 from pyrage import ssh, x25519
 
 from acme_manager.errors import BackupInvalid, InvalidRequest
-from acme_manager.util.concurrency import lone_error
-from acme_manager.util.files import in_utf8
+from acme_manager.util.concurrency import unwrap_single_exception
+from acme_manager.util.files import convert_utf16_to_utf8
 
 Recipient = Any  # the classes have no common base
 Identity = Any
 Send = Callable[[bytes], Awaitable[None]]
 
-_CHUNK = 1 << 20
-_NAMED_KIND = re.compile("age1[^1]+1")  # `age1pq1…`; ordinary keys have only one 1
-_PROTECTED = (b"age-encryption.org/", b"-----BEGIN AGE ENCRYPTED FILE-----")
+_CHUNK_BYTES = 1 << 20
+_UNSUPPORTED_RECIPIENT_PATTERN = re.compile("age1[^1]+1")  # `age1pq1…`; ordinary keys have only one 1
+_ENCRYPTED_FILE_HEADERS = (b"age-encryption.org/", b"-----BEGIN AGE ENCRYPTED FILE-----")
 
 
-def read_recipient(text: str) -> Recipient:
+def parse_recipient_key(text: str) -> Recipient:
     """Parse a public key of age or SSH. Raises InvalidRequest."""
     text = text.strip()
-    if _NAMED_KIND.match(text):
+    if _UNSUPPORTED_RECIPIENT_PATTERN.match(text):
         reason = "post-quantum keys and age plugin keys are not supported. Generate a key with age-keygen, without -pq"
         raise InvalidRequest(f"must be a public key like age1… or ssh-ed25519 …: {reason}")
     parse = ssh.Recipient.from_str if text.startswith("ssh-") else x25519.Recipient.from_str
@@ -43,14 +43,14 @@ def read_recipient(text: str) -> Recipient:
         raise InvalidRequest(f"must be a public key like age1… or ssh-ed25519 …: {error}") from None
 
 
-def read_identities(content: bytes, passphrase: str = "") -> Sequence[Identity]:
+def parse_private_keys(content: bytes, passphrase: str = "") -> Sequence[Identity]:
     """Parse a file with private keys, as `age-keygen` or `ssh-keygen` writes it. Raises InvalidRequest.
 
     It may be encrypted with a passphrase itself, as by `age -p`.
     """
     try:
-        content = in_utf8(content)
-        if content.startswith(_PROTECTED):
+        content = convert_utf16_to_utf8(content)
+        if content.startswith(_ENCRYPTED_FILE_HEADERS):
             if not passphrase:
                 raise InvalidRequest(
                     "is protected by a passphrase: set -backup.passphrase-file to a file that contains the passphrase"
@@ -74,7 +74,7 @@ def read_identities(content: bytes, passphrase: str = "") -> Sequence[Identity]:
     return identities
 
 
-class _Source:
+class _ChannelFileReader:
     """A file-like object from which pyrage reads the chunks in a Trio channel."""
 
     def __init__(self, chunks: trio.MemoryReceiveChannel[bytes]) -> None:
@@ -98,30 +98,32 @@ class _Source:
         return data
 
 
-class _Target:
+class _BufferedCallbackWriter:
     """A file-like object that buffers pyrage's output, and passes large chunks to a callback."""
 
-    def __init__(self, take: Callable[[bytes], object]) -> None:
-        self._take = take
-        self._chunk = bytearray()
+    def __init__(self, on_chunk: Callable[[bytes], object]) -> None:
+        self._on_chunk = on_chunk
+        self._buffer = bytearray()
         self.error: BaseException | None = None
 
     def write(self, data: bytes) -> int:
-        self._chunk += data
-        if len(self._chunk) >= _CHUNK:
+        self._buffer += data
+        if len(self._buffer) >= _CHUNK_BYTES:
             self.flush()
         return len(data)
 
     def flush(self) -> None:
         try:
-            self._take(bytes(self._chunk))
+            self._on_chunk(bytes(self._buffer))
         except BaseException as error:  # pyrage would turn it into text
             self.error = error
             raise
-        self._chunk.clear()
+        self._buffer.clear()
 
 
-async def encrypt(file: BinaryIO, recipients: Sequence[Recipient], produce: Callable[[Send], Awaitable[None]]) -> None:
+async def encrypt_and_verify(
+    file: BinaryIO, recipients: Sequence[Recipient], produce: Callable[[Send], Awaitable[None]]
+) -> None:
     """Encrypt the chunks that `produce` sends into a file, then verify the file by decrypting it.
 
     For the verification, the file is also encrypted for a key that exists only in this process. Raises OSError, and the
@@ -130,8 +132,8 @@ async def encrypt(file: BinaryIO, recipients: Sequence[Recipient], produce: Call
     verification_key = x25519.Identity.generate()
     digest = hashlib.sha256()
     send, receive = trio.open_memory_channel[bytes](0)
-    source = _Source(receive)
-    target = _Target(file.write)
+    source = _ChannelFileReader(receive)
+    target = _BufferedCallbackWriter(file.write)
 
     async def encrypt_in_thread() -> None:
         try:
@@ -142,14 +144,14 @@ async def encrypt(file: BinaryIO, recipients: Sequence[Recipient], produce: Call
             raise source.error or target.error or error from None
         target.flush()
 
-    with lone_error():
+    with unwrap_single_exception():
         async with trio.open_nursery() as nursery, send:
             nursery.start_soon(encrypt_in_thread)
             await produce(send.send)
     file.flush()
     file.seek(0)
     try:
-        await trio.to_thread.run_sync(_decrypt, file, [verification_key], digest.update)
+        await trio.to_thread.run_sync(_decrypt_blocking, file, [verification_key], digest.update)
     except BackupInvalid as error:
         raise OSError(f"the backup file can't be read back for verification: {error}") from None
     if digest.digest() != source.digest.digest():
@@ -158,16 +160,18 @@ async def encrypt(file: BinaryIO, recipients: Sequence[Recipient], produce: Call
         )
 
 
-async def decrypt(file: BinaryIO, identities: Sequence[Identity], take: Send) -> None:
+async def decrypt_to_callback(file: BinaryIO, identities: Sequence[Identity], on_chunk: Send) -> None:
     """Decrypt a file, and pass its content to `on_chunk`.
 
     Raises OSError, and BackupInvalid for a wrong key or a damaged or truncated file.
     """
-    await trio.to_thread.run_sync(_decrypt, file, identities, lambda chunk: trio.from_thread.run(take, chunk))
+    await trio.to_thread.run_sync(
+        _decrypt_blocking, file, identities, lambda chunk: trio.from_thread.run(on_chunk, chunk)
+    )
 
 
-def _decrypt(file: BinaryIO, identities: Sequence[Identity], take: Callable[[bytes], object]) -> None:
-    target = _Target(take)
+def _decrypt_blocking(file: BinaryIO, identities: Sequence[Identity], on_chunk: Callable[[bytes], object]) -> None:
+    target = _BufferedCallbackWriter(on_chunk)
     try:
         pyrage.decrypt_io(file, target, identities)
     except pyrage.DecryptError as error:

@@ -22,320 +22,374 @@ from msgspec.structs import replace
 
 from acme_manager.domain import formats
 from acme_manager.domain.bulk_operation import (
-    Operation,
-    OperationKind,
-    OperationState,
-    Selector,
-    check_selector,
-    instant_of,
+    BulkOperation,
+    BulkOperationKind,
+    BulkOperationState,
+    CertificateSelector,
+    parse_rfc3339_to_milliseconds,
+    validate_selector,
 )
-from acme_manager.domain.certificate import OWNER, RESERVED, Certificate, CertificateId, is_own
-from acme_manager.domain.confusables import did_you_mean
-from acme_manager.domain.issued import serials_of
+from acme_manager.domain.certificate import (
+    RESERVED_OWNER_MESSAGE,
+    SERVER_OWNER,
+    Certificate,
+    CertificateId,
+    is_server_certificate,
+)
+from acme_manager.domain.confusables import format_did_you_mean
+from acme_manager.domain.issued import list_current_and_previous_serials
 from acme_manager.domain.keys import parse_key_type
-from acme_manager.domain.labels import check_labels, relabelled
-from acme_manager.domain.request import LabelParams, OperationParams, Reason, listed, parse_reason
-from acme_manager.domain.restrictions import administrator_for
-from acme_manager.domain.search import typed_serial
-from acme_manager.domain.sizes import ENTRY, check_sizes
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.labels import apply_label_changes, validate_labels
+from acme_manager.domain.request import (
+    LabelParams,
+    OperationParams,
+    RevocationReason,
+    format_truncated_name_list,
+    parse_revocation_reason,
+)
+from acme_manager.domain.restrictions import build_administrator_token
+from acme_manager.domain.search import parse_pasted_serial
+from acme_manager.domain.sizes import MAX_MAP_ENTRY_BYTES, validate_field_sizes
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.token import Token
 from acme_manager.errors import (
     AcmeManagerError,
+    BulkOperationNotFound,
     CertificateNotFound,
     Conflict,
     InvalidRequest,
-    OperationNotFound,
     StaleVersion,
     StorageUnavailable,
 )
-from acme_manager.services.access.owners import Owners
-from acme_manager.services.activity.host_reports import Reports
-from acme_manager.services.bulk_operations.drills import Drills
-from acme_manager.services.bulk_operations.preview import Preview, Previewing, check_ending
-from acme_manager.services.bulk_operations.progress import Behind, OperationProgress, Survey, Surveys
-from acme_manager.services.certificates.actions import Certificates
-from acme_manager.services.orders.issuing import Issuing
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.access.owners import OwnerDirectory
+from acme_manager.services.activity.host_reports import HostReportRegistry
+from acme_manager.services.bulk_operations.drills import ReplacementDrills
+from acme_manager.services.bulk_operations.preview import (
+    BulkOperationPreview,
+    BulkOperationPreviewer,
+    check_tokens_to_revoke,
+)
+from acme_manager.services.bulk_operations.progress import (
+    BulkOperationProgress,
+    BulkProgressTracker,
+    BulkProgressTrackerCache,
+    UndeployedPredicate,
+)
+from acme_manager.services.certificates.actions import CertificateService
+from acme_manager.services.orders.issuing import IssuanceService
+from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.jobs import Job
 from acme_manager.storage import keys
-from acme_manager.storage.records import Records
-from acme_manager.util.concurrency import aside, together
+from acme_manager.storage.records import RecordStore
+from acme_manager.util.concurrency import map_concurrently, run_in_thread_if
 
 _log = structlog.get_logger(__name__)
 
-_MOST_OPEN = 20
-_KEPT = 50  # finished or aborted; drills and emergencies are counted separately
-_PATIENCE = 30.0
-_MANY = 1000  # more serials and names are parsed in a thread
-_DAY = 86_400_000
-_MOST_DAYS = 90  # over a longer period, regular renewals do the job
+_MAX_OPEN_OPERATIONS = 20
+_MAX_RETAINED_OPERATIONS = 50  # finished or aborted; drills and emergencies are counted separately
+_STORAGE_TIMEOUT_SECONDS = 30.0
+_MAX_INLINE_SELECTOR_ITEMS = 1000  # more serials and names are parsed in a thread
+_MILLISECONDS_PER_DAY = 86_400_000
+_MAX_SPREAD_DAYS = 90  # over a longer period, regular renewals do the job
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class Operations:
+class BulkOperations:
     """Manages bulk operations. Every node answers reads; only the leader writes."""
 
-    base: Base
-    previewing: Previewing
-    drills: Drills
-    behind: Behind = attrs.field(default=lambda _: False)
-    surveys: Surveys = attrs.field(
-        default=attrs.Factory(lambda self: Surveys(self.base.state, self.base.clock, self.behind), takes_self=True),
+    deps: NodeDeps
+    previewer: BulkOperationPreviewer
+    drills: ReplacementDrills
+    is_undeployed: UndeployedPredicate = attrs.field(default=lambda _: False)
+    progress_trackers: BulkProgressTrackerCache = attrs.field(
+        default=attrs.Factory(
+            lambda self: BulkProgressTrackerCache(self.deps.state, self.deps.clock, self.is_undeployed), takes_self=True
+        ),
         init=False,
     )
-    _one_at_a_time: trio.Lock = attrs.field(factory=trio.Lock, init=False)
-    _unsettled: set[str] = attrs.field(factory=set, init=False)  # may be stored, but never started
+    _write_lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
+    _unconfirmed_ids: set[str] = attrs.field(factory=set, init=False)  # may be stored, but never started
 
     @property
-    def _records(self) -> Records[Operation]:
-        return self.base.records(keys.OPERATION, Operation)
+    def _records(self) -> RecordStore[BulkOperation]:
+        return self.deps.make_record_store(keys.BULK_OPERATION, BulkOperation)
 
-    async def settle(self) -> None:
+    async def store_unconfirmed_aborts(self) -> None:
         """Record in storage that operations with an unconfirmed start were aborted, once storage responds again."""
-        if self._unsettled:
+        if self._unconfirmed_ids:
             with suppress(StorageUnavailable):
-                async with self._one_at_a_time:
-                    await self.load()
-                    self._unsettled.clear()
+                async with self._write_lock:
+                    await self.sync_with_storage()
+                    self._unconfirmed_ids.clear()
 
-    async def load(self) -> None:
+    async def sync_with_storage(self) -> None:
         """As a new leader, reconcile the shared map with storage. Raises StorageUnavailable, StorageDenied."""
-        stored = {operation.id: operation for operation in (await self._records.all()).values()}
-        for operation_id in {*stored, *self.base.state.operations.keys()}:
-            published = self.base.state.operations.get(operation_id)
-            latest = self._latest(stored.get(operation_id), published)
+        stored = {operation.id: operation for operation in (await self._records.read_all()).values()}
+        for operation_id in {*stored, *self.deps.state.operations.keys()}:
+            published = self.deps.state.operations.get(operation_id)
+            latest = self._pick_newer_version(stored.get(operation_id), published)
             if latest is None:
-                self.base.state.operations.withdraw(operation_id)
+                self.deps.state.operations.unpublish(operation_id)
             elif latest is published:
                 await self._records.put(latest, operation_id)
             elif latest != published:
-                self.base.state.publish_operation(latest)
+                self.deps.state.publish_bulk_operation(latest)
 
     @staticmethod
-    def _latest(stored: Operation | None, known: Operation | None) -> Operation | None:
+    def _pick_newer_version(stored: BulkOperation | None, published: BulkOperation | None) -> BulkOperation | None:
         """Return the stored operation, or the published one if storage was rolled back.
 
         Otherwise a stopped operation would start again, and an operation started since could not be stopped.
         """
-        if known is None:
+        if published is None:
             return stored
-        was_rolled_back = stored.since < known.since if stored else not known.state.over
-        return known if was_rolled_back else stored
+        was_rolled_back = stored.since < published.since if stored else not published.state.is_final
+        return published if was_rolled_back else stored
 
-    def list(self) -> Sequence[Operation]:
+    def list_operations(self) -> Sequence[BulkOperation]:
         """Return all operations, newest first."""
-        self.base.state.require_loaded()
-        operations = (operation for _, operation in self.base.state.operations.items())
-        return sorted(operations, key=lambda operation: -_number(operation.id))
+        self.deps.state.require_loaded()
+        operations = (operation for _, operation in self.deps.state.operations.items())
+        return sorted(operations, key=lambda operation: -_parse_operation_number(operation.id))
 
-    def get(self, id: str) -> Operation:
+    def get_operation(self, operation_id: str) -> BulkOperation:
         """Return an operation. Raises OperationNotFound."""
-        self.base.state.require_loaded()
-        operation = self.base.state.operations.get(id)
+        self.deps.state.require_loaded()
+        operation = self.deps.state.operations.get(operation_id)
         if operation is None:
-            raise OperationNotFound(id)
+            raise BulkOperationNotFound(operation_id)
         return operation
 
-    async def progress(self, operation: Operation) -> OperationProgress:
+    async def get_progress(self, operation: BulkOperation) -> BulkOperationProgress:
         """Return the progress of an operation."""
-        if operation.state.over:
-            return OperationProgress.at_end(operation)
-        return (await self.surveys.of(operation)).progress()
+        if operation.state.is_final:
+            return BulkOperationProgress.from_finished_operation(operation)
+        return (await self.progress_trackers.get_refreshed_tracker(operation)).compute_progress()
 
-    async def preview(self, kind: OperationKind, params: OperationParams) -> Preview:
+    async def preview_operation(self, kind: BulkOperationKind, params: OperationParams) -> BulkOperationPreview:
         """Estimate what an operation would do if it started now. Raises InvalidRequest."""
-        self.base.state.require_loaded()
-        preview = await self.previewing.preview(await self._wanted(kind, params, ""))
-        check_ending(params.end_tokens, preview.readers)
+        self.deps.state.require_loaded()
+        preview = await self.previewer.preview_operation(await self._build_draft_operation(kind, params, ""))
+        check_tokens_to_revoke(params.end_tokens, preview.readers)
         return preview
 
-    async def selected(self, params: OperationParams) -> Sequence[Certificate]:
+    async def list_selected_certificates(self, params: OperationParams) -> Sequence[Certificate]:
         """Return the certificates that a selection matches now. Raises InvalidRequest."""
-        self.base.state.require_loaded()
+        self.deps.state.require_loaded()
         if params.share:
             raise InvalidRequest("'share' is only allowed for operations that replace certificates", "share")
-        state = self.base.state
-        selector = await self._selector(params)
-        now = milliseconds(self.base.clock.now())
+        state = self.deps.state
+        selector = await self._resolve_selector(params)
+        now = to_unix_milliseconds(self.deps.clock.now())
         return [
             certificate
-            async for certificate in state.certificates.each()
-            if selector.matches(certificate, state.renewal(certificate), now)
+            async for certificate in state.certificates.iter_records_cooperatively()
+            if selector.matches(certificate, state.get_renewal_state(certificate), now)
         ]
 
-    async def survey(self, kind: OperationKind, params: OperationParams, created_by: str = "") -> Survey:
+    async def scan_affected_certificates(
+        self, kind: BulkOperationKind, params: OperationParams, created_by: str = ""
+    ) -> BulkProgressTracker:
         """Return a tracker of the certificates that an operation would affect now. Raises InvalidRequest."""
-        self.base.state.require_loaded()
-        return await Survey.of(self.base.state, await self._wanted(kind, params, created_by), self.base.clock)
+        self.deps.state.require_loaded()
+        return await BulkProgressTracker.create_and_scan(
+            self.deps.state, await self._build_draft_operation(kind, params, created_by), self.deps.clock
+        )
 
-    async def readers(self, kind: OperationKind, params: OperationParams) -> Sequence[Token]:
+    async def list_tokens_reading_new_keys(self, kind: BulkOperationKind, params: OperationParams) -> Sequence[Token]:
         """Return the tokens that can read the new keys, if these replace compromised keys. Raises InvalidRequest."""
-        tokens = await (await self.survey(kind, params)).readers()
-        check_ending(params.end_tokens, tokens)
+        tokens = await (await self.scan_affected_certificates(kind, params)).list_tokens_reading_new_keys()
+        check_tokens_to_revoke(params.end_tokens, tokens)
         return tokens
 
-    async def start(
+    async def start_operation(
         self,
-        kind: OperationKind,
+        kind: BulkOperationKind,
         params: OperationParams,
         created_by: str,
         *,
-        first: Callable[[], Awaitable[None]] | None = None,
-    ) -> Operation:
+        before_start: Callable[[], Awaitable[None]] | None = None,
+    ) -> BulkOperation:
         """Validate and start an operation. `before_start` runs after all checks have passed.
 
         Raises InvalidRequest (also if nothing is selected), Conflict (too many open operations), NotLeader.
         """
-        async with self._one_at_a_time:
-            if sum(not running.is_emergency for running in self.base.state.open_operations) >= _MOST_OPEN:
+        async with self._write_lock:
+            if sum(not running.is_emergency for running in self.deps.state.open_operations) >= _MAX_OPEN_OPERATIONS:
                 raise Conflict(
-                    f"{_MOST_OPEN} bulk operations are already in progress: abort one, or wait for one to finish"
+                    f"{_MAX_OPEN_OPERATIONS} bulk operations are already in progress: abort one, or wait for one to "
+                    "finish"
                 )
-            tracker = await self.survey(kind, params, created_by)
+            tracker = await self.scan_affected_certificates(kind, params, created_by)
             draft = tracker.operation
             total = len(tracker.left)
             if not total and not draft.selector.ari:
                 suggestion = "".join(
-                    did_you_mean(owner, self.base.state.certificates.owners()) for owner in draft.selector.owners[:1]
+                    format_did_you_mean(owner, self.deps.state.certificates.owners())
+                    for owner in draft.selector.owners[:1]
                 )
-                reasons = "; ".join(await tracker.unmatched())
+                reasons = "; ".join(await tracker.describe_unmatched_serials())
                 raise InvalidRequest(
                     f"there is nothing to do for this selection{reasons and f': {reasons}'}{suggestion}"
                 )
-            tracker.check_unique()
-            tracker.check_move(self.previewing.authorization)
-            self._check_format(draft)
-            await self.base.ring.confirm()
-            if first is not None:
-                await first()
-            operation = await self._add(attrs.evolve(draft, total=total))
-        _say("operation started", operation, total=total)
-        await self._forget_oldest()
+            tracker.check_serials_unambiguous()
+            tracker.check_target_issuer_allowed(self.previewer.authorization)
+            self._check_all_nodes_support(draft)
+            await self.deps.ring.confirm_leadership()
+            if before_start is not None:
+                await before_start()
+            operation = await self._store_new_operation(attrs.evolve(draft, total=total))
+        _log_operation_event("operation started", operation, total=total)
+        await self._prune_finished_operations()
         return operation
 
-    async def start_emergency(self, wanted: Operation, first: Callable[[], Awaitable[None]]) -> Operation:
+    async def start_emergency(self, draft: BulkOperation, before_start: Callable[[], Awaitable[None]]) -> BulkOperation:
         """Run `before_start`, then start a key replacement or lock-out, however many operations are in progress.
 
         Raises NotLeader, StorageUnavailable.
         """
-        async with self._one_at_a_time:
-            await self.base.ring.confirm()
-            await first()
-            operation = await self._add(wanted)
-        _say("operation started", operation, total=operation.total)
-        await self._forget_oldest()
+        async with self._write_lock:
+            await self.deps.ring.confirm_leadership()
+            await before_start()
+            operation = await self._store_new_operation(draft)
+        _log_operation_event("operation started", operation, total=operation.total)
+        await self._prune_finished_operations()
         return operation
 
-    async def change(self, id: str, to: OperationState) -> Operation:
+    async def change_state(self, operation_id: str, new_state: BulkOperationState) -> BulkOperation:
         """Pause, resume or abort an operation. Raises OperationNotFound, Conflict, StaleVersion."""
-        operation = self.get(id)
-        progress = await self.progress(operation) if to is OperationState.ABORTED else None
-        changed = await self._write(id, to, progress)
-        _say(f"operation {to}", changed)
+        operation = self.get_operation(operation_id)
+        progress = await self.get_progress(operation) if new_state is BulkOperationState.ABORTED else None
+        changed = await self._store_state_change(operation_id, new_state, progress)
+        _log_operation_event(f"operation {new_state}", changed)
         return changed
 
-    async def finish(self, id: str) -> None:
+    async def mark_finished(self, operation_id: str) -> None:
         """As the leader, record that an operation is complete. Raises the errors of `change_state`."""
-        progress = await self.progress(self.get(id))
-        done = await self._write(id, OperationState.DONE, progress)
-        _say("operation done", done, removed=done.left, spared=progress.spared, seconds=done.active // 1000)
+        progress = await self.get_progress(self.get_operation(operation_id))
+        done = await self._store_state_change(operation_id, BulkOperationState.DONE, progress)
+        _log_operation_event(
+            "operation done", done, removed=done.left, spared=progress.spared, seconds=done.active // 1000
+        )
 
-    def _check_format(self, wanted: Operation) -> None:
+    def _check_all_nodes_support(self, draft: BulkOperation) -> None:
         """Raise Conflict for an operation that older nodes could not share, or would undo as leaders."""
         required_formats = {
-            "moving certificates to another issuer": wanted.kind is OperationKind.MOVE and formats.MOVES,
-            "changing the key type": wanted.new_key_type and formats.CALM_OPERATIONS,
-            "spreading an operation over days": wanted.until and formats.CALM_OPERATIONS,
-            "a drill": wanted.share and formats.CALM_OPERATIONS,
+            "moving certificates to another issuer": draft.kind is BulkOperationKind.MOVE and formats.ISSUER_MOVES,
+            "changing the key type": draft.new_key_type and formats.SCHEDULED_BULK_OPERATIONS,
+            "spreading an operation over days": draft.until and formats.SCHEDULED_BULK_OPERATIONS,
+            "a drill": draft.share and formats.SCHEDULED_BULK_OPERATIONS,
         }
         for feature, format in required_formats.items():
-            if format and self.base.ring.format() < format:
+            if format and self.deps.ring.get_data_format() < format:
                 raise Conflict(
                     f"{feature} is not possible until every node runs this version of ACME Manager: upgrade the other "
                     "nodes, then retry"
                 )
-        if self.base.ring.format() == formats.FIRST and len(msgspec.json.encode(wanted)) > ENTRY // 2:
+        if (
+            self.deps.ring.get_data_format() == formats.FIRST
+            and len(msgspec.json.encode(draft)) > MAX_MAP_ENTRY_BYTES // 2
+        ):
             raise Conflict(
                 "a selection this large is not possible until every node runs this version of ACME Manager:"
                 " upgrade the other nodes and retry, or split the selection into several smaller operations"
             )
 
-    async def _add(self, wanted: Operation) -> Operation:
-        number = max((_number(operation_id) for operation_id, _ in self.base.state.operations.items()), default=0) + 1
+    async def _store_new_operation(self, draft: BulkOperation) -> BulkOperation:
+        number = (
+            max(
+                (_parse_operation_number(operation_id) for operation_id, _ in self.deps.state.operations.items()),
+                default=0,
+            )
+            + 1
+        )
         # Once it is in storage, the other nodes must learn of it, even if the caller has disconnected.
-        with trio.fail_after(_PATIENCE, shield=True):
+        with trio.fail_after(_STORAGE_TIMEOUT_SECONDS, shield=True):
             while True:
-                operation = attrs.evolve(wanted, id=str(number))
+                operation = attrs.evolve(draft, id=str(number))
                 try:
                     await self._records.put(operation, operation.id, expected=0)
                 except StaleVersion:  # taken by an operation that the map does not have, or that was removed
                     number += 1
                 except StorageUnavailable:  # the write may have succeeded, and the next leader would start it
-                    self._unsettled.add(operation.id)
-                    aborted = operation.moved_to(
-                        OperationState.ABORTED, operation.since + 1
+                    self._unconfirmed_ids.add(operation.id)
+                    aborted = operation.transition_to(
+                        BulkOperationState.ABORTED, operation.since + 1
                     )  # + 1 makes it the newer version
-                    self.base.state.publish_operation(aborted)
+                    self.deps.state.publish_bulk_operation(aborted)
                     raise
                 else:
-                    self.base.state.publish_operation(operation)
+                    self.deps.state.publish_bulk_operation(operation)
                     return operation
 
-    async def _write(self, id: str, to: OperationState, left: OperationProgress | None) -> Operation:
-        async with self._one_at_a_time:
-            await self.base.ring.confirm()
-            stored, version = await self._records.get(id)
-            published = self.base.state.operations.get(id)
-            current = self._latest(stored, published)
+    async def _store_state_change(
+        self, operation_id: str, new_state: BulkOperationState, progress: BulkOperationProgress | None
+    ) -> BulkOperation:
+        async with self._write_lock:
+            await self.deps.ring.confirm_leadership()
+            stored, version = await self._records.get(operation_id)
+            published = self.deps.state.operations.get(operation_id)
+            current = self._pick_newer_version(stored, published)
             if current is None:
-                raise OperationNotFound(id)
+                raise BulkOperationNotFound(operation_id)
             if current != published:  # storage applied an earlier change without confirming it
-                self.base.state.publish_operation(current)
-                if current.state is to:
+                self.deps.state.publish_bulk_operation(current)
+                if current.state is new_state:
                     return current
             try:
-                changed = current.moved_to(to, milliseconds(self.base.clock.now()))
+                changed = current.transition_to(new_state, to_unix_milliseconds(self.deps.clock.now()))
             except ValueError as error:
-                raise Conflict(f"the bulk operation can't be {_VERBS[to]}: {error}") from error
-            if left is not None:
-                changed = attrs.evolve(changed, total=left.total, left=left.left + left.removed, failures=left.failures)
-            if changed.share and to.over:
-                changed = self.drills.ended(changed)
-            with trio.fail_after(_PATIENCE, shield=True):
-                await self._records.put(changed, id, expected=version)
-                self.base.state.publish_operation(changed)
+                raise Conflict(f"the bulk operation can't be {_VERB_BY_STATE[new_state]}: {error}") from error
+            if progress is not None:
+                changed = attrs.evolve(
+                    changed, total=progress.total, left=progress.left + progress.removed, failures=progress.failures
+                )
+            if changed.share and new_state.is_final:
+                changed = self.drills.with_final_outcome(changed)
+            with trio.fail_after(_STORAGE_TIMEOUT_SECONDS, shield=True):
+                await self._records.put(changed, operation_id, expected=version)
+                self.deps.state.publish_bulk_operation(changed)
             return changed
 
-    async def _forget_oldest(self) -> None:
-        finished = [operation for operation in self.list() if operation.state.over]
+    async def _prune_finished_operations(self) -> None:
+        finished = [operation for operation in self.list_operations() if operation.state.is_final]
         drills = [operation for operation in finished if operation.share]
         emergencies = [operation for operation in finished if operation.is_emergency]
         others = [operation for operation in finished if not (operation.share or operation.is_emergency)]
-        for operation in (*drills[_KEPT:], *emergencies[_KEPT:], *others[_KEPT:]):
-            await self._records.forget(operation.id)
-            self.base.state.operations.withdraw(operation.id)
+        for operation in (
+            *drills[_MAX_RETAINED_OPERATIONS:],
+            *emergencies[_MAX_RETAINED_OPERATIONS:],
+            *others[_MAX_RETAINED_OPERATIONS:],
+        ):
+            await self._records.delete_record(operation.id)
+            self.deps.state.operations.unpublish(operation.id)
 
-    async def _selector(self, params: OperationParams) -> Selector:
-        resolved = attrs.evolve(params, owners=_meant(params.owners, self.base.state.certificates.owners()))
-        return await aside(len(params.serials) + len(params.names) > _MANY, _selector, resolved)
-
-    async def _wanted(self, kind: OperationKind, params: OperationParams, created_by: str) -> Operation:
-        selector = await self._selector(params)
-        now = milliseconds(self.base.clock.now())
-        last_issued_at = max(
-            (certificate.issued_at for certificate in self.base.state.certificates.records()), default=0
+    async def _resolve_selector(self, params: OperationParams) -> CertificateSelector:
+        resolved = attrs.evolve(
+            params, owners=_expand_owner_exclusions(params.owners, self.deps.state.certificates.owners())
         )
-        draft = Operation(
+        return await run_in_thread_if(
+            len(params.serials) + len(params.names) > _MAX_INLINE_SELECTOR_ITEMS, _build_selector, resolved
+        )
+
+    async def _build_draft_operation(
+        self, kind: BulkOperationKind, params: OperationParams, created_by: str
+    ) -> BulkOperation:
+        selector = await self._resolve_selector(params)
+        now = to_unix_milliseconds(self.deps.clock.now())
+        last_issued_at = max(
+            (certificate.issued_at for certificate in self.deps.state.certificates.records()), default=0
+        )
+        draft = BulkOperation(
             id="new",
             kind=kind,
             selector=selector,
             revoke=params.revoke,
-            reason=_reason(kind, params),
+            reason=_validate_options_and_parse_reason(kind, params),
             same_key=params.same_key,
-            to=self._target(kind, params),
+            to=self._validate_target_issuer(kind, params),
             new_key_type=parse_key_type(params.new_key_type).lower() if params.new_key_type else "",
-            until=now + params.days * _DAY if params.days else 0,
+            until=now + params.days * _MILLISECONDS_PER_DAY if params.days else 0,
             calm=bool(params.days or params.share) and not params.any_time,
             share=params.share,
             created_by=created_by,
@@ -346,73 +400,78 @@ class Operations:
         )
         if not draft.share:
             return draft
-        return self.drills.drawn(draft, [*(await Survey.of(self.base.state, draft, self.base.clock)).left])
+        return self.drills.narrow_to_sample(
+            draft, [*(await BulkProgressTracker.create_and_scan(self.deps.state, draft, self.deps.clock)).left]
+        )
 
-    def _target(self, kind: OperationKind, params: OperationParams) -> str:
+    def _validate_target_issuer(self, kind: BulkOperationKind, params: OperationParams) -> str:
         """Return the issuer to move certificates to. Raises InvalidRequest."""
-        if kind is not OperationKind.MOVE:
+        if kind is not BulkOperationKind.MOVE:
             if params.to:
                 raise InvalidRequest("'to' is only allowed for operations that move certificates", "to")
             return ""
-        issuers = self.base.context.settings.issuers
+        issuers = self.deps.context.settings.issuers
         if params.to not in issuers:
             reason = (
-                f"'{params.to}' is not an issuer{did_you_mean(params.to, issuers)}" if params.to else "none was given"
+                f"'{params.to}' is not an issuer{format_did_you_mean(params.to, issuers)}"
+                if params.to
+                else "none was given"
             )
             raise InvalidRequest(f"'to' must be one of {', '.join(sorted(issuers))}: {reason}", "to")
         return params.to
 
 
-_VERBS = {
-    OperationState.RUNNING: "resumed",
-    OperationState.PAUSED: "paused",
-    OperationState.ABORTED: "aborted",
-    OperationState.DONE: "finished",
+_VERB_BY_STATE = {
+    BulkOperationState.RUNNING: "resumed",
+    BulkOperationState.PAUSED: "paused",
+    BulkOperationState.ABORTED: "aborted",
+    BulkOperationState.DONE: "finished",
 }
 
 
-def _meant(owners: tuple[str, ...], known: AbstractSet[str]) -> tuple[str, ...]:
+def _expand_owner_exclusions(owners: tuple[str, ...], all_owners: AbstractSet[str]) -> tuple[str, ...]:
     """Return the selected owners: `!anna` selects all but anna. Raises InvalidRequest for an invalid selection."""
-    excluded = {owner.removeprefix("!") for owner in owners if owner.startswith("!") and owner not in known}
+    excluded = {owner.removeprefix("!") for owner in owners if owner.startswith("!") and owner not in all_owners}
     if not excluded:
         return owners
-    if len(excluded) < len(owners) or not excluded < known:
+    if len(excluded) < len(owners) or not excluded < all_owners:
         raise InvalidRequest(
             "invalid 'owners' parameter: list either owners to include or owners to exclude, not both. '!NAME' "
             "excludes an owner. Exclude only owners that have certificates, and leave at least one owner selected",
             "owners",
         )
-    return tuple(sorted(known - excluded))
+    return tuple(sorted(all_owners - excluded))
 
 
-def _selector(params: OperationParams) -> Selector:
-    check_sizes(params)
-    selector = Selector(
+def _build_selector(params: OperationParams) -> CertificateSelector:
+    validate_field_sizes(params)
+    selector = CertificateSelector(
         all=params.all,
         issuers=params.issuers,
         owners=params.owners,
         names=params.names,
         key_types=tuple(key_type.lower() for key_type in params.key_types),
-        serials=tuple(map(typed_serial, params.serials)),
+        serials=tuple(map(parse_pasted_serial, params.serials)),
         labels=params.labels,
         ari=params.ari,
-        issued_before=instant_of(params.issued_before, "issued_before"),
+        issued_before=parse_rfc3339_to_milliseconds(params.issued_before, "issued_before"),
     )
-    check_selector(selector)
+    validate_selector(selector)
     return selector
 
 
-def _reason(kind: OperationKind, params: OperationParams) -> Reason | None:
-    reason = parse_reason(params.reason)
-    if kind is not OperationKind.REPLACE:
+def _validate_options_and_parse_reason(kind: BulkOperationKind, params: OperationParams) -> RevocationReason | None:
+    reason = parse_revocation_reason(params.reason)
+    if kind is not BulkOperationKind.REPLACE:
         for field in ("revoke", "same_key", "end_tokens", "new_key_type", "days", "share"):
             if getattr(params, field):
                 raise InvalidRequest(f"'{field}' is only allowed for operations that replace certificates", field)
-    if reason is not None and not params.revoke and kind is not OperationKind.REVOKE:
+    if reason is not None and not params.revoke and kind is not BulkOperationKind.REVOKE:
         raise InvalidRequest("'reason' is a revocation reason: also set 'revoke', or remove 'reason'", "reason")
-    if not 0 <= params.days <= _MOST_DAYS:
+    if not 0 <= params.days <= _MAX_SPREAD_DAYS:
         raise InvalidRequest(
-            f"'days' must be a number from 0 to {_MOST_DAYS}: the days over which the replacements are spread", "days"
+            f"'days' must be a number from 0 to {_MAX_SPREAD_DAYS}: the days over which the replacements are spread",
+            "days",
         )
     if not 0 <= params.share <= 100:
         raise InvalidRequest(
@@ -422,24 +481,27 @@ def _reason(kind: OperationKind, params: OperationParams) -> Reason | None:
     return reason
 
 
-def _number(id: str) -> int:
-    return int(id) if id.isdecimal() else 0
+def _parse_operation_number(operation_id: str) -> int:
+    return int(operation_id) if operation_id.isdecimal() else 0
 
 
-def _say(event: str, operation: Operation, **more: object) -> None:
+def _log_operation_event(event: str, operation: BulkOperation, **extra_fields: object) -> None:
     criteria = attrs.asdict(operation.selector, recurse=False, filter=lambda _, value: bool(value))
-    selector = {field: listed(value) if isinstance(value, tuple) else value for field, value in criteria.items()}
+    selector = {
+        field: format_truncated_name_list(value) if isinstance(value, tuple) else value
+        for field, value in criteria.items()
+    }
     fields = {"id": operation.id, "kind": operation.kind.value, "selector": selector, "revoke": operation.revoke}
     reason = {} if operation.reason is None else {"reason": operation.reason.name}
-    _log.info(event, **fields, **reason, created_by=operation.created_by, **more)
+    _log.info(event, **fields, **reason, created_by=operation.created_by, **extra_fields)
 
 
-_AT_ONCE = 8
-_LIMIT = 15.0  # callers wait a little longer
-_SHOWN = 10
+_MAX_CONCURRENT_WRITES = 8
+_BULK_CHANGE_TIMEOUT_SECONDS = 15.0  # callers wait a little longer
+_MAX_REPORTED_ERRORS = 10
 
 
-class ChangedMany(msgspec.Struct, frozen=True, kw_only=True):
+class BulkChangeResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a bulk change of labels or owner.
 
     `left` is the number of certificates that are not processed yet. `failed` is the number of certificates that can't
@@ -458,9 +520,9 @@ class ChangedMany(msgspec.Struct, frozen=True, kw_only=True):
         return "; ".join(f"{key}: {error}" for key, error in self.errors.items())
 
 
-async def change_many(
-    change: Callable[[Certificate], Awaitable[object]], wanted: Collection[Certificate], *, selected: int
-) -> ChangedMany:
+async def apply_bulk_change(
+    change: Callable[[Certificate], Awaitable[object]], certificates: Collection[Certificate], *, selected_count: int
+) -> BulkChangeResult:
     """Apply a change to certificates concurrently, until a timeout. Raises NotLeader, StorageUnavailable.
 
     `selected_count` includes the selected certificates that need no change.
@@ -479,102 +541,106 @@ async def change_many(
         except AcmeManagerError as error:
             errors[certificate.key] = str(error)
 
-    with trio.move_on_after(_LIMIT):
-        await together(change_and_record_result, wanted, at_once=_AT_ONCE)
-    return ChangedMany(
-        selected=selected,
+    with trio.move_on_after(_BULK_CHANGE_TIMEOUT_SECONDS):
+        await map_concurrently(change_and_record_result, certificates, max_concurrency=_MAX_CONCURRENT_WRITES)
+    return BulkChangeResult(
+        selected=selected_count,
         changed=len(done),
-        left=len(wanted) - len(done) - len(errors),
+        left=len(certificates) - len(done) - len(errors),
         failed=len(errors),
-        errors=dict(sorted(errors.items())[:_SHOWN]),
+        errors=dict(sorted(errors.items())[:_MAX_REPORTED_ERRORS]),
     )
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class QuickChanges:
+class BulkMetadataChanges:
     """Changes the labels and owners of many certificates. Runs on the leader."""
 
-    base: Base
-    issuing: Issuing
-    operations: Operations
-    certificates: Certificates
-    owners: Owners
-    reports: Reports
+    deps: NodeDeps
+    issuing: IssuanceService
+    operations: BulkOperations
+    certificates: CertificateService
+    owners: OwnerDirectory
+    reports: HostReportRegistry
 
-    async def label(self, params: LabelParams) -> ChangedMany:
+    async def change_labels(self, params: LabelParams) -> BulkChangeResult:
         """Add and remove labels. Raises InvalidRequest, NotLeader, StorageUnavailable."""
         if not params.add and not params.remove:
             raise InvalidRequest("specify the labels to 'add' or to 'remove'", "add")
-        check_labels(",".join(params.add))
-        selected = await self.operations.selected(params)
+        validate_labels(",".join(params.add))
+        selected = await self.operations.list_selected_certificates(params)
         to_change = [
             certificate
             for certificate in selected
-            if relabelled(certificate.labels, params.add, params.remove) != certificate.labels
+            if apply_label_changes(certificate.labels, params.add, params.remove) != certificate.labels
         ]
 
         async def relabel_certificate(certificate: Certificate) -> None:
             if not params.preview:
-                await self.certificates.relabel(certificate.id, params.add, params.remove)
+                await self.certificates.change_labels(certificate.id, params.add, params.remove)
 
-        return await change_many(relabel_certificate, to_change, selected=len(selected))
+        return await apply_bulk_change(relabel_certificate, to_change, selected_count=len(selected))
 
-    async def transfer(self, params: OperationParams, tell: Callable[[str, str], None]) -> ChangedMany:
+    async def transfer_certificates(
+        self, params: OperationParams, on_transferred: Callable[[str, str], None]
+    ) -> BulkChangeResult:
         """Transfer the selected certificates to the owner `params.to`.
 
         `on_transferred` receives each certificate's old and new key. Raises InvalidRequest, NotLeader,
         StorageUnavailable.
         """
-        owners = self.owners.all()
-        if params.to == OWNER:
-            raise InvalidRequest(f"invalid 'to' parameter: '{OWNER}' {RESERVED}", "to")
+        owners = self.owners.list_owners()
+        if params.to == SERVER_OWNER:
+            raise InvalidRequest(f"invalid 'to' parameter: '{SERVER_OWNER}' {RESERVED_OWNER_MESSAGE}", "to")
         if params.to not in owners:
-            suggestion = did_you_mean(params.to, owners)
+            suggestion = format_did_you_mean(params.to, owners)
             raise InvalidRequest(
                 "'to' must name an existing owner: no certificate, token, team or SSO group has this "
                 f"owner{suggestion}",
                 "to",
             )
-        selected = await self.operations.selected(params)
+        selected = await self.operations.list_selected_certificates(params)
         to_transfer = [certificate for certificate in selected if certificate.owner != params.to]
         authorization = self.certificates.authorization
 
         async def check_and_transfer(certificate: Certificate) -> None:
             moved = replace(certificate, owner=params.to)
-            self._check_users(certificate, params.to)
-            authorization.check(administrator_for(params.to), moved)
-            if is_own(certificate):
+            self._check_no_client_uses_certificate(certificate, params.to)
+            authorization.authorize_certificate(build_administrator_token(params.to), moved)
+            if is_server_certificate(certificate):
                 raise InvalidRequest("this is the server's own TLS certificate, which can't be transferred")
-            if self.base.state.disclosed(certificate):
+            if self.deps.state.is_key_disclosed(certificate):
                 raise InvalidRequest(
                     "the certificate's private key was exposed: replace the key first, then transfer the certificate"
                 )
-            self.base.issuers.solver_for(replace(moved, issuer=moved.next_issuer))
+            self.deps.issuers.solver_for(replace(moved, issuer=moved.next_issuer))
             if not params.preview:
-                work = partial(self._transfer, certificate.id, params.to)
+                work = partial(self._move_to_owner, certificate.id, params.to)
                 with authorization.reserve_quota(moved):
-                    transferred = await self.base.jobs.run(certificate.key, ("transfer", params.to), work)
-                tell(certificate.key, transferred.key)
+                    transferred = await self.deps.jobs.run_or_join(certificate.key, ("transfer", params.to), work)
+                on_transferred(certificate.key, transferred.key)
 
-        return await change_many(check_and_transfer, to_transfer, selected=len(selected))
+        return await apply_bulk_change(check_and_transfer, to_transfer, selected_count=len(selected))
 
-    def _check_users(self, certificate: Certificate, to: str) -> None:
+    def _check_no_client_uses_certificate(self, certificate: Certificate, new_owner: str) -> None:
         """Raise InvalidRequest if an agent or ACME client would order the certificate again for the old owner."""
         if certificate.acme_account:
             raise InvalidRequest(
                 "an ACME client renews this certificate, so it can't be transferred. Register that client again with "
-                f"EAB credentials of '{to}' (/ui/manual/deployment/acme-server.html), order a new certificate, "
+                f"EAB credentials of '{new_owner}' (/ui/manual/deployment/acme-server.html), order a new certificate, "
                 "then delete this one"
             )
-        for host, installed in self.reports.of(certificate.id):
-            if not self.reports.is_silent(host, (installed,)):
+        for host, installed in self.reports.hosts_with_certificate(certificate.id):
+            if not self.reports.is_offline(host, (installed,)):
                 raise InvalidRequest(
-                    f"the host {host.report.host} uses this certificate, so it can't be transferred: request the"
-                    f" host's certificates again for '{to}', give its agent a token of '{to}', then delete the old"
-                    " certificates"
+                    f"the host {host.report.host} uses this certificate, so it can't be transferred: request the "
+                    f"host's certificates again for '{new_owner}', give its agent a token of '{new_owner}', then "
+                    "delete the old certificates"
                 )
 
-    async def _transfer(self, id: CertificateId, to: str, _job: Job[Certificate]) -> Certificate:
+    async def _move_to_owner(
+        self, certificate_id: CertificateId, new_owner: str, _job: Job[Certificate]
+    ) -> Certificate:
         """Move a certificate and its private key to another owner's storage path. Nothing is ordered.
 
         The old owner keeps nothing that could restore or revoke the certificate. Repeating the call completes an
@@ -585,26 +651,32 @@ class QuickChanges:
         """
         store = self.issuing.store
         orders = self.issuing.open_orders
-        new_id = replace(id, owner=to)
-        now = milliseconds(self.base.clock.now())
-        async with self.base.jobs.record_locks.hold(id.key):
-            stored, _ = await store.read_version(id)
+        new_id = replace(certificate_id, owner=new_owner)
+        now = to_unix_milliseconds(self.deps.clock.now())
+        async with self.deps.jobs.record_locks.hold(certificate_id.key):
+            stored, _ = await store.read_version(certificate_id)
             if stored is None:
-                raise CertificateNotFound(id.key)
+                raise CertificateNotFound(certificate_id.key)
             current = stored.certificate
-            moved = replace(current, owner=to, updated_at=now, others="")
+            moved = replace(current, owner=new_owner, updated_at=now, others="")
             existing, version = await store.read_version(new_id)
-            if existing is not None and not {*serials_of(existing.certificate)} & {*serials_of(current)}:
+            if existing is not None and not {*list_current_and_previous_serials(existing.certificate)} & {
+                *list_current_and_previous_serials(current)
+            }:
                 raise Conflict(
                     f"a different certificate {new_id.key} already exists: delete one of the two certificates, then "
                     "repeat the transfer"
                 )
             if existing is None or existing.certificate.issued_at < current.issued_at:
-                await orders.revocations.hand_over(id, to, serials_of(moved))
+                await orders.revocations.transfer_revocation_copies(
+                    certificate_id, new_owner, list_current_and_previous_serials(moved)
+                )
                 await store.write(attrs.evolve(stored, certificate=moved, issued=""), expected=version)
             else:
-                await orders.revocations.hand_over(id, to, serials_of(existing.certificate))
+                await orders.revocations.transfer_revocation_copies(
+                    certificate_id, new_owner, list_current_and_previous_serials(existing.certificate)
+                )
                 store.publish(existing)
-            await orders.withdraw(id)
-            await store.remove(id)
+            await orders.withdraw(certificate_id)
+            await store.purge(certificate_id)
         return moved

@@ -12,46 +12,55 @@ from datetime import datetime
 
 import attrs
 
-from acme_manager.domain.bulk_operation import MOST_FAILURES, Failure, Operation, Outcome, Selector
+from acme_manager.domain.bulk_operation import (
+    MAX_RECORDED_FAILURES,
+    BulkOperation,
+    BulkOperationFailure,
+    CertificateSelector,
+    DrillResult,
+)
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.host_report import HostUse
-from acme_manager.domain.renewal_plan import spread
-from acme_manager.domain.runbook import entry_of
-from acme_manager.domain.times import from_milliseconds, milliseconds
+from acme_manager.domain.host_report import HostDeploymentStatus
+from acme_manager.domain.renewal_plan import compute_jitter_fraction
+from acme_manager.domain.runbook import get_runbook_entry
+from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.ports.clock import Clock
-from acme_manager.services.activity.host_reports import Reports
-from acme_manager.services.state.state import State
+from acme_manager.services.activity.host_reports import HostReportRegistry
+from acme_manager.services.state.state import ClusterState
 
-_DAY = 86_400_000
+_MILLISECONDS_PER_DAY = 86_400_000
 
 
-def sample(places: Mapping[str, Sequence[str]], share: int, salt: str) -> Sequence[str]:
+def sample_certificates_for_drill(
+    hosts_by_certificate: Mapping[str, Sequence[str]], percent: int, salt: str
+) -> Sequence[str]:
     """Return a percentage of the certificate keys, covering as many hosts as possible, then as many owners."""
     owners = Counter[str]()
     hosts = Counter[str]()
     ranked = list[tuple[int, int, str]]()
-    for key in sorted(places, key=lambda candidate: spread(f"{salt} {candidate}")):
+    for key in sorted(hosts_by_certificate, key=lambda candidate: compute_jitter_fraction(f"{salt} {candidate}")):
         owner = key.partition("/")[0]
-        ranked.append((max((hosts[host] for host in places[key]), default=0), owners[owner], key))
+        ranked.append((max((hosts[host] for host in hosts_by_certificate[key]), default=0), owners[owner], key))
         owners[owner] += 1
-        hosts.update(places[key])
+        hosts.update(hosts_by_certificate[key])
     ranked.sort(key=lambda entry: entry[:2])
-    sample_size = math.ceil(len(places) * share / 100)
+    sample_size = math.ceil(len(hosts_by_certificate) * percent / 100)
     return sorted(key for _, _, key in ranked[:sample_size])
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class Drills:
+class ReplacementDrills:
     """Selects the certificates of drills and measures their deployment. Only the leader records measurements."""
 
-    state: State
-    reports: Reports
+    state: ClusterState
+    reports: HostReportRegistry
     clock: Clock
 
-    def drawn(self, wanted: Operation, left: Sequence[str]) -> Operation:
+    def narrow_to_sample(self, draft: BulkOperation, certificate_keys: Sequence[str]) -> BulkOperation:
         """Return the operation limited to a sample of its certificates. Each drill gets a different sample."""
         hosts_by_certificate = {
-            key: [host.report.host for host, _ in self.reports.of(CertificateId.from_key(key))] for key in left
+            key: [host.report.host for host, _ in self.reports.hosts_with_certificate(CertificateId.from_key(key))]
+            for key in certificate_keys
         }
         salt = str(
             max(
@@ -59,81 +68,96 @@ class Drills:
                 default=0,
             )
         )
-        keys = tuple(sample(hosts_by_certificate, wanted.share, salt))
-        return attrs.evolve(wanted, selector=Selector(keys=keys or ("",)))  # an empty selector would select everything
+        keys = tuple(sample_certificates_for_drill(hosts_by_certificate, draft.share, salt))
+        return attrs.evolve(
+            draft, selector=CertificateSelector(keys=keys or ("",))
+        )  # an empty selector would select everything
 
-    def look(self, operation: Operation) -> bool:
+    def record_deployments_and_check_deadline(self, operation: BulkOperation) -> bool:
         """As the leader, record newly served certificates, and return True if the drill's time is up.
 
         Raises OutcomeUnknown.
         """
-        recorded = self.state.served_by(operation)
+        recorded = self.state.drill_deployment_times(operation)
         for key in operation.selector.keys:
             certificate = self.state.certificates.get(key)
             if key in recorded or certificate is None:
                 continue
-            served_at = self._served_at(operation, certificate)
+            served_at = self._get_deployment_time_ms(operation, certificate)
             if served_at:
-                self.state.note_served(operation, key, served_at - operation.started_at)
-        now = milliseconds(self.clock.now())
-        return operation.active_at(now) >= _DAY + max(operation.until - operation.started_at, 0)
+                self.state.record_drill_deployment(operation, key, served_at - operation.started_at)
+        now = to_unix_milliseconds(self.clock.now())
+        return operation.compute_running_time(now) >= _MILLISECONDS_PER_DAY + max(
+            operation.until - operation.started_at, 0
+        )
 
-    def outcome(self, operation: Operation) -> Outcome:
+    def compute_outcome(self, operation: BulkOperation) -> DrillResult:
         """Return the drill's deployment times: so far, or final if it has ended."""
         if operation.outcome is not None:
             return operation.outcome
-        times = sorted(self.state.served_by(operation).values())
+        times = sorted(self.state.drill_deployment_times(operation).values())
         if not times:
-            return Outcome(reached=0, first=0, median=0, last=0)
-        return Outcome(
+            return DrillResult(reached=0, first=0, median=0, last=0)
+        return DrillResult(
             reached=len(times), first=times[0] // 1000, median=times[len(times) // 2] // 1000, last=times[-1] // 1000
         )
 
-    def ended(self, operation: Operation) -> Operation:
+    def with_final_outcome(self, operation: BulkOperation) -> BulkOperation:
         """Return the operation with its final outcome, and a failure for each certificate that was not deployed."""
-        recorded = self.state.served_by(operation)
-        missed = [self._missed(operation, key) for key in operation.selector.keys if key not in recorded]
-        return attrs.evolve(operation, outcome=self.outcome(operation), failures=tuple(missed[:MOST_FAILURES]))
+        recorded = self.state.drill_deployment_times(operation)
+        missed = [
+            self._explain_missed_certificate(operation, key) for key in operation.selector.keys if key not in recorded
+        ]
+        return attrs.evolve(
+            operation, outcome=self.compute_outcome(operation), failures=tuple(missed[:MAX_RECORDED_FAILURES])
+        )
 
-    def _served_at(self, operation: Operation, certificate: Certificate) -> int:
+    def _get_deployment_time_ms(self, operation: BulkOperation, certificate: Certificate) -> int:
         """Return when the last host was first seen to serve the new certificate, or 0 if not all hosts do yet."""
-        if certificate.issued_at < operation.started_at or {*self.reports.uses(certificate)} != {HostUse.CURRENT}:
+        if certificate.issued_at < operation.started_at or {*self.reports.hosts_by_deployment_state(certificate)} != {
+            HostDeploymentStatus.CURRENT
+        }:
             return 0
         probe_times = (
             installed.served.at
-            for _, installed in self.reports.of(certificate.id)
+            for _, installed in self.reports.hosts_with_certificate(certificate.id)
             if installed.served and installed.served.at
         )
-        last_probe = max((milliseconds(datetime.fromisoformat(time)) for time in probe_times), default=0)
+        last_probe = max((to_unix_milliseconds(datetime.fromisoformat(time)) for time in probe_times), default=0)
         # Clocks of hosts may be wrong.
-        return min(max(last_probe, certificate.issued_at), milliseconds(self.clock.now()))
+        return min(max(last_probe, certificate.issued_at), to_unix_milliseconds(self.clock.now()))
 
-    def _missed(self, operation: Operation, key: str) -> Failure:
+    def _explain_missed_certificate(self, operation: BulkOperation, key: str) -> BulkOperationFailure:
         certificate = self.state.certificates.get(key)
         if certificate is None:
-            return Failure(key=key, cause="removed", error="the certificate was deleted during the drill")
-        renewal = self.state.renewal(certificate)
+            return BulkOperationFailure(key=key, cause="removed", error="the certificate was deleted during the drill")
+        renewal = self.state.get_renewal_state(certificate)
         owner = f"owner {certificate.owner}"
         if certificate.issued_at >= operation.started_at:
-            reason = "; ".join(self._of_hosts(certificate)) or "no host reports using the certificate"
-            return Failure(key=key, cause="not_seen", error=f"{owner}: {reason}")
+            reason = "; ".join(self._describe_host_problems(certificate)) or "no host reports using the certificate"
+            return BulkOperationFailure(key=key, cause="not_seen", error=f"{owner}: {reason}")
         if renewal.error:
-            return Failure(key=key, cause=renewal.cause, error=f"{owner}: {renewal.error}")
+            return BulkOperationFailure(key=key, cause=renewal.cause, error=f"{owner}: {renewal.error}")
         if certificate.acme_account:
             client = certificate.acme_client or "the ACME client"
-            return Failure(key=key, cause="client", error=f"{owner}: {client} has not renewed the certificate")
+            return BulkOperationFailure(
+                key=key, cause="client", error=f"{owner}: {client} has not renewed the certificate"
+            )
         reason = "the drill ended before the replacement was due"
         if renewal.waits_for:
             reason = f"the replacement was waiting for {renewal.waits_for}"
-        return Failure(key=key, cause="not_replaced", error=f"{owner}: {reason}")
+        return BulkOperationFailure(key=key, cause="not_replaced", error=f"{owner}: {reason}")
 
-    def _of_hosts(self, certificate: Certificate) -> Iterator[str]:
-        for host, installed in self.reports.of(certificate.id):
-            use = self.reports.use_of(host, installed, certificate)
+    def _describe_host_problems(self, certificate: Certificate) -> Iterator[str]:
+        for host, installed in self.reports.hosts_with_certificate(certificate.id):
+            use = self.reports.deployment_state(host, installed, certificate)
             name = host.report.host
-            if host.reported(installed) <= certificate.issued_at:
-                yield f"{name} has not reported since {from_milliseconds(host.reported(installed)):%-d %b, %H:%M} UTC"
-            elif use.wrong:
-                yield f"{name}: {entry_of(use).title}"
-            elif use is not HostUse.CURRENT:
+            if host.last_reported_at(installed) <= certificate.issued_at:
+                yield (
+                    f"{name} has not reported since "
+                    f"{from_unix_milliseconds(host.last_reported_at(installed)):%-d %b, %H:%M} UTC"
+                )
+            elif use.needs_attention:
+                yield f"{name}: {get_runbook_entry(use).title}"
+            elif use is not HostDeploymentStatus.CURRENT:
                 yield f"{name}: the deployment was not verified"

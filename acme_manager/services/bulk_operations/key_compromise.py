@@ -14,16 +14,16 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.domain import formats
-from acme_manager.domain.bulk_operation import Operation, OperationKind, OperationState, Selector
+from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationKind, BulkOperationState, CertificateSelector
 from acme_manager.domain.certificate import Certificate, StoredCertificate
-from acme_manager.domain.request import Reason
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.token import Token
 from acme_manager.errors import AcmeManagerError, Conflict, RateLimited
-from acme_manager.services.bulk_operations.actions import Operations
-from acme_manager.services.bulk_operations.progress import Survey
-from acme_manager.services.certificates.actions import Certificates
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.bulk_operations.actions import BulkOperations
+from acme_manager.services.bulk_operations.progress import BulkProgressTracker
+from acme_manager.services.certificates.actions import CertificateService
+from acme_manager.services.runtime.dependencies import NodeDeps
 
 # Without these limits, a token could use key replacements to get around its rate limit, or to slow down the leader.
 MAX_KEY_REPLACEMENTS_PER_DAY = 5  # for each certificate
@@ -33,36 +33,38 @@ _DAY_MILLISECONDS = timedelta(days=1) // timedelta(milliseconds=1)
 Preparation = Callable[[], Awaitable[None]]
 
 
-async def _nothing() -> None:
+async def _do_nothing() -> None:
     """Do nothing. The default for `before_start`."""
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class Emergencies:
+class KeyCompromiseActions:
     """Starts emergency key replacements and revocations on the leader.
 
     Callers check the permissions. All certificates of one call have the same owner.
     """
 
-    base: Base
-    operations: Operations
-    certificates: Certificates
+    deps: NodeDeps
+    operations: BulkOperations
+    certificates: CertificateService
 
-    async def readers(self, certificate: Certificate) -> Sequence[Token]:
+    async def list_tokens_reading_new_key(self, certificate: Certificate) -> Sequence[Token]:
         """Return the valid tokens that can read a new key which the server generates for a certificate."""
-        operation = self._operation(OperationKind.REPLACE, [certificate], Reason.keyCompromise, "")
-        tracker = await Survey.of(self.base.state, operation, self.base.clock)
-        return await tracker.readers()
+        operation = self._build_draft_operation(
+            BulkOperationKind.REPLACE, [certificate], RevocationReason.keyCompromise, ""
+        )
+        tracker = await BulkProgressTracker.create_and_scan(self.deps.state, operation, self.deps.clock)
+        return await tracker.list_tokens_reading_new_keys()
 
     async def replace_keys(
         self,
         certificates: Sequence[Certificate],
-        reason: Reason,
+        reason: RevocationReason,
         by: str,
         *,
-        limited: bool = False,
-        first: Preparation = _nothing,
-    ) -> Operation:
+        enforce_limits: bool = False,
+        before_start: Preparation = _do_nothing,
+    ) -> BulkOperation:
         """Reissue certificates with new keys, and revoke each old one as soon as its successor is stored.
 
         `before_start` runs after all checks have passed. If the same operation is already running, it is returned.
@@ -70,46 +72,54 @@ class Emergencies:
 
         Raises RateLimited, Conflict, NotLeader, StorageUnavailable.
         """
-        draft = self._operation(OperationKind.REPLACE, certificates, reason, by)
-        running = self._running_like(draft, certificates)
+        draft = self._build_draft_operation(BulkOperationKind.REPLACE, certificates, reason, by)
+        running = self._find_equivalent_running_operation(draft, certificates)
         if running:
-            await first()
+            await before_start()
             return running
-        if limited:
-            self._check_limits(draft)
+        if enforce_limits:
+            self._check_key_replacement_limits(draft)
         with_host_keys = [certificate for certificate in certificates if certificate.csr]
-        if with_host_keys and reason is not Reason.keyCompromise and self.base.ring.format() < formats.KEY_REPLACEMENTS:
+        if (
+            with_host_keys
+            and reason is not RevocationReason.keyCompromise
+            and self.deps.ring.get_data_format() < formats.KEY_REPLACEMENTS
+        ):
             raise Conflict(
                 "until every node runs this version of ACME Manager, a host's key can be replaced only with the reason"
                 " 'keyCompromise': choose that reason, or upgrade the other nodes"
             )
-        operation = await self.operations.start_emergency(draft, first)
+        operation = await self.operations.start_emergency(draft, before_start)
         for certificate in with_host_keys:
             await self._wake_agents(certificate)
         return operation
 
-    async def revoke(self, certificates: Sequence[Certificate], reason: Reason, by: str) -> Operation:
+    async def revoke_certificates(
+        self, certificates: Sequence[Certificate], reason: RevocationReason, by: str
+    ) -> BulkOperation:
         """Start an operation that revokes and deletes certificates. Raises Conflict, NotLeader, StorageUnavailable."""
-        draft = self._operation(OperationKind.REVOKE, certificates, reason, by)
-        return await self.operations.start_emergency(draft, _nothing)
+        draft = self._build_draft_operation(BulkOperationKind.REVOKE, certificates, reason, by)
+        return await self.operations.start_emergency(draft, _do_nothing)
 
-    def _operation(
-        self, kind: OperationKind, certificates: Sequence[Certificate], reason: Reason, by: str
-    ) -> Operation:
-        if self.base.ring.format() < formats.CALM_OPERATIONS:  # older nodes would select all of the owner's
+    def _build_draft_operation(
+        self, kind: BulkOperationKind, certificates: Sequence[Certificate], reason: RevocationReason, by: str
+    ) -> BulkOperation:
+        if (
+            self.deps.ring.get_data_format() < formats.SCHEDULED_BULK_OPERATIONS
+        ):  # older nodes would select all of the owner's
             raise Conflict(
                 "this action is not possible until every node runs this version of ACME Manager: upgrade the other"
                 " nodes and retry, or use a bulk operation instead"
             )
-        now = milliseconds(self.base.clock.now())
+        now = to_unix_milliseconds(self.deps.clock.now())
         last_issued_at = max(certificate.issued_at for certificate in certificates)
         keys = tuple(sorted(certificate.key for certificate in certificates))
-        return Operation(
+        return BulkOperation(
             id="new",
             kind=kind,
-            selector=Selector(owners=(certificates[0].owner,), keys=keys),
-            revoke=kind is OperationKind.REPLACE,
-            new_key=kind is OperationKind.REPLACE,
+            selector=CertificateSelector(owners=(certificates[0].owner,), keys=keys),
+            revoke=kind is BulkOperationKind.REPLACE,
+            new_key=kind is BulkOperationKind.REPLACE,
             reason=reason,
             created_by=by,
             started_at=max(now, last_issued_at + 1),  # covers the current certificates even if a clock was ahead
@@ -117,48 +127,53 @@ class Emergencies:
             since=now,
         )
 
-    def _running_like(self, wanted: Operation, certificates: Sequence[Certificate]) -> Operation | None:
+    def _find_equivalent_running_operation(
+        self, draft: BulkOperation, certificates: Sequence[Certificate]
+    ) -> BulkOperation | None:
         """Return a running operation that does the same as `draft`, and has not reached these certificates yet."""
-        state = self.base.state
+        state = self.deps.state
         for operation in state.open_operations:
             same = (operation.kind, operation.selector, operation.reason) == (
-                wanted.kind,
-                wanted.selector,
-                wanted.reason,
+                draft.kind,
+                draft.selector,
+                draft.reason,
             )
-            pending = all(operation.covers(certificate, state.renewal(certificate)) for certificate in certificates)
-            if same and pending and operation.state is OperationState.RUNNING:
+            pending = all(
+                operation.is_pending_for(certificate, state.get_renewal_state(certificate))
+                for certificate in certificates
+            )
+            if same and pending and operation.state is BulkOperationState.RUNNING:
                 return operation
         return None
 
-    def _check_limits(self, wanted: Operation) -> None:
+    def _check_key_replacement_limits(self, draft: BulkOperation) -> None:
         """Raise Conflict or RateLimited if the owner has too many key replacements."""
-        owners = wanted.selector.owners
+        owners = draft.selector.owners
         earlier = [
             operation
-            for operation in self.operations.list()
+            for operation in self.operations.list_operations()
             if operation.is_emergency and operation.selector.owners == owners
         ]
-        if sum(not operation.state.over for operation in earlier) >= MAX_OPEN_PER_OWNER:
+        if sum(not operation.state.is_final for operation in earlier) >= MAX_OPEN_PER_OWNER:
             raise Conflict(
                 f"'{owners[0]}' has {MAX_OPEN_PER_OWNER} key replacements in progress: ask an administrator to replace "
                 "this key"
             )
-        starts = [operation.started_at for operation in earlier if operation.selector == wanted.selector]
-        recent = [start for start in starts if 0 <= wanted.started_at - start < _DAY_MILLISECONDS]
+        starts = [operation.started_at for operation in earlier if operation.selector == draft.selector]
+        recent = [start for start in starts if 0 <= draft.started_at - start < _DAY_MILLISECONDS]
         if len(recent) >= MAX_KEY_REPLACEMENTS_PER_DAY:
             raise RateLimited(
                 f"the key of this certificate was replaced {len(recent)} times within a day: ask an administrator to "
                 "replace it again",
-                (min(recent) + _DAY_MILLISECONDS - wanted.started_at) / 1000,
+                (min(recent) + _DAY_MILLISECONDS - draft.started_at) / 1000,
             )
 
     async def _wake_agents(self, certificate: Certificate) -> None:
         """Change a certificate's `updated_at`, so that the agents that wait for a change run at once."""
 
         def bump_updated_at(stored: StoredCertificate) -> StoredCertificate:
-            updated_at = max(milliseconds(self.base.clock.now()), stored.certificate.updated_at + 1)
+            updated_at = max(to_unix_milliseconds(self.deps.clock.now()), stored.certificate.updated_at + 1)
             return attrs.evolve(stored, certificate=replace(stored.certificate, updated_at=updated_at))
 
         with suppress(AcmeManagerError):  # agents also see the operation at their next scheduled run
-            await self.certificates.rewrite(certificate.id, bump_updated_at)
+            await self.certificates.modify_record(certificate.id, bump_updated_at)

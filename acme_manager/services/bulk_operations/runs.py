@@ -20,13 +20,13 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Gauge
 
 from acme_manager.config.model import VAULT_PKI
-from acme_manager.domain.bulk_operation import Operation, OperationKind, OperationState
-from acme_manager.domain.causes import after_failure, classify, without_failures
+from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationKind, BulkOperationState
+from acme_manager.domain.causes import classify_issuance_error, clear_renewal_failures, record_renewal_failure
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.clock_skew import waits
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.clock_skew import should_wait_until
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import (
-    LEADERS_LOG,
+    LEADER_LOG_HINT,
     AcmeManagerError,
     CertificateNotFound,
     NotLeader,
@@ -35,67 +35,67 @@ from acme_manager.errors import (
     StorageDenied,
     Unavailable,
 )
-from acme_manager.observability.metrics import PREFIX
-from acme_manager.services.activity.host_reports import HOSTS, Reports
-from acme_manager.services.audit.log import Audit
-from acme_manager.services.bulk_operations.actions import Operations
-from acme_manager.services.bulk_operations.progress import OperationProgress, Survey
+from acme_manager.observability.metrics import METRIC_PREFIX
+from acme_manager.services.activity.host_reports import HOSTS_WORKER, HostReportRegistry
+from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.bulk_operations.actions import BulkOperations
+from acme_manager.services.bulk_operations.progress import BulkOperationProgress, BulkProgressTracker
 from acme_manager.services.certificates.wiring import CertificateServices
 from acme_manager.services.orders.open_orders import OpenOrders
-from acme_manager.services.renewal.renewals import Renewals
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.runtime.queues import AtEachCa
-from acme_manager.util.concurrency import Bell, Gently, background
+from acme_manager.services.renewal.renewals import RenewalScheduler
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.queues import PerIssuerWorkQueue
+from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent, run_in_background
 
 _log = structlog.get_logger(__name__)
 
-_SHOWN = ("done", "left", "failed", "host", "removed", "unrevoked")
-_SHARE = 20  # scans take at most 1/20 of the time
-_LOOK_EVERY = 60.0  # if nothing changes
-_PAUSE = 2.0  # from a change to the next check
-_TELL_EVERY = timedelta(minutes=1)
-_REMIND_EVERY = timedelta(hours=1)
-_REVOKE_AGAIN = timedelta(minutes=10)
+_GAUGE_STATES = ("done", "left", "failed", "host", "removed", "unrevoked")
+_SCAN_COOLDOWN_FACTOR = 20  # scans take at most 1/20 of the time
+_IDLE_CHECK_INTERVAL_SECONDS = 60.0  # if nothing changes
+_DEBOUNCE_SECONDS = 2.0  # from a change to the next check
+_PROGRESS_LOG_INTERVAL = timedelta(minutes=1)
+_UNCHANGED_PROGRESS_LOG_INTERVAL = timedelta(hours=1)
+_REVOCATION_RETRY_INTERVAL = timedelta(minutes=10)
 _PRIVATE_CA_CONCURRENCY = 256  # concurrent revocations share one rebuild of the CRL
-_AT_ONCE = 20
+_MAX_REVOCATION_RETRIES_PER_RUN = 20
 
 
-class _Watched(msgspec.Struct, eq=False):
+class _OperationRunState(msgspec.Struct, eq=False):
     """The leader's in-memory state for one bulk operation."""
 
-    early: set[str]  # busy when the leader first saw the operation: that work may predate it
-    told_at: datetime
-    told: Mapping[str, int] = {}
-    asked: bool = False  # whether CAs have been asked for renewal windows
-    begun: set[str] = set()  # keys whose failures belong to the operation
+    already_busy_keys: set[str]  # busy when the leader first saw the operation: that work may predate it
+    logged_at: datetime
+    logged_counts: Mapping[str, int] = {}
+    ari_requested: bool = False  # whether CAs have been asked for renewal windows
+    started_keys: set[str] = set()  # keys whose failures belong to the operation
 
 
 @attrs.define(eq=False, kw_only=True)
-class OperationRuns:
+class BulkOperationRunner:
     """Executes the open bulk operations. Runs only on the leader, alongside the renewals, until its term ends."""
 
-    _base: Base
+    _deps: NodeDeps
     _lifecycle: CertificateServices
-    _operations: Operations
+    _operations: BulkOperations
     _open_orders: OpenOrders
-    _renewals: Renewals
-    _revoking: Revoking
-    _reports: Reports
-    _items: Gauge
-    bell: Bell = attrs.field(factory=Bell, init=False)
+    _renewals: RenewalScheduler
+    _revocation_queue: BulkRevocationQueue
+    _reports: HostReportRegistry
+    _progress_gauge: Gauge
+    wakeup: WakeupEvent = attrs.field(factory=WakeupEvent, init=False)
     _nursery: trio.Nursery | None = attrs.field(default=None, init=False)
-    _watched: dict[str, _Watched] = attrs.field(factory=dict, init=False)
+    _run_states: dict[str, _OperationRunState] = attrs.field(factory=dict, init=False)
     _dirty: bool = attrs.field(default=True, init=False)  # something has changed since the last check
-    _rest_until: float = attrs.field(default=0.0, init=False)
-    _looked_at: float = attrs.field(default=0.0, init=False)
-    _revoke_again: dict[str, datetime] = attrs.field(factory=dict, init=False)
-    _rings_soon: bool = attrs.field(default=False, init=False)
+    _cooldown_until: float = attrs.field(default=0.0, init=False)
+    _checked_at: float = attrs.field(default=0.0, init=False)
+    _revocation_retry_at: dict[str, datetime] = attrs.field(factory=dict, init=False)
+    _is_wakeup_scheduled: bool = attrs.field(default=False, init=False)
 
     @staticmethod
-    def gauge(registry: CollectorRegistry) -> Gauge:
+    def register_progress_gauge(registry: CollectorRegistry) -> Gauge:
         """Register the gauge for the progress of unfinished operations."""
         return Gauge(
-            f"{PREFIX}_operation_items",
+            f"{METRIC_PREFIX}_operation_items",
             "Certificates of an unfinished bulk operation, by state: done; left (still pending); failed (pending "
             "after an error); host (pending until a host's agent acts); removed (deleted before being processed); "
             "unrevoked (replaced, old certificate not yet revoked). 'left' includes 'failed' and 'host'",
@@ -104,100 +104,102 @@ class OperationRuns:
         )
 
     @asynccontextmanager
-    async def open(self) -> AsyncIterator[None]:
+    async def run_during_leader_term(self) -> AsyncIterator[None]:
         """Run operations while the block runs, which is one term of this node as the leader."""
-        self._watched.clear()
-        self._revoke_again.clear()
-        self._rings_soon = False
-        self._revoking.begin()
-        self._changed()
+        self._run_states.clear()
+        self._revocation_retry_at.clear()
+        self._is_wakeup_scheduled = False
+        self._revocation_queue.reset_queues()
+        self._on_operation_changed()
         with (
-            self._base.state.operations.watched_by(self._changed),
-            self._base.state.certificates.watched_by(self._mark_dirty),
-            self._base.state.renewals.watched_by(self._mark_dirty),
-            self._reports.watched_by(self._mark_dirty),
+            self._deps.state.operations.watch_changes(self._on_operation_changed),
+            self._deps.state.certificates.watch_changes(self._mark_dirty),
+            self._deps.state.renewals.watch_changes(self._mark_dirty),
+            self._reports.watch_changes(self._mark_dirty),
         ):
-            async with background() as nursery:
+            async with run_in_background() as nursery:
                 self._nursery = nursery
                 try:
                     yield
                 finally:
                     self._nursery = None
-                    self._items.clear()
+                    self._progress_gauge.clear()
 
-    async def run_once(self) -> None:
+    async def check_open_operations(self) -> None:
         """Check every unfinished operation, if something has changed or the idle interval has passed."""
         assert self._nursery is not None, "open() owns what is under way"
-        if not (self._renewals.running and self._base.duties.runs.has_ended(HOSTS)):
-            self._ring_soon()  # renewals are still starting, or the hosts' reports are not loaded yet
+        if not (self._renewals.is_running and self._deps.tasks.runs.has_finished_a_run(HOSTS_WORKER)):
+            self._schedule_wakeup()  # renewals are still starting, or the hosts' reports are not loaded yet
             return
-        await self._operations.settle()
-        self._revoke_old_ones()
+        await self._operations.store_unconfirmed_aborts()
+        self._retry_pending_revocations()
         began = trio.current_time()
-        if began < self._rest_until:
-            self._ring_soon()
+        if began < self._cooldown_until:
+            self._schedule_wakeup()
             return
-        if not (self._dirty or began >= self._looked_at + _LOOK_EVERY):
+        if not (self._dirty or began >= self._checked_at + _IDLE_CHECK_INTERVAL_SECONDS):
             return
         self._dirty = False
-        self._looked_at = began
-        for ended_id in self._watched.keys() - {operation.id for operation in self._base.state.open_operations}:
-            self._forget(ended_id)
-        for operation in self._base.state.open_operations:
-            await self._look(operation)
-        self._revoking.start(self._nursery, self.bell.ring)
-        self._rest_until = began + _SHARE * (trio.current_time() - began)
+        self._checked_at = began
+        for ended_id in self._run_states.keys() - {operation.id for operation in self._deps.state.open_operations}:
+            self._drop_run_state(ended_id)
+        for operation in self._deps.state.open_operations:
+            await self._check_operation(operation)
+        self._revocation_queue.start_queued_revocations(self._nursery, self.wakeup.notify)
+        self._cooldown_until = began + _SCAN_COOLDOWN_FACTOR * (trio.current_time() - began)
 
-    def _changed(self, _id: str = "") -> None:
+    def _on_operation_changed(self, _id: str = "") -> None:
         self._dirty = True
-        self._rest_until = 0.0
-        self.bell.ring()
+        self._cooldown_until = 0.0
+        self.wakeup.notify()
 
     def _mark_dirty(self, _key: str) -> None:
         self._dirty = True
-        if self._base.state.open_operations:
-            self._ring_soon()
+        if self._deps.state.open_operations:
+            self._schedule_wakeup()
 
-    def _ring_soon(self) -> None:
+    def _schedule_wakeup(self) -> None:
         """Schedule the next check after a short delay, so that many certificate changes cause only one check."""
-        if self._nursery is not None and not self._rings_soon:
-            self._rings_soon = True
-            self._nursery.start_soon(self._ring_later)
+        if self._nursery is not None and not self._is_wakeup_scheduled:
+            self._is_wakeup_scheduled = True
+            self._nursery.start_soon(self._wake_after_delay)
 
-    async def _ring_later(self) -> None:
-        await trio.sleep(_PAUSE)
-        self._rings_soon = False
-        self.bell.ring()
+    async def _wake_after_delay(self) -> None:
+        await trio.sleep(_DEBOUNCE_SECONDS)
+        self._is_wakeup_scheduled = False
+        self.wakeup.notify()
 
-    async def _look(self, operation: Operation) -> None:
-        is_target_missing = operation.to and operation.to not in self._base.context.settings.issuers
+    async def _check_operation(self, operation: BulkOperation) -> None:
+        is_target_missing = operation.to and operation.to not in self._deps.context.settings.issuers
         if (
-            is_target_missing and operation.state is OperationState.RUNNING
+            is_target_missing and operation.state is BulkOperationState.RUNNING
         ):  # otherwise nothing would be renewed until it is back
-            operation = await self._operations.change(operation.id, OperationState.PAUSED)
+            operation = await self._operations.change_state(operation.id, BulkOperationState.PAUSED)
             _log.error(
                 "bulk operation paused: its target issuer is not configured; add the issuer to config.yml, then resume",
                 id=operation.id,
                 issuer=operation.to,
             )
-        run_state = self._watched.get(operation.id)
+        run_state = self._run_states.get(operation.id)
         if run_state is None:
-            run_state = _Watched(set(self._base.jobs.running()), self._base.clock.now())
-            self._watched[operation.id] = run_state
-        tracker = await self._operations.surveys.of(operation)
-        if operation.state is OperationState.RUNNING:
-            await self._go_on(operation, run_state, tracker)
-            await tracker.look()
-        progress = tracker.progress(self._renewals.asks)
-        unrevoked = self._open_orders.waiting_to_revoke if operation.revokes else 0
-        self._show(operation, run_state, progress, unrevoked)
-        run_state.early.intersection_update(self._base.jobs.running())
-        nothing_left = not (progress.left or progress.unasked or progress.unserved or run_state.early or unrevoked)
+            run_state = _OperationRunState(set(self._deps.jobs.running_keys()), self._deps.clock.now())
+            self._run_states[operation.id] = run_state
+        tracker = await self._operations.progress_trackers.get_refreshed_tracker(operation)
+        if operation.state is BulkOperationState.RUNNING:
+            await self._start_remaining_work(operation, run_state, tracker)
+            await tracker.scan_changed_certificates()
+        progress = tracker.compute_progress(self._renewals.is_ari_refresh_pending)
+        unrevoked = self._open_orders.pending_revocation_count if operation.revokes else 0
+        self._report_progress(operation, run_state, progress, unrevoked)
+        run_state.already_busy_keys.intersection_update(self._deps.jobs.running_keys())
+        nothing_left = not (
+            progress.left or progress.unasked or progress.unserved or run_state.already_busy_keys or unrevoked
+        )
         if operation.share:
-            nothing_left |= self._operations.drills.look(operation)
-        if nothing_left and operation.state is OperationState.RUNNING:
+            nothing_left |= self._operations.drills.record_deployments_and_check_deadline(operation)
+        if nothing_left and operation.state is BulkOperationState.RUNNING:
             try:
-                await self._operations.finish(operation.id)
+                await self._operations.mark_finished(operation.id)
             except AcmeManagerError as error:
                 _log.warning(
                     "can't mark a bulk operation as done, will retry. No action is needed unless this recurs",
@@ -205,138 +207,157 @@ class OperationRuns:
                     error=error,
                 )
 
-    async def _go_on(self, operation: Operation, watched: _Watched, survey: Survey) -> None:
+    async def _start_remaining_work(
+        self, operation: BulkOperation, run_state: _OperationRunState, tracker: BulkProgressTracker
+    ) -> None:
         """Start the remaining certificates now, even if they are in backoff from failures before the operation.
 
         A new leader can't tell these failures from later failures, so it retries all certificates immediately.
         """
-        if operation.selector.ari and not watched.asked:
-            watched.asked = True
-            self._renewals.ask(self._certificates_of(survey.candidates))
-        new_keys = survey.left - watched.begun
-        watched.begun |= new_keys
-        async for certificate in Gently(self._certificates_of(new_keys)):
-            renewal = self._base.state.renewal(certificate)
+        if operation.selector.ari and not run_state.ari_requested:
+            run_state.ari_requested = True
+            self._renewals.request_ari_refresh(self._iter_existing_certificates(tracker.candidates))
+        new_keys = tracker.left - run_state.started_keys
+        run_state.started_keys |= new_keys
+        async for certificate in CooperativeIterator(self._iter_existing_certificates(new_keys)):
+            renewal = self._deps.state.get_renewal_state(certificate)
             if renewal.retry_at is not None:
-                self._base.state.publish_renewal(certificate.id.key, without_failures(renewal))
-        async for certificate in Gently(self._certificates_of(survey.to_revoke)):
-            self._revoking.add(certificate)
+                self._deps.state.publish_renewal_state(certificate.id.key, clear_renewal_failures(renewal))
+        async for certificate in CooperativeIterator(self._iter_existing_certificates(tracker.to_revoke)):
+            self._revocation_queue.enqueue_if_due(certificate)
 
-    def _certificates_of(self, keys: Collection[str]) -> Iterator[Certificate]:
-        return filter(None, map(self._base.state.certificates.get, tuple(keys)))
+    def _iter_existing_certificates(self, keys: Collection[str]) -> Iterator[Certificate]:
+        return filter(None, map(self._deps.state.certificates.get, tuple(keys)))
 
-    def _show(self, operation: Operation, watched: _Watched, found: OperationProgress, unrevoked: int) -> None:
-        numbers = (found.done, found.left, found.failed, found.waiting_for_host, found.removed, unrevoked)
-        counts = dict(zip(_SHOWN, numbers, strict=True))
+    def _report_progress(
+        self, operation: BulkOperation, run_state: _OperationRunState, progress: BulkOperationProgress, unrevoked: int
+    ) -> None:
+        numbers = (
+            progress.done,
+            progress.left,
+            progress.failed,
+            progress.waiting_for_host,
+            progress.removed,
+            unrevoked,
+        )
+        counts = dict(zip(_GAUGE_STATES, numbers, strict=True))
         for state, number in counts.items():
-            self._items.labels(operation.id, state).set(number)
-        now = self._base.clock.now()
-        if abs(now - watched.told_at) >= (_REMIND_EVERY if watched.told == counts else _TELL_EVERY):
-            watched.told_at = now
-            watched.told = counts
+            self._progress_gauge.labels(operation.id, state).set(number)
+        now = self._deps.clock.now()
+        if abs(now - run_state.logged_at) >= (
+            _UNCHANGED_PROGRESS_LOG_INTERVAL if run_state.logged_counts == counts else _PROGRESS_LOG_INTERVAL
+        ):
+            run_state.logged_at = now
+            run_state.logged_counts = counts
             _log.info(
-                "operation in progress" if operation.state is OperationState.RUNNING else "operation is paused",
+                "operation in progress" if operation.state is BulkOperationState.RUNNING else "operation is paused",
                 id=operation.id,
                 kind=operation.kind.value,
-                total=found.total,
+                total=progress.total,
                 **counts,
-                estimated_end=found.ends_at(operation, now) or "",
+                estimated_end=progress.estimate_completion_time(operation, now) or "",
             )
 
-    def _forget(self, id: str) -> None:
-        del self._watched[id]
-        for state in _SHOWN:
-            self._items.remove(id, state)
+    def _drop_run_state(self, operation_id: str) -> None:
+        del self._run_states[operation_id]
+        for state in _GAUGE_STATES:
+            self._progress_gauge.remove(operation_id, state)
 
-    def _revoke_old_ones(self) -> None:
+    def _retry_pending_revocations(self) -> None:
         """Retry the revocation of certificates that should have been revoked when their successor was stored."""
-        now = self._base.clock.now()
-        retries_left = _AT_ONCE
+        now = self._deps.clock.now()
+        retries_left = _MAX_REVOCATION_RETRIES_PER_RUN
         for key in tuple(self._open_orders.to_revoke):
-            retry_at = self._revoke_again.setdefault(key, now + _REVOKE_AGAIN)
-            due = not waits(retry_at.timestamp(), now.timestamp(), _REVOKE_AGAIN.total_seconds())
-            if due and retries_left and not self._base.jobs.busy(key):
+            retry_at = self._revocation_retry_at.setdefault(key, now + _REVOCATION_RETRY_INTERVAL)
+            due = not should_wait_until(
+                retry_at.timestamp(), now.timestamp(), _REVOCATION_RETRY_INTERVAL.total_seconds()
+            )
+            if due and retries_left and not self._deps.jobs.is_running(key):
                 retries_left -= 1
-                self._revoke_again[key] = now + _REVOKE_AGAIN
-                self._lifecycle.certificates.resume(self._open_orders.records[key])
+                self._revocation_retry_at[key] = now + _REVOCATION_RETRY_INTERVAL
+                self._lifecycle.certificates.resume_order(self._open_orders.records[key])
         if not retries_left:
-            self._ring_soon()
-        for key in self._revoke_again.keys() - self._open_orders.to_revoke:
-            del self._revoke_again[key]
+            self._schedule_wakeup()
+        for key in self._revocation_retry_at.keys() - self._open_orders.to_revoke:
+            del self._revocation_retry_at[key]
 
 
-_REST = 60.0  # between attempts to revoke a certificate's earlier versions
+_EARLIER_VERSION_RETRY_SECONDS = 60.0  # between attempts to revoke a certificate's earlier versions
 
 
 @attrs.define(eq=False, kw_only=True)
-class Revoking:
+class BulkRevocationQueue:
     """Queues certificates to revoke and delete, by CA. Each is checked again just before its revocation."""
 
-    _base: Base
+    _deps: NodeDeps
     _lifecycle: CertificateServices
-    _audit: Audit
-    _queue: AtEachCa = attrs.field(init=False)
-    _rest: dict[str, float] = attrs.field(factory=dict, init=False)  # monotonic time, by key
+    _audit: AuditLog
+    _queue: PerIssuerWorkQueue = attrs.field(init=False)
+    _earlier_version_retry_at: dict[str, float] = attrs.field(factory=dict, init=False)  # monotonic time, by key
 
     @_queue.default
-    def _room(self) -> AtEachCa:
-        return AtEachCa(self._max_concurrency)
+    def _create_queue(self) -> PerIssuerWorkQueue:
+        return PerIssuerWorkQueue(self._get_max_concurrency)
 
-    def _max_concurrency(self, issuer: str) -> int:
-        config = self._base.context.settings.issuers.get(issuer)
+    def _get_max_concurrency(self, issuer: str) -> int:
+        config = self._deps.context.settings.issuers.get(issuer)
         if config is None:
             return 1
         if config.type == VAULT_PKI and not config.max_orders:
             return _PRIVATE_CA_CONCURRENCY
-        return self._lifecycle.certificates.at_once(issuer)
+        return self._lifecycle.certificates.max_concurrent_orders(issuer)
 
-    def begin(self) -> None:
+    def reset_queues(self) -> None:
         """Empty the queues, when this node becomes the leader."""
         self._queue.clear()
-        self._rest.clear()
+        self._earlier_version_retry_at.clear()
 
-    def add(self, certificate: Certificate) -> None:
+    def enqueue_if_due(self, certificate: Certificate) -> None:
         """Queue a certificate, unless it failed before and its next attempt is not due yet."""
         key = certificate.id.key
-        retry_at = self._base.state.renewal(certificate).retry_at
-        is_cooling_down = self._rest.get(key, 0.0) > trio.current_time()
-        if not is_cooling_down and (retry_at is None or retry_at <= self._base.clock.now()):
+        retry_at = self._deps.state.get_renewal_state(certificate).retry_at
+        is_cooling_down = self._earlier_version_retry_at.get(key, 0.0) > trio.current_time()
+        if not is_cooling_down and (retry_at is None or retry_at <= self._deps.clock.now()):
             self._queue.add(certificate.actual_issuer, key)
 
-    def start(self, nursery: trio.Nursery, finished: Callable[[], None]) -> None:
+    def start_queued_revocations(self, nursery: trio.Nursery, on_drained: Callable[[], None]) -> None:
         """Start queued revocations, up to each CA's concurrency. `on_drained` is called when the queue is empty."""
-        self._queue.start(nursery, partial(self._work, finished))
+        self._queue.start_workers(nursery, partial(self._revoke_queued_certificate, on_drained))
 
-    async def _work(self, finished: Callable[[], None], key: str) -> None:
-        certificate = self._base.state.certificates.get(key)
+    async def _revoke_queued_certificate(self, on_drained: Callable[[], None], key: str) -> None:
+        certificate = self._deps.state.certificates.get(key)
         try:
-            operation = None if certificate is None else self._operation(certificate)
+            operation = None if certificate is None else self._find_revoking_operation(certificate)
             if certificate is not None and operation is not None:
                 await self._lifecycle.removal.delete(certificate.id, revoke=True, reason=operation.reason)
-                self._note(key, [certificate.serial], operation)
+                self._audit_revocation(key, [certificate.serial], operation)
             elif certificate is not None:
-                await self._revoke_others(certificate)
+                await self._revoke_earlier_versions(certificate)
         except (OperationInProgress, NotLeader, OutcomeUnknown, CertificateNotFound):
             pass  # other work is in progress: the next scan sees the result
         except AcmeManagerError as error:
-            self._failed(key, error)
+            self._record_revocation_failure(key, error)
         except Exception as error:  # noqa: BLE001 a bug, which jobs.py has logged; it must not stop the others
-            self._failed(key, AcmeManagerError(f"unexpected {type(error).__name__}; {LEADERS_LOG}"))
+            self._record_revocation_failure(
+                key, AcmeManagerError(f"unexpected {type(error).__name__}; {LEADER_LOG_HINT}")
+            )
         if len(self._queue) == 1:  # only this certificate is left
-            finished()
+            on_drained()
 
-    async def _revoke_others(self, certificate: Certificate) -> None:
+    async def _revoke_earlier_versions(self, certificate: Certificate) -> None:
         """Revoke the earlier versions that operations select by serial. The certificate's renewal is not affected."""
         key = certificate.id.key
-        now = milliseconds(self._base.clock.now())
-        for operation in self._base.state.open_operations:
-            if operation.state is not OperationState.RUNNING:
+        now = to_unix_milliseconds(self._deps.clock.now())
+        for operation in self._deps.state.open_operations:
+            if operation.state is not BulkOperationState.RUNNING:
                 continue
-            serials = operation.ends(certificate, now)
+            serials = operation.find_serials_to_revoke(certificate, now)
             if serials:
-                self._rest[key] = trio.current_time() + _REST
+                self._earlier_version_retry_at[key] = trio.current_time() + _EARLIER_VERSION_RETRY_SECONDS
                 try:
-                    revoked = await self._lifecycle.removal.revoke_others(certificate.id, serials, operation.reason)
+                    revoked = await self._lifecycle.removal.revoke_other_serials(
+                        certificate.id, serials, operation.reason
+                    )
                 except (Unavailable, StorageDenied) as error:
                     _log.warning(
                         "can't revoke the older certificates that this certificate replaced; the revocation will be "
@@ -347,29 +368,31 @@ class Revoking:
                     )
                     return
                 if revoked:
-                    self._note(key, serials, operation)
+                    self._audit_revocation(key, serials, operation)
 
-    def _note(self, key: str, serials: Iterable[str], operation: Operation) -> None:
+    def _audit_revocation(self, key: str, serials: Iterable[str], operation: BulkOperation) -> None:
         """Record in the audit log who revoked a certificate: its owner can't see what an operation selects."""
         origin = f"bulk operation {operation.id} started by {operation.created_by}"
-        self._audit.note_own("certificate.revoke", key, detail=f"{origin}: {' '.join(serials)}")
+        self._audit.record_system_action("certificate.revoke", key, detail=f"{origin}: {' '.join(serials)}")
 
-    def _operation(self, certificate: Certificate) -> Operation | None:
-        renewal = self._base.state.renewal(certificate)
-        for operation in self._base.state.open_operations:
-            is_revoking = operation.state is OperationState.RUNNING and operation.kind is OperationKind.REVOKE
-            if is_revoking and operation.covers(certificate, renewal):
+    def _find_revoking_operation(self, certificate: Certificate) -> BulkOperation | None:
+        renewal = self._deps.state.get_renewal_state(certificate)
+        for operation in self._deps.state.open_operations:
+            is_revoking = operation.state is BulkOperationState.RUNNING and operation.kind is BulkOperationKind.REVOKE
+            if is_revoking and operation.is_pending_for(certificate, renewal):
                 return operation
         return None
 
-    def _failed(self, key: str, error: AcmeManagerError) -> None:
+    def _record_revocation_failure(self, key: str, error: AcmeManagerError) -> None:
         """Record a failure, and when to retry, where failed renewals are recorded too."""
-        certificate = self._base.state.certificates.get(key)
-        cause = classify(error)
+        certificate = self._deps.state.certificates.get(key)
+        cause = classify_issuance_error(error)
         if certificate is None:
             return
         cause = replace(cause, sentence=f"not revoked: {cause.sentence}")
-        state = after_failure(self._base.state.renewal(certificate), certificate, cause, self._base.clock.now())
+        state = record_renewal_failure(
+            self._deps.state.get_renewal_state(certificate), certificate, cause, self._deps.clock.now()
+        )
         _log.info(
             "revocation failed, will retry. If this persists, fix the cause shown in the error field",
             key=key,
@@ -378,7 +401,7 @@ class Revoking:
             next_try=state.retry_at,
         )
         try:
-            self._base.state.publish_renewal(key, state)
+            self._deps.state.publish_renewal_state(key, state)
         except AcmeManagerError as publish_error:  # this node is no longer the leader
             _log.warning(
                 "a revocation failed, and the other nodes could not be informed; the next leader will retry the "

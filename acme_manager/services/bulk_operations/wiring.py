@@ -3,54 +3,63 @@
 from __future__ import annotations
 
 from acme_manager.issuance.metrics import IssuanceMetrics
-from acme_manager.services.activity.host_reports import Reports
-from acme_manager.services.audit.log import Audit
-from acme_manager.services.bulk_operations.actions import Operations
-from acme_manager.services.bulk_operations.drills import Drills
-from acme_manager.services.bulk_operations.preview import Previewing
-from acme_manager.services.bulk_operations.runs import OperationRuns, Revoking
+from acme_manager.services.activity.host_reports import HostReportRegistry
+from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.bulk_operations.actions import BulkOperations
+from acme_manager.services.bulk_operations.drills import ReplacementDrills
+from acme_manager.services.bulk_operations.preview import BulkOperationPreviewer
+from acme_manager.services.bulk_operations.runs import BulkOperationRunner, BulkRevocationQueue
 from acme_manager.services.certificates.wiring import CertificateServices
-from acme_manager.services.limits.budgets import Budgets
+from acme_manager.services.limits.budgets import CaRateLimitBudgets
 from acme_manager.services.orders.open_orders import OpenOrders
-from acme_manager.services.renewal.renewals import Renewals
-from acme_manager.services.runtime.background_tasks import within
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.renewal.renewals import RenewalScheduler
+from acme_manager.services.runtime.background_tasks import wrap_loop_in_context
+from acme_manager.services.runtime.dependencies import NodeDeps
 
-_INTERVAL = 60.0  # if no operation and none of their certificates changes
+_IDLE_INTERVAL_SECONDS = 60.0  # if no operation and none of their certificates changes
 
 
-def make_operations(
-    base: Base,
+def build_bulk_operations(
+    deps: NodeDeps,
     lifecycle: CertificateServices,
     open_orders: OpenOrders,
-    renewals: Renewals,
-    budgets: Budgets,
-    reports: Reports,
-    audit: Audit,
-) -> Operations:
+    renewals: RenewalScheduler,
+    budgets: CaRateLimitBudgets,
+    reports: HostReportRegistry,
+    audit: AuditLog,
+) -> BulkOperations:
     """Build the bulk operation services, and register their runner on the leader."""
-    context = base.context
-    tasks = base.duties
-    previewer = Previewing(
-        base=base,
+    context = deps.context
+    tasks = deps.tasks
+    previewer = BulkOperationPreviewer(
+        deps=deps,
         authorization=lifecycle.authorization,
         budgets=budgets,
-        seconds_per_order=IssuanceMetrics.on(context.registry).seconds_per_order,
-        is_listed=lambda certificate: any(installed.listed for _, installed in reports.of(certificate.id)),
+        seconds_per_order=IssuanceMetrics.for_registry(context.registry).get_mean_order_seconds,
+        is_in_agent_config=lambda certificate: any(
+            installed.listed for _, installed in reports.hosts_with_certificate(certificate.id)
+        ),
     )
-    drills = Drills(state=base.state, reports=reports, clock=context.clock)
-    operations = Operations(base=base, previewing=previewer, drills=drills, behind=reports.is_behind)
-    runner = OperationRuns(
-        base=base,
+    drills = ReplacementDrills(state=deps.state, reports=reports, clock=context.clock)
+    operations = BulkOperations(
+        deps=deps, previewer=previewer, drills=drills, is_undeployed=reports.has_unconfirmed_deployment
+    )
+    runner = BulkOperationRunner(
+        deps=deps,
         lifecycle=lifecycle,
         operations=operations,
         open_orders=open_orders,
         renewals=renewals,
-        revoking=Revoking(base=base, lifecycle=lifecycle, audit=audit),
+        revocation_queue=BulkRevocationQueue(deps=deps, lifecycle=lifecycle, audit=audit),
         reports=reports,
-        items=OperationRuns.gauge(context.registry),
+        progress_gauge=BulkOperationRunner.register_progress_gauge(context.registry),
     )
-    tasks.follow(operations.surveys.following, lambda: reports.watched_by(operations.surveys.changed))
-    worker = tasks.leading.worker(_INTERVAL, "operations", runner.run_once, runner.bell)
-    tasks.leading.run(within(runner.open, worker))
+    tasks.add_subscriptions(
+        operations.progress_trackers.watch_state,
+        lambda: reports.watch_changes(operations.progress_trackers.mark_certificate_changed),
+    )
+    worker = tasks.on_leader.make_periodic_loop(
+        _IDLE_INTERVAL_SECONDS, "operations", runner.check_open_operations, runner.wakeup
+    )
+    tasks.on_leader.add_loops(wrap_loop_in_context(runner.run_during_leader_term, worker))
     return operations

@@ -15,403 +15,445 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import Config
-from acme_manager.domain.access import EVERYTHING, Access
-from acme_manager.domain.certificate import Certificate, CertificateId, is_own
-from acme_manager.domain.condition import CODES, SHOWN_FOR, Code, ConditionFacts
-from acme_manager.domain.condition_rules import condition, failed_request
-from acme_manager.domain.forecast import NEVER, Kept
-from acme_manager.domain.host_report import HostUse
-from acme_manager.domain.renewal_plan import life_of
+from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.certificate import Certificate, CertificateId, is_server_certificate
+from acme_manager.domain.condition import CONDITION_CODES, FAILED_REQUEST_RETENTION, ConditionCode, ConditionInputs
+from acme_manager.domain.condition_rules import evaluate_condition, evaluate_failed_request
+from acme_manager.domain.forecast import NEVER, ForecastCertificate
+from acme_manager.domain.host_report import HostDeploymentStatus
+from acme_manager.domain.renewal_plan import get_validity_period
 from acme_manager.errors import CertificateNotFound
-from acme_manager.services.activity.attempts import REMOVED, open_attempts
-from acme_manager.services.activity.host_reports import Reports
-from acme_manager.services.catalogue.row import SORT_KEYS, CatalogueRow, batches, in_order, make_row
+from acme_manager.services.activity.attempts import REMOVED, make_unsuccessful_attempts_table
+from acme_manager.services.activity.host_reports import HostReportRegistry
+from acme_manager.services.catalogue.row import (
+    SORT_KEYS,
+    CatalogueRow,
+    build_catalogue_row,
+    get_sorted_page,
+    iter_row_batches,
+)
 from acme_manager.services.catalogue.views import (
     CatalogueEntry,
     CataloguePage,
     CatalogueQuery,
+    CertificateSearchResult,
     CryptoInventory,
-    Facets,
-    FoundCertificates,
-    Overview,
-    WorkUnderWay,
-    calendar_of,
+    DashboardOverview,
+    FilterFacets,
+    IssuanceAttemptEntry,
+    build_renewal_calendar,
+    build_timeline,
+    collect_search_vocabulary,
+    compute_crypto_inventory,
     count_facets,
-    find,
-    take_inventory,
-    timeline,
-    words_of,
+    search_catalogue_rows,
 )
-from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.runtime.queues import Agenda, Backlog
-from acme_manager.services.state.tables import Table
-from acme_manager.util.concurrency import Bell, Gently
+from acme_manager.services.renewal.plans import RenewalPlanner
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.queues import DelayQueue, KeyBacklog
+from acme_manager.services.state.tables import ObservableTable
+from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent
 
 _log = structlog.get_logger(__name__)
 
 T = TypeVar("T")
 
 
-_HERE: Mapping[HostUse, Sequence[str]] = {HostUse.CURRENT: ("this server",)}
-_SLICE = 25  # rows processed before other tasks may run
-_IDLE = 60.0  # between updates while there are no changes and no queries
-_PAUSE = 1.0  # between background updates: an order changes its row several times
-_SEARCHES_END = 600.0  # how long search texts stay cached after the last search
-_MOST_KNOWN = 1000  # for facets, sort orders and search words
+_OWN_CERTIFICATE_HOSTS: Mapping[HostDeploymentStatus, Sequence[str]] = {HostDeploymentStatus.CURRENT: ("this server",)}
+_ROWS_PER_CHECKPOINT = 25  # rows processed before other tasks may run
+_IDLE_REFRESH_SECONDS = 60.0  # between updates while there are no changes and no queries
+_MIN_REFRESH_INTERVAL_SECONDS = 1.0  # between background updates: an order changes its row several times
+_SEARCH_CACHE_SECONDS = 600.0  # how long search texts stay cached after the last search
+_MAX_CACHED_ACCESS_SCOPES = 1000  # for facets, sort orders and search words
 
 
-class CurrentRows:
+class CatalogueRowCache:
     """Keeps a row with the condition of each certificate, in sync with this node's copy of the state.
 
     Rows are built at the first query, because many nodes never serve pages. After that, a row is updated when its
     certificate changes, or at the time when its condition changes. Enter `watch_state` before use.
     """
 
-    def __init__(self, base: Base, plans: Plans, reports: Reports) -> None:
-        self.state = base.state
-        self.settings = base.context.settings
-        self.clock = base.clock
+    def __init__(self, deps: NodeDeps, plans: RenewalPlanner, reports: HostReportRegistry) -> None:
+        self.state = deps.state
+        self.settings = deps.context.settings
+        self.clock = deps.clock
         self.plans = plans
         self.reports = reports
-        self.attempts = open_attempts(base.ring)
-        self.failed: set[str] = set()  # keys of failed requests for certificates that don't exist
-        self.wanted = False  # True after the first query
-        self.bell = Bell()
+        self.attempts = make_unsuccessful_attempts_table(deps.ring)
+        self.failed_request_keys: set[str] = set()  # keys of failed requests for certificates that don't exist
+        self.is_active = False  # True after the first query
+        self.update_needed = WakeupEvent()
         self.version = 0  # changes with the list of certificates, but not with their conditions
         self._config: Config | None = None  # the configuration that all rows are based on
-        self._rows = Table[CatalogueRow]()
-        self._touched = Backlog()
-        self._agenda = Agenda()  # when conditions change with time
+        self._rows = ObservableTable[CatalogueRow]()
+        self._dirty_keys = KeyBacklog()
+        self._refresh_schedule = DelayQueue()  # when conditions change with time
 
     @contextmanager
-    def following(self) -> Iterator[None]:
+    def watch_state(self) -> Iterator[None]:
         """Track changes of the state while the block runs."""
         with ExitStack() as stack:
             state = self.state
-            stack.enter_context(state.certificates.watched_by(self._certificate_changed))
+            stack.enter_context(state.certificates.watch_changes(self._on_certificate_changed))
             for watched in (state.renewals, state.disclosures, self.attempts, self.reports):
-                stack.enter_context(watched.watched_by(self._touch))
-            stack.enter_context(state.operations.watched_by(lambda _id: self._touch_all()))
-            stack.enter_context(self.attempts.following())
+                stack.enter_context(watched.watch_changes(self._mark_row_dirty))
+            stack.enter_context(state.operations.watch_changes(lambda _id: self._mark_all_rows_dirty()))
+            stack.enter_context(self.attempts.subscribed())
             yield
 
-    def _certificate_changed(self, key: str) -> None:
+    def _on_certificate_changed(self, key: str) -> None:
         attempt = self.attempts.get(key)
         if attempt and not attempt.running and attempt.outcome != REMOVED and self.state.certificates.get(key) is None:
             self.attempts.remove(key)  # a failure no longer matters once the certificate has been removed on purpose
-        self._touch(key)
+        self._mark_row_dirty(key)
 
-    def _touch(self, key: str) -> None:
-        if self.wanted:
-            self._touched.add(key)
-            self.bell.ring()
+    def _mark_row_dirty(self, key: str) -> None:
+        if self.is_active:
+            self._dirty_keys.add(key)
+            self.update_needed.notify()
 
-    def _touch_all(self) -> None:
-        self._touched.add_all(self.state.certificates.keys())
-        self.bell.ring()
+    def _mark_all_rows_dirty(self) -> None:
+        self._dirty_keys.add_all(self.state.certificates.keys())
+        self.update_needed.notify()
 
-    async def keep_up(self) -> datetime:
+    async def refresh_dirty_rows(self) -> datetime:
         """Update the outdated rows, and return the time at which all rows are correct."""
         self.state.require_loaded()
-        if not self.wanted:
-            self.wanted = True
+        if not self.is_active:
+            self.is_active = True
             for key in tuple(self.attempts.keys()):
-                self._touched.add(key)
+                self._dirty_keys.add(key)
         if self.settings.config is not self._config:  # also true at the first query
             self._config = self.settings.config
-            self._touch_all()
+            self._mark_all_rows_dirty()
         now = self.clock.now()
-        async for due_key in Gently(self._agenda.pop_due(now.timestamp())):
-            self._touched.add(due_key)
-        while batch := tuple(islice(self._touched.take(), _SLICE)):
+        async for due_key in CooperativeIterator(self._refresh_schedule.pop_due(now.timestamp())):
+            self._dirty_keys.add(due_key)
+        while batch := tuple(islice(self._dirty_keys.drain(), _ROWS_PER_CHECKPOINT)):
             for key in batch:
                 try:
-                    self._refresh(key, now)
+                    self._refresh_row(key, now)
                 except Exception:  # noqa: BLE001 an unexpected record must not hide the others
                     _log.exception(
                         "internal error while computing the status of a certificate; the certificate may be missing "
                         "from lists. Please report this as a bug",
                         key=key,
                     )
-                    self._drop(key)
+                    self._remove_row(key)
             await trio.lowlevel.checkpoint()
         return now
 
-    def _refresh(self, key: str, now: datetime) -> None:
+    def _refresh_row(self, key: str, now: datetime) -> None:
         certificate = self.state.certificates.get(key)
         if certificate is None:
-            self._drop(key)
-            self._judge_request(key, now)
+            self._remove_row(key)
+            self._refresh_failed_request(key, now)
             return
-        self.failed.discard(key)
+        self.failed_request_keys.discard(key)
         issuer = self.settings.issuers.get(certificate.next_issuer)
         row = self._rows.get(key)
         if row is None or row.certificate is not certificate or row.issuer is not issuer:
-            row = make_row(key, certificate, issuer)
+            row = build_catalogue_row(key, certificate, issuer)
             self._rows.put(key, row)
             self.version += 1
-        facts = self.facts_of(certificate, now)
-        current_condition = condition(facts, now)
-        row.judge(current_condition, facts)
-        row.behind = any(use is HostUse.UNSEEN or facts.is_behind(use, now) for use in facts.hosts)
-        self._look_again(key, current_condition.until)
+        facts = self.collect_condition_facts(certificate, now)
+        current_condition = evaluate_condition(facts, now)
+        row.set_condition(current_condition, facts)
+        row.is_undeployed = any(
+            use is HostDeploymentStatus.UNSEEN or facts.is_deployment_overdue(use, now) for use in facts.hosts
+        )
+        self._schedule_refresh(key, current_condition.until)
 
-    def _judge_request(self, key: str, now: datetime) -> None:
+    def _refresh_failed_request(self, key: str, now: datetime) -> None:
         """Track a failed request that left no certificate, for as long as it should be shown."""
         attempt = self.attempts.get(key)
-        failure = None if attempt is None else failed_request(attempt, now)
+        failure = None if attempt is None else evaluate_failed_request(attempt, now)
         if failure is None:
-            self.failed.discard(key)
+            self.failed_request_keys.discard(key)
         else:
-            self.failed.add(key)
+            self.failed_request_keys.add(key)
         failed_at = None if attempt is None else attempt.failed_at
-        change_times = () if failed_at is None else (failed_at, failed_at + SHOWN_FOR)
-        self._look_again(key, min((time for time in change_times if time > now), default=None))
+        change_times = () if failed_at is None else (failed_at, failed_at + FAILED_REQUEST_RETENTION)
+        self._schedule_refresh(key, min((time for time in change_times if time > now), default=None))
 
-    def _look_again(self, key: str, at: datetime | None) -> None:
-        if at is None:
-            self._agenda.remove(key)
+    def _schedule_refresh(self, key: str, refresh_at: datetime | None) -> None:
+        if refresh_at is None:
+            self._refresh_schedule.remove(key)
         else:
-            self._agenda.put(key, at.timestamp())
+            self._refresh_schedule.schedule(key, refresh_at.timestamp())
 
-    def _drop(self, key: str) -> None:
+    def _remove_row(self, key: str) -> None:
         """Remove a row, if there is one."""
         if self._rows.get(key) is not None:
             self._rows.remove(key)
             self.version += 1
 
-    def facts_of(self, certificate: Certificate, now: datetime) -> ConditionFacts:
+    def collect_condition_facts(self, certificate: Certificate, now: datetime) -> ConditionInputs:
         """Return the inputs from which a certificate's condition is computed."""
-        requirements = self.state.demands_on(certificate)
-        hosts = _HERE if is_own(certificate) else self.reports.uses(certificate)
-        has_outdated_hosts = any(use.old for use in hosts)
-        return ConditionFacts(
-            life=life_of(certificate),
-            plan=self.plans.readable_plan(certificate, now),
-            renewal=self.state.renewal(certificate),
+        requirements = self.state.bulk_requirements_for(certificate)
+        hosts = (
+            _OWN_CERTIFICATE_HOSTS
+            if is_server_certificate(certificate)
+            else self.reports.hosts_by_deployment_state(certificate)
+        )
+        has_outdated_hosts = any(use.is_outdated for use in hosts)
+        return ConditionInputs(
+            validity=get_validity_period(certificate),
+            plan=self.plans.plan_renewal_or_none(certificate, now),
+            renewal=self.state.get_renewal_state(certificate),
             issuer=certificate.next_issuer,
-            configured=self.plans.has_issuer(certificate, requirements),
-            client=bool(certificate.acme_account),
-            held=requirements.held,
+            is_issuer_configured=self.plans.has_issuer(certificate, requirements),
+            has_acme_client=bool(certificate.acme_account),
+            hold_reason=requirements.hold_reason,
             revoked=bool(certificate.revoked_at),
-            disclosed=self.state.disclosed(certificate),
+            disclosed=self.state.is_key_disclosed(certificate),
             host_key=bool(certificate.csr),
             hosts=hosts,
-            predecessor_end=self.reports.predecessor_end(certificate) if has_outdated_hosts else None,
-            never_delivered=self.reports.never_delivered(certificate) if has_outdated_hosts else (),
+            predecessor_end=self.reports.earliest_served_predecessor_expiry(certificate)
+            if has_outdated_hosts
+            else None,
+            never_delivered=self.reports.destinations_never_delivered(certificate) if has_outdated_hosts else (),
             attempt=self.attempts.get(certificate.id.key),
         )
 
-    def visible(self, access: Access) -> list[CatalogueRow]:
+    def list_visible_rows(self, access: CertificateAccessFilter) -> list[CatalogueRow]:
         """Return the visible rows, in the order of their keys."""
         if access.owner is None:
             return self._rows.records()
-        owner_rows = self._rows.of(access.owner)
-        return [row for row in owner_rows if access.covers(row.certificate)] if access.limited else owner_rows
+        owner_rows = self._rows.records_of_owner(access.owner)
+        return [row for row in owner_rows if access.covers(row.certificate)] if access.is_restricted else owner_rows
 
 
-class Catalogue:
+class CertificateCatalogue:
     """Answers the web UI's queries about certificates. `access` is what the viewer may see.
 
     Enter `watch_state` before use. Queries raise StorageUnavailable until this node has loaded all certificates.
     """
 
-    def __init__(self, rows: CurrentRows) -> None:
+    def __init__(self, rows: CatalogueRowCache) -> None:
         self._rows = rows
         self._state = rows.state
         self._attempts = rows.attempts
         self._reports = rows.reports
-        self.following = rows.following
-        self._facets: dict[Access, tuple[int, Facets]] = {}
-        self._by_expiry: dict[Access, tuple[int, list[CatalogueRow]]] = {}
+        self.watch_state = rows.watch_state
+        self._facets: dict[CertificateAccessFilter, tuple[int, FilterFacets]] = {}
+        self._by_expiry: dict[CertificateAccessFilter, tuple[int, list[CatalogueRow]]] = {}
         self._searched_at = math.inf  # monotonic time of the last search; infinity once the search cache is freed
-        self._words: dict[Access, tuple[int, frozenset[str]]] = {}
+        self._words: dict[CertificateAccessFilter, tuple[int, frozenset[str]]] = {}
 
-    async def run(self) -> None:
+    async def run_refresh_loop(self) -> None:
         """Refresh the rows in the background, so that queries don't have to wait. Never returns."""
         await self._state.loaded.wait()
         while True:
-            if self._rows.wanted:
-                await self._rows.keep_up()
-            if trio.current_time() > self._searched_at + _SEARCHES_END:
+            if self._rows.is_active:
+                await self._rows.refresh_dirty_rows()
+            if trio.current_time() > self._searched_at + _SEARCH_CACHE_SECONDS:
                 self._searched_at = math.inf
-                async for row in Gently(self._rows.visible(EVERYTHING)):
-                    row.searched = ""
-            await self._rows.plans.forget_lines()
-            await trio.sleep(_PAUSE)
-            with trio.move_on_after(_IDLE):
-                await self._rows.bell.wait()
+                async for row in CooperativeIterator(self._rows.list_visible_rows(ALL_CERTIFICATES)):
+                    row.cached_search_text = ""
+            await self._rows.plans.evict_idle_cache()
+            await trio.sleep(_MIN_REFRESH_INTERVAL_SECONDS)
+            with trio.move_on_after(_IDLE_REFRESH_SECONDS):
+                await self._rows.update_needed.wait()
 
-    async def rows(self, access: Access, query: CatalogueQuery) -> CataloguePage:
+    async def query_page(self, access: CertificateAccessFilter, query: CatalogueQuery) -> CataloguePage:
         """Return the page of the certificate table that a query selects."""
-        now = await self._rows.keep_up()
+        now = await self._rows.refresh_dirty_rows()
         if query.q:
             self._searched_at = trio.current_time()
-        visible = self._rows.visible(access)
+        visible = self._rows.list_visible_rows(access)
         selected = list[CatalogueRow]()
-        counts = Counter[Code]()
-        reported = self._reports.certificates()
-        async for batch in batches(visible):
-            matching = query.matching(batch, now.timestamp(), reported)
+        counts = Counter[ConditionCode]()
+        reported = self._reports.reported_certificate_keys()
+        async for batch in iter_row_batches(visible):
+            matching = query.filter_rows(batch, now.timestamp(), reported)
             counts.update([row.code for row in matching])
             selected += [row for row in matching if row.code in query.conditions] if query.conditions else matching
-        page = await in_order(
+        page = await get_sorted_page(
             selected, SORT_KEYS[query.sort], descending=query.descending, offset=query.offset, limit=query.limit
         )
         return CataloguePage(
-            rows=await self._entries(page, now),
+            rows=await self._build_entries(page, now),
             total=len(selected),
             offset=query.offset,
             limit=query.limit,
-            counts=_every_code(counts),
-            facets=await self._once(self._facets, access, visible, count_facets),
+            counts=_fill_missing_codes_with_zero(counts),
+            facets=await self._get_or_compute_cached(self._facets, access, visible, count_facets),
         )
 
-    async def find(self, access: Access, text: str, most: int) -> FoundCertificates:
+    async def search_certificates(
+        self, access: CertificateAccessFilter, text: str, limit: int
+    ) -> CertificateSearchResult:
         """Return the certificates that best match a search text."""
-        await self._rows.keep_up()
+        await self._rows.refresh_dirty_rows()
         self._searched_at = trio.current_time()
-        return await find(self._rows.visible(access), text, most)
+        return await search_catalogue_rows(self._rows.list_visible_rows(access), text, limit)
 
-    async def words(self, access: Access) -> frozenset[str]:
+    async def get_search_vocabulary(self, access: CertificateAccessFilter) -> frozenset[str]:
         """Return the words in the names, owners, issuers and labels of the visible certificates."""
         self._searched_at = trio.current_time()
-        return await self._once(self._words, access, self._rows.visible(access), words_of)
+        return await self._get_or_compute_cached(
+            self._words, access, self._rows.list_visible_rows(access), collect_search_vocabulary
+        )
 
-    async def behind(self, access: Access) -> Sequence[CertificateId]:
+    async def list_undeployed_certificate_ids(self, access: CertificateAccessFilter) -> Sequence[CertificateId]:
         """Return the certificates that a host should use by now, but is not known to use."""
-        await self._rows.keep_up()
-        return [row.certificate.id for row in self._rows.visible(access) if row.behind]
+        await self._rows.refresh_dirty_rows()
+        return [row.certificate.id for row in self._rows.list_visible_rows(access) if row.is_undeployed]
 
-    async def kept(self, access: Access) -> Iterator[Kept]:
+    async def list_forecast_inputs(self, access: CertificateAccessFilter) -> Iterator[ForecastCertificate]:
         """Return the forecast input of each visible certificate."""
-        await self._rows.keep_up()
-        return (row.kept for row in self._rows.visible(access))
+        await self._rows.refresh_dirty_rows()
+        return (row.kept for row in self._rows.list_visible_rows(access))
 
-    async def by_expiry(self, access: Access) -> list[CatalogueRow]:
+    async def list_rows_by_expiry(self, access: CertificateAccessFilter) -> list[CatalogueRow]:
         """Return all visible rows, sorted by expiry date, earliest first."""
-        await self._rows.keep_up()
+        await self._rows.refresh_dirty_rows()
 
         async def sort_by_expiry(rows: Sequence[CatalogueRow]) -> list[CatalogueRow]:
-            return await in_order(rows, SORT_KEYS["expires"], limit=len(rows))
+            return await get_sorted_page(rows, SORT_KEYS["expires"], limit=len(rows))
 
-        return await self._once(self._by_expiry, access, self._rows.visible(access), sort_by_expiry)
+        return await self._get_or_compute_cached(
+            self._by_expiry, access, self._rows.list_visible_rows(access), sort_by_expiry
+        )
 
-    async def entry(self, id: CertificateId) -> CatalogueEntry:
+    async def get_entry(self, certificate_id: CertificateId) -> CatalogueEntry:
         """Return one certificate's entry, without building the other rows. Raises CertificateNotFound."""
         self._state.require_loaded()
-        certificate = self._state.certificates.get(id.key)
+        certificate = self._state.certificates.get(certificate_id.key)
         if certificate is None:
-            raise CertificateNotFound(id.key)
+            raise CertificateNotFound(certificate_id.key)
         issuer = self._rows.settings.issuers.get(certificate.next_issuer)
-        return self._entry(make_row(id.key, certificate, issuer), self._rows.clock.now())
+        return self._build_entry(build_catalogue_row(certificate_id.key, certificate, issuer), self._rows.clock.now())
 
-    async def overview(
-        self, access: Access, *, most: int = 1000, coming: int = 12, days: int = 30, zone: tzinfo = UTC
-    ) -> Overview:
+    async def build_overview(
+        self,
+        access: CertificateAccessFilter,
+        *,
+        max_problems: int = 1000,
+        upcoming_count: int = 12,
+        days: int = 30,
+        zone: tzinfo = UTC,
+    ) -> DashboardOverview:
         """Return the data of the home page.
 
         Includes at most `max_problems` problems, the `upcoming_count` certificates that are due next, and a renewal
         calendar of `days` days in the time zone `zone`.
         """
-        now = await self._rows.keep_up()
-        visible = self._rows.visible(access)
-        counts = Counter[Code]()
+        now = await self._rows.refresh_dirty_rows()
+        visible = self._rows.list_visible_rows(access)
+        counts = Counter[ConditionCode]()
         problem_rows = list[CatalogueRow]()
         upcoming = list[CatalogueRow]()
         # The latest due date in `upcoming`, once that list is full.
         latest_due = NEVER
         verified_count = 0
-        async for batch in batches(visible):
+        async for batch in iter_row_batches(visible):
             counts.update([row.code for row in batch])
-            verified_count += sum([row.seen for row in batch])
-            problem_rows += [row for row in batch if row.wrong]
-            upcoming += [row for row in batch if row.due < latest_due and not (row.wrong or row.forced)]
-            upcoming = sorted(upcoming, key=SORT_KEYS["due"])[:coming]
-            if len(upcoming) == coming:
+            verified_count += sum([row.is_verified for row in batch])
+            problem_rows += [row for row in batch if row.has_problem]
+            upcoming += [row for row in batch if row.due < latest_due and not (row.has_problem or row.forced)]
+            upcoming = sorted(upcoming, key=SORT_KEYS["due"])[:upcoming_count]
+            if len(upcoming) == upcoming_count:
                 latest_due = upcoming[-1].due
-        urgent = await in_order(problem_rows, SORT_KEYS["condition"], limit=most)
-        return Overview(
+        urgent = await get_sorted_page(problem_rows, SORT_KEYS["condition"], limit=max_problems)
+        return DashboardOverview(
             at=now,
             total=len(visible),
             seen=verified_count,
-            counts=_every_code(counts),
-            wrong=await self._entries(urgent, now),
+            counts=_fill_missing_codes_with_zero(counts),
+            wrong=await self._build_entries(urgent, now),
             wrong_total=len(problem_rows),
-            requests=self._failed_requests(access, now, most),
-            following=await self._entries(upcoming, now),
-            running=self._running(access, now),
-            days=await calendar_of(visible, now.astimezone(zone), days),
+            requests=self._list_failed_requests(access, now, max_problems),
+            following=await self._build_entries(upcoming, now),
+            running=self._list_running_attempts(access, now),
+            days=await build_renewal_calendar(visible, now.astimezone(zone), days),
         )
 
-    async def inventory(self, access: Access) -> CryptoInventory:
+    async def build_crypto_inventory(self, access: CertificateAccessFilter) -> CryptoInventory:
         """Count the certificates by their properties."""
-        now = await self._rows.keep_up()
-        visible = self._rows.visible(access)
-        reported = self._reports.certificates()
-        hosts = self._reports.hosts()
+        now = await self._rows.refresh_dirty_rows()
+        visible = self._rows.list_visible_rows(access)
+        reported = self._reports.reported_certificate_keys()
+        hosts = self._reports.online_host_counts()
         host_count = sum(hosts.values()) if access.owner is None else hosts.get(access.owner, 0)
-        if access.limited:
-            reports_per_certificate = (self._reports.of(row.certificate.id) for row in visible if row.key in reported)
+        if access.is_restricted:
+            reports_per_certificate = (
+                self._reports.hosts_with_certificate(row.certificate.id) for row in visible if row.key in reported
+            )
             host_count = len({host.report.host for host_reports in reports_per_certificate for host, _ in host_reports})
-        return await take_inventory(visible, now, hosts=host_count, reported=reported)
+        return await compute_crypto_inventory(visible, now, host_count=host_count, reported_keys=reported)
 
-    async def _entries(self, rows: Sequence[CatalogueRow], now: datetime) -> list[CatalogueEntry]:
+    async def _build_entries(self, rows: Sequence[CatalogueRow], now: datetime) -> list[CatalogueEntry]:
         entries = list[CatalogueEntry]()
-        for start in range(0, len(rows), _SLICE):
-            entries += [self._entry(row, now) for row in rows[start : start + _SLICE]]
+        for start in range(0, len(rows), _ROWS_PER_CHECKPOINT):
+            entries += [self._build_entry(row, now) for row in rows[start : start + _ROWS_PER_CHECKPOINT]]
             await trio.lowlevel.checkpoint()
         return entries
 
-    def _entry(self, row: CatalogueRow, now: datetime) -> CatalogueEntry:
-        facts = self._rows.facts_of(row.certificate, now)
+    def _build_entry(self, row: CatalogueRow, now: datetime) -> CatalogueEntry:
+        facts = self._rows.collect_condition_facts(row.certificate, now)
         return CatalogueEntry(
             key=row.key,
             certificate=row.certificate,
-            condition=condition(facts, now),
+            condition=evaluate_condition(facts, now),
             plan=facts.plan,
-            timeline=None if facts.life is None else timeline(facts.life, facts.plan, now),
+            timeline=None if facts.validity is None else build_timeline(facts.validity, facts.plan, now),
             labels=row.labels,
             key_type=row.key_type,
             challenge=row.challenge,
         )
 
-    async def _once(
+    async def _get_or_compute_cached(
         self,
-        known: dict[Access, tuple[int, T]],
-        access: Access,
+        cache: dict[CertificateAccessFilter, tuple[int, T]],
+        access: CertificateAccessFilter,
         rows: Sequence[CatalogueRow],
-        count: Callable[[Sequence[CatalogueRow]], Awaitable[T]],
+        compute: Callable[[Sequence[CatalogueRow]], Awaitable[T]],
     ) -> T:
         """Return a cached value that depends only on which certificates exist, and recompute it if they changed."""
         version = self._rows.version
-        cached = known.get(access)
+        cached = cache.get(access)
         if cached is None or cached[0] != version:
-            if len(known) > _MOST_KNOWN:
-                known.clear()
-            cached = (version, await count(rows))
-            known[access] = cached
+            if len(cache) > _MAX_CACHED_ACCESS_SCOPES:
+                cache.clear()
+            cached = (version, await compute(rows))
+            cache[access] = cached
         return cached[1]
 
-    def _failed_requests(self, access: Access, now: datetime, most: int) -> list[WorkUnderWay]:
-        failed = sorted(self._works(self._rows.failed, access), key=lambda work: work.attempt.began, reverse=True)
-        return [replace(work, condition=failed_request(work.attempt, now)) for work in failed[:most]]
+    def _list_failed_requests(
+        self, access: CertificateAccessFilter, now: datetime, limit: int
+    ) -> list[IssuanceAttemptEntry]:
+        failed = sorted(
+            self._list_visible_attempts(self._rows.failed_request_keys, access),
+            key=lambda work: work.attempt.began,
+            reverse=True,
+        )
+        return [replace(work, condition=evaluate_failed_request(work.attempt, now)) for work in failed[:limit]]
 
-    def _running(self, access: Access, now: datetime) -> list[WorkUnderWay]:
-        running = (work for work in self._works(self._attempts.keys(), access) if work.attempt.goes_on(now))
+    def _list_running_attempts(self, access: CertificateAccessFilter, now: datetime) -> list[IssuanceAttemptEntry]:
+        running = (
+            work
+            for work in self._list_visible_attempts(self._attempts.keys(), access)
+            if work.attempt.is_in_progress(now)
+        )
         return sorted(running, key=lambda work: work.attempt.began)
 
-    def _works(self, keys: Iterable[str], access: Access) -> list[WorkUnderWay]:
+    def _list_visible_attempts(
+        self, keys: Iterable[str], access: CertificateAccessFilter
+    ) -> list[IssuanceAttemptEntry]:
         """Return the visible attempts sorted by key, so that all nodes order simultaneous attempts alike."""
         attempts = [
-            WorkUnderWay(id=CertificateId.from_key(key), attempt=attempt, certificate=self._state.certificates.get(key))
+            IssuanceAttemptEntry(
+                id=CertificateId.from_key(key), attempt=attempt, certificate=self._state.certificates.get(key)
+            )
             for key in sorted(keys)
             if access.owner is None or key.startswith(f"{access.owner}/")
             if (attempt := self._attempts.get(key)) is not None
         ]
-        return [work for work in attempts if not access.limited or access.covers(work.about)]
+        return [work for work in attempts if not access.is_restricted or access.covers(work.about)]
 
 
-def _every_code(counts: Mapping[Code, int]) -> dict[Code, int]:
-    return {code: counts.get(code, 0) for code in CODES}
+def _fill_missing_codes_with_zero(counts: Mapping[ConditionCode, int]) -> dict[ConditionCode, int]:
+    return {code: counts.get(code, 0) for code in CONDITION_CODES}

@@ -18,41 +18,41 @@ import trio
 
 from acme_manager.config.model import ACME, IssuerConfig
 from acme_manager.domain import budget
-from acme_manager.domain.access import EVERYTHING
-from acme_manager.domain.audit import EVENTS, SYSTEM, AuditSearch
-from acme_manager.domain.budget import Bucket
+from acme_manager.domain.access import ALL_CERTIFICATES
+from acme_manager.domain.audit import AUDIT_ACTIONS, SYSTEM_ACTOR, AuditSearchCriteria
+from acme_manager.domain.budget import RateLimitBucket
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.chain import describe_chain
-from acme_manager.domain.discovery import Sighting, Verdict
-from acme_manager.domain.renewal_plan import draw, life_of, parse_window
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.discovery import DiscoveredCertificate, DiscoveryStatus
+from acme_manager.domain.renewal_plan import get_validity_period, parse_renewal_window, pick_renewal_time
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import InvalidRequest
-from acme_manager.services.access.enrollment import PURPOSE
+from acme_manager.services.access.enrollment import HOST_PURPOSE_PREFIX
 from acme_manager.services.activity.wiring import ActivityServices
-from acme_manager.services.audit.log import Audit
-from acme_manager.services.audit.segments import Verdict as ChainVerdict
-from acme_manager.services.catalogue.catalogue import Catalogue
+from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.audit.segments import AuditChainVerification as ChainVerdict
+from acme_manager.services.catalogue.catalogue import CertificateCatalogue
 from acme_manager.services.catalogue.row import CatalogueRow
-from acme_manager.services.catalogue.weaknesses import counts_in_reports
+from acme_manager.services.catalogue.weaknesses import is_included_in_reports
 from acme_manager.services.certificate_store.store import CertificateStore
-from acme_manager.services.limits.budgets import Budgets
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.util.concurrency import Gently, lone_error, together
+from acme_manager.services.limits.budgets import CaRateLimitBudgets
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.concurrency import CooperativeIterator, map_concurrently, unwrap_single_exception
 
 _DAY = timedelta(days=1)
-_PATIENCE = 8.0  # for reading certificates, and for reading the audit log
-_AT_ONCE = 16
-_OTHERS = {Verdict.UNKNOWN, Verdict.KNOWN}
-LOOKS_BACK = 90
-LIFETIMES = (100, 47)  # what browsers accept from 15 March 2027, and from 15 March 2029
-_BOTH = "client auth, server auth"
+_STEP_TIMEOUT_SECONDS = 8.0  # for reading certificates, and for reading the audit log
+_MAX_CONCURRENT_READS = 16
+_UNMANAGED_VERDICTS = {DiscoveryStatus.UNMANAGED, DiscoveryStatus.IGNORED}
+AUDIT_LOOKBACK_DAYS = 90
+FUTURE_MAX_LIFETIME_DAYS = (100, 47)  # what browsers accept from 15 March 2027, and from 15 March 2029
+_CLIENT_AND_SERVER_USAGES = "client auth, server auth"
 _EXPORT_LABELS = {
-    EVENTS["host.redeliver"].words: "Had a destination get its certificates again",
-    EVENTS["operation.start"].words: "Started a bulk action",
+    AUDIT_ACTIONS["host.redeliver"].label: "Had a destination get its certificates again",
+    AUDIT_ACTIONS["operation.start"].label: "Started a bulk action",
 }
 """The labels of manual actions in the CSV and CycloneDX exports, where they differ. Scripts match on these labels."""
-_SPANS = (0, *LIFETIMES)  # 0 stands for the current lifetimes
-_BY_HAND = (
+_PROJECTED_LIFETIME_DAYS = (0, *FUTURE_MAX_LIFETIME_DAYS)  # 0 stands for the current lifetimes
+_MANUAL_ACTIONS = (
     "certificate.renew",
     "certificate.restore",
     "certificate.revoke",
@@ -62,7 +62,7 @@ _BY_HAND = (
 )
 
 
-class Leaf(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class LeafCertificateDetails(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The properties parsed from a leaf certificate (domain/chain.py). `purposes` are its extended key usages."""
 
     subject: str
@@ -74,7 +74,7 @@ class Leaf(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     ends: datetime
 
     @classmethod
-    def of(cls, pem: str) -> Leaf:
+    def from_pem(cls, pem: str) -> LeafCertificateDetails:
         """Read the first certificate of a PEM text. Raises ValueError."""
         leaf = describe_chain(pem)[0]
         return cls(
@@ -88,7 +88,7 @@ class Leaf(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         )
 
 
-class Pace(msgspec.Struct, frozen=True, kw_only=True):
+class RenewalLoadProjection(msgspec.Struct, frozen=True, kw_only=True):
     """The renewals per day at a CA for a given lifetime, and the share of its tightest rate limit that they use.
 
     `days` is 0 for the current lifetimes. `used` is None if the CA has no limit.
@@ -102,7 +102,7 @@ class Pace(msgspec.Struct, frozen=True, kw_only=True):
     limit: str = ""
 
 
-class Evidence(msgspec.Struct, frozen=True, kw_only=True):
+class ComplianceReport(msgspec.Struct, frozen=True, kw_only=True):
     """The compliance report.
 
     `counts` has certificates by property, then value; each property covers all certificates that were read. `elsewhere`
@@ -119,14 +119,14 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     by_hand: Mapping[str, int]
     all_counted: bool
     counts: Mapping[str, Mapping[str, int]]
-    paces: Sequence[Pace]
+    paces: Sequence[RenewalLoadProjection]
     audit: ChainVerdict
-    certificates: Sequence[tuple[Certificate, Leaf]]
-    discovered: Sequence[Sighting]
+    certificates: Sequence[tuple[Certificate, LeafCertificateDetails]]
+    discovered: Sequence[DiscoveredCertificate]
     """The discovered certificates that are not in `certificates`."""
     discovered_keys: Mapping[str, int]
 
-    def losing(self, issuers: Mapping[str, IssuerConfig]) -> Sequence[Certificate]:
+    def list_certificates_losing_client_auth(self, issuers: Mapping[str, IssuerConfig]) -> Sequence[Certificate]:
         """Return the client-and-server certificates from public CAs, whose successors will be for servers only."""
         public_issuers = {
             issuer.name for issuer in issuers.values() if issuer.type == ACME and issuer.ca_bundle is None
@@ -134,7 +134,7 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
         return [
             certificate
             for certificate, leaf in self.certificates
-            if leaf.purposes == _BOTH and certificate.next_issuer in public_issuers
+            if leaf.purposes == _CLIENT_AND_SERVER_USAGES and certificate.next_issuer in public_issuers
         ]
 
     @property
@@ -153,7 +153,7 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
         groups["found elsewhere"] = self.elsewhere
         groups["discovered key"] = self.discovered_keys
         manual_actions = {_EXPORT_LABELS.get(label, label): number for label, number in self.by_hand.items()}
-        for name, values in {**groups, f"by hand in {LOOKS_BACK} days": manual_actions, **self.counts}.items():
+        for name, values in {**groups, f"by hand in {AUDIT_LOOKBACK_DAYS} days": manual_actions, **self.counts}.items():
             for value, number in values.items():
                 yield name, value, number
         for projection in self.paces:
@@ -164,54 +164,56 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
-class Witness:
+class ComplianceReporter:
     """Builds the compliance report. Works on any node."""
 
-    base: Base
+    deps: NodeDeps
     store: CertificateStore
-    catalogue: Catalogue
+    catalogue: CertificateCatalogue
     activity: ActivityServices
-    audit: Audit
-    budgets: Budgets
-    _leaves: dict[str, Leaf] = attrs.field(factory=dict, init=False)  # by the certificate's fingerprint
+    audit: AuditLog
+    budgets: CaRateLimitBudgets
+    _leaves: dict[str, LeafCertificateDetails] = attrs.field(
+        factory=dict, init=False
+    )  # by the certificate's fingerprint
 
-    async def report(self) -> Evidence:
+    async def build_report(self) -> ComplianceReport:
         """Collect all figures of the compliance report. Raises StorageUnavailable, StorageDenied."""
-        rows = await self.catalogue.by_expiry(EVERYTHING)
-        now = self.base.clock.now()
-        with lone_error():
+        rows = await self.catalogue.list_rows_by_expiry(ALL_CERTIFICATES)
+        now = self.deps.clock.now()
+        with unwrap_single_exception():
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._read, [row.certificate for row in rows])
-                manual_actions, all_counted = await self._by_hand(now)
-                audit = await self.audit.verify()
-        all_discovered = await self.activity.sightings.find(EVERYTHING)
+                nursery.start_soon(self._cache_leaf_details, [row.certificate for row in rows])
+                manual_actions, all_counted = await self._count_manual_actions(now)
+                audit = await self.audit.verify_hash_chain()
+        all_discovered = await self.activity.discovery.list_visible_certificates(ALL_CERTIFICATES)
         cached = ((row.certificate, self._leaves.get(row.certificate.fingerprint)) for row in rows)
         parsed = [(certificate, leaf) for certificate, leaf in cached if leaf]
-        discovered = [certificate.about for certificate in all_discovered if counts_in_reports(certificate)]
-        return Evidence(
+        discovered = [certificate.about for certificate in all_discovered if is_included_in_reports(certificate)]
+        return ComplianceReport(
             at=now,
             total=len(rows),
             unread=len(rows) - len(parsed),
-            automation=self._automation(rows),
-            elsewhere=_counted(
-                [certificate.verdict for certificate in all_discovered if certificate.verdict in _OTHERS]
+            automation=self._count_by_automation_level(rows),
+            elsewhere=_count_by_frequency(
+                [certificate.verdict for certificate in all_discovered if certificate.verdict in _UNMANAGED_VERDICTS]
             ),
             by_hand=manual_actions,
             all_counted=all_counted,
             counts={
-                "key": _counted([leaf.key for _, leaf in parsed]),
-                "signature": _counted([leaf.signature for _, leaf in parsed]),
-                "purposes": _counted([leaf.purposes for _, leaf in parsed]),
-                "owner": _counted([certificate.owner for certificate, _ in parsed]),
+                "key": _count_by_frequency([leaf.key for _, leaf in parsed]),
+                "signature": _count_by_frequency([leaf.signature for _, leaf in parsed]),
+                "purposes": _count_by_frequency([leaf.purposes for _, leaf in parsed]),
+                "owner": _count_by_frequency([certificate.owner for certificate, _ in parsed]),
             },
-            paces=await self._paces([row.certificate for row in rows], now),
+            paces=await self._project_renewal_load([row.certificate for row in rows], now),
             audit=audit,
             certificates=parsed,
             discovered=discovered,
-            discovered_keys=_counted([key_name(certificate) for certificate in discovered]),
+            discovered_keys=_count_by_frequency([get_discovered_key_type(certificate) for certificate in discovered]),
         )
 
-    async def _read(self, certificates: Sequence[Certificate]) -> None:
+    async def _cache_leaf_details(self, certificates: Sequence[Certificate]) -> None:
         """Parse the certificates that are not cached yet, as many as the timeout allows."""
         by_fingerprint = {certificate.fingerprint: certificate for certificate in certificates}
         self._leaves = {
@@ -222,85 +224,91 @@ class Witness:
             stored, _ = await self.store.read_version(certificate.id)
             if stored is not None and stored.certificate.fingerprint == certificate.fingerprint:
                 try:
-                    self._leaves[certificate.fingerprint] = Leaf.of(stored.cert)
+                    self._leaves[certificate.fingerprint] = LeafCertificateDetails.from_pem(stored.cert)
                 except ValueError:  # the record was edited manually
                     return
 
-        with trio.move_on_after(_PATIENCE):
-            await together(
+        with trio.move_on_after(_STEP_TIMEOUT_SECONDS):
+            await map_concurrently(
                 read_leaf,
                 [certificate for fingerprint, certificate in by_fingerprint.items() if fingerprint not in self._leaves],
-                at_once=_AT_ONCE,
+                max_concurrency=_MAX_CONCURRENT_READS,
             )
 
-    def _automation(self, rows: Sequence[CatalogueRow]) -> Mapping[str, int]:
+    def _count_by_automation_level(self, rows: Sequence[CatalogueRow]) -> Mapping[str, int]:
         """Count the certificates by the last stage that they reach automatically."""
         counts = Counter[str]()
         for row in rows:
-            unverified_stage = "installed" if self.activity.reports.standing(row.certificate) else "renewed"
-            if row.wrong:
+            unverified_stage = "installed" if self.activity.reports.count_outdated_hosts(row.certificate) else "renewed"
+            if row.has_problem:
                 counts["wrong"] += 1
-            elif row.seen:
+            elif row.is_verified:
                 counts["served"] += 1
             else:
                 counts[unverified_stage] += 1
         return {name: counts[name] for name in ("served", "installed", "renewed", "wrong")}
 
-    async def _by_hand(self, now: datetime) -> tuple[Mapping[str, int], bool]:
+    async def _count_manual_actions(self, now: datetime) -> tuple[Mapping[str, int], bool]:
         """Count manual actions in the audit log, and return whether the whole period was read.
 
         Actions of this server and of host tokens don't count.
         """
-        search = AuditSearch(since=milliseconds(now - LOOKS_BACK * _DAY))
+        search = AuditSearchCriteria(since=to_unix_milliseconds(now - AUDIT_LOOKBACK_DAYS * _DAY))
         counts = Counter[str]()
         cursor = ""
         complete = False
         error = ""
-        with trio.move_on_after(_PATIENCE):
+        with trio.move_on_after(_STEP_TIMEOUT_SECONDS):
             while not (complete or error):
                 page = await self.audit.search(search, limit=1000, before=cursor)
                 counts.update(
                     entry.action
                     for entry in page.entries
-                    if entry.action in _BY_HAND
-                    and not (entry.refused or entry.actor == SYSTEM or entry.purpose.startswith(PURPOSE))
+                    if entry.action in _MANUAL_ACTIONS
+                    and not (
+                        entry.refused or entry.actor == SYSTEM_ACTOR or entry.purpose.startswith(HOST_PURPOSE_PREFIX)
+                    )
                 )
                 cursor = page.cursor
                 complete = page.complete
                 error = page.trouble
-        return {EVENTS[name].words: counts[name] for name in _BY_HAND}, complete
+        return {AUDIT_ACTIONS[name].label: counts[name] for name in _MANUAL_ACTIONS}, complete
 
-    async def _paces(self, certificates: Sequence[Certificate], now: datetime) -> Sequence[Pace]:
+    async def _project_renewal_load(
+        self, certificates: Sequence[Certificate], now: datetime
+    ) -> Sequence[RenewalLoadProjection]:
         """Return the renewal rate at each CA with the current lifetimes, and with shorter lifetimes."""
-        window = self.base.context.settings.common.cert_days_renewal
+        window = self.deps.context.settings.common.cert_days_renewal
         certificate_counts = Counter(certificate.next_issuer for certificate in certificates)
-        load = defaultdict[tuple[str, int, Bucket | None], float](float)  # renewals a day; None: all
-        async for certificate in Gently(certificates):
-            lifetime = life_of(certificate)
+        load = defaultdict[tuple[str, int, RateLimitBucket | None], float](float)  # renewals a day; None: all
+        async for certificate in CooperativeIterator(certificates):
+            lifetime = get_validity_period(certificate)
             issuer = certificate.next_issuer
             if lifetime is None:
                 continue
             try:
-                order = self.base.state.order_for(issuer, certificate.identifiers, certificate, now)
+                order = self.deps.state.describe_order_for_rate_limits(
+                    issuer, certificate.identifiers, certificate, now
+                )
             except InvalidRequest:  # a record of another program, with names that can't be ordered
                 continue
             lifetime_days = lifetime.length / _DAY
-            buckets = budget.needed(self.budgets.limits(issuer), order)
-            for days in _SPANS:
-                renewals_per_day = 1 / _interval(
+            buckets = budget.list_required_buckets(self.budgets.get_limits(issuer), order)
+            for days in _PROJECTED_LIFETIME_DAYS:
+                renewals_per_day = 1 / _compute_mean_renewal_interval_days(
                     round(min(lifetime_days, days or lifetime_days), 1), certificate.renewal_days or window
                 )
                 for bucket in (None, *buckets):
                     load[issuer, days, bucket] += renewals_per_day
         tightest = dict[tuple[str, int], tuple[float, str]]()  # its share, and the limit
-        async for (issuer, days, bucket), per_day in Gently(load.items()):
-            limit = None if bucket is None else self.budgets.limits(issuer).of(bucket.kind)
+        async for (issuer, days, bucket), per_day in CooperativeIterator(load.items()):
+            limit = None if bucket is None else self.budgets.get_limits(issuer).get_limit(bucket.kind)
             if bucket is not None and limit is not None:
                 used = per_day * (limit.interval / _DAY)
                 if used > tightest.get((issuer, days), (0.0, ""))[0]:
-                    tightest[issuer, days] = used, bucket.in_words(limit)
+                    tightest[issuer, days] = used, bucket.describe_limit(limit)
         return [
-            Pace(
+            RenewalLoadProjection(
                 issuer=issuer,
                 certificates=certificate_counts[issuer],
                 days=days,
@@ -309,25 +317,27 @@ class Witness:
                 limit=tightest.get((issuer, days), (None, ""))[1],
             )
             for issuer in sorted(certificate_counts)
-            for days in _SPANS
+            for days in _PROJECTED_LIFETIME_DAYS
         ]
 
 
-def key_name(sighting: Sighting) -> str:
+def get_discovered_key_type(discovered: DiscoveredCertificate) -> str:
     """Return the key type of a discovered certificate, spelled like `LeafCertificateDetails.key`."""
-    return sighting.encryption.removesuffix("-0")
+    return discovered.encryption.removesuffix("-0")
 
 
-def _counted(values: Sequence[str]) -> Mapping[str, int]:
+def _count_by_frequency(values: Sequence[str]) -> Mapping[str, int]:
     return dict(Counter(values).most_common())
 
 
 @lru_cache(maxsize=4096)
-def _interval(days: float, window: str) -> float:
+def _compute_mean_renewal_interval_days(lifetime_days: float, window: str) -> float:
     """Return how many days after its issuance a certificate with such a lifetime is renewed, on average."""
     begin = datetime(2026, 1, 1)  # noqa: DTZ001 only differences count
     try:
-        renewal_window = draw(begin, begin + max(days, 0.1) * _DAY, parse_window(window), "")
+        renewal_window = pick_renewal_time(
+            begin, begin + max(lifetime_days, 0.1) * _DAY, parse_renewal_window(window), ""
+        )
     except InvalidRequest:  # a record of another program
-        return max(days, 0.1) * 2 / 3
+        return max(lifetime_days, 0.1) * 2 / 3
     return (renewal_window.start - begin + (renewal_window.end - renewal_window.start) / 2) / _DAY

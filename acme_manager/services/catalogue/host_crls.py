@@ -7,8 +7,8 @@ from datetime import datetime
 import msgspec
 
 from acme_manager.domain.installed_crl import InstalledCrl
-from acme_manager.domain.times import milliseconds
-from acme_manager.services.activity.host_reports import QUIET, HostReport
+from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER, HostReport
 
 
 class HostCrl(msgspec.Struct, frozen=True, kw_only=True):
@@ -21,12 +21,12 @@ class HostCrl(msgspec.Struct, frozen=True, kw_only=True):
     expired: bool
 
 
-def crls_of(host: HostReport, now: datetime) -> list[HostCrl]:
+def list_most_urgent_crls(host: HostReport, now: datetime) -> list[HostCrl]:
     """Return the most urgent CRL of each issuer that a host has reported."""
-    agent_stopped = _has_stopped(host, now)
+    agent_stopped = _has_agent_stopped_reporting(host, now)
     by_issuer = dict[str, HostCrl]()
     for crl in sorted(host.report.crls, key=lambda crl: crl.expires_at):
-        warning_at = crl.warning_at(agent_stopped=agent_stopped)
+        warning_at = crl.compute_warning_time(agent_stopped=agent_stopped)
         chosen = by_issuer.get(crl.issuer)
         if chosen is None or (not chosen.expiring and warning_at < chosen.warning_at):
             by_issuer[crl.issuer] = HostCrl(
@@ -41,13 +41,13 @@ def crls_of(host: HostReport, now: datetime) -> list[HostCrl]:
 
 def has_expiring_crl(host: HostReport, now: datetime) -> bool:
     """Return True if a CRL of the host expires soon or has expired."""
-    return any(crl.expiring for crl in crls_of(host, now))
+    return any(crl.expiring for crl in list_most_urgent_crls(host, now))
 
 
-def is_stuck(host: HostReport, crl: InstalledCrl, now: datetime) -> bool:
+def is_crl_update_stuck(host: HostReport, crl: InstalledCrl, now: datetime) -> bool:
     """Return True if nothing suggests that the host will replace the CRL before it expires."""
-    return crl.update_failed or crl.overdue_at <= now or _has_stopped(host, now)
+    return crl.update_failed or crl.overdue_at <= now or _has_agent_stopped_reporting(host, now)
 
 
-def _has_stopped(host: HostReport, now: datetime) -> bool:
-    return host.at < milliseconds(now - QUIET)
+def _has_agent_stopped_reporting(host: HostReport, now: datetime) -> bool:
+    return host.at < to_unix_milliseconds(now - UNVERIFIED_AFTER)

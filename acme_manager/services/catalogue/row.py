@@ -13,34 +13,45 @@ import msgspec
 import trio
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.bulk_operation import key_type_of
-from acme_manager.domain.certificate import Certificate, Use, used_in
-from acme_manager.domain.condition import CODES, TONES, Code, Condition, ConditionFacts, Tone
-from acme_manager.domain.forecast import NEVER, Kept
+from acme_manager.domain.bulk_operation import get_key_type
+from acme_manager.domain.certificate import Certificate, FieldUsage, list_fields_with_usage
+from acme_manager.domain.condition import (
+    CONDITION_CODES,
+    SEVERITIES,
+    CertificateCondition,
+    ConditionCode,
+    ConditionInputs,
+    Severity,
+)
+from acme_manager.domain.forecast import NEVER, ForecastCertificate
 from acme_manager.domain.labels import split_labels
-from acme_manager.domain.names import searchable
-from acme_manager.domain.renewal_plan import life_of
-from acme_manager.util.concurrency import Gently
+from acme_manager.domain.names import normalize_for_search
+from acme_manager.domain.renewal_plan import get_validity_period
+from acme_manager.util.concurrency import CooperativeIterator
 
-BATCH = 500
+ROWS_PER_BATCH = 500
 # Sorting samples this many rows, and chooses at most this many pivots from them.
-_SAMPLE = 2000
-_PARTS = 64
-_DAY = 86400.0
-_labels = lru_cache(maxsize=4096)(split_labels)  # most certificates share their labels with others
-_SEARCHED = used_in(Use.SEARCH)
-NAMED = _SEARCHED.index("serial")
+_SORT_SAMPLE_ROWS = 2000
+_MAX_PIVOTS = 64
+_SECONDS_PER_DAY = 86400.0
+_split_labels_cached = lru_cache(maxsize=4096)(split_labels)  # most certificates share their labels with others
+_SEARCHED_FIELDS = list_fields_with_usage(FieldUsage.SEARCH)
+USER_CHOSEN_FIELD_COUNT = _SEARCHED_FIELDS.index("serial")
 """The number of leading lines in a row's search text that hold values chosen by users."""
-NOTHING = "-"
+EMPTY_FILTER_VALUE = "-"
 """Selects an empty value in a query, where an empty text means no filter."""
 
-_SHORTENED = (7.0, 47.0, 100.0, 200.0, 398.0)  # short-lived, then the CA/Browser Forum's successive limits
-_LONGEST_LIFE = _SHORTENED[-1]
-_OLD_KEY = 2 * 365.0
-_LEAST_RSA = 2048
-_SLACK = 1.0  # `issued` is the time of our record, not the certificate's own date
+_LIFETIME_CLASS_DAYS = (7.0, 47.0, 100.0, 200.0, 398.0)  # short-lived, then the CA/Browser Forum's successive limits
+_MAX_LIFETIME_DAYS = _LIFETIME_CLASS_DAYS[-1]
+_OLD_KEY_AGE_DAYS = 2 * 365.0
+_MIN_RSA_BITS = 2048
+_ISSUE_DATE_TOLERANCE_DAYS = 1.0  # `issued` is the time of our record, not the certificate's own date
 
-LIFETIMES = (*(f"up to {days:g} days" for days in _SHORTENED), f"over {_LONGEST_LIFE:g} days", "unknown")
+LIFETIME_CLASSES = (
+    *(f"up to {days:g} days" for days in _LIFETIME_CLASS_DAYS),
+    f"over {_MAX_LIFETIME_DAYS:g} days",
+    "unknown",
+)
 """Classes of lifetimes, from short to long."""
 
 
@@ -59,71 +70,73 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
     expires: float
     issued: float
     due: float = NEVER
-    late: float = 0.0  # 0 if no renewal is planned
-    code: Code = Code.UNKNOWN
-    wrong: bool = True
+    overdue_at: float = 0.0  # 0 if no renewal is planned
+    code: ConditionCode = ConditionCode.UNKNOWN
+    has_problem: bool = True
     forced: bool = False  # its renewal is part of a bulk operation
-    behind: bool = False  # a host should use the certificate by now, and does not
-    seen: bool = False  # recently verified as served
+    is_undeployed: bool = False  # a host should use the certificate by now, and does not
+    is_verified: bool = False  # recently verified as served
     urgency: int = 0
-    searched: str = ""
+    cached_search_text: str = ""
 
     @property
-    def haystack(self) -> str:
+    def search_text(self) -> str:
         """All searchable text, casefolded. Built at the first search."""
-        if not self.searched:
-            self.searched = searchable("\n".join(getattr(self.certificate, field) for field in _SEARCHED))
-        return self.searched
+        if not self.cached_search_text:
+            self.cached_search_text = normalize_for_search(
+                "\n".join(getattr(self.certificate, field) for field in _SEARCHED_FIELDS)
+            )
+        return self.cached_search_text
 
     @property
-    def life(self) -> float:
+    def lifetime_days(self) -> float:
         """The lifetime in days."""
-        return (self.expires - self.issued) / _DAY
+        return (self.expires - self.issued) / _SECONDS_PER_DAY
 
     @property
-    def tone(self) -> Tone:
+    def tone(self) -> Severity:
         """The severity of the certificate's condition."""
-        return TONES[self.urgency // len(CODES)]
+        return SEVERITIES[self.urgency // len(CONDITION_CODES)]
 
     @property
-    def kept(self) -> Kept:
+    def kept(self) -> ForecastCertificate:
         """The certificate's input for the outage forecast."""
-        return Kept(self.certificate, self.expires, self.due, self.late, self.seen)
+        return ForecastCertificate(self.certificate, self.expires, self.due, self.overdue_at, self.is_verified)
 
-    def judge(self, condition: Condition, facts: ConditionFacts) -> None:
+    def set_condition(self, condition: CertificateCondition, facts: ConditionInputs) -> None:
         """Store the certificate's condition, and when its renewal is due and overdue."""
         plan = facts.plan
-        late = facts.late
+        late = facts.overdue_at
         self.code = condition.code
-        self.wrong = condition.tone.wrong
+        self.has_problem = condition.tone.needs_attention
         self.urgency = condition.urgency
         self.due = NEVER if plan is None else plan.due.timestamp()
-        self.late = 0.0 if late is None else late.timestamp()
+        self.overdue_at = 0.0 if late is None else late.timestamp()
         self.forced = plan is not None and plan.code == "forced"
-        self.seen = facts.seen
+        self.is_verified = facts.is_deployment_verified
 
 
-def batches(rows: Sequence[CatalogueRow]) -> AsyncIterator[Sequence[CatalogueRow]]:
+def iter_row_batches(rows: Sequence[CatalogueRow]) -> AsyncIterator[Sequence[CatalogueRow]]:
     """Yield the rows in batches, letting other tasks run in between."""
-    return Gently(rows[start : start + BATCH] for start in range(0, len(rows), BATCH))
+    return CooperativeIterator(rows[start : start + ROWS_PER_BATCH] for start in range(0, len(rows), ROWS_PER_BATCH))
 
 
-def make_row(key: str, certificate: Certificate, issuer: IssuerConfig | None) -> CatalogueRow:
+def build_catalogue_row(key: str, certificate: Certificate, issuer: IssuerConfig | None) -> CatalogueRow:
     """Return the row of a certificate, without its condition, which `set_condition` adds."""
-    validity = life_of(certificate)
+    validity = get_validity_period(certificate)
     return CatalogueRow(
         key=key,
         certificate=certificate,
         issuer=issuer,
-        labels=_labels(certificate.labels),
-        key_type=intern(key_type_of(certificate)),
-        challenge=intern(_challenge(certificate, issuer)),
+        labels=_split_labels_cached(certificate.labels),
+        key_type=intern(get_key_type(certificate)),
+        challenge=intern(_describe_challenge(certificate, issuer)),
         expires=NEVER if validity is None else validity.end.timestamp(),
         issued=0.0 if validity is None else validity.start.timestamp(),
     )
 
 
-def _challenge(certificate: Certificate, issuer: IssuerConfig | None) -> str:
+def _describe_challenge(certificate: Certificate, issuer: IssuerConfig | None) -> str:
     """Return the certificate's own challenge, else the issuer's."""
     for source in (certificate, issuer):
         if source is not None and source.dns_challenge:
@@ -133,7 +146,7 @@ def _challenge(certificate: Certificate, issuer: IssuerConfig | None) -> str:
     return ""
 
 
-def _number(text: str) -> int:
+def _parse_first_renewal_day(text: str) -> int:
     """Return the first number of `30` or `20-30`; -1 for anything else that another program may have written."""
     first = text.partition("-")[0].strip()
     return int(first) if first.isdecimal() and len(first) < 10 else -1
@@ -141,14 +154,14 @@ def _number(text: str) -> int:
 
 SORT_KEYS: Mapping[str, Callable[[CatalogueRow], Any]] = {
     "condition": attrgetter("urgency", "expires"),
-    **{name: attrgetter(f"certificate.{name}") for name in used_in(Use.COLUMN)},
+    **{name: attrgetter(f"certificate.{name}") for name in list_fields_with_usage(FieldUsage.COLUMN)},
     **{name: attrgetter(name) for name in ("expires", "issued", "due", "key_type", "challenge")},
-    "renewal_days": lambda row: _number(row.certificate.renewal_days),
+    "renewal_days": lambda row: _parse_first_renewal_day(row.certificate.renewal_days),
 }
 """What a table can be sorted by. Rows with equal values stay in the order of their keys."""
 
 
-async def in_order(
+async def get_sorted_page(
     rows: Sequence[CatalogueRow],
     key: Callable[[CatalogueRow], Any],
     *,
@@ -162,10 +175,10 @@ async def in_order(
     covers are sorted: the first page costs as much as any other. Rows equal to a pivot get a partition of their own, so
     partitions that need sorting stay small however often a value occurs.
     """
-    sample = sorted({key(row) for row in rows[:: len(rows) // _SAMPLE + 1]})
-    pivots = sample[:: len(sample) // _PARTS + 1]
+    sample = sorted({key(row) for row in rows[:: len(rows) // _SORT_SAMPLE_ROWS + 1]})
+    pivots = sample[:: len(sample) // _MAX_PIVOTS + 1]
     partitions: list[list[CatalogueRow]] = [[] for _ in range(2 * len(pivots) + 1)]
-    async for row in Gently(rows):
+    async for row in CooperativeIterator(rows):
         value = key(row)
         partitions[bisect_left(pivots, value) + bisect_right(pivots, value)].append(row)
     page: list[CatalogueRow] = []
@@ -179,12 +192,16 @@ async def in_order(
     return page
 
 
-def lifetime(row: CatalogueRow) -> str:
+def classify_lifetime(row: CatalogueRow) -> str:
     """Return the class of a certificate's lifetime, one of LIFETIME_CLASSES."""
-    return LIFETIMES[-1 if row.life == NEVER else bisect_left(_SHORTENED, row.life - _SLACK)]
+    return LIFETIME_CLASSES[
+        -1
+        if row.lifetime_days == NEVER
+        else bisect_left(_LIFETIME_CLASS_DAYS, row.lifetime_days - _ISSUE_DATE_TOLERANCE_DAYS)
+    ]
 
 
-TRAITS: Mapping[str, Callable[[CatalogueRow], str]] = {
+FILTER_PROPERTIES: Mapping[str, Callable[[CatalogueRow], str]] = {
     "issuer": attrgetter("certificate.next_issuer"),
     "owner": attrgetter("certificate.owner"),
     "key_type": attrgetter("key_type"),
@@ -193,7 +210,7 @@ TRAITS: Mapping[str, Callable[[CatalogueRow], str]] = {
     "issued_by": attrgetter("certificate.actual_issuer"),
     "key": lambda row: "host" if row.certificate.csr else "server",  # where the key was generated
     "client": attrgetter("certificate.acme_client"),
-    "lifetime": lifetime,
+    "lifetime": classify_lifetime,
 }
 """Properties for filters and counts, by name."""
 
@@ -201,42 +218,44 @@ TRAITS: Mapping[str, Callable[[CatalogueRow], str]] = {
 @lru_cache(maxsize=256)
 def is_long_lifetime(days: float) -> bool:
     """Return True for a lifetime that browsers refuse."""
-    return _LONGEST_LIFE + _SLACK < days < NEVER
+    return _MAX_LIFETIME_DAYS + _ISSUE_DATE_TOLERANCE_DAYS < days < NEVER
 
 
 def is_short_rsa_key(key_type: str) -> bool:
     """Return True for an RSA key with fewer than `_MIN_RSA_BITS` bits."""
     bits = key_type.removeprefix("rsa")
-    return bits != key_type and bits.isdecimal() and int(bits) < _LEAST_RSA
+    return bits != key_type and bits.isdecimal() and int(bits) < _MIN_RSA_BITS
 
 
-def _age_of_key(row: CatalogueRow, now: float) -> float:
+def _estimate_key_age_days(row: CatalogueRow, now: float) -> float:
     """Return the minimum age in days: hosts send a key once, and renewals come after half of the lifetime at least."""
-    return (now - row.issued) / _DAY + row.certificate.renewal_count * row.life / 2
+    return (now - row.issued) / _SECONDS_PER_DAY + row.certificate.renewal_count * row.lifetime_days / 2
 
 
-class Weak(msgspec.Struct, frozen=True):
+class WeaknessRule(msgspec.Struct, frozen=True):
     """A weakness: its description, and a function that selects the rows that have it at a given time."""
 
-    sentence: str
-    among: Callable[[Sequence[CatalogueRow], float], list[CatalogueRow]]
+    description: str
+    select_affected_rows: Callable[[Sequence[CatalogueRow], float], list[CatalogueRow]]
 
 
-WEAKNESSES: Mapping[str, Weak] = {
-    "short_rsa": Weak(
-        f"RSA keys shorter than {_LEAST_RSA} bits",
+WEAKNESSES: Mapping[str, WeaknessRule] = {
+    "short_rsa": WeaknessRule(
+        f"RSA keys shorter than {_MIN_RSA_BITS} bits",
         lambda rows, _now: [row for row in rows if is_short_rsa_key(row.key_type)],
     ),
-    "long_life": Weak(
-        f"Lifetimes longer than {_LONGEST_LIFE:g} days",
-        lambda rows, _now: [row for row in rows if is_long_lifetime(row.life)],
+    "long_life": WeaknessRule(
+        f"Lifetimes longer than {_MAX_LIFETIME_DAYS:g} days",
+        lambda rows, _now: [row for row in rows if is_long_lifetime(row.lifetime_days)],
     ),
-    "old_key": Weak(
+    "old_key": WeaknessRule(
         "Host keys reused for about two years or longer",
-        lambda rows, now: [row for row in rows if row.certificate.csr and _age_of_key(row, now) >= _OLD_KEY],
+        lambda rows, now: [
+            row for row in rows if row.certificate.csr and _estimate_key_age_days(row, now) >= _OLD_KEY_AGE_DAYS
+        ],
     ),
-    "no_expiry": Weak(
+    "no_expiry": WeaknessRule(
         "Certificates without a readable expiry date",
-        lambda rows, _now: [row for row in rows if row.life == NEVER],
+        lambda rows, _now: [row for row in rows if row.lifetime_days == NEVER],
     ),
 }

@@ -10,26 +10,26 @@ from datetime import UTC, date, datetime, timedelta
 import msgspec
 
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.condition import Attempt, Code, Condition, Tone
-from acme_manager.domain.confusables import mistyped
-from acme_manager.domain.labels import WantedLabels, has_labels
-from acme_manager.domain.names import searchable
-from acme_manager.domain.renewal_plan import Life, RenewalPlan
-from acme_manager.domain.search import fits, words_in
+from acme_manager.domain.condition import CertificateCondition, ConditionCode, IssuanceAttempt, Severity
+from acme_manager.domain.confusables import suggest_typo_correction
+from acme_manager.domain.labels import LabelFilter, matches_label_filter
+from acme_manager.domain.names import normalize_for_search
+from acme_manager.domain.renewal_plan import RenewalPlan, ValidityPeriod
+from acme_manager.domain.search import matches_search_terms, parse_search_terms
 from acme_manager.services.catalogue.row import (
-    LIFETIMES,
-    NAMED,
-    NOTHING,
+    EMPTY_FILTER_VALUE,
+    FILTER_PROPERTIES,
+    LIFETIME_CLASSES,
     SORT_KEYS,
-    TRAITS,
+    USER_CHOSEN_FIELD_COUNT,
     WEAKNESSES,
     CatalogueRow,
-    batches,
-    in_order,
-    lifetime,
+    classify_lifetime,
+    get_sorted_page,
+    iter_row_batches,
 )
 
-_DAY = 86400.0
+_SECONDS_PER_DAY = 86400.0
 
 
 class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,8 +42,8 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     q: str = ""
-    conditions: frozenset[Code] = frozenset()
-    labels: WantedLabels = ()
+    conditions: frozenset[ConditionCode] = frozenset()
+    labels: LabelFilter = ()
     expiring: float | None = None
     expires: tuple[float, float] | None = None
     traits: Mapping[str, str] = {}
@@ -54,32 +54,34 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
     offset: int = 0
     limit: int = 50
 
-    def matching(self, rows: Sequence[CatalogueRow], now: float, reported: Collection[str]) -> Sequence[CatalogueRow]:
+    def filter_rows(
+        self, rows: Sequence[CatalogueRow], now: float, reported_keys: Collection[str]
+    ) -> Sequence[CatalogueRow]:
         """Return the rows that match, whatever their condition. Hosts report the certificates in `reported_keys`.
 
         One pass per criterion is faster than a single pass for all.
         """
-        for word, *variants in words_in(self.q):  # variants are rare, and checking for them doubles the time
+        for word, *variants in parse_search_terms(self.q):  # variants are rare, and checking for them doubles the time
             rows = [
                 row
                 for row in rows
-                if word in row.haystack or (variants and any(variant in row.haystack for variant in variants))
+                if word in row.search_text or (variants and any(variant in row.search_text for variant in variants))
             ]
         for name, value in self.traits.items():
-            trait = TRAITS[name]
-            rows = [row for row in rows if (trait(row) or NOTHING) == value]
+            trait = FILTER_PROPERTIES[name]
+            rows = [row for row in rows if (trait(row) or EMPTY_FILTER_VALUE) == value]
         if self.expiring is not None:
-            until = now + self.expiring * _DAY
+            until = now + self.expiring * _SECONDS_PER_DAY
             rows = [row for row in rows if row.expires <= until]
         if self.expires is not None:
             first, last = self.expires
             rows = [row for row in rows if first <= row.expires <= last]
         if self.labels:
-            rows = [row for row in rows if has_labels(row.labels, self.labels)]
+            rows = [row for row in rows if matches_label_filter(row.labels, self.labels)]
         if self.weakness:
-            rows = WEAKNESSES[self.weakness].among(rows, now)
+            rows = WEAKNESSES[self.weakness].select_affected_rows(rows, now)
         if self.reported is not None:
-            rows = [row for row in rows if (row.key in reported) is self.reported]
+            rows = [row for row in rows if (row.key in reported_keys) is self.reported]
         return rows
 
 
@@ -88,9 +90,9 @@ class CatalogueEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     key: str
     certificate: Certificate
-    condition: Condition
+    condition: CertificateCondition
     plan: RenewalPlan | None
-    timeline: Timeline | None
+    timeline: CertificateTimeline | None
     labels: Mapping[str, str]
     key_type: str
     challenge: str
@@ -101,7 +103,7 @@ class CatalogueEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return self.certificate.id
 
 
-class Facets(msgspec.Struct, frozen=True, kw_only=True):
+class FilterFacets(msgspec.Struct, frozen=True, kw_only=True):
     """The values that filters offer, each with its number of certificates among all that the viewer may see."""
 
     issuers: Mapping[str, int]
@@ -117,20 +119,20 @@ class CataloguePage(msgspec.Struct, frozen=True, kw_only=True):
     total: int
     offset: int
     limit: int
-    counts: Mapping[Code, int]
-    facets: Facets
+    counts: Mapping[ConditionCode, int]
+    facets: FilterFacets
 
 
-class WorkUnderWay(msgspec.Struct, frozen=True, kw_only=True):
+class IssuanceAttemptEntry(msgspec.Struct, frozen=True, kw_only=True):
     """An attempt to issue a certificate. `certificate` is None if it does not exist yet.
 
     `id` is derived from the key: for a named certificate it has only owner and name, unless the certificate exists.
     """
 
     id: CertificateId
-    attempt: Attempt
+    attempt: IssuanceAttempt
     certificate: Certificate | None
-    condition: Condition | None = None  # of a failed request
+    condition: CertificateCondition | None = None  # of a failed request
 
     @property
     def about(self) -> Certificate:
@@ -138,7 +140,7 @@ class WorkUnderWay(msgspec.Struct, frozen=True, kw_only=True):
         return self.certificate or self.attempt.request or Certificate(owner=self.id.owner)
 
 
-class Day(msgspec.Struct, frozen=True):
+class RenewalCalendarDay(msgspec.Struct, frozen=True):
     """The number of planned renewals on one day, of which `forced` are part of a bulk operation."""
 
     date: date
@@ -146,7 +148,7 @@ class Day(msgspec.Struct, frozen=True):
     forced: int = 0
 
 
-class Overview(msgspec.Struct, frozen=True, kw_only=True):
+class DashboardOverview(msgspec.Struct, frozen=True, kw_only=True):
     """The data of the home page.
 
     `wrong` has the most urgent of the `wrong_total` certificates with problems. `following` has the certificates that
@@ -157,16 +159,16 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     at: datetime
     total: int
     seen: int
-    counts: Mapping[Code, int]  # has all codes
+    counts: Mapping[ConditionCode, int]  # has all codes
     wrong: Sequence[CatalogueEntry]
     wrong_total: int
-    requests: Sequence[WorkUnderWay]
+    requests: Sequence[IssuanceAttemptEntry]
     following: Sequence[CatalogueEntry]
-    running: Sequence[WorkUnderWay]  # oldest first
-    days: Sequence[Day]  # today, including what is overdue, and the following days
+    running: Sequence[IssuanceAttemptEntry]  # oldest first
+    days: Sequence[RenewalCalendarDay]  # today, including what is overdue, and the following days
 
 
-class Weakness(msgspec.Struct, frozen=True, kw_only=True):
+class WeaknessSummary(msgspec.Struct, frozen=True, kw_only=True):
     """A weakness, and the keys of the first certificates that have it."""
 
     code: str
@@ -191,10 +193,10 @@ class CryptoInventory(msgspec.Struct, frozen=True, kw_only=True):
     clients: Mapping[str, int]  # ACME clients that renew them; empty: this server does
     hosts: int  # hosts that report
     reported: int  # certificates that a host reports
-    weaknesses: Sequence[Weakness]
+    weaknesses: Sequence[WeaknessSummary]
 
 
-class Timeline(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class CertificateTimeline(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A certificate's bar in the lifetime chart.
 
     `window` and `planned` are None if no renewal is planned. A forced renewal has no window.
@@ -206,36 +208,36 @@ class Timeline(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     window: tuple[datetime, datetime] | None = None
     planned: datetime | None = None
 
-    def place(self, at: datetime) -> float:
+    def get_relative_position(self, time: datetime) -> float:
         """Return the position of a time, from 0 (issued) to 1 (expired); times outside are moved to the nearer end."""
         length = self.expiry - self.issued
         if not length:
-            return float(at >= self.expiry)
-        return min(1.0, max(0.0, (at - self.issued) / length))
+            return float(time >= self.expiry)
+        return min(1.0, max(0.0, (time - self.issued) / length))
 
     @property
-    def places(self) -> dict[str, float]:
+    def marker_positions(self) -> dict[str, float]:
         """The positions of `window_start`, `window_end`, `planned` (if there is one) and `now`."""
         markers = {"planned": self.planned, "now": self.now}
         if self.window is not None:
             markers |= {"window_start": self.window[0], "window_end": self.window[1]}
-        return {name: self.place(instant) for name, instant in markers.items() if instant is not None}
+        return {name: self.get_relative_position(instant) for name, instant in markers.items() if instant is not None}
 
 
-def timeline(life: Life, plan: RenewalPlan | None, now: datetime) -> Timeline:
+def build_timeline(lifetime: ValidityPeriod, plan: RenewalPlan | None, now: datetime) -> CertificateTimeline:
     """Return the bar for a certificate; a lifetime that ends before it starts has no length."""
-    return Timeline(
-        issued=min(life.start, life.end),
-        expiry=life.end,
+    return CertificateTimeline(
+        issued=min(lifetime.start, lifetime.end),
+        expiry=lifetime.end,
         now=now,
         window=(plan.start, max(plan.start, plan.end)) if plan is not None and plan.code != "forced" else None,
         planned=plan.due if plan is not None else None,
     )
 
 
-_MOST_VALUES = 100  # the most frequent values
-_MOST_KEYS = 50
-_COUNTED = {
+_MAX_VALUES_PER_LABEL = 100  # the most frequent values
+_MAX_KEYS_PER_WEAKNESS = 50
+_PROPERTY_BY_FIGURE = {
     "issuers": "issuer",
     "owners": "owner",
     "key_types": "key_type",
@@ -247,26 +249,28 @@ _COUNTED = {
 }
 
 
-async def count_facets(rows: Sequence[CatalogueRow]) -> Facets:
+async def count_facets(rows: Sequence[CatalogueRow]) -> FilterFacets:
     """Count the values that filters offer, sorted by name."""
-    counted = await _count(rows, ("issuers", "owners", "key_types", "challenges"))
-    return Facets(**{name: dict(sorted(values.items())) for name, values in counted.items()})
+    counted = await _count_property_values(rows, ("issuers", "owners", "key_types", "challenges"))
+    return FilterFacets(**{name: dict(sorted(values.items())) for name, values in counted.items()})
 
 
-async def calendar_of(rows: Sequence[CatalogueRow], now: datetime, days: int) -> list[Day]:
+async def build_renewal_calendar(rows: Sequence[CatalogueRow], now: datetime, days: int) -> list[RenewalCalendarDay]:
     """Count planned renewals per day from today on, in the zone of `now`. Overdue ones count for today."""
     renewals = Counter[float]()
     forced = Counter[float]()
     utc_offset = (now.utcoffset() or timedelta()).total_seconds()
-    today = int((now.timestamp() + utc_offset) // _DAY)
-    until = (today + days) * _DAY - utc_offset
-    async for batch in batches(rows):
-        renewals.update([(row.due + utc_offset) // _DAY for row in batch if row.due < until])
-        forced.update([max(today, (row.due + utc_offset) // _DAY) for row in batch if row.forced and row.due < until])
+    today = int((now.timestamp() + utc_offset) // _SECONDS_PER_DAY)
+    until = (today + days) * _SECONDS_PER_DAY - utc_offset
+    async for batch in iter_row_batches(rows):
+        renewals.update([(row.due + utc_offset) // _SECONDS_PER_DAY for row in batch if row.due < until])
+        forced.update(
+            [max(today, (row.due + utc_offset) // _SECONDS_PER_DAY) for row in batch if row.forced and row.due < until]
+        )
     overdue = sum(count for day, count in renewals.items() if day < today)
     return [
-        Day(
-            datetime.fromtimestamp(day * _DAY, UTC).date(),
+        RenewalCalendarDay(
+            datetime.fromtimestamp(day * _SECONDS_PER_DAY, UTC).date(),
             renewals[day] + (overdue if day == today else 0),
             forced[day],
         )
@@ -274,39 +278,39 @@ async def calendar_of(rows: Sequence[CatalogueRow], now: datetime, days: int) ->
     ]
 
 
-async def take_inventory(
-    rows: Sequence[CatalogueRow], now: datetime, *, hosts: int, reported: Collection[str]
+async def compute_crypto_inventory(
+    rows: Sequence[CatalogueRow], now: datetime, *, host_count: int, reported_keys: Collection[str]
 ) -> CryptoInventory:
     """Count certificates by every property in their records. Hosts report the certificates in `reported_keys`."""
-    counted = await _count(rows, tuple(_COUNTED))
+    counted = await _count_property_values(rows, tuple(_PROPERTY_BY_FIGURE))
     labels = Counter[tuple[str, str]]()
     lifetimes = Counter[str]()
     reported_count = 0
     keys_by_weakness = {code: list[str]() for code in WEAKNESSES}
-    async for batch in batches(rows):
+    async for batch in iter_row_batches(rows):
         labels.update([label for row in batch for label in row.labels.items()])
-        lifetimes.update(map(lifetime, batch))
-        reported_count += sum([row.key in reported for row in batch])
+        lifetimes.update(map(classify_lifetime, batch))
+        reported_count += sum([row.key in reported_keys for row in batch])
         for code, rule in WEAKNESSES.items():
-            keys_by_weakness[code] += [row.key for row in rule.among(batch, now.timestamp())]
+            keys_by_weakness[code] += [row.key for row in rule.select_affected_rows(batch, now.timestamp())]
     by_name: dict[str, dict[str, int]] = {}
     for (name, value), count in labels.most_common():
         values = by_name.setdefault(name, {})
-        if len(values) < _MOST_VALUES:
+        if len(values) < _MAX_VALUES_PER_LABEL:
             values[value] = count
     return CryptoInventory(
         total=len(rows),
         **{name: dict(values.most_common()) for name, values in counted.items()},
         labels=dict(sorted(by_name.items())),
-        lifetimes={name: lifetimes[name] for name in LIFETIMES if lifetimes[name]},
-        hosts=hosts,
+        lifetimes={name: lifetimes[name] for name in LIFETIME_CLASSES if lifetimes[name]},
+        hosts=host_count,
         reported=reported_count,
         weaknesses=[
-            Weakness(
+            WeaknessSummary(
                 code=code,
-                sentence=rule.sentence,
+                sentence=rule.description,
                 count=len(keys_by_weakness[code]),
-                keys=keys_by_weakness[code][:_MOST_KEYS],
+                keys=keys_by_weakness[code][:_MAX_KEYS_PER_WEAKNESS],
             )
             for code, rule in WEAKNESSES.items()
             if keys_by_weakness[code]
@@ -314,40 +318,40 @@ async def take_inventory(
     )
 
 
-async def _count(rows: Sequence[CatalogueRow], names: Sequence[str]) -> dict[str, Counter[str]]:
+async def _count_property_values(rows: Sequence[CatalogueRow], names: Sequence[str]) -> dict[str, Counter[str]]:
     counted = {name: Counter[str]() for name in names}
-    async for batch in batches(rows):
+    async for batch in iter_row_batches(rows):
         for name, counts in counted.items():
-            counts.update(map(TRAITS[_COUNTED[name]], batch))
+            counts.update(map(FILTER_PROPERTIES[_PROPERTY_BY_FIGURE[name]], batch))
     return counted
 
 
 _WORD = re.compile(r"[^\W\d_]{3,}")  # excludes numbers, which would all resemble each other
-_MOST_WRONG = 2  # in letters
+_MAX_TYPO_LENGTH_DIFFERENCE = 2  # in letters
 
 
-class FoundCertificates(msgspec.Struct, frozen=True):
+class CertificateSearchResult(msgspec.Struct, frozen=True):
     """The best matches with their conditions, and the total number of matches."""
 
-    best: Sequence[tuple[Certificate, Code, Tone]]
+    best: Sequence[tuple[Certificate, ConditionCode, Severity]]
     total: int
 
 
-async def find(rows: Sequence[CatalogueRow], text: str, most: int) -> FoundCertificates:
+async def search_catalogue_rows(rows: Sequence[CatalogueRow], text: str, limit: int) -> CertificateSearchResult:
     """Find the certificates that match all words of a text, for the UI's global search.
 
     Certificates with all words in their title rank first, led by titles that begin with the first word.
     """
     query = CatalogueQuery(q=text)
-    words = words_in(text)
+    words = parse_search_terms(text)
     prefix_matches = list[CatalogueRow]()
     title_matches = list[CatalogueRow]()
     other_matches = list[CatalogueRow]()
-    async for batch in batches(rows):
-        for row in query.matching(batch, 0.0, ()):
-            title = searchable(row.certificate.name or row.certificate.domain)
+    async for batch in iter_row_batches(rows):
+        for row in query.filter_rows(batch, 0.0, ()):
+            title = normalize_for_search(row.certificate.name or row.certificate.domain)
             begins = any(line.startswith(tuple(words[0])) for line in title.split("\n"))
-            if not fits(words, title):
+            if not matches_search_terms(words, title):
                 other_matches.append(row)
             elif begins:
                 prefix_matches.append(row)
@@ -355,28 +359,34 @@ async def find(rows: Sequence[CatalogueRow], text: str, most: int) -> FoundCerti
                 title_matches.append(row)
     best = list[CatalogueRow]()
     for group in (prefix_matches, title_matches, other_matches):
-        if len(best) < most:
-            best += await in_order(group, SORT_KEYS["domain"], limit=most - len(best))
+        if len(best) < limit:
+            best += await get_sorted_page(group, SORT_KEYS["domain"], limit=limit - len(best))
     matches = [(row.certificate, row.code, row.tone) for row in best]
-    return FoundCertificates(matches, len(prefix_matches) + len(title_matches) + len(other_matches))
+    return CertificateSearchResult(matches, len(prefix_matches) + len(title_matches) + len(other_matches))
 
 
-async def words_of(rows: Sequence[CatalogueRow]) -> frozenset[str]:
+async def collect_search_vocabulary(rows: Sequence[CatalogueRow]) -> frozenset[str]:
     """Return the words in the names, owners, issuers and labels of certificates."""
     words = set[str]()
-    async for batch in batches(rows):
-        words.update(_WORD.findall("\n".join({text for row in batch for text in row.haystack.split("\n")[:NAMED]})))
+    async for batch in iter_row_batches(rows):
+        words.update(
+            _WORD.findall(
+                "\n".join({text for row in batch for text in row.search_text.split("\n")[:USER_CHOSEN_FIELD_COUNT]})
+            )
+        )
     return frozenset(words)
 
 
-def corrected(text: str, known: Collection[str]) -> str:
+def correct_search_typos(text: str, vocabulary: Collection[str]) -> str:
     """Replace each word that is part of no vocabulary word with the most similar vocabulary word, if any."""
 
     def correct_word(match: re.Match[str]) -> str:
         word = match[0]
-        if any(word in candidate for candidate in known):
+        if any(word in candidate for candidate in vocabulary):
             return word
-        candidates = [candidate for candidate in known if abs(len(candidate) - len(word)) <= _MOST_WRONG]
-        return mistyped(word, candidates) or word
+        candidates = [
+            candidate for candidate in vocabulary if abs(len(candidate) - len(word)) <= _MAX_TYPO_LENGTH_DIFFERENCE
+        ]
+        return suggest_typo_correction(word, candidates) or word
 
     return _WORD.sub(correct_word, text.casefold())

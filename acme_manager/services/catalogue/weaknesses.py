@@ -5,36 +5,36 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from acme_manager.domain.discovery import DAY, Verdict
-from acme_manager.domain.keys import key_type_for
+from acme_manager.domain.discovery import DAY_SECONDS, DiscoveryStatus
+from acme_manager.domain.keys import encryption_to_key_type
 from acme_manager.services.catalogue.row import is_long_lifetime, is_short_rsa_key
-from acme_manager.services.discovery.inventory import SeenCertificate
-from acme_manager.util.concurrency import Gently
+from acme_manager.services.discovery.inventory import DiscoveryEntry
+from acme_manager.util.concurrency import CooperativeIterator
 
-_REPORTED_VERDICTS = frozenset({Verdict.UNKNOWN, Verdict.KNOWN, Verdict.OLD})
+_REPORTED_VERDICTS = frozenset({DiscoveryStatus.UNMANAGED, DiscoveryStatus.IGNORED, DiscoveryStatus.REPLACED})
 
 
-def counts_in_reports(certificate: SeenCertificate) -> bool:
+def is_included_in_reports(certificate: DiscoveryEntry) -> bool:
     """Return False for a managed certificate, which reports count anyway, and for a replaced one that is not served."""
     return certificate.verdict in _REPORTED_VERDICTS
 
 
-def weaknesses_of(certificate: SeenCertificate) -> list[str]:
+def list_weakness_codes(certificate: DiscoveryEntry) -> list[str]:
     """Return the codes of a discovered certificate's weaknesses, as in `WEAKNESSES` of the catalogue."""
-    if not counts_in_reports(certificate):
+    if not is_included_in_reports(certificate):
         return []
     details = certificate.about
     codes = []
-    if is_short_rsa_key(key_type_for(details.encryption)):
+    if is_short_rsa_key(encryption_to_key_type(details.encryption)):
         codes.append("short_rsa")
-    if is_long_lifetime((details.ends - details.begins) / DAY):
+    if is_long_lifetime((details.ends - details.begins) / DAY_SECONDS):
         codes.append("long_life")
     return codes
 
 
-async def count_weaknesses(certificates: Iterable[SeenCertificate]) -> Mapping[str, int]:
+async def count_weaknesses(certificates: Iterable[DiscoveryEntry]) -> Mapping[str, int]:
     """Return how many of the discovered certificates have each weakness."""
     counts = Counter[str]()
-    async for certificate in Gently(certificates):
-        counts.update(weaknesses_of(certificate))
+    async for certificate in CooperativeIterator(certificates):
+        counts.update(list_weakness_codes(certificate))
     return dict(counts)

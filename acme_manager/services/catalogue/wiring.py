@@ -5,32 +5,32 @@ from __future__ import annotations
 import attrs
 
 from acme_manager.services.activity.wiring import ActivityServices
-from acme_manager.services.catalogue.catalogue import Catalogue, CurrentRows
+from acme_manager.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
 from acme_manager.services.catalogue.certificate_metrics import CertificateMetrics
-from acme_manager.services.catalogue.hosts import Hosts
-from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.catalogue.hosts import HostCatalogue
+from acme_manager.services.renewal.plans import RenewalPlanner
+from acme_manager.services.runtime.dependencies import NodeDeps
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class CatalogueServices:
     """The services that list and count certificates and hosts."""
 
-    catalogue: Catalogue
-    hosts: Hosts
+    catalogue: CertificateCatalogue
+    hosts: HostCatalogue
     certificate_metrics: CertificateMetrics
 
 
-def make_catalogue(base: Base, activity: ActivityServices, plans: Plans) -> CatalogueServices:
+def build_catalogue_services(deps: NodeDeps, activity: ActivityServices, plans: RenewalPlanner) -> CatalogueServices:
     """Build the catalogues of certificates and hosts, and register their background tasks."""
-    state = base.state
-    clock = base.clock
+    state = deps.state
+    clock = deps.clock
     reports = activity.reports
-    catalogue = Catalogue(CurrentRows(base, plans, reports))
-    base.duties.follow(catalogue.following)
-    base.duties.always.run(catalogue.run)
+    catalogue = CertificateCatalogue(CatalogueRowCache(deps, plans, reports))
+    deps.tasks.add_subscriptions(catalogue.watch_state)
+    deps.tasks.on_every_node.add_loops(catalogue.run_refresh_loop)
     return CatalogueServices(
         catalogue=catalogue,
-        hosts=Hosts(state=state, catalogue=catalogue, reports=reports, plans=plans, clock=clock),
-        certificate_metrics=CertificateMetrics(base.ring, state, activity.counters, plans, reports, clock),
+        hosts=HostCatalogue(state=state, catalogue=catalogue, reports=reports, plans=plans, clock=clock),
+        certificate_metrics=CertificateMetrics(deps.ring, state, activity.counters, plans, reports, clock),
     )

@@ -13,69 +13,71 @@ from datetime import timedelta
 import attrs
 import msgspec
 
-from acme_manager.domain.alerts import Trouble
-from acme_manager.domain.certificate import OWNER, Certificate, CertificateId
-from acme_manager.domain.condition import Tone
-from acme_manager.domain.times import from_milliseconds
-from acme_manager.domain.titles import of_certificate
-from acme_manager.services.audit.log import Audit
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.state.state import State
+from acme_manager.domain.alerts import Alert
+from acme_manager.domain.certificate import SERVER_OWNER, Certificate, CertificateId
+from acme_manager.domain.condition import Severity
+from acme_manager.domain.times import from_unix_milliseconds
+from acme_manager.domain.titles import build_certificate_page_url
+from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.state import ClusterState
 
-_TOLD = timedelta(days=7)
+_ALERT_DURATION = timedelta(days=7)
 
 
 class SharedName(msgspec.Struct, frozen=True, kw_only=True):
     """A name of an existing certificate that also appears in a new certificate of another owner."""
 
     name: str
-    had: str  # key of the existing certificate
-    new: str  # key of the new certificate
+    existing_key: str  # key of the existing certificate
+    new_key: str  # key of the new certificate
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class SharedNames:
+class SharedNameMonitor:
     """Records and reports names that several owners share.
 
     `with_new_names` holds, by key, the certificates that have just received new names. They count even if they were
     deleted since, because their owner still has the private key.
     """
 
-    base: Base
-    audit: Audit
-    renamed: dict[str, Certificate]
+    base: NodeDeps
+    audit: AuditLog
+    with_new_names: dict[str, Certificate]
 
     async def run_once(self) -> dict[str, int]:
         """As the leader, audit the newly shared names: one name for each certificate and affected owner."""
-        certificates = [*self.renamed.values()]
-        self.renamed.clear()
-        shared = await shared_names(self.base.state, certificates)
+        certificates = [*self.with_new_names.values()]
+        self.with_new_names.clear()
+        shared = await find_shared_names(self.base.state, certificates)
         for shared_name in shared:
-            self.audit.note_own("certificate.share", shared_name.had, detail=f"{shared_name.name} {shared_name.new}")
+            self.audit.record_system_action(
+                "certificate.share", shared_name.existing_key, detail=f"{shared_name.name} {shared_name.new_key}"
+            )
         return {"names": len(shared)}
 
-    def told(self) -> Iterator[tuple[SharedName, Trouble]]:
+    def iter_recent_alerts(self) -> Iterator[tuple[SharedName, Alert]]:
         """Yield the shared names of the last week that were not revoked, each with the alert for the first owner."""
         now = self.base.clock.now()
         get_certificate = self.base.state.certificates.get
         revoked_at = {
             revocation.object: revocation.at
-            for revocation in self.audit.recent("certificate.revoke")
+            for revocation in self.audit.recent_entries_for_action("certificate.revoke")
             if not revocation.refused
         }
-        for entry in self.audit.recent("certificate.share"):
+        for entry in self.audit.recent_entries_for_action("certificate.share"):
             name, _, new = entry.detail.partition(" ")
-            until = from_milliseconds(entry.at) + _TOLD
+            until = from_unix_milliseconds(entry.at) + _ALERT_DURATION
             if (
                 now < until
                 and get_certificate(entry.object)
                 and (get_certificate(new) or revoked_at.get(new, 0) < entry.at)
             ):
                 yield (
-                    SharedName(name=name, had=entry.object, new=new),
-                    Trouble(
+                    SharedName(name=name, existing_key=entry.object, new_key=new),
+                    Alert(
                         key=f"name {name} of {entry.object} in {new}",
-                        tone=Tone.WARN,
+                        tone=Severity.WARN,
                         title=f"{CertificateId.from_key(new).owner} also obtained a certificate for {name}",
                         detail=(
                             "Another owner now has a certificate for a name that you use. If that is not intended, "
@@ -83,38 +85,38 @@ class SharedNames:
                             "names on the Teams page."
                         ),
                         until=until,
-                        page=of_certificate(CertificateId.from_key(entry.object)),
+                        page=build_certificate_page_url(CertificateId.from_key(entry.object)),
                     ),
                 )
 
-    def troubles(self, sees: Callable[[str], bool]) -> list[Trouble]:
+    def list_alerts(self, is_visible: Callable[[str], bool]) -> list[Alert]:
         """Return the alerts for the existing certificates whose key `is_visible` accepts."""
-        return [alert for shared_name, alert in self.told() if sees(shared_name.had)]
+        return [alert for shared_name, alert in self.iter_recent_alerts() if is_visible(shared_name.existing_key)]
 
-    def of_new(self, key: str) -> Sequence[str]:
+    def names_shared_by_new_certificate(self, key: str) -> Sequence[str]:
         """Return the names of a new certificate that other owners had."""
-        return sorted({shared_name.name for shared_name, _ in self.told() if shared_name.new == key})
+        return sorted({shared_name.name for shared_name, _ in self.iter_recent_alerts() if shared_name.new_key == key})
 
 
-async def shared_names(state: State, wanted: Collection[Certificate]) -> Sequence[SharedName]:
+async def find_shared_names(state: ClusterState, certificates: Collection[Certificate]) -> Sequence[SharedName]:
     """Return the names of other owners' certificates that these certificates cover, directly or by a wildcard."""
     by_name = defaultdict[str, list[Certificate]](list)
-    for certificate in wanted:
-        for name in _names(certificate):
+    for certificate in certificates:
+        for name in _lowercase_names(certificate):
             by_name[name].append(certificate)
     shared = dict[tuple[str, str], SharedName]()  # by the new certificate, and the owner who had the name
-    new_keys = {certificate.key for certificate in wanted}
+    new_keys = {certificate.key for certificate in certificates}
     if by_name:
-        async for existing in state.certificates.each():
-            for name in _names(existing):
+        async for existing in state.certificates.iter_records_cooperatively():
+            for name in _lowercase_names(existing):
                 for new in (*by_name.get(name, ()), *by_name.get(f"*.{name.partition('.')[2]}", ())):
                     was_issued_later = existing.key in new_keys and existing.issued_at > new.issued_at
-                    if existing.owner not in {new.owner, OWNER} and not was_issued_later:
+                    if existing.owner not in {new.owner, SERVER_OWNER} and not was_issued_later:
                         shared.setdefault(
-                            (new.key, existing.owner), SharedName(name=name, had=existing.key, new=new.key)
+                            (new.key, existing.owner), SharedName(name=name, existing_key=existing.key, new_key=new.key)
                         )
     return list(shared.values())
 
 
-def _names(one: Certificate) -> Iterator[str]:
-    return filter(None, map(str.strip, f"{one.domain},{one.san}".lower().split(",")))
+def _lowercase_names(certificate: Certificate) -> Iterator[str]:
+    return filter(None, map(str.strip, f"{certificate.domain},{certificate.san}".lower().split(",")))

@@ -16,28 +16,39 @@ import structlog
 from cryptography import x509
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import CertificateId, StoredCertificate, foreign_fields, stored_from_json
-from acme_manager.domain.issued import others_in
-from acme_manager.domain.keys import certificate_id, describe, parse_csr, read_csr, spki
-from acme_manager.domain.times import from_milliseconds, milliseconds
+from acme_manager.domain.certificate import (
+    CertificateId,
+    StoredCertificate,
+    list_unknown_secret_fields,
+    stored_certificate_from_json,
+)
+from acme_manager.domain.issued import parse_stored_previous_certificates
+from acme_manager.domain.keys import (
+    compute_ari_certificate_id,
+    encode_public_key_info,
+    load_der_csr,
+    parse_csr,
+    parse_leaf_certificate,
+)
+from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.errors import InvalidRequest, StorageDenied
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
-from acme_manager.ports.storage import VersionInfo
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.ports.storage import SecretVersionInfo
+from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
-from acme_manager.util.concurrency import together
+from acme_manager.util.concurrency import map_concurrently
 
 _log = structlog.get_logger(__name__)
 
-_AT_ONCE = 4
-_REVOKED = "revoked/"  # + serial/issuer; the value is the expiry in Unix milliseconds
-_OF_CLIENTS = "revoked-client/"  # the same, for certificates of ACME clients
-_AUTHORITY = "revoked-authority/"  # + serial/issuer: the authority key ID; not kept in storage
-_LEAKED = "leaked/"  # + hash of a compromised key; the value is when the entry expires
-_RETIRED = "retired/"  # the same, for the key of a certificate revoked in use, for any reason
-_RETIRED_AFTER_EXPIRY = timedelta(days=90)  # an agent may be offline for a long time
-_REMEMBERED = timedelta(days=1000)  # longer than hosts keep a key
+_MAX_CONCURRENT_READS = 4
+_REVOKED_PREFIX = "revoked/"  # + serial/issuer; the value is the expiry in Unix milliseconds
+_REVOKED_CLIENT_PREFIX = "revoked-client/"  # the same, for certificates of ACME clients
+_AUTHORITY_PREFIX = "revoked-authority/"  # + serial/issuer: the authority key ID; not kept in storage
+_LEAKED_KEY_PREFIX = "leaked/"  # + hash of a compromised key; the value is when the entry expires
+_RETIRED_KEY_PREFIX = "retired/"  # the same, for the key of a certificate revoked in use, for any reason
+_RETIRED_KEY_RETENTION_AFTER_EXPIRY = timedelta(days=90)  # an agent may be offline for a long time
+_LEAKED_KEY_RETENTION = timedelta(days=1000)  # longer than hosts keep a key
 
 
 class RevokedSerials:
@@ -48,35 +59,45 @@ class RevokedSerials:
     Vault denies that, they are revoked again after a restart of the whole cluster, which CAs accept.
     """
 
-    KEPT = _LEAKED, _OF_CLIENTS, _RETIRED  # if storage is short of space, the last are dropped first
+    PERSISTED_PREFIXES = (
+        _LEAKED_KEY_PREFIX,
+        _REVOKED_CLIENT_PREFIX,
+        _RETIRED_KEY_PREFIX,
+    )  # if storage is short of space, the last are dropped first
 
     def __init__(self, shared: SharedMap, clock: Clock) -> None:
         self._shared = shared
         self._clock = clock
 
-    def has(self, serial: str, issuers: Iterable[str]) -> bool:
+    def is_revoked(self, serial: str, issuers: Iterable[str]) -> bool:
         """Return whether a certificate from one of these issuers was revoked."""
-        now = milliseconds(self._clock.now())
-        locations = product((_REVOKED, _OF_CLIENTS), issuers)
+        now = to_unix_milliseconds(self._clock.now())
+        locations = product((_REVOKED_PREFIX, _REVOKED_CLIENT_PREFIX), issuers)
         return any(int(self._shared.get(f"{prefix}{serial}/{issuer}") or 0) > now for prefix, issuer in locations)
 
-    def note(self, stored: StoredCertificate) -> None:
+    def record_revocation(self, stored: StoredCertificate) -> None:
         """Publish to all nodes that a certificate was revoked."""
-        cert_info = describe(stored.cert)
-        prefix = _OF_CLIENTS if stored.certificate.acme_account else _REVOKED
+        cert_info = parse_leaf_certificate(stored.cert)
+        prefix = _REVOKED_CLIENT_PREFIX if stored.certificate.acme_account else _REVOKED_PREFIX
         entry_key = f"{prefix}{cert_info.serial}/{stored.certificate.actual_issuer}"
-        self._shared.put(entry_key, str(milliseconds(cert_info.not_after)).encode())
-        authority = certificate_id(stored.cert).partition(".")[0]
-        self._shared.put(f"{_AUTHORITY}{cert_info.serial}/{stored.certificate.actual_issuer}", authority.encode())
+        self._shared.put(entry_key, str(to_unix_milliseconds(cert_info.not_after)).encode())
+        authority = compute_ari_certificate_id(stored.cert).partition(".")[0]
+        self._shared.put(
+            f"{_AUTHORITY_PREFIX}{cert_info.serial}/{stored.certificate.actual_issuer}", authority.encode()
+        )
 
     def may_be_signed_by(self, serial: str, issuer: str, authority: str) -> bool:
         """Return False if a revoked certificate is known to have another authority key identifier (base64url)."""
-        recorded_authority = self._shared.get(f"{_AUTHORITY}{serial}/{issuer}")
+        recorded_authority = self._shared.get(f"{_AUTHORITY_PREFIX}{serial}/{issuer}")
         return not recorded_authority or recorded_authority == authority.encode()
 
-    def check_key(self, csr: str) -> None:
+    def reject_leaked_key(self, csr: str) -> None:
         """Raise InvalidRequest if the CSR uses the key of a certificate that was revoked because the key leaked."""
-        if csr and self._shared.get(_place_of(spki(read_csr(parse_csr(csr).der)))) is not None:
+        if (
+            csr
+            and self._shared.get(_entry_key_for_public_key(encode_public_key_info(load_der_csr(parse_csr(csr).der))))
+            is not None
+        ):
             problem = (
                 "the CSR uses the key of a certificate that was revoked for keyCompromise, or by the holder of the key"
             )
@@ -86,44 +107,64 @@ class RevokedSerials:
 
     def has_leaked_key(self, stored: StoredCertificate) -> bool:
         """Return True if any certificate with the same key was revoked because the key leaked. Raises ValueError."""
-        return self._shared.get(_place_of(spki(x509.load_pem_x509_certificate(stored.cert.encode())))) is not None
+        return (
+            self._shared.get(
+                _entry_key_for_public_key(encode_public_key_info(x509.load_pem_x509_certificate(stored.cert.encode())))
+            )
+            is not None
+        )
 
-    def note_leaked(self, stored: StoredCertificate) -> None:
+    def record_leaked_key(self, stored: StoredCertificate) -> None:
         """Publish to all nodes that the private key of a certificate is compromised."""
-        until = milliseconds(self._clock.now() + _REMEMBERED)
-        self._shared.put(_place_of(spki(x509.load_pem_x509_certificate(stored.cert.encode()))), str(until).encode())
+        until = to_unix_milliseconds(self._clock.now() + _LEAKED_KEY_RETENTION)
+        self._shared.put(
+            _entry_key_for_public_key(encode_public_key_info(x509.load_pem_x509_certificate(stored.cert.encode()))),
+            str(until).encode(),
+        )
 
     def retire_key(self, stored: StoredCertificate) -> None:
         """Publish to all nodes that agents should not reuse the key of a revoked certificate."""
         leaf = x509.load_pem_x509_certificate(stored.cert.encode())
-        until = milliseconds(leaf.not_valid_after_utc + _RETIRED_AFTER_EXPIRY)
-        self._shared.put(_place_of(spki(leaf), _RETIRED), str(until).encode())
+        until = to_unix_milliseconds(leaf.not_valid_after_utc + _RETIRED_KEY_RETENTION_AFTER_EXPIRY)
+        self._shared.put(
+            _entry_key_for_public_key(encode_public_key_info(leaf), _RETIRED_KEY_PREFIX), str(until).encode()
+        )
 
-    def refuse_retired_key(self, csr: str) -> None:
+    def reject_retired_key(self, csr: str) -> None:
         """Raise InvalidRequest for a CSR with a key that `retire_key` has recorded."""
-        if csr and self._shared.get(_place_of(spki(read_csr(parse_csr(csr).der)), _RETIRED)) is not None:
+        if (
+            csr
+            and self._shared.get(
+                _entry_key_for_public_key(encode_public_key_info(load_der_csr(parse_csr(csr).der)), _RETIRED_KEY_PREFIX)
+            )
+            is not None
+        ):
             problem = "the CSR uses the key of a certificate that was revoked"
             raise InvalidRequest(
                 f"invalid 'csr' parameter: {problem}: create another key and send a new CSR for it", "csr"
             )
 
-    def forget_expired(self) -> None:
+    def remove_expired_entries(self) -> None:
         """Remove the entries that have expired, and those that only earlier releases used."""
-        now = milliseconds(self._clock.passed())
-        entries = [entry for prefix in (_REVOKED, *self.KEPT) for entry in self._shared.items(prefix)]
+        now = to_unix_milliseconds(self._clock.certainly_passed_time())
+        entries = [
+            entry for prefix in (_REVOKED_PREFIX, *self.PERSISTED_PREFIXES) for entry in self._shared.items(prefix)
+        ]
         for key, until in entries:
             if int(until) <= now:
                 self._shared.remove(key)
-        for key, _ in list(self._shared.items(_AUTHORITY)):
-            serial_and_issuer = key.removeprefix(_AUTHORITY)
-            if not any(self._shared.get(prefix + serial_and_issuer) for prefix in (_REVOKED, _OF_CLIENTS)):
+        for key, _ in list(self._shared.items(_AUTHORITY_PREFIX)):
+            serial_and_issuer = key.removeprefix(_AUTHORITY_PREFIX)
+            if not any(
+                self._shared.get(prefix + serial_and_issuer) for prefix in (_REVOKED_PREFIX, _REVOKED_CLIENT_PREFIX)
+            ):
                 self._shared.remove(key)
         for key, _ in list(self._shared.items("cleanup/")):
             self._shared.remove(key)
 
 
-def _place_of(key: bytes, prefix: str = _LEAKED) -> str:
-    return prefix + hashlib.sha256(key).hexdigest()
+def _entry_key_for_public_key(public_key: bytes, prefix: str = _LEAKED_KEY_PREFIX) -> str:
+    return prefix + hashlib.sha256(public_key).hexdigest()
 
 
 class CertificateVersion(msgspec.Struct, frozen=True, kw_only=True):
@@ -154,11 +195,13 @@ class CertificateVersion(msgspec.Struct, frozen=True, kw_only=True):
     unrevoked: str = ""
 
 
-def facts_of(bare: CertificateVersion, stored: StoredCertificate, now: datetime) -> CertificateVersion:
+def with_certificate_details(
+    version: CertificateVersion, stored: StoredCertificate, now: datetime
+) -> CertificateVersion:
     """Return a version with the details of its certificate. Raises ValueError if it has no certificate."""
-    cert_info = describe(stored.cert)
+    cert_info = parse_leaf_certificate(stored.cert)
     return replace(
-        bare,
+        version,
         valid=cert_info.not_after > now and not stored.certificate.revoked_at,
         serial=cert_info.serial,
         fingerprint=stored.certificate.fingerprint,
@@ -169,33 +212,33 @@ def facts_of(bare: CertificateVersion, stored: StoredCertificate, now: datetime)
     )
 
 
-def distinct(versions: Iterable[CertificateVersion]) -> Sequence[CertificateVersion]:
+def distinct_valid_versions(versions: Iterable[CertificateVersion]) -> Sequence[CertificateVersion]:
     """Return one version for each valid serial number. Changing labels adds a version with the same serial."""
     return list({version.serial: version for version in versions if version.valid}.values())
 
 
 @attrs.frozen(kw_only=True)
-class ReadVersion:
+class LoadedVersion:
     """A certificate version together with its stored content.
 
     `has_foreign_fields` means that another program also keeps data in the secret. `has_copy` means that a copy is kept
     for revocation (see revocation.py), and `reason` is the revocation reason of that copy.
     """
 
-    facts: CertificateVersion
+    info: CertificateVersion
     stored: StoredCertificate | None = None  # None if it can't be read
-    foreign: bool = False
-    copied: bool = False
+    has_foreign_fields: bool = False
+    has_copy: bool = False
     reason: int | None = None
 
 
-def may_be_in_use(versions: Sequence[ReadVersion]) -> set[str]:
+def serials_in_use_by_acme_clients(versions: Sequence[LoadedVersion]) -> set[str]:
     """Return the serial numbers of valid certificates that ACME clients hold and have not reported as replaced.
 
     A later certificate for the same names proves nothing: a client can have one for each key type, or run on several
     hosts.
     """
-    readable = [(version.facts, version.stored.certificate) for version in versions if version.stored is not None]
+    readable = [(version.info, version.stored.certificate) for version in versions if version.stored is not None]
     replaced = {certificate.acme_replaces for _, certificate in readable}
     return {
         info.serial
@@ -205,39 +248,43 @@ def may_be_in_use(versions: Sequence[ReadVersion]) -> set[str]:
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class Versions:
+class CertificateVersionStore:
     """Reads and destroys the stored versions of certificates. Methods raise StorageUnavailable and StorageDenied."""
 
-    base: Base
+    base: NodeDeps
     revoked: RevokedSerials
 
-    async def read(self, id: CertificateId) -> Sequence[ReadVersion]:
+    async def read_all_versions(self, id: CertificateId) -> Sequence[LoadedVersion]:
         """Return all versions, newest first; none if there has never been such a certificate."""
-        history = await self.base.storage.versions(self._key(id))
+        history = await self.base.storage.list_versions(self._storage_key(id))
         if not history:  # another node may have just written the first version
-            await self.base.storage.get_current(self._key(id))
-            history = await self.base.storage.versions(self._key(id))
-        return await together(partial(self._read, id), history[::-1], at_once=_AT_ONCE)
+            await self.base.storage.get_consistent(self._storage_key(id))
+            history = await self.base.storage.list_versions(self._storage_key(id))
+        return await map_concurrently(
+            partial(self._load_version, id), history[::-1], max_concurrency=_MAX_CONCURRENT_READS
+        )
 
-    async def read_newest(self, id: CertificateId) -> Sequence[ReadVersion]:
+    async def read_newest(self, id: CertificateId) -> Sequence[LoadedVersion]:
         """Return only the newest version, if there is any, without reading the history."""
-        newest = (await self.base.storage.get(self._key(id))).version
-        return [await self.read_one(id, newest)] if newest else []
+        newest = (await self.base.storage.get(self._storage_key(id))).version
+        return [await self.read_version(id, newest)] if newest else []
 
-    async def read_one(self, id: CertificateId, version: int) -> ReadVersion:
+    async def read_version(self, id: CertificateId, version: int) -> LoadedVersion:
         """Return one version, without reading the history."""
-        return await self._read(id, VersionInfo(version, self.base.clock.now(), deleted=False, destroyed=False))
+        return await self._load_version(
+            id, SecretVersionInfo(version, self.base.clock.now(), deleted=False, destroyed=False)
+        )
 
-    def judge(self, version: int, stored: StoredCertificate) -> ReadVersion:
+    def wrap_stored_version(self, version: int, stored: StoredCertificate) -> LoadedVersion:
         """Return the LoadedVersion for a record that the caller has already read."""
-        return self._of(CertificateVersion(version=version, created=self.base.clock.now()), stored)
+        return self._build_loaded_version(CertificateVersion(version=version, created=self.base.clock.now()), stored)
 
-    def beside(self, current: ReadVersion, id: CertificateId) -> Sequence[ReadVersion]:
+    def list_other_valid_certificates(self, current: LoadedVersion, id: CertificateId) -> Sequence[LoadedVersion]:
         """Return the other valid certificates listed in a record's current version. Their versions may be gone."""
         if current.stored is None:
             return ()
         try:
-            other_certificates = others_in(current.stored)
+            other_certificates = parse_stored_previous_certificates(current.stored)
         except ValueError as error:  # edited manually
             _log.error(
                 "the list of earlier versions in the certificate's storage record is damaged and was ignored; the "
@@ -249,26 +296,30 @@ class Versions:
             return ()
         versions = []
         for other in other_certificates:
-            info = CertificateVersion(version=other.version, created=from_milliseconds(other.issued_at), destroyed=True)
-            versions.append(self._of(info, other.as_stored(id)))
-        return [version for version in versions if version.facts.valid]
+            info = CertificateVersion(
+                version=other.version, created=from_unix_milliseconds(other.issued_at), destroyed=True
+            )
+            versions.append(self._build_loaded_version(info, other.to_stored_certificate(id)))
+        return [version for version in versions if version.info.valid]
 
-    async def destroyed(self, id: CertificateId) -> AbstractSet[int]:
+    async def list_destroyed_versions(self, id: CertificateId) -> AbstractSet[int]:
         """Return the numbers of the destroyed (e.g. revoked) versions; none if Vault denies reading the history."""
         with suppress(StorageDenied):
-            return {info.version for info in await self.base.storage.versions(self._key(id)) if info.destroyed}
+            return {
+                info.version for info in await self.base.storage.list_versions(self._storage_key(id)) if info.destroyed
+            }
         return frozenset()
 
-    async def destroy(self, id: CertificateId, versions: Sequence[ReadVersion]) -> None:
+    async def destroy_versions(self, id: CertificateId, versions: Sequence[LoadedVersion]) -> None:
         """Destroy these versions if Vault allows it, except unreadable versions and those with foreign fields."""
         version_numbers = [
-            version.facts.version
+            version.info.version
             for version in versions
-            if version.facts.serial and not (version.facts.destroyed or version.foreign)
+            if version.info.serial and not (version.info.destroyed or version.has_foreign_fields)
         ]
         try:
             if version_numbers:
-                await self.base.storage.destroy(self._key(id), version_numbers)
+                await self.base.storage.destroy_versions(self._storage_key(id), version_numbers)
         except StorageDenied as error:
             _log.error(
                 "storage denied destroying revoked certificate versions, so their private keys remain in storage; "
@@ -277,27 +328,31 @@ class Versions:
                 error=error,
             )
 
-    async def _read(self, id: CertificateId, info: VersionInfo) -> ReadVersion:
+    async def _load_version(self, id: CertificateId, info: SecretVersionInfo) -> LoadedVersion:
         version = CertificateVersion(
             version=info.version, created=info.created, deleted=info.deleted, destroyed=info.destroyed
         )
         if info.deleted or info.destroyed:
-            return ReadVersion(facts=version)
-        value = (await self.base.storage.get(self._key(id), info.version)).value
+            return LoadedVersion(info=version)
+        value = (await self.base.storage.get(self._storage_key(id), info.version)).value
         if value is None:  # deleted meanwhile
-            return ReadVersion(facts=replace(version, deleted=True))
+            return LoadedVersion(info=replace(version, deleted=True))
         try:
-            return self._of(version, stored_from_json(value), foreign=bool(foreign_fields(value)))
+            return self._build_loaded_version(
+                version, stored_certificate_from_json(value), has_foreign_fields=bool(list_unknown_secret_fields(value))
+            )
         except ValueError as error:
-            return ReadVersion(facts=replace(version, error=f"can't be read: {error}"))
+            return LoadedVersion(info=replace(version, error=f"can't be read: {error}"))
 
-    def _of(self, bare: CertificateVersion, stored: StoredCertificate, *, foreign: bool = False) -> ReadVersion:
+    def _build_loaded_version(
+        self, version: CertificateVersion, stored: StoredCertificate, *, has_foreign_fields: bool = False
+    ) -> LoadedVersion:
         try:
-            info = facts_of(bare, stored, self.base.clock.now())
+            info = with_certificate_details(version, stored, self.base.clock.now())
         except ValueError as error:
-            return ReadVersion(facts=replace(bare, error=f"can't be read: {error}"), stored=stored)
-        valid = info.valid and not self.revoked.has(info.serial, (info.issuer,))
-        return ReadVersion(facts=replace(info, valid=valid), stored=stored, foreign=foreign)
+            return LoadedVersion(info=replace(version, error=f"can't be read: {error}"), stored=stored)
+        valid = info.valid and not self.revoked.is_revoked(info.serial, (info.issuer,))
+        return LoadedVersion(info=replace(info, valid=valid), stored=stored, has_foreign_fields=has_foreign_fields)
 
-    def _key(self, id: CertificateId) -> str:
-        return keys.certificate_key(self.base.prefix, id)
+    def _storage_key(self, id: CertificateId) -> str:
+        return keys.build_certificate_path(self.base.certificate_prefix, id)

@@ -16,100 +16,123 @@ from typing import Any, TypeVar
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.config.model import Common
+from acme_manager.config.model import CommonConfig
 from acme_manager.domain import formats
-from acme_manager.domain.bulk_operation import UNTOUCHED
-from acme_manager.domain.causes import REFUSED_KEY, after_failure, classify, without_failures
+from acme_manager.domain.bulk_operation import NO_REQUIREMENTS
+from acme_manager.domain.causes import (
+    REFUSED_KEY,
+    classify_issuance_error,
+    clear_renewal_failures,
+    record_renewal_failure,
+)
 from acme_manager.domain.certificate import (
-    NOBODY,
-    OWNER,
-    RESERVED,
+    INTERNAL_TOKEN_HASH,
+    RESERVED_OWNER_MESSAGE,
+    SERVER_OWNER,
     Certificate,
     CertificateId,
     CertificateParams,
     StoredCertificate,
-    is_own,
+    is_server_certificate,
 )
-from acme_manager.domain.labels import relabelled
-from acme_manager.domain.renewal_plan import life_of, renewal_date
-from acme_manager.domain.request import Reason, RenewParams, parse_reason
-from acme_manager.domain.sizes import check_sizes
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.labels import apply_label_changes
+from acme_manager.domain.renewal_plan import compute_renewal_date, get_validity_period
+from acme_manager.domain.request import RenewParams, RevocationReason, parse_revocation_reason
+from acme_manager.domain.sizes import validate_field_sizes
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import (
     AcmeManagerError,
     CertificateExists,
     CertificateNotFound,
+    EditConflict,
     InvalidRequest,
-    Outdated,
     StaleVersion,
 )
-from acme_manager.services.access.authorization import Authorization
-from acme_manager.services.certificates.reading import ReadableCertificates
-from acme_manager.services.limits.rate_limits import RateLimits
+from acme_manager.services.access.authorization import CertificateAuthorizer
+from acme_manager.services.certificates.reading import CertificateReader
+from acme_manager.services.limits.rate_limits import OrderRateLimiter
 from acme_manager.services.orders import changes
-from acme_manager.services.orders.issuing import Issuing
+from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.orders.records import OrderRecord
-from acme_manager.services.preflight.validation import check_certificate_params, check_new_key, check_reach, read_names
-from acme_manager.services.runtime.jobs import Job, Work
+from acme_manager.services.preflight.validation import (
+    check_certificate_params,
+    check_csr_has_new_key,
+    check_token_may_modify,
+    preparse_large_san_and_csr,
+)
+from acme_manager.services.runtime.jobs import CertificateJobSpec, Job
 
 T = TypeVar("T")
-_NEW_KEY = "Without an agent, create a new key on the host, and update the certificate with a CSR for that key ('csr')"
+_NEW_KEY_ADVICE = (
+    "Without an agent, create a new key on the host, and update the certificate with a CSR for that key ('csr')"
+)
 
 
-SERVER = Token(id=OWNER, token_hash=NOBODY, username=OWNER, scope=tuple(Scope))
+SERVER_CALLER = Token(id=SERVER_OWNER, token_hash=INTERNAL_TOKEN_HASH, username=SERVER_OWNER, scope=tuple(Scope))
 """The caller for certificates of this server itself: it makes their keys whatever `common.server_managed_keys` says."""
 
 
-def _to_nobody(_words: str) -> None: ...
+def _ignore_change_summary(_summary: str) -> None: ...
 
 
-class Certificates(ReadableCertificates):
+class CertificateService(CertificateReader):
     """Requests, updates and renews certificates for callers. Scopes are checked earlier, in api/auth.py."""
 
-    def __init__(self, issuing: Issuing, limits: RateLimits, authorization: Authorization) -> None:
+    def __init__(
+        self, issuing: IssuanceService, limits: OrderRateLimiter, authorization: CertificateAuthorizer
+    ) -> None:
         super().__init__(issuing.base.state, issuing.store, issuing.attempts, issuing.open_orders)
         self._base = issuing.base
         self._issuing = issuing
         self._limits = limits
         self.authorization = authorization
 
-    async def run(self, id: CertificateId, check: Callable[[], Work[T]]) -> T:
+    async def validate_and_run(self, id: CertificateId, build_work: Callable[[], CertificateJobSpec[T]]) -> T:
         """Validate a request and run its work as a job, or join an identical running job."""
-        return await self._start(await self._checked(id, check)).result()
+        return await self._start_job(await self._build_work_when_admitted(id, build_work)).wait_for_result()
 
-    async def begin(self, id: CertificateId, check: Callable[[], Work[Any]]) -> CertificateId:
+    async def validate_and_start(
+        self, id: CertificateId, build_work: Callable[[], CertificateJobSpec[Any]]
+    ) -> CertificateId:
         """Validate a request and start its work. `get_attempts` shows the progress, unless it has already finished."""
-        work = await self._checked(id, check)
+        work = await self._build_work_when_admitted(id, build_work)
         if work.quick:
-            await self._start(work).result()
+            await self._start_job(work).wait_for_result()
             return work.id
-        is_new_job = not self._base.jobs.busy(work.id.key)
+        is_new_job = not self._base.jobs.is_running(work.id.key)
         if is_new_job:
             work.check_limits()  # the counts for this certificate can't change before its job checks them again
-        self._start(work)
+        self._start_job(work)
         if is_new_job:
-            self._attempts.announce(work.id, work.reason)
+            self._attempts.announce_attempt(work.id, work.reason)
         return work.id
 
-    async def _checked(self, id: CertificateId, check: Callable[[], Work[T]]) -> Work[T]:
+    async def _build_work_when_admitted(
+        self, id: CertificateId, build_work: Callable[[], CertificateJobSpec[T]]
+    ) -> CertificateJobSpec[T]:
         self._state.require_loaded(id.owner)
-        await self._base.jobs.admitted(self.locate(id).key)
-        return check()
+        await self._base.jobs.wait_until_admitted(self.resolve_id(id).key)
+        return build_work()
 
-    def _start(self, work: Work[T]) -> Job[T]:
-        return self._base.jobs.start(
-            work.id.key, work.signature, work.run, quiet=work.quiet, supersedes=work.supersedes, beside=work.beside
+    def _start_job(self, work: CertificateJobSpec[T]) -> Job[T]:
+        return self._base.jobs.start_or_join(
+            work.id.key,
+            work.signature,
+            work.run,
+            quiet=work.quiet,
+            supersedes=work.supersedes,
+            beside=work.runs_concurrently,
         )
 
-    def present(self, id: CertificateId, caller: Token | None) -> Certificate:
+    def get_for_change(self, id: CertificateId, caller: Token | None) -> Certificate:
         """Return a certificate that a caller, or (None) an administrator, wants to change.
 
         Raises CertificateNotFound if the caller may not even see it, and NameNotAllowed.
         """
-        certificate = self._store.metadata(self.locate(id))
+        certificate = self._store.get_metadata(self.resolve_id(id))
         if caller is not None:
-            check_reach(caller, certificate)
+            check_token_may_modify(caller, certificate)
         return certificate
 
     async def request(self, caller: Token, params: CertificateParams) -> StoredCertificate:
@@ -118,45 +141,49 @@ class Certificates(ReadableCertificates):
         Raises InvalidRequest, NameNotAllowed, CertificateExists, OperationInProgress, RateLimited and the errors of
         IssuanceService.issue.
         """
-        await read_names(params)
-        return await self.run(_named(caller, params), partial(self._new, caller, params))
+        await preparse_large_san_and_csr(params)
+        return await self.validate_and_run(
+            _certificate_id_from_params(caller, params), partial(self._build_request_work, caller, params)
+        )
 
     async def begin_request(self, caller: Token, params: CertificateParams) -> CertificateId:
         """Start issuing a new certificate, and return its identity. Raises the immediate errors of `request`."""
-        await read_names(params)
-        return await self.begin(_named(caller, params), partial(self._new, caller, params))
+        await preparse_large_san_and_csr(params)
+        return await self.validate_and_start(
+            _certificate_id_from_params(caller, params), partial(self._build_request_work, caller, params)
+        )
 
-    def _new(self, caller: Token, params: CertificateParams) -> Work[StoredCertificate]:
+    def _build_request_work(self, caller: Token, params: CertificateParams) -> CertificateJobSpec[StoredCertificate]:
         self._state.require_loaded()
-        requested = check_certificate_params(caller, params, self._rules(caller), self._base.issuers)
-        self._check_format(requested)
+        requested = check_certificate_params(caller, params, self._get_settings_for_caller(caller), self._base.issuers)
+        self._check_cluster_supports_settings(requested)
         existing = self._state.certificates.get(requested.id.key)
         if existing is not None:
             raise CertificateExists(requested.id.key, hidden=not caller.read_access.covers(existing))
-        if is_own(requested) and caller is not SERVER:
-            raise InvalidRequest(f"invalid 'name' parameter: '{requested.name}' {RESERVED}", "name")
-        self.check_key(requested.csr)
-        self._check_new_name(caller, requested)
-        self.authorization.check(caller, requested, request_approval=True)
-        return self.order(caller, requested)
+        if is_server_certificate(requested) and caller is not SERVER_CALLER:
+            raise InvalidRequest(f"invalid 'name' parameter: '{requested.name}' {RESERVED_OWNER_MESSAGE}", "name")
+        self.validate_csr_key(requested.csr)
+        self._reject_confusable_name(caller, requested)
+        self.authorization.authorize_certificate(caller, requested, request_approval=True)
+        return self.build_order_work(caller, requested)
 
-    def _check_format(self, wanted: Certificate) -> None:
+    def _check_cluster_supports_settings(self, requested: Certificate) -> None:
         """Raise InvalidRequest for a setting that a leader of an earlier release would drop."""
-        if wanted.reuse_key and self._base.ring.format() < formats.KEY_REUSE:
+        if requested.reuse_key and self._base.ring.get_data_format() < formats.KEY_REUSE:
             raise InvalidRequest(
                 "'reuse_key' can't be set while some nodes run an older release: upgrade all nodes first", "reuse_key"
             )
 
-    def _rules(self, caller: Token) -> Common:
+    def _get_settings_for_caller(self, caller: Token) -> CommonConfig:
         common = self._base.context.settings.common
-        return attrs.evolve(common, server_managed_keys=True) if caller is SERVER else common
+        return attrs.evolve(common, server_managed_keys=True) if caller is SERVER_CALLER else common
 
-    def _check_new_name(self, caller: Token, wanted: Certificate) -> None:
+    def _reject_confusable_name(self, caller: Token, requested: Certificate) -> None:
         """Raise InvalidRequest if the name could be confused with that of another certificate of the same owner."""
-        for similar_name in self._state.namesakes.of(wanted.id.key):
-            similar = self._state.certificates.get(f"{wanted.owner}/{similar_name}")
+        for similar_name in self._state.namesakes.list_confusable_names(requested.id.key):
+            similar = self._state.certificates.get(f"{requested.owner}/{similar_name}")
             is_visible = similar is not None and caller.read_access.covers(similar)
-            problem = f"invalid 'name' parameter: '{wanted.name}' is too similar to"
+            problem = f"invalid 'name' parameter: '{requested.name}' is too similar to"
             if not is_visible:
                 raise InvalidRequest(f"{problem} the name of another certificate: choose a different name", "name")
             raise InvalidRequest(
@@ -171,7 +198,7 @@ class Certificates(ReadableCertificates):
         params: CertificateParams,
         *,
         versions: Container[str] | None = None,
-        tell: Callable[[str], None] = _to_nobody,
+        on_changes: Callable[[str], None] = _ignore_change_summary,
     ) -> StoredCertificate:
         """Update a certificate: reissue it if the changes require that, else only change its metadata.
 
@@ -180,8 +207,11 @@ class Certificates(ReadableCertificates):
 
         Raises CertificateNotFound and Outdated in addition to the errors of `request`.
         """
-        await read_names(params)
-        return await self.run(_named(caller, params), partial(self._updated, caller, params, versions, tell))
+        await preparse_large_san_and_csr(params)
+        return await self.validate_and_run(
+            _certificate_id_from_params(caller, params),
+            partial(self._build_update_work, caller, params, versions, on_changes),
+        )
 
     async def begin_update(
         self,
@@ -189,79 +219,90 @@ class Certificates(ReadableCertificates):
         params: CertificateParams,
         *,
         versions: Container[str] | None = None,
-        tell: Callable[[str], None] = _to_nobody,
+        on_changes: Callable[[str], None] = _ignore_change_summary,
     ) -> CertificateId:
         """Start an update; changes of metadata alone are done on return. Raises the immediate errors of `update`."""
-        await read_names(params)
-        return await self.begin(_named(caller, params), partial(self._updated, caller, params, versions, tell))
+        await preparse_large_san_and_csr(params)
+        return await self.validate_and_start(
+            _certificate_id_from_params(caller, params),
+            partial(self._build_update_work, caller, params, versions, on_changes),
+        )
 
-    def _updated(
+    def _build_update_work(
         self,
         caller: Token,
         params: CertificateParams,
         versions: Container[str] | None,
-        tell: Callable[[str], None],
-    ) -> Work[StoredCertificate]:
-        requested = self._wanted(caller, params)
-        current = self.present(requested.id, caller)
-        reason = parse_reason(params.reason)
-        tell(changes.in_words(current, requested))
+        on_changes: Callable[[str], None],
+    ) -> CertificateJobSpec[StoredCertificate]:
+        requested = self._validate_update_params(caller, params)
+        current = self.get_for_change(requested.id, caller)
+        reason = parse_revocation_reason(params.reason)
+        on_changes(changes.describe_update(current, requested))
         if versions is not None and current.version not in versions:
-            raise Outdated(current.version, tuple(changes.differences(current, requested)))
+            raise EditConflict(current.version, tuple(changes.iter_changed_fields(current, requested)))
         if reason is not None and not params.revoke:
             raise InvalidRequest(
                 "'reason' applies only when the certificate is revoked: set 'revoke' to true, or remove 'reason'",
                 "reason",
             )
-        if not changes.made_otherwise(current, requested):
+        if not changes.fields_requiring_reissue(current, requested):
             # Agents with `revoke_on_update` also set `revoke` when only labels change, but mean only a reissue.
-            unchanged = not any(changes.differences(current, requested))
-            revoke_reason = _why_revoke(None, revoke=params.revoke and unchanged, reason=reason)
-            work = partial(self._change_facts, requested, revoke_reason)
-            return Work(
+            unchanged = not any(changes.iter_changed_fields(current, requested))
+            revoke_reason = _choose_revocation_reason(None, revoke=params.revoke and unchanged, reason=reason)
+            work = partial(self._update_metadata, requested, revoke_reason)
+            return CertificateJobSpec(
                 id=requested.id,
                 signature=(requested, revoke_reason),
                 run=work,
                 quick=True,
-                beside=revoke_reason is None,
+                runs_concurrently=revoke_reason is None,
             )
-        _check_client(current)
-        self.authorization.check(caller, requested, request_approval=True)
-        requirements = self._state.demands_on(current)
-        requested = changes.with_new_key(requested, current, requirements)
-        check_new_key(requirements, requested, current, reason)
-        self.check_key(requested.csr)
-        revoke_reason = _why_revoke(self._state.revocation_of(current), revoke=params.revoke, reason=reason)
-        return attrs.evolve(self.order(caller, requested, revoke=revoke_reason), supersedes=True)
+        _reject_acme_client_certificate(current)
+        self.authorization.authorize_certificate(caller, requested, request_approval=True)
+        requirements = self._state.bulk_requirements_for(current)
+        requested = changes.apply_required_key_type(requested, current, requirements)
+        check_csr_has_new_key(requirements, requested, current, reason)
+        self.validate_csr_key(requested.csr)
+        revoke_reason = _choose_revocation_reason(
+            self._state.bulk_revocation_reason_for(current), revoke=params.revoke, reason=reason
+        )
+        return attrs.evolve(self.build_order_work(caller, requested, revoke=revoke_reason), supersedes=True)
 
-    def made_otherwise(self, caller: Token, params: CertificateParams) -> Sequence[str]:
+    def find_changes_requiring_reissue(self, caller: Token, params: CertificateParams) -> Sequence[str]:
         """Return the changed fields that require the certificate to be reissued; none if only metadata changes.
 
         Raises InvalidRequest, NameNotAllowed, CertificateNotFound.
         """
-        requested = self._wanted(caller, params)
-        return changes.made_otherwise(self.present(requested.id, caller), requested)
+        requested = self._validate_update_params(caller, params)
+        return changes.fields_requiring_reissue(self.get_for_change(requested.id, caller), requested)
 
-    def _wanted(self, caller: Token, params: CertificateParams) -> Certificate:
+    def _validate_update_params(self, caller: Token, params: CertificateParams) -> Certificate:
         """Validate an update, and return the certificate that it requests."""
         self._state.require_loaded()
-        id = self.locate(_named(caller, params))
+        id = self.resolve_id(_certificate_id_from_params(caller, params))
         stored = self._state.certificates.get(id.key)
         if stored is not None and not caller.read_access.covers(stored):
             stored = None  # so that errors don't reveal that a hidden certificate exists
-        requested = check_certificate_params(caller, params, self._rules(caller), self._base.issuers, stored)
-        self._check_format(requested)
-        return changes.at_its_ca(requested, stored, self._state.demands_on(stored)) if stored else requested
+        requested = check_certificate_params(
+            caller, params, self._get_settings_for_caller(caller), self._base.issuers, stored
+        )
+        self._check_cluster_supports_settings(requested)
+        return (
+            changes.apply_issuer_move(requested, stored, self._state.bulk_requirements_for(stored))
+            if stored
+            else requested
+        )
 
-    async def renew_for(
+    async def renew_for_caller(
         self, caller: Token, params: RenewParams, *, versions: Container[str] | None = None
     ) -> StoredCertificate:
         """Renew one of the caller's certificates on demand; `versions` is as for `update`.
 
         Raises InvalidRequest if no certificate is specified, NameNotAllowed, Outdated and the errors of `renew`.
         """
-        id = params.id_for(caller.username)
-        return await self.run(id, partial(self._renewal_for, caller, id, versions))
+        id = params.to_certificate_id(caller.username)
+        return await self.validate_and_run(id, partial(self._build_caller_renewal_work, caller, id, versions))
 
     async def renew(self, id: CertificateId, reason: str, *, quiet: bool = False) -> StoredCertificate:
         """Reissue a certificate unchanged: with the caller's CSR if there was one, else with a new key.
@@ -272,15 +313,15 @@ class Certificates(ReadableCertificates):
         Raises CertificateNotFound, InvalidRequest if the issuer is no longer configured or a bulk operation forbids
         reusing the caller's CSR, OperationInProgress and the errors of IssuanceService.issue.
         """
-        return await self.run(id, partial(self._renewal, id, reason, quiet=quiet))
+        return await self.validate_and_run(id, partial(self._build_renewal_work, id, reason, quiet=quiet))
 
-    def at_once(self, issuer: str) -> int:
+    def max_concurrent_orders(self, issuer: str) -> int:
         """Return how many orders an issuer processes concurrently. Raises InvalidRequest."""
-        return self._base.issuers.get(issuer).at_once
+        return self._base.issuers.get(issuer).max_concurrent_orders
 
-    async def outcome(self, id: CertificateId) -> None:
+    async def wait_for_order(self, id: CertificateId) -> None:
         """Wait, without a timeout, for an order that `renew` has left in progress. Raises the order's error."""
-        await self._base.jobs.outcome(self.locate(id).key)
+        await self._base.jobs.wait_until_finished(self.resolve_id(id).key)
 
     async def begin_renewal(self, caller: Token | None, id: CertificateId) -> CertificateId:
         """Start renewing a certificate, for its owner or (None) for an administrator.
@@ -290,111 +331,126 @@ class Certificates(ReadableCertificates):
         Raises CertificateNotFound if the certificate belongs to another owner, and the immediate errors of
         `renew_for_caller` and `renew`.
         """
-        build_work = partial(self._renewal, id, "requested by an administrator")
+        build_work = partial(self._build_renewal_work, id, "requested by an administrator")
         if caller is not None:
-            build_work = partial(self._renewal_for, caller, id)
-        if self._base.jobs.stale(self.locate(id).key):
+            build_work = partial(self._build_caller_renewal_work, caller, id)
+        if self._base.jobs.is_stalled(self.resolve_id(id).key):
             stale_id = build_work().id
-            await self._base.jobs.run(
+            await self._base.jobs.run_or_join(
                 stale_id.key, "withdraw", lambda _: self._issuing.open_orders.withdraw(stale_id), supersedes=True
             )
-        return await self.begin(id, build_work)
+        return await self.validate_and_start(id, build_work)
 
-    def retry(self, ids: Iterable[CertificateId]) -> None:
+    def retry_failed_renewals(self, ids: Iterable[CertificateId]) -> None:
         """As the leader, retry failed renewals soon, within the limits of their CAs. Raises OutcomeUnknown."""
         for id in ids:
             renewal = self._state.renewals.get(id.key)
             if renewal is not None and renewal.retry_at is not None:
-                self._state.publish_renewal(id.key, without_failures(renewal))
+                self._state.publish_renewal_state(id.key, clear_renewal_failures(renewal))
 
-    def _renewal_for(
+    def _build_caller_renewal_work(
         self, caller: Token, id: CertificateId, versions: Container[str] | None = None
-    ) -> Work[StoredCertificate]:
-        current = self.present(id, caller)
+    ) -> CertificateJobSpec[StoredCertificate]:
+        current = self.get_for_change(id, caller)
         if versions is not None and current.version not in versions:
-            raise Outdated(current.version)
-        return self._renewal(id, f"requested by token {caller.id}", caller=caller)
+            raise EditConflict(current.version)
+        return self._build_renewal_work(id, f"requested by token {caller.id}", caller=caller)
 
-    def _renewal(
+    def _build_renewal_work(
         self, id: CertificateId, reason: str, *, quiet: bool = False, caller: Token | None = None
-    ) -> Work[StoredCertificate]:
+    ) -> CertificateJobSpec[StoredCertificate]:
         """Validate a renewal and return its work. With a `caller`, it counts towards that caller's rate limits."""
-        current = self._store.metadata(self.locate(id))
-        requirements = self._state.demands_on(current)
-        requested = changes.with_new_key(changes.request_again(current), current, requirements)
-        requested = changes.at_its_ca(requested, current, requirements)
-        _check_client(current)
+        current = self._store.get_metadata(self.resolve_id(id))
+        requirements = self._state.bulk_requirements_for(current)
+        requested = changes.apply_required_key_type(changes.build_reissue_request(current), current, requirements)
+        requested = changes.apply_issuer_move(requested, current, requirements)
+        _reject_acme_client_certificate(current)
         if requirements.new_key:
             message = (
                 f"the certificate can't be renewed with its current key, which bulk operation {requirements.new_key} "
                 "is replacing. An agent generates the new key at its next run"
             )
-            raise InvalidRequest(f"{message}. {_NEW_KEY}", "csr")
+            raise InvalidRequest(f"{message}. {_NEW_KEY_ADVICE}", "csr")
         if current.csr and current.revoked_at:
             message = (
                 "the certificate can't be renewed with its current key, because it was revoked and the key may be "
                 "compromised. An agent generates a new key at its next run"
             )
-            raise InvalidRequest(f"{message}. {_NEW_KEY}", "csr")
-        renewal = self._state.renewal(current)
+            raise InvalidRequest(f"{message}. {_NEW_KEY_ADVICE}", "csr")
+        renewal = self._state.get_renewal_state(current)
         if renewal.cause == REFUSED_KEY or (renewal.ari is not None and renewal.ari.revoked):
-            self.check_key(requested.csr)  # a leaked key may be the cause
-            self.refuse_revoked_key(requested.csr)  # or an administrator's revocation by serial number
+            self.validate_csr_key(requested.csr)  # a leaked key may be the cause
+            self.reject_revoked_key(requested.csr)  # or an administrator's revocation by serial number
         self._base.issuers.get(requested.next_issuer)
-        revoke_reason = self._state.revocation_of(current)
-        work = self.order(caller, requested, revoke=revoke_reason, reason=reason, quiet=quiet)
-        return work if quiet else attrs.evolve(work, run=partial(self._noting_refused_key, current, work.run))
+        revoke_reason = self._state.bulk_revocation_reason_for(current)
+        work = self.build_order_work(caller, requested, revoke=revoke_reason, reason=reason, quiet=quiet)
+        return (
+            work if quiet else attrs.evolve(work, run=partial(self._renew_and_record_key_rejection, current, work.run))
+        )
 
-    async def _noting_refused_key(
-        self, present: Certificate, run: Callable[[Job[StoredCertificate]], Awaitable[StoredCertificate]], job: Job[Any]
+    async def _renew_and_record_key_rejection(
+        self, current: Certificate, run: Callable[[Job[StoredCertificate]], Awaitable[StoredCertificate]], job: Job[Any]
     ) -> StoredCertificate:
         """Run an early renewal. If the CA rejects the reused key, publish that, so that the agent creates a new key."""
         try:
             return await run(job)
         except AcmeManagerError as error:
-            cause = classify(error)
+            cause = classify_issuance_error(error)
             if cause.name == REFUSED_KEY:
-                state = after_failure(self._state.renewal(present), present, cause, self._base.clock.now())
+                state = record_renewal_failure(
+                    self._state.get_renewal_state(current), current, cause, self._base.clock.now()
+                )
                 with suppress(AcmeManagerError):  # this node no longer leads
-                    self._state.publish_renewal(present.key, state)
+                    self._state.publish_renewal_state(current.key, state)
             raise
 
-    def order(
+    def build_order_work(
         self,
         caller: Token | None,
-        wanted: Certificate,
+        requested: Certificate,
         *,
-        revoke: Reason | None = None,
+        revoke: RevocationReason | None = None,
         reason: str = "requested",
         quiet: bool = False,
-    ) -> Work[StoredCertificate]:
+    ) -> CertificateJobSpec[StoredCertificate]:
         """Return the work that orders a validated certificate. Without a `caller`, no limits apply."""
         applied_operation_ids = tuple(operation.id for operation in self._state.open_operations)
-        previous = self._state.certificates.get(wanted.id.key)
-        signature = (changes.comparable(wanted), revoke)
+        previous = self._state.certificates.get(requested.id.key)
+        signature = (changes.normalize_for_comparison(requested), revoke)
 
         def find_matching_open_order() -> OrderRecord | None:
             """Return an open order for the same request. It was already counted, and its caller asked to retry."""
-            record = self._issuing.open_orders.of(wanted.id)
-            return record if record is not None and changes.only_edited(record.certificate, wanted) else None
+            record = self._issuing.open_orders.get_record(requested.id)
+            return (
+                record
+                if record is not None and changes.differs_only_in_metadata(record.certificate, requested)
+                else None
+            )
 
         def check_limits() -> None:
             if caller is not None and find_matching_open_order() is None:
-                self._limits.check(caller, wanted)
+                self._limits.check(caller, requested)
 
         async def issue_within_limits(job: Job[StoredCertificate]) -> StoredCertificate:
             counted = (
-                self._limits.counted(caller, wanted) if caller and find_matching_open_order() is None else nullcontext()
+                self._limits.counting_order(caller, requested)
+                if caller and find_matching_open_order() is None
+                else nullcontext()
             )
-            reserved = self.authorization.reserve_quota(wanted) if caller else nullcontext()
+            reserved = self.authorization.reserve_quota(requested) if caller else nullcontext()
             with reserved, counted:
                 return await self._issuing.issue(
-                    wanted, job, before=previous, revoke=revoke, reason=reason, heeded=applied_operation_ids
+                    requested,
+                    job,
+                    previous=previous,
+                    revoke=revoke,
+                    reason=reason,
+                    applied_operation_ids=applied_operation_ids,
                 )
 
         open_order = find_matching_open_order()
-        return Work(
-            id=wanted.id,
+        return CertificateJobSpec(
+            id=requested.id,
             signature=signature,
             run=issue_within_limits,
             reason=reason,
@@ -404,47 +460,54 @@ class Certificates(ReadableCertificates):
             check_limits=check_limits,
         )
 
-    def resume(self, left: OrderRecord) -> None:
+    def resume_order(self, record: OrderRecord) -> None:
         """Resume the order of an earlier process, in the background."""
-        requested = left.certificate
-        revoke = left.revoke
+        requested = record.certificate
+        revoke = record.revoke
         reason = "resumed after a restart or a change of leader"
         work = partial(self._issuing.issue, requested, revoke=revoke, reason=reason)
-        self._base.jobs.start(requested.id.key, (changes.comparable(requested), revoke), work)
+        self._base.jobs.start_or_join(requested.id.key, (changes.normalize_for_comparison(requested), revoke), work)
 
-    async def _change_facts(
-        self, wanted: Certificate, revoke: Reason | None, _job: Job[StoredCertificate]
+    async def _update_metadata(
+        self, requested: Certificate, revoke: RevocationReason | None, _job: Job[StoredCertificate]
     ) -> StoredCertificate:
         """Store new metadata. If `revoke` gives a reason, also revoke the versions that the certificate replaced."""
-        stored = await self._write_facts(wanted.id, partial(changes.with_facts_of, wanted))
+        stored = await self._write_metadata(requested.id, partial(changes.copy_editable_metadata, requested))
         if revoke is not None:
-            await self._revocations.revoke_replaced(wanted.id, revoke)
+            await self._revocations.revoke_replaced(requested.id, revoke)
         return stored
 
-    async def relabel(self, id: CertificateId, add: Collection[str], remove: Collection[str]) -> StoredCertificate:
+    async def change_labels(
+        self, id: CertificateId, add: Collection[str], remove: Collection[str]
+    ) -> StoredCertificate:
         """Add and remove labels, whatever else is in progress. Raises CertificateNotFound, InvalidRequest."""
 
         def apply_labels(certificate: Certificate) -> Certificate:
-            labels = relabelled(certificate.labels, add, remove)
-            check_sizes(CertificateParams(issuer=certificate.issuer, domain=certificate.domain, labels=labels))
+            labels = apply_label_changes(certificate.labels, add, remove)
+            validate_field_sizes(CertificateParams(issuer=certificate.issuer, domain=certificate.domain, labels=labels))
             return replace(certificate, labels=labels)
 
-        return await self._base.jobs.run(id.key, "labels", lambda _: self._write_facts(id, apply_labels), beside=True)
+        return await self._base.jobs.run_or_join(
+            id.key, "labels", lambda _: self._write_metadata(id, apply_labels), beside=True
+        )
 
-    async def _write_facts(self, id: CertificateId, change: Callable[[Certificate], Certificate]) -> StoredCertificate:
+    async def _write_metadata(
+        self, id: CertificateId, change: Callable[[Certificate], Certificate]
+    ) -> StoredCertificate:
         def apply_change(stored: StoredCertificate) -> StoredCertificate | None:
             updated = change(stored.certificate)
             updated = replace(
-                updated, renewal_date=renewal_date(updated, self._base.context.settings.common.cert_days_renewal)
+                updated,
+                renewal_date=compute_renewal_date(updated, self._base.context.settings.common.cert_days_renewal),
             )
             if updated == stored.certificate:
                 return None
-            updated = replace(updated, updated_at=milliseconds(self._base.clock.now()))
+            updated = replace(updated, updated_at=to_unix_milliseconds(self._base.clock.now()))
             return attrs.evolve(stored, certificate=updated)
 
-        return await self.rewrite(id, apply_change)
+        return await self.modify_record(id, apply_change)
 
-    async def rewrite(
+    async def modify_record(
         self, id: CertificateId, change: Callable[[StoredCertificate], StoredCertificate | None]
     ) -> StoredCertificate:
         """Apply `change` to a certificate's record and store the result, even while another job is in progress.
@@ -463,14 +526,14 @@ class Certificates(ReadableCertificates):
                     return await self._store.write(changed, expected=version)
 
 
-def _named(caller: Token, params: CertificateParams) -> CertificateId:
+def _certificate_id_from_params(caller: Token, params: CertificateParams) -> CertificateId:
     """Return the ID of the caller's certificate that a request refers to."""
     return CertificateId(caller.username, params.issuer, params.domain, params.name)
 
 
-def _check_client(present: Certificate) -> None:
+def _reject_acme_client_certificate(certificate: Certificate) -> None:
     """Raise InvalidRequest for the certificate of an ACME client, which would never fetch the replacement."""
-    if present.acme_account:
+    if certificate.acme_account:
         raise InvalidRequest(
             "this certificate is managed by an ACME client, which holds its private key: renew or change the "
             "certificate with that client",
@@ -478,25 +541,27 @@ def _check_client(present: Certificate) -> None:
         )
 
 
-def _why_revoke(operation_reason: Reason | None, *, revoke: bool, reason: Reason | None = None) -> Reason | None:
+def _choose_revocation_reason(
+    operation_reason: RevocationReason | None, *, revoke: bool, reason: RevocationReason | None = None
+) -> RevocationReason | None:
     """Return the reason for revoking the old certificate, or None to keep it. A bulk operation may require it too."""
     if not revoke or (reason is None and operation_reason is not None):
         return operation_reason
-    return Reason.superseded if reason is None else reason
+    return RevocationReason.superseded if reason is None else reason
 
 
-_SAME_ANSWER = 3_600_000  # a client that repeats its order within this time gets the same certificate
+_DUPLICATE_ORDER_WINDOW_MS = 3_600_000  # a client that repeats its order within this time gets the same certificate
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class ClientOrders:
+class AcmeClientOrders:
     """Orders certificates with the keys of ACME clients."""
 
-    certificates: Certificates
-    issuing: Issuing
-    limits: RateLimits
+    certificates: CertificateService
+    issuing: IssuanceService
+    limits: OrderRateLimiter
 
-    async def order(
+    async def issue_for_client(
         self,
         caller: Token,
         params: CertificateParams,
@@ -517,15 +582,18 @@ class ClientOrders:
 
         Raises the errors of CertificateService.request, except CertificateExists.
         """
-        await read_names(params)
+        await preparse_large_san_and_csr(params)
         acme_fields: dict[str, Any] = {"acme_account": account, "acme_order": order, "acme_client": client}
-        if self.issuing.base.ring.format() >= formats.REVOCATIONS:
+        if self.issuing.base.ring.get_data_format() >= formats.REVOCATIONS:
             acme_fields["acme_replaces"] = replaces
-        if self.issuing.base.ring.format() >= formats.EXACT_EXPIRY:
+        if self.issuing.base.ring.get_data_format() >= formats.EXACT_EXPIRY:
             acme_fields["acme_not_after"] = not_after
-        return await self.certificates.run(_named(caller, params), partial(self._work, caller, params, acme_fields))
+        return await self.certificates.validate_and_run(
+            _certificate_id_from_params(caller, params),
+            partial(self._build_client_order_work, caller, params, acme_fields),
+        )
 
-    def check_limits(self, caller: Token, wanted: Certificate, *, fetched: bool) -> None:
+    def check_rate_limits(self, caller: Token, requested: Certificate, *, fetched: bool) -> None:
         """Raise RateLimited if `common.rate_limit_*` would forbid the client's order now.
 
         An order in progress has already been counted. No new order is needed either if the last certificate was not
@@ -533,63 +601,67 @@ class ClientOrders:
         """
         if (
             fetched
-            and not self.issuing.base.jobs.busy(wanted.id.key)
-            and self.issuing.open_orders.of(wanted.id) is None
+            and not self.issuing.base.jobs.is_running(requested.id.key)
+            and self.issuing.open_orders.get_record(requested.id) is None
         ):
-            self.limits.check(caller, wanted)
+            self.limits.check(caller, requested)
 
-    def under_way(self) -> list[Certificate]:
+    def list_in_progress(self) -> list[Certificate]:
         """As the leader, return the certificates of ACME clients that have an open order at a CA."""
         return [
             record.certificate for record in self.issuing.open_orders.records.values() if record.certificate.acme_order
         ]
 
-    def _work(self, caller: Token, params: CertificateParams, asked: Mapping[str, Any]) -> Work[StoredCertificate]:
+    def _build_client_order_work(
+        self, caller: Token, params: CertificateParams, acme_fields: Mapping[str, Any]
+    ) -> CertificateJobSpec[StoredCertificate]:
         issuing = self.issuing
         base = self.issuing.base
         state = self.issuing.base.state
         state.require_loaded()
-        current = state.certificates.get(_named(caller, params).key)
+        current = state.certificates.get(_certificate_id_from_params(caller, params).key)
         requested = check_certificate_params(caller, params, base.context.settings.common, base.issuers, current)
-        requested = replace(requested, **asked)
-        self.certificates.authorization.check(caller, requested, request_approval=True)
+        requested = replace(requested, **acme_fields)
+        self.certificates.authorization.authorize_certificate(caller, requested, request_approval=True)
         revoke_reason = None
         if current is not None:
-            revoke_reason = state.revocation_of(current)
-            requirements = state.demands_on(current)
-            successor = replace(changes.with_facts_of(current, requested), renewal_count=current.renewal_count + 1)
-            requested = changes.at_its_ca(successor, current, requirements)
-            check_new_key(requirements, requested, current)
-        order_work = self.certificates.order(
+            revoke_reason = state.bulk_revocation_reason_for(current)
+            requirements = state.bulk_requirements_for(current)
+            successor = replace(
+                changes.copy_editable_metadata(current, requested), renewal_count=current.renewal_count + 1
+            )
+            requested = changes.apply_issuer_move(successor, current, requirements)
+            check_csr_has_new_key(requirements, requested, current)
+        order_work = self.certificates.build_order_work(
             caller, requested, revoke=revoke_reason, reason="ordered by an ACME client"
         )
 
         async def issue_unless_duplicate(job: Job[StoredCertificate]) -> StoredCertificate:
             latest = state.certificates.get(requested.id.key)
-            if latest is not None and self._is_result(latest, requested):
+            if latest is not None and self._already_fulfills_order(latest, requested):
                 return await issuing.store.read(latest.id)
             try:
                 return await order_work.run(job)
             finally:
-                issuing.open_orders.clients_want.pop(requested.id.key, None)
+                issuing.open_orders.latest_client_requests.pop(requested.id.key, None)
 
-        issuing.open_orders.clients_want[requested.id.key] = requested
+        issuing.open_orders.latest_client_requests[requested.id.key] = requested
         return attrs.evolve(order_work, run=issue_unless_duplicate, supersedes=True)
 
-    def _is_result(self, present: Certificate, wanted: Certificate) -> bool:
+    def _already_fulfills_order(self, current: Certificate, requested: Certificate) -> bool:
         """Return True if the current certificate fulfills the order, which was repeated or whose leader has died.
 
         A client that missed the response orders again with the same key. A client that names the certificate as
         replaced has received it. A client that orders late in the lifetime needs a new one: some certificates are valid
         for less than an hour.
         """
-        if present.acme_order == wanted.acme_order:
+        if current.acme_order == requested.acme_order:
             return True
-        if wanted.acme_replaces and wanted.acme_replaces == present.serial:
+        if requested.acme_replaces and requested.acme_replaces == current.serial:
             return False
         now = self.issuing.base.clock.now()
-        validity = life_of(present)
-        is_recent = abs(milliseconds(now) - present.issued_at) < _SAME_ANSWER
-        is_fresh = is_recent and validity is not None and now < validity.backstop
-        is_repeated = is_fresh and changes.asks_for_same(present, wanted)
-        return is_repeated and self.issuing.base.state.demands_on(present) == UNTOUCHED
+        validity = get_validity_period(current)
+        is_recent = abs(to_unix_milliseconds(now) - current.issued_at) < _DUPLICATE_ORDER_WINDOW_MS
+        is_fresh = is_recent and validity is not None and now < validity.ari_deadline
+        is_repeated = is_fresh and changes.is_same_client_request(current, requested)
+        return is_repeated and self.issuing.base.state.bulk_requirements_for(current) == NO_REQUIREMENTS

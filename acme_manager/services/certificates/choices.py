@@ -8,19 +8,19 @@ from datetime import datetime
 import attrs
 import msgspec
 
-from acme_manager.config.http_stores import OWN
+from acme_manager.config.http_stores import BUILTIN_RESPONDERS
 from acme_manager.config.model import AUTO, IssuerConfig
-from acme_manager.dns.providers import Tier, lets_in
-from acme_manager.dns.solver import DnsSolvers
-from acme_manager.domain.http_challenge import display_name
+from acme_manager.dns.providers import ProviderSupportTier, is_credential_variable
+from acme_manager.dns.solver import DnsSolverFactory
+from acme_manager.domain.http_challenge import to_display_challenge_name
 from acme_manager.domain.token import Token
-from acme_manager.services.access.authorization import Authorization
-from acme_manager.services.access.owners import Owners
-from acme_manager.services.limits.budgets import Budgets, IssuerBudget, report
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.util.concurrency import together
+from acme_manager.services.access.authorization import CertificateAuthorizer
+from acme_manager.services.access.owners import OwnerDirectory
+from acme_manager.services.limits.budgets import CaRateLimitBudgets, IssuerBudget, report_issuer_budgets
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.concurrency import map_concurrently
 
-_PATIENCE = 1.0  # applies if this node has not cached the CA's profiles
+_PROFILE_LOOKUP_TIMEOUT_SECONDS = 1.0  # applies if this node has not cached the CA's profiles
 
 
 class IssuerChoice(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,7 +34,7 @@ class IssuerChoice(msgspec.Struct, frozen=True, kw_only=True):
     profiles: dict[str, str]  # name to description
 
 
-class Choices(msgspec.Struct, frozen=True, kw_only=True):
+class RequestFormChoices(msgspec.Struct, frozen=True, kw_only=True):
     """All options of the request form. services/preflight checks whether a combination is valid."""
 
     issuers: Sequence[IssuerChoice]
@@ -46,16 +46,16 @@ class Choices(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class RequestChoices:
+class RequestChoiceService:
     """Computes the options of the request form for a caller, on any node."""
 
-    base: Base
-    authorization: Authorization
-    owners: Owners
-    budgets: Budgets
-    dns: DnsSolvers
+    base: NodeDeps
+    authorization: CertificateAuthorizer
+    owners: OwnerDirectory
+    budgets: CaRateLimitBudgets
+    dns: DnsSolverFactory
 
-    async def find(self, caller: Token, *, any_owner: bool, current_issuer: str = "") -> Choices:
+    async def list_choices(self, caller: Token, *, any_owner: bool, current_issuer: str = "") -> RequestFormChoices:
         """Return the options available to a caller; with `any_owner`, to any owner. Raises no AcmeManagerError.
 
         `current_issuer` is the issuer of the certificate that is being edited, which is always offered.
@@ -68,38 +68,41 @@ class RequestChoices:
         credential_sets = [
             credentials
             for credentials in self.base.context.settings.config.dns_credentials.values()
-            if any_owner or self.dns.allows(credentials, caller.username)
+            if any_owner or self.dns.can_owner_use_credentials(credentials, caller.username)
         ]
         environ = self.base.context.settings.config.environ
         usable_providers = (
             provider
-            for provider in self.dns.providers()
-            if provider.tier is Tier.OWN or any(map(lets_in, provider.found_in(environ)))
+            for provider in self.dns.list_providers()
+            if provider.tier is ProviderSupportTier.OWN
+            or any(map(is_credential_variable, provider.find_set_variables(environ)))
         )
-        budgets = report(self.budgets)
+        budgets = report_issuer_budgets(self.budgets)
         stores = {config.http_challenge for config in configs if config.http_challenge}
-        return Choices(
-            issuers=await together(lambda config: self._choice(config, budgets[config.name]), configs),
+        return RequestFormChoices(
+            issuers=await map_concurrently(
+                lambda config: self._build_issuer_choice(config, budgets[config.name]), configs
+            ),
             credentials=([AUTO] if any(credentials.zones for credentials in credential_sets) else [])
             + sorted(credentials.name for credentials in credential_sets),
             providers=sorted(provider.name for provider in usable_providers),
-            http=[*OWN, *sorted(stores.difference(OWN))],
-            owners=sorted(self.owners.all()) if any_owner else [],
+            http=[*BUILTIN_RESPONDERS, *sorted(stores.difference(BUILTIN_RESPONDERS))],
+            owners=sorted(self.owners.list_owners()) if any_owner else [],
             server_keys=self.base.context.settings.common.server_managed_keys,
         )
 
-    async def _choice(self, config: IssuerConfig, budget: IssuerBudget) -> IssuerChoice:
+    async def _build_issuer_choice(self, config: IssuerConfig, budget: IssuerBudget) -> IssuerChoice:
         health = self.base.context.findings.get(config.name)
         return IssuerChoice(
             name=config.name,
             description=config.description,
-            challenge=config.dns_challenge or display_name(config.http_challenge),
+            challenge=config.dns_challenge or to_display_challenge_name(config.http_challenge),
             error=health.error if health else "",
             paused=max((pause.until for pause in budget.pauses if not pause.about), default=None),
-            profiles=await self._profiles(config.name) if health and health.ok else {},
+            profiles=await self._fetch_profiles(config.name) if health and health.ok else {},
         )
 
-    async def _profiles(self, issuer: str) -> dict[str, str]:
+    async def _fetch_profiles(self, issuer: str) -> dict[str, str]:
         """Return an issuer's profiles. Call only for healthy issuers: others could be slow, or create an account."""
-        issuer_info = await self.base.issuers.facts_of(issuer, _PATIENCE)
+        issuer_info = await self.base.issuers.try_fetch_info(issuer, _PROFILE_LOOKUP_TIMEOUT_SECONDS)
         return dict(issuer_info.profiles) if issuer_info else {}

@@ -21,10 +21,23 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Counter
 
 from acme_manager.config.model import Flags
-from acme_manager.domain.certificate import CertificateId, StoredCertificate, foreign_fields, stored_from_json
-from acme_manager.domain.cleanup import CleanupAction, CleanupRules, Content, Decision, Version, judge, kept_by_clients
-from acme_manager.domain.keys import describe
-from acme_manager.domain.times import milliseconds, parse_time
+from acme_manager.domain.certificate import (
+    CertificateId,
+    StoredCertificate,
+    list_unknown_secret_fields,
+    stored_certificate_from_json,
+)
+from acme_manager.domain.cleanup import (
+    CleanupAction,
+    CleanupDecision,
+    CleanupRules,
+    CleanupSecretVersion,
+    VersionedCertificate,
+    find_serials_used_by_acme_clients,
+    plan_version_cleanup,
+)
+from acme_manager.domain.keys import parse_leaf_certificate
+from acme_manager.domain.times import parse_go_time, to_unix_milliseconds
 from acme_manager.errors import (
     AcmeManagerError,
     IssuerRateLimited,
@@ -34,14 +47,14 @@ from acme_manager.errors import (
     OperationInProgress,
     StorageDenied,
 )
-from acme_manager.observability.metrics import from_zero
+from acme_manager.observability.metrics import initialize_counter_labels
 from acme_manager.ports.clock import Clock
-from acme_manager.ports.storage import Storage, VersionInfo
+from acme_manager.ports.storage import SecretVersionInfo, Storage
 from acme_manager.services.revocation.revocation import Revoker
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.jobs import Job
 from acme_manager.storage import keys
-from acme_manager.util.concurrency import together
+from acme_manager.util.concurrency import map_concurrently
 
 _log = structlog.get_logger(__name__)
 
@@ -49,29 +62,29 @@ _log = structlog.get_logger(__name__)
 _SUPERSEDED = 4
 _CESSATION_OF_OPERATION = 5
 _FAILED = "failed"
-_SAID = 10  # failures per run that are logged individually
-_SETTLE = 60.0  # a new leader has more urgent work to do first
-_ROUND = "cleanup"  # when the latest run started, on whichever node, in Unix milliseconds
+_MAX_LOGGED_FAILURES = 10  # failures per run that are logged individually
+_MIN_INITIAL_DELAY_SECONDS = 60.0  # a new leader has more urgent work to do first
+_LAST_RUN_KEY = "cleanup"  # when the latest run started, on whichever node, in Unix milliseconds
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class Cleanup:
+class StorageCleanup:
     """Revokes and removes old certificate versions and deleted tokens. See docs/operations/data-retention.md."""
 
-    base: Base
-    survey: StorageSurvey
+    base: NodeDeps
+    scanner: CleanupScanner
     revoker: Revoker
-    actions: Counter
+    action_counter: Counter
 
     @staticmethod
-    def counter(registry: CollectorRegistry) -> Counter:
+    def create_action_counter(registry: CollectorRegistry) -> Counter:
         """Create the metric for `action_counter`."""
         help_text = (
             "Cleanup actions on old certificate versions and tokens: completed (revoke, destroy, purge), unchanged "
             "(keep, skip) or failed"
         )
         actions = Counter("acme_manager_cleanup_actions", help_text, ["action"], registry=registry)
-        return from_zero(actions, [*CleanupAction, _FAILED])
+        return initialize_counter_labels(actions, [*CleanupAction, _FAILED])
 
     @property
     def enabled(self) -> bool:
@@ -80,16 +93,18 @@ class Cleanup:
 
     async def __call__(self, _term: int) -> None:
         """As the leader, clean up at intervals, which a change of leader does not shorten. Never returns."""
-        await trio.sleep(self.wait())
-        await self.base.duties.leading.worker(self.base.context.flags.cleanup_interval, _ROUND, self.run_once)()
+        await trio.sleep(self.initial_delay_seconds())
+        await self.base.tasks.on_leader.make_periodic_loop(
+            self.base.context.flags.cleanup_interval, _LAST_RUN_KEY, self.run_once
+        )()
 
-    def wait(self) -> float:
+    def initial_delay_seconds(self) -> float:
         """Return how many seconds a new leader waits before its first run."""
         interval = self.base.context.flags.cleanup_interval
-        now = milliseconds(self.survey.clock.now())
-        last_run_ms = int(self.base.ring.get(_ROUND) or 0)
+        now = to_unix_milliseconds(self.scanner.clock.now())
+        last_run_ms = int(self.base.ring.get(_LAST_RUN_KEY) or 0)
         remaining_seconds = last_run_ms / 1000 + interval - now / 1000 if last_run_ms else 0.0
-        return min(max(remaining_seconds, _SETTLE), interval)  # even if clocks are wrong
+        return min(max(remaining_seconds, _MIN_INITIAL_DELAY_SECONDS), interval)  # even if clocks are wrong
 
     async def run_once(self) -> None:
         """Run one cleanup pass, judged at a time that has certainly passed.
@@ -98,30 +113,30 @@ class Cleanup:
         leadership, StorageUnavailable and StorageDenied if storage can't be listed.
         """
         started_at = trio.current_time()
-        clock = self.survey.clock
-        run = _Round(self)
-        self.base.ring.put(_ROUND, str(milliseconds(clock.now())).encode())
-        secret_keys = await self.survey.look(run.settle, at=clock.passed())
-        counts = {name: run.tally[name] for name in (*CleanupAction, _FAILED)}
+        clock = self.scanner.clock
+        run = _CleanupRun(self)
+        self.base.ring.put(_LAST_RUN_KEY, str(to_unix_milliseconds(clock.now())).encode())
+        secret_keys = await self.scanner.scan_secrets(run.apply_decisions, at=clock.certainly_passed_time())
+        counts = {name: run.action_counts[name] for name in (*CleanupAction, _FAILED)}
         _log.info(
             "cleanup done", secrets=len(secret_keys), **counts, seconds=round(trio.current_time() - started_at, 3)
         )
 
 
 @attrs.define(eq=False, repr=False)
-class _Round:
+class _CleanupRun:
     """One cleanup pass and its results so far."""
 
-    cleanup: Cleanup
-    tally: Tally[str] = attrs.field(factory=Tally)
-    silent: set[str] = attrs.field(factory=set)  # not contacted again in this run
-    denied: bool = False  # if Vault denies one removal, it would deny them all
+    cleanup: StorageCleanup
+    action_counts: Tally[str] = attrs.field(factory=Tally)
+    unavailable_issuers: set[str] = attrs.field(factory=set)  # not contacted again in this run
+    removal_denied: bool = False  # if Vault denies one removal, it would deny them all
 
-    async def settle(self, secret: Secret, decisions: list[Decision]) -> None:
+    async def apply_decisions(self, secret: ScannedSecret, decisions: list[CleanupDecision]) -> None:
         """Carry out the decisions about one secret."""
         for decision in decisions:
             if decision.action in {CleanupAction.KEEP, CleanupAction.SKIP}:
-                self._count(decision.action)
+                self._count_action(decision.action)
                 _log.debug(
                     "cleanup left a secret version unchanged",
                     key=secret.key,
@@ -132,28 +147,30 @@ class _Round:
         removals = [
             decision for decision in decisions if decision.action in {CleanupAction.DESTROY, CleanupAction.PURGE}
         ]
-        if secret.id is not None and self.cleanup.base.jobs.busy(secret.id.key):
-            self._count(CleanupAction.SKIP, len(revocations) + len(removals))
+        if secret.id is not None and self.cleanup.base.jobs.is_running(secret.id.key):
+            self._count_action(CleanupAction.SKIP, len(revocations) + len(removals))
             return
         for decision in revocations:
-            await self._attempt(secret, decision, partial(self._revoke, secret, decision))
-        if removals and self.denied:
-            self._count(CleanupAction.SKIP, len(removals))
+            await self._try_action(secret, decision, partial(self._revoke_version, secret, decision))
+        if removals and self.removal_denied:
+            self._count_action(CleanupAction.SKIP, len(removals))
         elif removals:
-            await self._attempt(secret, removals[0], partial(self._remove, secret, removals))
+            await self._try_action(secret, removals[0], partial(self._remove_from_storage, secret, removals))
 
-    async def _attempt(self, secret: Secret, decision: Decision, work: Callable[[], Awaitable[None]]) -> None:
+    async def _try_action(
+        self, secret: ScannedSecret, decision: CleanupDecision, action: Callable[[], Awaitable[None]]
+    ) -> None:
         """Run a cleanup action, and count and log its failure."""
         try:
-            await work()
+            await action()
         except (NotLeader, NoQuorum):
             raise
         except OperationInProgress:
-            self._count(CleanupAction.SKIP)
+            self._count_action(CleanupAction.SKIP)
         except (AcmeManagerError, ValueError) as error:
-            self._count(_FAILED)
-            self.denied = self.denied or isinstance(error, StorageDenied)
-            if self.tally[_FAILED] <= _SAID:
+            self._count_action(_FAILED)
+            self.removal_denied = self.removal_denied or isinstance(error, StorageDenied)
+            if self.action_counts[_FAILED] <= _MAX_LOGGED_FAILURES:
                 log_fields = {"key": secret.key, "version": decision.version, "error": str(error)}
                 _log.warning(
                     "cleanup of a secret failed; the next run tries again. If this recurs, fix the cause shown in the "
@@ -162,63 +179,69 @@ class _Round:
                     **log_fields,
                 )
 
-    async def _revoke(self, secret: Secret, decision: Decision) -> None:
-        stored = await self.cleanup.survey.content(secret, decision.version)
+    async def _revoke_version(self, secret: ScannedSecret, decision: CleanupDecision) -> None:
+        stored = await self.cleanup.scanner.read_certificate_version(secret, decision.version)
         if stored is None:
             return  # deleted a moment ago
-        cert_info = describe(stored.cert)
+        cert_info = parse_leaf_certificate(stored.cert)
         if cert_info.serial != decision.serial:
             return  # replaced a moment ago
-        if cert_info.not_after <= self.cleanup.survey.clock.now():
+        if cert_info.not_after <= self.cleanup.scanner.clock.now():
             return  # CAs don't revoke expired certificates
         issuer = stored.certificate.actual_issuer
-        if issuer in self.silent:
-            self._count(CleanupAction.SKIP)
+        if issuer in self.unavailable_issuers:
+            self._count_action(CleanupAction.SKIP)
             return
         try:
             # If even the current version is revoked, it has no successor.
             reason = _CESSATION_OF_OPERATION if decision.version == secret.newest else _SUPERSEDED
             await self.cleanup.revoker.revoke(stored, reason)
         except (IssuerUnavailable, IssuerRateLimited):
-            self.silent.add(issuer)
+            self.unavailable_issuers.add(issuer)
             raise
-        self._done(secret, decision)
+        self._record_completed(secret, decision)
 
-    async def _remove(self, secret: Secret, decisions: Sequence[Decision]) -> None:
+    async def _remove_from_storage(self, secret: ScannedSecret, decisions: Sequence[CleanupDecision]) -> None:
         if secret.id is None:
             await self._purge_token(secret, decisions[0])
         else:  # as a job of that certificate, so that no order for it writes a version at the same time
             work = partial(self._remove_versions, secret, decisions)
-            await self.cleanup.base.jobs.run(secret.id.key, "cleanup", work)
+            await self.cleanup.base.jobs.run_or_join(secret.id.key, "cleanup", work)
 
-    async def _remove_versions(self, secret: Secret, decisions: Sequence[Decision], _job: Job[None]) -> None:
+    async def _remove_versions(
+        self, secret: ScannedSecret, decisions: Sequence[CleanupDecision], _job: Job[None]
+    ) -> None:
         storage = self.cleanup.base.storage
         state = self.cleanup.base.state
-        history = await storage.versions(secret.key)
+        history = await storage.list_versions(secret.key)
         newest = history[-1].version if history else 0
         if newest != secret.newest:
             return  # there is a newer version: the next run decides again
-        await self.cleanup.base.ring.confirm()
+        await self.cleanup.base.ring.confirm_leadership()
         if decisions[0].action is CleanupAction.PURGE:
             await storage.purge(secret.key)
         else:
-            await storage.destroy(secret.key, [decision.version for decision in decisions])
-        if secret.id is not None and newest in {decision.version for decision in decisions} and not secret.moved:
-            state.withdraw(secret.id.key)
+            await storage.destroy_versions(secret.key, [decision.version for decision in decisions])
+        if (
+            secret.id is not None
+            and newest in {decision.version for decision in decisions}
+            and not secret.is_at_legacy_path
+        ):
+            state.unpublish_certificate(secret.id.key)
         for decision in decisions:
-            self._done(secret, decision)
+            self._record_completed(secret, decision)
 
-    async def _purge_token(self, secret: Secret, decision: Decision) -> None:
-        if not await self.cleanup.survey.is_gone(secret):
+    async def _purge_token(self, secret: ScannedSecret, decision: CleanupDecision) -> None:
+        if not await self.cleanup.scanner.is_deleted(secret):
             return
-        await self.cleanup.base.ring.confirm()
+        await self.cleanup.base.ring.confirm_leadership()
         await self.cleanup.base.storage.purge(secret.key)
         if self.cleanup.base.state.tokens.get(secret.token_id) is not None:
-            self.cleanup.base.state.tokens.withdraw(secret.token_id)
-        self._done(secret, decision)
+            self.cleanup.base.state.tokens.unpublish(secret.token_id)
+        self._record_completed(secret, decision)
 
-    def _done(self, secret: Secret, decision: Decision) -> None:
-        self._count(decision.action)
+    def _record_completed(self, secret: ScannedSecret, decision: CleanupDecision) -> None:
+        self._count_action(decision.action)
         log_fields = {"key": secret.key, "version": decision.version, "reason": decision.reason}
         _log.info(
             "storage cleanup processed a secret; the action field says what was done",
@@ -226,16 +249,16 @@ class _Round:
             **log_fields,
         )
 
-    def _count(self, what: str, number: int = 1) -> None:
-        self.tally[what] += number
-        self.cleanup.actions.labels(what).inc(number)
+    def _count_action(self, action: str, count: int = 1) -> None:
+        self.action_counts[action] += count
+        self.cleanup.action_counter.labels(action).inc(count)
 
 
-_AT_ONCE = 4  # each is read version by version
+_MAX_CONCURRENT_SECRETS = 4  # each is read version by version
 _TOKEN_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 
 
-class Secret(msgspec.Struct, frozen=True, kw_only=True):
+class ScannedSecret(msgspec.Struct, frozen=True, kw_only=True):
     """A secret that cleanup may process, and the certificate or token that it belongs to."""
 
     key: str
@@ -244,12 +267,12 @@ class Secret(msgspec.Struct, frozen=True, kw_only=True):
     newest: int = 0  # the newest version when it was read
 
     @property
-    def moved(self) -> bool:
+    def is_at_legacy_path(self) -> bool:
         """Whether the secret is at the path where early Go versions stored a named certificate."""
         return self.id is not None and bool(self.id.name and self.id.domain)
 
 
-def rules_of(flags: Flags, issuers: Iterable[str]) -> CleanupRules:
+def cleanup_rules_from_flags(flags: Flags, issuers: Iterable[str]) -> CleanupRules:
     """Return the rules that the `-cleanup.*` flags set."""
     return CleanupRules(
         window=timedelta(days=flags.cleanup_cert_expire_days),
@@ -258,51 +281,51 @@ def rules_of(flags: Flags, issuers: Iterable[str]) -> CleanupRules:
     )
 
 
-Found = Callable[[Secret, list[Decision]], Awaitable[None]]
+DecisionHandler = Callable[[ScannedSecret, list[CleanupDecision]], Awaitable[None]]
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class StorageSurvey:
+class CleanupScanner:
     """Computes the cleanup decisions for all secrets, a few at a time. Only the list of keys is held in memory."""
 
     storage: Storage
     clock: Clock
-    rules: Callable[[], CleanupRules]
-    revoked: Callable[[str, Sequence[str]], bool]  # RevokedSerials.has
-    on_hosts: Callable[[CertificateId], AbstractSet[str]]  # Reports.in_use
+    get_rules: Callable[[], CleanupRules]
+    is_revoked: Callable[[str, Sequence[str]], bool]  # RevokedSerials.has
+    get_deployed_versions: Callable[[CertificateId], AbstractSet[str]]  # Reports.in_use
     certificate_prefix: str
     token_prefix: str
 
-    async def look(self, found: Found, *, at: datetime | None = None) -> AbstractSet[str]:
+    async def scan_secrets(self, on_decisions: DecisionHandler, *, at: datetime | None = None) -> AbstractSet[str]:
         """Call `on_decisions` for every secret that ACME Manager owns, and return the keys of all existing secrets.
 
         Decisions are made for the time `at`, by default now. An unreadable secret is skipped, with the reason. Raises
         StorageUnavailable and StorageDenied if storage can't be listed.
         """
-        internal_prefix = keys.ours_prefix(self.certificate_prefix)
+        internal_prefix = keys.build_internal_records_prefix(self.certificate_prefix)
         certificate_keys = await self.storage.list(self.certificate_prefix, skip=internal_prefix)
         token_keys = await self.storage.list(self.token_prefix)
         all_keys = {*certificate_keys, *token_keys}
 
         async def scan_certificate(key: str) -> None:
-            id = keys.certificate_id_from_key(self.certificate_prefix, key)
-            id = id or keys.old_named_id_from_key(self.certificate_prefix, key)
+            id = keys.parse_certificate_path(self.certificate_prefix, key)
+            id = id or keys.parse_legacy_named_certificate_path(self.certificate_prefix, key)
             if id is None:
                 return
-            secret = Secret(key=key, id=id)
+            secret = ScannedSecret(key=key, id=id)
             try:
-                secret, decisions = await self._certificate(secret, at or self.clock.now())
+                secret, decisions = await self._decide_certificate_cleanup(secret, at or self.clock.now())
             except (AcmeManagerError, ValueError) as error:
-                decisions = [Decision(CleanupAction.SKIP, 0, f"can't be read: {error}")]
-            await found(secret, decisions)
+                decisions = [CleanupDecision(CleanupAction.SKIP, 0, f"can't be read: {error}")]
+            await on_decisions(secret, decisions)
 
         async def scan_token(key: str) -> None:
-            _, token_id = keys.token_id_from_key(self.token_prefix, key) or ("", "")
+            _, token_id = keys.parse_token_path(self.token_prefix, key) or ("", "")
             if not _TOKEN_ID.fullmatch(token_id):
                 return
-            secret = Secret(key=key, token_id=token_id)
+            secret = ScannedSecret(key=key, token_id=token_id)
             try:
-                if await self.is_gone(secret):
+                if await self.is_deleted(secret):
                     action = CleanupAction.PURGE
                     reason = "deleted"
                 else:
@@ -311,85 +334,110 @@ class StorageSurvey:
             except AcmeManagerError as error:
                 action = CleanupAction.SKIP
                 reason = f"can't be read: {error}"
-            await found(secret, [Decision(action, 0, f"token: {reason}")])
+            await on_decisions(secret, [CleanupDecision(action, 0, f"token: {reason}")])
 
-        await together(scan_certificate, certificate_keys, at_once=_AT_ONCE)
-        await together(scan_token, token_keys, at_once=_AT_ONCE)
+        await map_concurrently(scan_certificate, certificate_keys, max_concurrency=_MAX_CONCURRENT_SECRETS)
+        await map_concurrently(scan_token, token_keys, max_concurrency=_MAX_CONCURRENT_SECRETS)
         return all_keys
 
-    async def is_gone(self, secret: Secret) -> bool:
+    async def is_deleted(self, secret: ScannedSecret) -> bool:
         """Return whether a secret exists, but its newest version has been deleted or destroyed."""
         entry = await self.storage.get(secret.key)
         return entry.value is None and entry.version > 0
 
-    async def content(self, secret: Secret, number: int) -> StoredCertificate | None:
+    async def read_certificate_version(self, secret: ScannedSecret, version: int) -> StoredCertificate | None:
         """Return a version with its PEM text, or None if it is unreadable. Raises ValueError, InvalidRequest."""
-        value = (await self.storage.get(secret.key, number)).value
-        return None if value is None else stored_from_json(value)
+        value = (await self.storage.get(secret.key, version)).value
+        return None if value is None else stored_certificate_from_json(value)
 
-    async def _certificate(self, secret: Secret, at: datetime) -> tuple[Secret, list[Decision]]:
-        infos = await self.storage.versions(secret.key)
-        rules = self.rules()
-        infos_to_read = _worth_reading(infos, rules)
-        history = [await self._version(secret.key, info, read=info in infos_to_read) for info in infos]
-        in_use = await self._in_use(secret.id, moved=secret.moved) if infos_to_read and secret.id else frozenset[str]()
+    async def _decide_certificate_cleanup(
+        self, secret: ScannedSecret, at: datetime
+    ) -> tuple[ScannedSecret, list[CleanupDecision]]:
+        infos = await self.storage.list_versions(secret.key)
+        rules = self.get_rules()
+        infos_to_read = _select_versions_to_read(infos, rules)
+        history = [await self._load_version(secret.key, info, read_content=info in infos_to_read) for info in infos]
+        in_use = (
+            await self._find_versions_in_use(secret.id, is_at_legacy_path=secret.is_at_legacy_path)
+            if infos_to_read and secret.id
+            else frozenset[str]()
+        )
         contents = [version.content for version in history if version.content is not None]
         served = {
             content.serial for content in contents if not in_use.isdisjoint((content.serial, content.fingerprint))
         }
-        revoked = {content.serial for content in contents if self.revoked(content.serial, (content.issuer,))}
-        decisions = judge(history, rules, at, revoked=revoked, served=served | (kept_by_clients(contents) - revoked))
+        revoked = {content.serial for content in contents if self.is_revoked(content.serial, (content.issuer,))}
+        decisions = plan_version_cleanup(
+            history,
+            rules,
+            at,
+            revoked_serials=revoked,
+            served_serials=served | (find_serials_used_by_acme_clients(contents) - revoked),
+        )
         return replace(secret, newest=infos[-1].version if infos else 0), decisions
 
-    async def _version(self, key: str, info: VersionInfo, *, read: bool) -> Version:
-        version = Version(number=info.version, created=info.created, deleted=info.deleted, destroyed=info.destroyed)
-        if not read:
+    async def _load_version(self, key: str, info: SecretVersionInfo, *, read_content: bool) -> CleanupSecretVersion:
+        version = CleanupSecretVersion(
+            number=info.version, created=info.created, deleted=info.deleted, destroyed=info.destroyed
+        )
+        if not read_content:
             return version
         value = (await self.storage.get(key, info.version)).value
         if value is None:
             return replace(version, deleted=True)
         try:
-            content = self._read(key, value)
+            content = self._decode_content(key, value)
         except Exception as error:  # noqa: BLE001 whatever the error, cleanup must not touch the version
             return replace(version, deleted=False, foreign=str(error) or type(error).__name__)
         return replace(version, deleted=False, content=content)
 
-    def _read(self, key: str, value: Mapping[str, Any]) -> Content:
+    def _decode_content(self, key: str, value: Mapping[str, Any]) -> VersionedCertificate:
         """Decode a version. Raises ValueError or InvalidRequest, with the reason, if ACME Manager did not write it."""
-        unknown_fields = foreign_fields(value)
+        unknown_fields = list_unknown_secret_fields(value)
         if unknown_fields:
             raise ValueError(f"has fields that ACME Manager does not write: {', '.join(unknown_fields)}")
-        stored = stored_from_json(value)
+        stored = stored_certificate_from_json(value)
         if not stored.cert:
             raise ValueError("has no certificate")
         certificate = stored.certificate
-        expected_key = keys.certificate_key(self.certificate_prefix, certificate.id)
-        if key != expected_key and keys.old_named_id_from_key(self.certificate_prefix, key) != certificate.id:
+        expected_key = keys.build_certificate_path(self.certificate_prefix, certificate.id)
+        if (
+            key != expected_key
+            and keys.parse_legacy_named_certificate_path(self.certificate_prefix, key) != certificate.id
+        ):
             raise ValueError(f"should be at {expected_key}")
-        cert_info = describe(stored.cert)
+        cert_info = parse_leaf_certificate(stored.cert)
         try:
-            renewal = parse_time(certificate.renewal_date)
+            renewal = parse_go_time(certificate.renewal_date)
         except ValueError:
             renewal = None
-        return Content(
+        return VersionedCertificate(
             serial=cert_info.serial,
             fingerprint=certificate.fingerprint,
             issuer=certificate.actual_issuer,
             not_before=cert_info.not_before,
             not_after=cert_info.not_after,
             renewal=None if certificate.acme_account else renewal,  # its client decides when
-            client=bool(certificate.acme_account),
+            has_acme_client=bool(certificate.acme_account),
             replaces=certificate.acme_replaces,
         )
 
-    async def _in_use(self, id: CertificateId, *, moved: bool) -> AbstractSet[str]:
+    async def _find_versions_in_use(self, id: CertificateId, *, is_at_legacy_path: bool) -> AbstractSet[str]:
         """Return the serials and fingerprints that hosts use; for a legacy path, also the serial at the new path."""
-        served = self.on_hosts(id)
-        value = (await self.storage.get(keys.certificate_key(self.certificate_prefix, id))).value if moved else None
-        return served if value is None else served | {describe(stored_from_json(value).cert).serial}
+        served = self.get_deployed_versions(id)
+        value = (
+            (await self.storage.get(keys.build_certificate_path(self.certificate_prefix, id))).value
+            if is_at_legacy_path
+            else None
+        )
+        return (
+            served
+            if value is None
+            else served | {parse_leaf_certificate(stored_certificate_from_json(value).cert).serial}
+        )
 
 
-def _worth_reading(infos: Sequence[VersionInfo], rules: CleanupRules) -> list[VersionInfo]:
+def _select_versions_to_read(infos: Sequence[SecretVersionInfo], rules: CleanupRules) -> list[SecretVersionInfo]:
     """Return the versions that can be read; none if only the current one is left, as with most secrets.
 
     The newest is read even if it has a deletion time: with the engine's `delete_version_after`, that is in the future.
@@ -426,14 +474,14 @@ class CleanupReport:
         """Whether no line has been left out."""
         return len(self.lines) == self.totals.total() - self.totals[CleanupAction.KEEP]
 
-    async def found(self, secret: Secret, decisions: list[Decision]) -> None:
+    async def found(self, secret: ScannedSecret, decisions: list[CleanupDecision]) -> None:
         """Add the decisions that `CleanupScanner.scan_secrets` reports for a secret."""
         for decision in decisions:
             self.totals[decision.action] += 1
             if decision.action is not CleanupAction.KEEP and len(self.lines) < self.limit:
-                self.lines.append(line_of(secret, decision))
+                self.lines.append(build_cleanup_line(secret, decision))
 
 
-def line_of(secret: Secret, decision: Decision) -> Line:
+def build_cleanup_line(secret: ScannedSecret, decision: CleanupDecision) -> Line:
     """Return the report line for a decision about a secret."""
     return Line(action=decision.action.value, secret=secret.key, version=decision.version, reason=decision.reason)

@@ -22,21 +22,21 @@ from acme_manager.domain.certificate import (
     Certificate,
     CertificateId,
     StoredCertificate,
-    stored_from_json,
-    stored_to_json,
+    stored_certificate_from_json,
+    stored_certificate_to_json,
 )
-from acme_manager.domain.keys import UNREADABLE_X509, describe
-from acme_manager.domain.private_ca import REVOKED
-from acme_manager.domain.request import listed
-from acme_manager.domain.validation import unrequested_identities
+from acme_manager.domain.keys import UNREADABLE_X509, parse_leaf_certificate
+from acme_manager.domain.private_ca import CRL_PEM_BLOCK
+from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.validation import list_unrequested_identities
 from acme_manager.errors import AcmeManagerError, InvalidRequest
 from acme_manager.ports.cluster import SharedMap
-from acme_manager.services.revocation.revocation import Revocations
-from acme_manager.services.runtime.background_tasks import Figures, within
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.state.tables import Entries
+from acme_manager.services.revocation.revocation import RevocationService
+from acme_manager.services.runtime.background_tasks import WorkerStats, wrap_loop_in_context
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.tables import SharedMapRecords
 from acme_manager.storage import keys
-from acme_manager.util.concurrency import Gently
+from acme_manager.util.concurrency import CooperativeIterator
 
 _log = structlog.get_logger(__name__)
 
@@ -44,7 +44,7 @@ MAX_LISTED_FINDINGS = 20  # in the report; the log has all
 SCAN_INTERVAL_SECONDS = 60.0
 CRL_TIMEOUT_SECONDS = 30.0
 _PREFIX = "identity-scan/"
-_REPORT = "report"
+_REPORT_KEY = "report"
 
 
 class IdentityFinding(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,20 +69,20 @@ class IdentityReports:
     """The latest report, which every node can read and only the leader writes."""
 
     def __init__(self, shared: SharedMap) -> None:
-        self._entries = Entries(shared, _PREFIX, IdentityReport)
+        self._entries = SharedMapRecords(shared, _PREFIX, IdentityReport)
 
     def latest(self) -> IdentityReport:
         """Return the latest report; an empty one before the first scan has ended."""
-        return self._entries.get(_REPORT) or IdentityReport()
+        return self._entries.get(_REPORT_KEY) or IdentityReport()
 
     def publish(self, report: IdentityReport) -> None:
         """Replace the report if it differs. Raises NotLeader, NoQuorum."""
         if report != self.latest():
-            self._entries.put(_REPORT, report)
+            self._entries.put(_REPORT_KEY, report)
 
 
 @attrs.define(kw_only=True)
-class _Progress:
+class _ScanProgress:
     """The remaining work of one scan, kept so that the scan can continue after a storage outage."""
 
     issuers: frozenset[str]
@@ -95,19 +95,19 @@ class _Progress:
 class IdentityScan:
     """Scans the certificates, and drops each finding once its certificate is revoked or expired. Runs on the leader."""
 
-    base: Base
-    revocations: Revocations
-    _progress: _Progress | None = attrs.field(default=None, init=False)
+    base: NodeDeps
+    revocations: RevocationService
+    _progress: _ScanProgress | None = attrs.field(default=None, init=False)
 
     @asynccontextmanager
-    async def term(self) -> AsyncIterator[None]:
+    async def leadership_term(self) -> AsyncIterator[None]:
         """Forget the progress when the block ends: the next leader may be of an earlier release."""
         try:
             yield
         finally:
             self._progress = None
 
-    async def run_once(self) -> Figures:
+    async def run_once(self) -> WorkerStats:
         """Finish the scan and update the report. Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum."""
         reports = IdentityReports(self.base.ring)
         issuers = frozenset(filter(self.base.issuers.is_private_ca, self.base.issuers.names()))
@@ -116,11 +116,11 @@ class IdentityScan:
             reports.publish(IdentityReport(clean_issuers=clean_issuers))
             return {}
         if self._progress is None or self._progress.issuers != issuers:
-            self._progress = await self._plan(issuers)
+            self._progress = await self._plan_scan(issuers)
         progress = self._progress
-        await self._scan(progress)
-        await self._drop_settled(progress)
-        if not progress.findings and self.base.ring.format() >= formats.VALIDATED_IDENTITIES:
+        await self._scan_remaining(progress)
+        await self._drop_resolved_findings(progress)
+        if not progress.findings and self.base.ring.get_data_format() >= formats.VALIDATED_IDENTITIES:
             clean_issuers |= issuers
         listed_findings = tuple(progress.findings[key] for key in sorted(progress.findings)[:MAX_LISTED_FINDINGS])
         reports.publish(
@@ -128,23 +128,25 @@ class IdentityScan:
         )
         return {"findings": len(progress.findings)}
 
-    async def _plan(self, issuers: frozenset[str]) -> _Progress:
+    async def _plan_scan(self, issuers: frozenset[str]) -> _ScanProgress:
         """List the records to read. Only storage knows which CA issued the earlier versions (`others`) of a record."""
         self.base.state.require_loaded()
-        certificates = self.base.state.certificates.each()
+        certificates = self.base.state.certificates.iter_records_cooperatively()
         records = [record.id async for record in certificates if record.actual_issuer in issuers or record.others]
-        copies = await self.base.storage.list(keys.UNREVOKED.at(self.base.prefix))
-        return _Progress(issuers=issuers, records=records, copies=list(copies))
+        copies = await self.base.storage.list(keys.UNREVOKED.build_path(self.base.certificate_prefix))
+        return _ScanProgress(issuers=issuers, records=records, copies=list(copies))
 
-    async def _scan(self, progress: _Progress) -> None:
+    async def _scan_remaining(self, progress: _ScanProgress) -> None:
         while progress.records:
-            self._note(progress, await self._scan_record(progress.records[-1], progress.issuers))
+            self._record_findings(progress, await self._scan_record(progress.records[-1], progress.issuers))
             progress.records.pop()
-        copies = self.base.records(keys.UNREVOKED, stored_from_json, stored_to_json)
+        copies = self.base.make_record_store(keys.UNREVOKED, stored_certificate_from_json, stored_certificate_to_json)
         while progress.copies:
-            copy, _ = await copies.at(progress.copies[-1])
+            copy, _ = await copies.get_by_path(progress.copies[-1])
             if copy is not None:
-                self._note(progress, list(_inspect(copy, copy.certificate, progress.issuers)))
+                self._record_findings(
+                    progress, list(_find_unrequested_identities(copy, copy.certificate, progress.issuers))
+                )
             progress.copies.pop()
 
     async def _scan_record(self, id: CertificateId, issuers: frozenset[str]) -> Collection[IdentityFinding]:
@@ -153,67 +155,71 @@ class IdentityScan:
         if not newest or newest[0].stored is None:
             return ()
         current = newest[0].stored.certificate
-        valid = [*newest, *self.revocations.versions.beside(newest[0], id)]
-        if not any(version.stored and any(_inspect(version.stored, current, issuers)) for version in valid):
+        valid = [*newest, *self.revocations.versions.list_other_valid_certificates(newest[0], id)]
+        if not any(
+            version.stored and any(_find_unrequested_identities(version.stored, current, issuers)) for version in valid
+        ):
             return ()
         # An earlier version may rightly have had other names: compare it with its own record, if that still exists.
         findings = list[IdentityFinding]()
-        for version in await self.revocations.read(id):
-            if version.stored is not None and version.facts.valid:
-                is_record_destroyed = version.facts.destroyed and not version.copied
-                findings += _inspect(
+        for version in await self.revocations.read_all_versions(id):
+            if version.stored is not None and version.info.valid:
+                is_record_destroyed = version.info.destroyed and not version.has_copy
+                findings += _find_unrequested_identities(
                     version.stored, current if is_record_destroyed else version.stored.certificate, issuers
                 )
         return findings
 
-    def _note(self, progress: _Progress, findings: Collection[IdentityFinding]) -> None:
+    def _record_findings(self, progress: _ScanProgress, findings: Collection[IdentityFinding]) -> None:
         for finding in findings:
             if (finding.issuer, finding.serial) not in progress.findings:
                 progress.findings[finding.issuer, finding.serial] = finding
                 _log.warning(
                     "certificate from a private CA contains unrequested identities (names that were not in the "
                     "request), and could be used to impersonate those identities; revoke the certificate",
-                    told="identities",
+                    alerted_as="identities",
                     **msgspec.to_builtins(finding),
                 )
 
-    async def _drop_settled(self, progress: _Progress) -> None:
+    async def _drop_resolved_findings(self, progress: _ScanProgress) -> None:
         """Drop the findings whose certificates have expired or were revoked, here or directly at the CA."""
-        in_crl = {name: await self._serials_in_crl(name) for name in {issuer for issuer, _ in progress.findings}}
-        passed = self.base.clock.passed()
+        in_crl = {name: await self._fetch_crl_serials(name) for name in {issuer for issuer, _ in progress.findings}}
+        passed = self.base.clock.certainly_passed_time()
         revoked = self.revocations.versions.revoked
-        async for (issuer, serial), finding in Gently(list(progress.findings.items())):
-            if finding.expires <= passed or serial in in_crl[issuer] or revoked.has(serial, [issuer]):
+        async for (issuer, serial), finding in CooperativeIterator(list(progress.findings.items())):
+            if finding.expires <= passed or serial in in_crl[issuer] or revoked.is_revoked(serial, [issuer]):
                 del progress.findings[issuer, serial]
 
-    async def _serials_in_crl(self, issuer: str) -> Collection[str]:
+    async def _fetch_crl_serials(self, issuer: str) -> Collection[str]:
         """Return the serial numbers in an issuer's CRLs; none if it does not answer."""
         with trio.move_on_after(CRL_TIMEOUT_SECONDS), suppress(AcmeManagerError, ValueError):
-            trust = await self.base.issuers.get(issuer).trust()
+            trust = await self.base.issuers.get(issuer).fetch_trust_bundle()
             if trust is not None:
-                return await trio.to_thread.run_sync(_serials_in, trust.revoked)
+                return await trio.to_thread.run_sync(_parse_crl_serials, trust.revoked)
         return ()
 
 
-def _serials_in(crls: str) -> set[str]:
-    parsed = (x509.load_pem_x509_crl(pem.encode()) for pem in REVOKED.findall(crls))
+def _parse_crl_serials(crls: str) -> set[str]:
+    parsed = (x509.load_pem_x509_crl(pem.encode()) for pem in CRL_PEM_BLOCK.findall(crls))
     return {f"{entry.serial_number:x}" for crl in parsed for entry in crl}
 
 
-def _inspect(stored: StoredCertificate, record: Certificate, issuers: frozenset[str]) -> Iterator[IdentityFinding]:
+def _find_unrequested_identities(
+    stored: StoredCertificate, record: Certificate, issuers: frozenset[str]
+) -> Iterator[IdentityFinding]:
     """Yield a finding if one of these issuers has certified more than the names of `record`."""
     issuer = stored.certificate.actual_issuer
     if issuer not in issuers:
         return
     try:
-        identities = unrequested_identities(stored.cert, record.identifiers)
+        identities = list_unrequested_identities(stored.cert, record.identifiers)
         if identities:
-            cert_info = describe(stored.cert)
+            cert_info = parse_leaf_certificate(stored.cert)
             yield IdentityFinding(
                 key=record.key,
                 issuer=issuer,
                 serial=cert_info.serial,
-                identities=listed(identities),
+                identities=format_truncated_name_list(identities),
                 expires=cert_info.not_after,
             )
     except (*UNREADABLE_X509, InvalidRequest) as error:  # edited manually
@@ -225,9 +231,13 @@ def _inspect(stored: StoredCertificate, record: Certificate, issuers: frozenset[
         )
 
 
-def schedule_identity_scan(base: Base, revocations: Revocations) -> None:
+def schedule_identity_scan(base: NodeDeps, revocations: RevocationService) -> None:
     """Schedule the scan on the leader, and persist its report across a restart of the whole cluster."""
     scan = IdentityScan(base=base, revocations=revocations)
-    leader_tasks = base.duties.leading
-    base.duties.kept.append(_PREFIX)
-    leader_tasks.run(within(scan.term, leader_tasks.worker(SCAN_INTERVAL_SECONDS, "identity scan", scan.run_once)))
+    leader_tasks = base.tasks.on_leader
+    base.tasks.kept.append(_PREFIX)
+    leader_tasks.add_loops(
+        wrap_loop_in_context(
+            scan.leadership_term, leader_tasks.make_periodic_loop(SCAN_INTERVAL_SECONDS, "identity scan", scan.run_once)
+        )
+    )

@@ -17,91 +17,95 @@ import attrs
 import structlog
 
 from acme_manager.domain import formats
-from acme_manager.domain.certificate import CertificateId, certificate_from_json, without_pasted_keys
-from acme_manager.domain.disclosure import Disclosure, key_of
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.certificate import CertificateId, certificate_from_json, strip_pasted_private_keys
+from acme_manager.domain.disclosure import KeyDisclosure, derive_key_identifier
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import OperationInProgress, StaleVersion, StorageDenied
-from acme_manager.services.audit.log import Audit
-from acme_manager.services.revocation.revocation import Revocations
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.revocation.revocation import RevocationService
+from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.jobs import Job
 from acme_manager.storage import keys
-from acme_manager.storage.records import Records
-from acme_manager.util.concurrency import Bell, together
+from acme_manager.storage.records import RecordStore
+from acme_manager.util.concurrency import WakeupEvent, map_concurrently
 
 _log = structlog.get_logger(__name__)
 
 # secrets scanned between two saves of the progress
-_TOGETHER = 200
-_AT_ONCE = 4
+_SCAN_BATCH_SIZE = 200
+_MAX_CONCURRENT_READS = 4
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
-class PastedKeys:
+class PastedKeyRemover:
     """Removes pasted private keys from storage, on the leader. `wakeup` is signalled when a key is found."""
 
-    base: Base
-    audit: Audit
-    revocations: Revocations
-    bell: Bell = attrs.field(factory=Bell)
-    _found: dict[str, CertificateId] = attrs.field(factory=dict, init=False)  # secrets with a key, by their path
+    base: NodeDeps
+    audit: AuditLog
+    revocations: RevocationService
+    wakeup: WakeupEvent = attrs.field(factory=WakeupEvent)
+    _pending_removals: dict[str, CertificateId] = attrs.field(
+        factory=dict, init=False
+    )  # secrets with a key, by their path
     _loaded: bool = attrs.field(default=False, init=False)
     _denied: bool = attrs.field(default=False, init=False)  # whether Vault has refused a removal
 
     @property
-    def _disclosures(self) -> Records[Disclosure]:
-        return self.base.records(keys.DISCLOSURE, Disclosure)
+    def _disclosures(self) -> RecordStore[KeyDisclosure]:
+        return self.base.make_record_store(keys.DISCLOSURE, KeyDisclosure)
 
-    def found(self, key: str, id: CertificateId) -> None:
+    def schedule_removal(self, key: str, id: CertificateId) -> None:
         """Schedule the removal of a pasted key from a certificate's secret."""
-        self._found[key] = id
-        self.bell.ring()
+        self._pending_removals[key] = id
+        self.wakeup.notify()
 
     async def run_once(self) -> Mapping[str, int]:
         """Remove the keys found so far, and scan for more if that was never done. Raises StorageUnavailable."""
         if not self._loaded:
-            await self._load()
-        await self._forget_replaced()
-        removed = await self._remove_found()
-        if not self._denied and self.base.ring.format() >= formats.WITHOUT_PASTED_KEYS:
-            removed += await self._search()
-        return {"removed": removed, "waiting": len(self._found)}
+            await self._publish_stored_disclosures()
+        await self._clear_disclosures_of_replaced_keys()
+        removed = await self._process_pending_removals()
+        if not self._denied and self.base.ring.get_data_format() >= formats.WITHOUT_PASTED_KEYS:
+            removed += await self._scan_all_versions()
+        return {"removed": removed, "waiting": len(self._pending_removals)}
 
-    async def _load(self) -> None:
+    async def _publish_stored_disclosures(self) -> None:
         """Publish the stored key disclosures to all nodes."""
-        for disclosure in (await self._disclosures.all()).values():
+        for disclosure in (await self._disclosures.read_all()).values():
             self.base.state.disclosures.publish(disclosure.certificate, disclosure)
         self._loaded = True
 
-    async def _forget_replaced(self) -> None:
+    async def _clear_disclosures_of_replaced_keys(self) -> None:
         """Remove the disclosures of certificates that now have a different key."""
         for key, disclosure in list(self.base.state.disclosures.items()):
             certificate = self.base.state.certificates.get(key)
-            if certificate is not None and not disclosure.is_about(certificate):
-                await self._disclosures.forget(certificate.id)
-                self.base.state.disclosures.withdraw(key)
+            if certificate is not None and not disclosure.applies_to(certificate):
+                await self._disclosures.delete_record(certificate.id)
+                self.base.state.disclosures.unpublish(key)
                 _log.info("the certificate's exposed private key has been replaced. No action is needed", key=key)
 
-    async def _search(self) -> int:
+    async def _scan_all_versions(self) -> int:
         """Scan all versions of all certificates, resuming an earlier scan. Do nothing if a scan has finished."""
-        progress_path = keys.KEY_SEARCH.at(self.base.prefix)
+        progress_path = keys.KEY_SEARCH.build_path(self.base.certificate_prefix)
         removed = 0
         progress_entry = await self.base.storage.get(progress_path)
         progress = progress_entry.value or {}
         version = progress_entry.version
         if progress.get("done"):
             return 0
-        all_keys = await self.base.storage.list(self.base.prefix, skip=keys.ours_prefix(self.base.prefix))
+        all_keys = await self.base.storage.list(
+            self.base.certificate_prefix, skip=keys.build_internal_records_prefix(self.base.certificate_prefix)
+        )
         remaining_keys = [key for key in all_keys if key > progress.get("upto", "")]
         _log.info(
             "searching old certificate versions in storage for private keys that were pasted into requests",
             secrets=len(remaining_keys),
         )
-        for start in range(0, len(remaining_keys), _TOGETHER):
-            batch = remaining_keys[start : start + _TOGETHER]
-            await together(self._look, batch, at_once=_AT_ONCE)
-            removed += await self._remove_found()
-            if self._found:
+        for start in range(0, len(remaining_keys), _SCAN_BATCH_SIZE):
+            batch = remaining_keys[start : start + _SCAN_BATCH_SIZE]
+            await map_concurrently(self._scan_secret, batch, max_concurrency=_MAX_CONCURRENT_READS)
+            removed += await self._process_pending_removals()
+            if self._pending_removals:
                 return removed  # other jobs are using these certificates: the next run retries
             version = await self.base.storage.put(progress_path, {"upto": batch[-1]}, expected=version)
         # If Vault denied something, the next process tries everything again, perhaps with a corrected policy.
@@ -109,18 +113,22 @@ class PastedKeys:
         _log.info("finished searching old certificate versions for pasted private keys", removed=removed)
         return removed
 
-    async def _look(self, key: str) -> None:
-        id = keys.certificate_id_from_key(self.base.prefix, key) or keys.old_named_id_from_key(self.base.prefix, key)
-        if id is not None and await self._versions_with_keys(key, id):
-            self._found[key] = id
+    async def _scan_secret(self, key: str) -> None:
+        id = keys.parse_certificate_path(self.base.certificate_prefix, key) or keys.parse_legacy_named_certificate_path(
+            self.base.certificate_prefix, key
+        )
+        if id is not None and await self._find_versions_with_pasted_keys(key, id):
+            self._pending_removals[key] = id
 
-    async def _remove_found(self) -> int:
+    async def _process_pending_removals(self) -> int:
         """Remove the keys found, and return the number of secrets cleaned. Busy certificates are left for later."""
         removed = 0
-        for key, id in tuple(self._found.items()):
+        for key, id in tuple(self._pending_removals.items()):
             try:
                 # Run as a job of that certificate, so that no order for it writes a version at the same time.
-                removed += await self.base.jobs.run(id.key, "pasted key", partial(self._remove, key, id), quiet=True)
+                removed += await self.base.jobs.run_or_join(
+                    id.key, "pasted key", partial(self._remove_keys_from_secret, key, id), quiet=True
+                )
             except (OperationInProgress, StaleVersion):
                 continue
             except StorageDenied as error:
@@ -131,25 +139,27 @@ class PastedKeys:
                     key=key,
                     error=error,
                 )
-            del self._found[key]
+            del self._pending_removals[key]
         return removed
 
-    async def _remove(self, key: str, id: CertificateId, _job: Job[int]) -> int:
+    async def _remove_keys_from_secret(self, key: str, id: CertificateId, _job: Job[int]) -> int:
         """Remove pasted keys from a secret: replace its newest version, and destroy those that have one."""
-        await self.base.ring.confirm()
-        versions = await self._versions_with_keys(key, id)
+        await self.base.ring.confirm_leadership()
+        versions = await self._find_versions_with_pasted_keys(key, id)
         if not versions:
             return 0
-        await self._mark(id, [value for value in versions.values() if value is not None])
+        await self._record_disclosure(id, [value for value in versions.values() if value is not None])
         newest = await self.base.storage.get(key)
         progress_version = 0
         if newest.value is not None and newest.version in versions:
-            progress_version = await self._search_again()  # in case this process dies here
-            await self.base.storage.put(key, without_pasted_keys(newest.value), expected=newest.version)
-        await self.revocations.keep_versions(id, newest=False)
-        await self.base.storage.destroy(key, sorted(versions))
+            progress_version = await self._reset_finished_scan()  # in case this process dies here
+            await self.base.storage.put(key, strip_pasted_private_keys(newest.value), expected=newest.version)
+        await self.revocations.save_copies_for_revocation(id, include_current=False)
+        await self.base.storage.destroy_versions(key, sorted(versions))
         if progress_version:
-            await self.base.storage.put(keys.KEY_SEARCH.at(self.base.prefix), {"done": True}, expected=progress_version)
+            await self.base.storage.put(
+                keys.KEY_SEARCH.build_path(self.base.certificate_prefix), {"done": True}, expected=progress_version
+            )
         _log.warning(
             "a private key had been pasted into a certificate's metadata, and has been removed from storage",
             key=id.key,
@@ -159,44 +169,46 @@ class PastedKeys:
                 "certificate's own key, follow the steps on the certificate's page in the web UI"
             ),
         )
-        self.audit.note_own(
+        self.audit.record_system_action(
             "key.removed", id.key, detail="the private key had been pasted into the certificate's metadata"
         )
         return 1
 
-    async def _versions_with_keys(self, key: str, id: CertificateId) -> dict[int, Mapping[str, Any] | None]:
+    async def _find_versions_with_pasted_keys(self, key: str, id: CertificateId) -> dict[int, Mapping[str, Any] | None]:
         """Return the versions that contain a pasted key. A deleted version is unreadable and counts as its predecessor.
 
         Secrets that other programs keep at such a path have no `owner`, and are left alone.
         """
         affected: dict[int, Mapping[str, Any] | None] = {}
         has_key = False
-        for info in await self.base.storage.versions(key):
+        for info in await self.base.storage.list_versions(key):
             if info.destroyed:
                 continue
             value = (await self.base.storage.get(key, info.version)).value
             if value is not None:
-                has_key = value.get("owner") == id.owner and without_pasted_keys(value) is not value
+                has_key = value.get("owner") == id.owner and strip_pasted_private_keys(value) is not value
             if has_key:
                 affected[info.version] = value
         return affected
 
-    async def _mark(self, id: CertificateId, records: list[Mapping[str, Any]]) -> None:
+    async def _record_disclosure(self, id: CertificateId, records: list[Mapping[str, Any]]) -> None:
         """Record that a certificate's key was disclosed, unless the key has been replaced since."""
         certificate = self.base.state.certificates.get(id.key)
-        if certificate is None or key_of(certificate) not in {
-            key_of(certificate_from_json(record)) for record in records
+        if certificate is None or derive_key_identifier(certificate) not in {
+            derive_key_identifier(certificate_from_json(record)) for record in records
         }:
             return
-        disclosure = Disclosure(
-            certificate=id.key, key=key_of(certificate), found_at=milliseconds(self.base.clock.now())
+        disclosure = KeyDisclosure(
+            certificate=id.key,
+            key=derive_key_identifier(certificate),
+            found_at=to_unix_milliseconds(self.base.clock.now()),
         )
         await self._disclosures.put(disclosure, id)
         self.base.state.disclosures.publish(id.key, disclosure)
 
-    async def _search_again(self) -> int:
+    async def _reset_finished_scan(self) -> int:
         """If the scan has finished, reset it and return the new version of its progress record. Otherwise return 0."""
-        progress_path = keys.KEY_SEARCH.at(self.base.prefix)
+        progress_path = keys.KEY_SEARCH.build_path(self.base.certificate_prefix)
         progress_entry = await self.base.storage.get(progress_path)
         if progress_entry.value and progress_entry.value.get("done"):
             return await self.base.storage.put(progress_path, {"upto": ""}, expected=progress_entry.version)

@@ -16,7 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.domain import formats
-from acme_manager.domain.approval import Status
+from acme_manager.domain.approval import ApprovalStatus
 from acme_manager.domain.certificate import (
     Certificate,
     CertificateId,
@@ -24,26 +24,26 @@ from acme_manager.domain.certificate import (
     certificate_from_json,
     certificate_to_json,
 )
-from acme_manager.domain.session import Session, session_from_json, session_to_json
-from acme_manager.domain.times import from_milliseconds, milliseconds
-from acme_manager.domain.token import Scope, Token, has_expired, token_from_json, token_to_json
+from acme_manager.domain.session import LoginSession, session_from_json, session_to_json
+from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
+from acme_manager.domain.token import Scope, Token, has_token_expired, token_from_json, token_to_json
 from acme_manager.errors import (
+    AccessDenied,
     AcmeManagerError,
     ApprovalPending,
     Conflict,
-    Denied,
     MissingScope,
     OperationInProgress,
     RateLimited,
     Unavailable,
 )
 from acme_manager.services.access.approvals import RETENTION, Approvals
-from acme_manager.services.access.sessions import Sessions
-from acme_manager.services.audit.log import Audit
-from acme_manager.services.certificates.actions import Certificates
+from acme_manager.services.access.sessions import WebSessions
+from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.orders import changes
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.runtime.stored_entries import StoredEntries
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.stored_entries import ReplicatedRecordStore
 from acme_manager.storage import keys
 
 PREFIX = "queued-request/"
@@ -85,35 +85,40 @@ class QueuedRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         return Scope.UPDATE if self.edited else Scope.CREATE
 
 
-class QueuedRequests:
+class ApprovalRequestQueue:
     """Holds certificate requests until they are approved.
 
     Methods that write raise StorageUnavailable, StorageDenied and OutcomeUnknown.
     """
 
     def __init__(
-        self, base: Base, approvals: Approvals, certificates: Certificates, sessions: Sessions, audit: Audit
+        self,
+        base: NodeDeps,
+        approvals: Approvals,
+        certificates: CertificateService,
+        sessions: WebSessions,
+        audit: AuditLog,
     ) -> None:
         self._base = base
         self._approvals = approvals
         self._certificates = certificates
         self._sessions = sessions
         self._audit = audit
-        self._entries = StoredEntries(base, keys.QUEUED_REQUEST, PREFIX, QueuedRequest, _key_of)
+        self._entries = ReplicatedRecordStore(base, keys.QUEUED_REQUEST, PREFIX, QueuedRequest, _entry_key_for_request)
         self._lock = trio.Lock()
 
-    def all(self) -> Sequence[QueuedRequest]:
+    def list_all(self) -> Sequence[QueuedRequest]:
         """Return all queued requests, oldest first."""
-        return sorted(self._entries.all(), key=lambda queued: queued.queued_at)
+        return sorted(self._entries.iter_records(), key=lambda queued: queued.queued_at)
 
     def get(self, certificate_id: CertificateId) -> QueuedRequest | None:
         """Return the queued request for a certificate, if there is one."""
-        return self._entries.get(_key(certificate_id))
+        return self._entries.get(_entry_key_for_certificate(certificate_id))
 
     async def add(
         self,
         caller: Token,
-        session: Session | None,
+        session: LoginSession | None,
         params: CertificateParams,
         approval_ids: Sequence[str],
         edited: Certificate | None = None,
@@ -122,23 +127,29 @@ class QueuedRequests:
 
         Return None if the owner's queue is full, or if nodes of an earlier release are running.
         """
-        stored_id = self._certificates.locate(CertificateId(caller.username, params.issuer, params.domain, params.name))
+        stored_id = self._certificates.resolve_id(
+            CertificateId(caller.username, params.issuer, params.domain, params.name)
+        )
         queued = QueuedRequest(
             owner=caller.username,
             params=attrs.evolve(params, domain=stored_id.domain),
             approval_ids=tuple(approval_ids),
-            queued_at=milliseconds(self._base.clock.now()),
+            queued_at=to_unix_milliseconds(self._base.clock.now()),
             caller_id=caller.id,
             edited=certificate_to_json(edited) if edited is not None else {},
         )
         if session is not None and not session.token_id:
             queued = replace(queued, rights=token_to_json(caller), login=session_to_json(replace(session, id="-")))
         async with self._lock:
-            others = [other for other in self._entries.all(queued.owner) if _key_of(other) != _key_of(queued)]
-            if self._base.ring.format() < formats.APPROVALS or len(others) >= MAX_QUEUED_REQUESTS_PER_OWNER:
+            others = [
+                other
+                for other in self._entries.iter_records(queued.owner)
+                if _entry_key_for_request(other) != _entry_key_for_request(queued)
+            ]
+            if self._base.ring.get_data_format() < formats.APPROVALS or len(others) >= MAX_QUEUED_REQUESTS_PER_OWNER:
                 return None
             await self._entries.put(queued)
-        self._approvals.changed.ring()  # the approval may have arrived meanwhile
+        self._approvals.changed.notify()  # the approval may have arrived meanwhile
         return queued
 
     async def dismiss(self, certificate_id: CertificateId) -> None:
@@ -151,80 +162,84 @@ class QueuedRequests:
     async def load(self) -> None:
         """As a new leader, read the queued requests from storage."""
         async with self._lock:
-            await self._entries.load()
+            await self._entries.load_from_storage()
 
     async def run_once(self) -> None:
         """As the leader, store new approval requests, and submit the queued requests that are fully approved."""
-        await self._approvals.flush()
+        await self._approvals.flush_pending_requests()
         async with self._lock:
-            for queued in self.all():
-                await self._advance(queued)
+            for queued in self.list_all():
+                await self._submit_or_expire(queued)
 
-    async def _advance(self, queued: QueuedRequest) -> None:
-        by_id = {request.id: request.status for request in self._approvals.all(queued.owner)}
+    async def _submit_or_expire(self, queued: QueuedRequest) -> None:
+        by_id = {request.id: request.status for request in self._approvals.list_requests(queued.owner)}
         statuses = {by_id.get(approval_id) for approval_id in queued.approval_ids}
-        expired = self._base.clock.passed() - from_milliseconds(queued.queued_at) >= RETENTION
+        expired = self._base.clock.certainly_passed_time() - from_unix_milliseconds(queued.queued_at) >= RETENTION
         exists = self._base.state.certificates.get(queued.certificate_id.key) is not None
         obsolete = exists != bool(queued.edited)  # a new certificate was issued meanwhile, or an edited one deleted
-        can_be_approved = statuses <= {Status.PENDING, Status.APPROVED, Status.DENIED}  # a denial can be reversed
+        can_be_approved = statuses <= {
+            ApprovalStatus.PENDING,
+            ApprovalStatus.APPROVED,
+            ApprovalStatus.DENIED,
+        }  # a denial can be reversed
         if expired or obsolete or not can_be_approved:
             await self._entries.remove(queued)
-        elif statuses == {Status.APPROVED} and not queued.error:
-            await self._submit(queued)
+        elif statuses == {ApprovalStatus.APPROVED} and not queued.error:
+            await self._submit_approved(queued)
 
-    async def _submit(self, queued: QueuedRequest) -> None:
+    async def _submit_approved(self, queued: QueuedRequest) -> None:
         try:
-            await self._begin(queued)
+            await self._start_as_requester(queued)
         except (Unavailable, RateLimited, OperationInProgress):
             return  # the next run tries again
         except ApprovalPending as pending:  # another team has begun to protect one of the names
             await self._entries.put(replace(queued, approval_ids=(*queued.approval_ids, *pending.ids)))
         except AcmeManagerError as error:
-            self._record(queued, HTTPStatus.FORBIDDEN, str(error))
+            self._audit_submission(queued, HTTPStatus.FORBIDDEN, str(error))
             await self._entries.put(replace(queued, error=str(error)))
         else:
-            self._record(queued, HTTPStatus.ACCEPTED)
+            self._audit_submission(queued, HTTPStatus.ACCEPTED)
             await self._entries.remove(queued)
 
-    async def _begin(self, queued: QueuedRequest) -> None:
-        caller = self._current_caller(queued)
-        if not queued.scope.given_by(caller.scope):
+    async def _start_as_requester(self, queued: QueuedRequest) -> None:
+        caller = self._reauthorize_requester(queued)
+        if not queued.scope.is_granted_by(caller.scope):
             raise MissingScope(queued.scope)
         if not queued.edited:
             await self._certificates.begin_request(caller, queued.params)
             return
-        current = self._certificates.present(queued.certificate_id, caller)
-        if any(changes.differences(certificate_from_json(queued.edited), current)):
+        current = self._certificates.get_for_change(queued.certificate_id, caller)
+        if any(changes.iter_changed_fields(certificate_from_json(queued.edited), current)):
             raise Conflict(
                 "the certificate was edited while the approval was pending, so your change was not applied: review "
                 "the certificate, and make your change again"
             )
         await self._certificates.begin_update(caller, queued.params, versions={current.version})
 
-    def _current_caller(self, queued: QueuedRequest) -> Token:
+    def _reauthorize_requester(self, queued: QueuedRequest) -> Token:
         """Return the requester with the rights that they have now. Raises Denied if they have lost their access."""
         if not queued.login:
             token = self._base.state.tokens.get(queued.caller_id)
-            if token is None or token.username != queued.owner or has_expired(token, self._base.clock.now()):
-                raise Denied(
+            if token is None or token.username != queued.owner or has_token_expired(token, self._base.clock.now()):
+                raise AccessDenied(
                     f"the requester's token {queued.caller_id} has expired or was revoked: request the certificate "
                     "again with a valid token"
                 )
             return token
         session = session_from_json(queued.login)
-        if not self._sessions.could_log_in_again(session):
-            raise Denied(
+        if not self._sessions.is_credential_still_valid(session):
+            raise AccessDenied(
                 f"the permissions of the requester '{session.name}' were removed or changed while the request was "
                 "waiting: that user must log in again and repeat the request, or ask an administrator for access"
             )
         caller = token_from_json(queued.caller_id, queued.rights)
-        grant = self._sessions.granted_to(session).get(queued.owner)
+        grant = self._sessions.get_granted_owners(session).get(queued.owner)
         if session.admin or grant is None:
             return caller
         return attrs.evolve(caller, scope=grant.scope, domains=grant.names)
 
-    def _record(self, queued: QueuedRequest, status: HTTPStatus, error: str = "") -> None:
-        self._audit.note(
+    def _audit_submission(self, queued: QueuedRequest, status: HTTPStatus, error: str = "") -> None:
+        self._audit.record_action(
             actor=queued.caller_id if queued.login else f"token {queued.caller_id}",
             action="certificate.update" if queued.edited else "certificate.request",
             owner=queued.owner,
@@ -235,9 +250,9 @@ class QueuedRequests:
         )
 
 
-def _key(certificate_id: CertificateId) -> str:
+def _entry_key_for_certificate(certificate_id: CertificateId) -> str:
     return f"{certificate_id.owner}/{hashlib.sha256(certificate_id.key.encode()).hexdigest()}"
 
 
-def _key_of(queued: QueuedRequest) -> str:
-    return _key(queued.certificate_id)
+def _entry_key_for_request(queued: QueuedRequest) -> str:
+    return _entry_key_for_certificate(queued.certificate_id)

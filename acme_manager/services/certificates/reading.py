@@ -10,212 +10,224 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.domain import formats
-from acme_manager.domain.access import EVERYTHING, Access
+from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
-from acme_manager.domain.chain import Link, Parts, describe_chain
+from acme_manager.domain.chain import ChainCertificate, PemBundle, describe_chain
 from acme_manager.domain.condition import attempt_from_json
 from acme_manager.domain.keys import has_wrong_version, parse_csr
-from acme_manager.domain.names import Identifier, as_stored, bare_name, names_at_once
+from acme_manager.domain.names import Identifier, clean_pasted_name, collect_certificate_names, normalize_name
 from acme_manager.errors import CertificateNotFound, InvalidRequest, StorageUnavailable, Unavailable
-from acme_manager.services.activity.attempts import Attempts
+from acme_manager.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.services.certificate_store.store import CertificateStore
-from acme_manager.services.certificate_store.versions import CertificateVersion, distinct
+from acme_manager.services.certificate_store.versions import CertificateVersion, distinct_valid_versions
 from acme_manager.services.orders.open_orders import OpenOrders
-from acme_manager.services.state.state import State
-from acme_manager.util.concurrency import Gently, together
+from acme_manager.services.state.state import ClusterState
+from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
-_PATIENCE = 5.0
-_AT_ONCE = 4
-_NO_MARKS: Mapping[str, Any] = {}
-_MOST = 10  # versions to show whether or not they are valid
+_VERSION_READ_TIMEOUT_SECONDS = 5.0
+_MAX_CONCURRENT_READS = 4
+_NO_WARNINGS: Mapping[str, Any] = {}
+_RECENT_VERSION_COUNT = 10  # versions to show whether or not they are valid
 
 
-class ReadableCertificates:
+class CertificateReader:
     """Read-only queries on certificates. `access` limits the results to those that a caller may see."""
 
-    def __init__(self, state: State, store: CertificateStore, attempts: Attempts, orders: OpenOrders) -> None:
+    def __init__(
+        self, state: ClusterState, store: CertificateStore, attempts: IssuanceAttemptLog, orders: OpenOrders
+    ) -> None:
         self._state = state
         self._store = store
         self._attempts = attempts
         self._orders = orders
         self._revocations = orders.revocations
 
-    async def get(self, id: CertificateId, access: Access = EVERYTHING) -> StoredCertificate:
+    async def get(self, id: CertificateId, access: CertificateAccessFilter = ALL_CERTIFICATES) -> StoredCertificate:
         """Return a certificate. Raises CertificateNotFound, StorageUnavailable."""
-        return await self._store.read(self.find(id, access).id)
+        return await self._store.read(self.get_metadata(id, access).id)
 
-    async def prepare(self, access: Access) -> None:
+    async def prepare_name_index(self, access: CertificateAccessFilter) -> None:
         """Prepare the name index for a token's access. Call this before `list`: the first call can be slow."""
-        await self._state.named.prepare(access)
+        await self._state.access_index.prepare_lookup(access)
 
-    def list(self, access: Access, key: str = "") -> Sequence[Certificate]:
+    def list(self, access: CertificateAccessFilter, key: str = "") -> Sequence[Certificate]:
         """Return the metadata of all visible certificates, in the order of their keys, or only of that with `key`."""
         self._state.require_loaded(access.owner)
         table = self._state.certificates
         if key:
             certificate = table.get(key)
             return [] if certificate is None or not access.covers(certificate) else [certificate]
-        if access.limited:
-            return self._state.named.find(access)
-        return table.records() if access.owner is None else table.of(access.owner)
+        if access.is_restricted:
+            return self._state.access_index.find_accessible(access)
+        return table.records() if access.owner is None else table.records_of_owner(access.owner)
 
-    def page(self, access: Access, part: slice) -> tuple[Sequence[Certificate], int]:
+    def list_page(self, access: CertificateAccessFilter, page_slice: slice) -> tuple[Sequence[Certificate], int]:
         """Return a slice of the result of `list`, and the total count."""
         self._state.require_loaded(access.owner)
-        if access.owner is not None and not access.limited:
-            return self._state.certificates.page(access.owner, part)
+        if access.owner is not None and not access.is_restricted:
+            return self._state.certificates.page_of_owner(access.owner, page_slice)
         certificates = self.list(access)
-        return certificates[part], len(certificates)
+        return certificates[page_slice], len(certificates)
 
-    async def covering(self, names: Collection[Identifier], access: Access) -> Sequence[Certificate]:
+    async def find_covering_names(
+        self, names: Collection[Identifier], access: CertificateAccessFilter
+    ) -> Sequence[Certificate]:
         """Return the visible certificates that are valid for all of these names, also by a wildcard."""
         name_variants = [{name.value, f"*.{name.value.partition('.')[2]}"} for name in names]
-        visible = Gently(self.list(access) if name_variants else ())
+        visible = CooperativeIterator(self.list(access) if name_variants else ())
         return [
             certificate
             async for certificate in visible
-            if not any(map(names_at_once(certificate.domain, certificate.san).isdisjoint, name_variants))
+            if not any(map(collect_certificate_names(certificate.domain, certificate.san).isdisjoint, name_variants))
         ]
 
-    def sees(self, access: Access, key: str) -> bool:
+    def is_visible(self, access: CertificateAccessFilter, key: str) -> bool:
         """Return True if the certificate with that key is visible; without a certificate, its latest request."""
         certificate = self._state.certificates.get(key)
-        attempts = self._attempts.of(CertificateId.from_key(key)) if certificate is None else ()
+        attempts = self._attempts.latest_attempts(CertificateId.from_key(key)) if certificate is None else ()
         if attempts:
             with suppress(ValueError):  # written by a node of another version
                 certificate = attempt_from_json(attempts[0]).request
         return certificate is not None and access.covers(certificate)
 
-    def disclosed(self, one: Certificate) -> bool:
+    def is_key_disclosed(self, certificate: Certificate) -> bool:
         """Return True if the private key may have been exposed, because a user pasted it into a request."""
-        return self._state.disclosed(one)
+        return self._state.is_key_disclosed(certificate)
 
     def was_revoked(self, serial: str) -> bool:
         """Return whether a certificate that would still be valid was revoked here, whatever became of its record."""
-        return self._revocations.versions.revoked.has(serial, self._revocations.revoker.base.issuers.names())
+        return self._revocations.versions.revoked.is_revoked(serial, self._revocations.revoker.base.issuers.names())
 
-    def was_revoked_under(self, authority: str, serial: str) -> bool:
+    def was_revoked_by_authority(self, authority: str, serial: str) -> bool:
         """Like `was_revoked`, but only for the CA with an authority key identifier, in base64url."""
         revoked = self._revocations.versions.revoked
         names = self._revocations.revoker.base.issuers.names()
-        return revoked.has(serial, [name for name in names if revoked.may_be_signed_by(serial, name, authority)])
+        return revoked.is_revoked(serial, [name for name in names if revoked.may_be_signed_by(serial, name, authority)])
 
-    def check_key(self, csr: str) -> None:
+    def validate_csr_key(self, csr: str) -> None:
         """Raise InvalidRequest for a CSR that older nodes can't read, or whose key was revoked as compromised."""
         revoker = self._revocations.revoker
-        if csr and has_wrong_version(parse_csr(csr).der) and revoker.base.ring.format() < formats.ANY_CSR:
+        if csr and has_wrong_version(parse_csr(csr).der) and revoker.base.ring.get_data_format() < formats.ANY_CSR:
             message = (
                 "the CSR has an invalid version number, which nodes of an older release can't read. Generate a "
                 "standard (version 1) CSR, or upgrade all nodes"
             )
             raise InvalidRequest(f"invalid 'csr' parameter: {message}", "csr")
-        self._revocations.versions.revoked.check_key(csr)
+        self._revocations.versions.revoked.reject_leaked_key(csr)
 
-    def refuse_revoked_key(self, csr: str) -> None:
+    def reject_revoked_key(self, csr: str) -> None:
         """Raise InvalidRequest for a CSR with the key of a certificate that was revoked while in use."""
-        self._revocations.versions.revoked.refuse_retired_key(csr)
+        self._revocations.versions.revoked.reject_retired_key(csr)
 
-    def marks(self, one: Certificate, access: Access) -> Mapping[str, Any]:
+    def get_warning_fields(self, certificate: Certificate, access: CertificateAccessFilter) -> Mapping[str, Any]:
         """Return the warning fields that a listing adds to a certificate's record; usually none."""
         state = self._state
-        if not state.disclosures and not state.namesakes.alike:
-            return _NO_MARKS
-        if state.disclosures.get(one.key) is None and one.key not in state.namesakes.alike:
-            return _NO_MARKS
-        warnings = {"key_disclosed": self.disclosed(one), "lookalikes": self.lookalikes(one, access)}
+        if not state.disclosures and not state.namesakes.confusable_keys:
+            return _NO_WARNINGS
+        if state.disclosures.get(certificate.key) is None and certificate.key not in state.namesakes.confusable_keys:
+            return _NO_WARNINGS
+        warnings = {
+            "key_disclosed": self.is_key_disclosed(certificate),
+            "lookalikes": self.find_confusable_names(certificate, access),
+        }
         return {name: value for name, value in warnings.items() if value}
 
-    def lookalikes(self, one: Certificate, access: Access) -> Sequence[str]:
+    def find_confusable_names(self, certificate: Certificate, access: CertificateAccessFilter) -> Sequence[str]:
         """Return the names of the owner's other visible certificates that could be confused with this one."""
-        similar_names = self._state.namesakes.of(one.id.key)
+        similar_names = self._state.namesakes.list_confusable_names(certificate.id.key)
         return (
-            [name for name in similar_names if self.sees(access, f"{one.owner}/{name}")]
-            if access.limited
+            [name for name in similar_names if self.is_visible(access, f"{certificate.owner}/{name}")]
+            if access.is_restricted
             else similar_names
         )
 
-    def number(self, owner: str) -> int:
+    def count_for_owner(self, owner: str) -> int:
         """Return how many certificates an owner has."""
-        return self._state.certificates.page(owner, slice(0))[1]
+        return self._state.certificates.page_of_owner(owner, slice(0))[1]
 
-    def find(self, id: CertificateId, access: Access = EVERYTHING) -> Certificate:
+    def get_metadata(self, id: CertificateId, access: CertificateAccessFilter = ALL_CERTIFICATES) -> Certificate:
         """Return the metadata of one certificate. Raises CertificateNotFound, also if it is hidden."""
-        certificate = self._store.metadata(self.locate(id))
+        certificate = self._store.get_metadata(self.resolve_id(id))
         if not access.covers(certificate):
             raise CertificateNotFound(certificate.id.key)
         return certificate
 
-    def attempts(self, id: CertificateId, access: Access = EVERYTHING) -> Sequence[Mapping[str, Any]]:
+    def get_attempts(
+        self, id: CertificateId, access: CertificateAccessFilter = ALL_CERTIFICATES
+    ) -> Sequence[Mapping[str, Any]]:
         """Return the latest issuance attempts. Raises CertificateNotFound if there is no attempt and no certificate."""
-        id = self.locate(id)
-        attempts = self.attempts_within(id, access)
+        id = self.resolve_id(id)
+        attempts = self.get_visible_attempts(id, access)
         if not attempts:
-            self.find(id, access)
+            self.get_metadata(id, access)
         return attempts
 
-    async def chain(self, id: CertificateId) -> Sequence[Link]:
+    async def get_chain(self, id: CertificateId) -> Sequence[ChainCertificate]:
         """Describe the certificate and its chain, leaf first. Raises the errors of `get`."""
         stored = await self.get(id)
         try:
-            return describe_chain(Parts.of(stored).fullchain)
+            return describe_chain(PemBundle.from_stored_certificate(stored).fullchain)
         except ValueError as error:
             raise StorageUnavailable(
                 f"the stored certificate '{id.key}' can't be read: {error}. Renew the certificate to replace it"
             ) from error
 
-    async def versions(self, id: CertificateId) -> Sequence[CertificateVersion]:
+    async def list_versions(self, id: CertificateId) -> Sequence[CertificateVersion]:
         """Return the newest ten versions, and all that are still valid, newest first, even of a deleted certificate.
 
         Raises CertificateNotFound, StorageUnavailable, StorageDenied.
         """
-        id = self.locate(id)
-        read_versions = await self._revocations.read(id)
+        id = self.resolve_id(id)
+        read_versions = await self._revocations.read_all_versions(id)
         if not read_versions:
             raise CertificateNotFound(id.key)
-        current_serial = read_versions[0].facts.serial
-        versions = [version.facts for version in read_versions]
+        current_serial = read_versions[0].info.serial
+        versions = [version.info for version in read_versions]
         replaced = [
             version
             for version in read_versions
-            if version.facts.valid and not version.facts.unrevoked and version.facts.serial != current_serial
+            if version.info.valid and not version.info.unrevoked and version.info.serial != current_serial
         ]
-        being_revoked = await self._orders.revoked_next(id, replaced)
+        being_revoked = await self._orders.find_versions_about_to_be_revoked(id, replaced)
         versions = [
             replace(version, unrevoked="revocation is in progress") if version.version in being_revoked else version
             for version in versions
         ]
-        return [version for index, version in enumerate(versions) if index < _MOST or version.valid]
+        return [version for index, version in enumerate(versions) if index < _RECENT_VERSION_COUNT or version.valid]
 
-    async def versions_of(self, ids: Collection[CertificateId]) -> Sequence[Sequence[CertificateVersion]]:
+    async def list_versions_of_many(self, ids: Collection[CertificateId]) -> Sequence[Sequence[CertificateVersion]]:
         """Return the versions of each certificate; none for a missing one. Raises the errors of `list_versions`."""
 
         async def list_or_empty(id: CertificateId) -> Sequence[CertificateVersion]:
             with suppress(CertificateNotFound):
-                return await self.versions(id)
+                return await self.list_versions(id)
             return ()
 
-        return await together(list_or_empty, ids, at_once=_AT_ONCE)
+        return await map_concurrently(list_or_empty, ids, max_concurrency=_MAX_CONCURRENT_READS)
 
-    async def valid_versions(self, id: CertificateId) -> Sequence[CertificateVersion]:
+    async def list_valid_versions(self, id: CertificateId) -> Sequence[CertificateVersion]:
         """Return one version for each serial number that is still valid; none if storage is slow or fails."""
-        with trio.move_on_after(_PATIENCE), suppress(CertificateNotFound, InvalidRequest, Unavailable):
-            return distinct(await self.versions(id))
+        with (
+            trio.move_on_after(_VERSION_READ_TIMEOUT_SECONDS),
+            suppress(CertificateNotFound, InvalidRequest, Unavailable),
+        ):
+            return distinct_valid_versions(await self.list_versions(id))
         return ()
 
-    async def version(self, id: CertificateId, version: int) -> StoredCertificate:
+    async def get_version(self, id: CertificateId, version: int) -> StoredCertificate:
         """Return one version of a certificate. Raises CertificateNotFound, StorageUnavailable, StorageDenied."""
-        stored, _ = await self._store.read_version(self.locate(id), version)
+        stored, _ = await self._store.read_version(self.resolve_id(id), version)
         if stored is None:
             raise CertificateNotFound(id.key)
         return stored
 
-    def attempts_within(self, id: CertificateId, access: Access) -> Sequence[Mapping[str, Any]]:
+    def get_visible_attempts(self, id: CertificateId, access: CertificateAccessFilter) -> Sequence[Mapping[str, Any]]:
         """Return the latest issuance attempts of a certificate; none if the caller may not see it."""
-        is_visible = self.sees(access, id.key) if access.limited else access.owner in {None, id.owner}
-        return self._attempts.of(id) if is_visible else ()
+        is_visible = self.is_visible(access, id.key) if access.is_restricted else access.owner in {None, id.owner}
+        return self._attempts.latest_attempts(id) if is_visible else ()
 
-    def locate(self, id: CertificateId) -> CertificateId:
+    def resolve_id(self, id: CertificateId) -> CertificateId:
         """Return the ID as it is stored: as given if that exists, else in the spelling that new certificates get."""
         if id.name or self._state.certificates.get(id.key) is not None:
             return id
-        return replace(id, domain=as_stored(bare_name(id.domain)))
+        return replace(id, domain=normalize_name(clean_pasted_name(id.domain)))

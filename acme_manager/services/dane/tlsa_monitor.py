@@ -16,31 +16,31 @@ import trio
 from cryptography import x509
 from dns.rdtypes.tlsabase import TLSABase
 
-from acme_manager.domain.alerts import Trouble
+from acme_manager.domain.alerts import Alert
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.condition import Tone
+from acme_manager.domain.condition import Severity
 from acme_manager.domain.labels import split_labels
-from acme_manager.domain.request import listed
-from acme_manager.domain.runbook_alerts import known_trouble
-from acme_manager.domain.titles import of_certificate, title_of
+from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.runbook_alerts import build_runbook_alert
+from acme_manager.domain.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.tlsa import (
     HTTPS_PORT,
     SMTP_PORT,
     TlsaRecord,
     TlsaStatus,
-    evaluate,
-    owner_names,
-    ports_in_check,
-    record_to_publish,
+    build_recommended_tlsa_record,
+    evaluate_tlsa_records,
+    list_tlsa_record_names,
+    parse_check_ports,
 )
 from acme_manager.errors import CertificateNotFound, DnsFailed, InvalidRequest
-from acme_manager.services.activity.host_reports import Reports
+from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.store import CertificateStore
-from acme_manager.services.orders.key_reuse import KeyDecision, KeyReuse
-from acme_manager.services.runtime.background_tasks import Figures
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.state.tables import Entries
-from acme_manager.util.concurrency import Bell, together
+from acme_manager.services.orders.key_reuse import KeyDecision, KeyReusePolicy
+from acme_manager.services.runtime.background_tasks import WorkerStats
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.tables import SharedMapRecords
+from acme_manager.util.concurrency import WakeupEvent, map_concurrently
 
 _log = structlog.get_logger(__name__)
 
@@ -78,109 +78,109 @@ class DaneSummary(msgspec.Struct, frozen=True, kw_only=True):
 class TlsaMonitor:
     """Checks TLSA records, and turns the results into alerts."""
 
-    base: Base
-    reports: Reports
+    deps: NodeDeps
+    reports: HostReportRegistry
     store: CertificateStore
-    key_reuse: KeyReuse
-    _results: Entries[TlsaResult] = attrs.field(init=False)  # by certificate key
+    key_reuse: KeyReusePolicy
+    _results: SharedMapRecords[TlsaResult] = attrs.field(init=False)  # by certificate key
     _skip_until: dict[str, float] = attrs.field(factory=dict, init=False)  # by DNS name, in monotonic time
 
     @_results.default
-    def _shared_results(self) -> Entries[TlsaResult]:
-        return Entries(self.base.ring, "tlsa/", TlsaResult)
+    def _create_results_table(self) -> SharedMapRecords[TlsaResult]:
+        return SharedMapRecords(self.deps.ring, "tlsa/", TlsaResult)
 
-    def names_of(self, certificate: Certificate) -> Mapping[str, int]:
+    def get_tlsa_names_and_ports(self, certificate: Certificate) -> Mapping[str, int]:
         """Return the DNS names that are checked for a certificate, each with its port."""
         try:
-            ports = self._ports(certificate)
-            return owner_names(certificate.identifiers, ports) if ports else {}
+            ports = self._get_ports_to_check(certificate)
+            return list_tlsa_record_names(certificate.identifiers, ports) if ports else {}
         except InvalidRequest:  # a record that another program wrote has an invalid name
             return {}
 
-    def summary(self, certificate: Certificate) -> DaneSummary:
+    def build_dane_summary(self, certificate: Certificate) -> DaneSummary:
         """Return what a certificate's page shows about DANE."""
-        result = self.result_of(certificate)
-        is_enabled = self.base.context.settings.common.tlsa_check
-        checked_names = list(self.names_of(certificate)) if is_enabled else []
+        result = self.get_last_result(certificate)
+        is_enabled = self.deps.context.settings.common.tlsa_check
+        checked_names = list(self.get_tlsa_names_and_ports(certificate)) if is_enabled else []
         return DaneSummary(
-            key=self.key_reuse.at_renewal(certificate),
+            key=self.key_reuse.predict_for_renewal(certificate),
             checked_names=checked_names,
             statuses=result.statuses if result else {},
         )
 
-    def result_of(self, certificate: Certificate) -> TlsaResult | None:
+    def get_last_result(self, certificate: Certificate) -> TlsaResult | None:
         """Return the last result for a certificate, or None if no TLSA record is known."""
         return self._results.get(certificate.key)
 
-    def alerts(self, is_visible: Callable[[Certificate], bool]) -> Iterator[Trouble]:
+    def build_mismatch_alerts(self, is_visible: Callable[[Certificate], bool]) -> Iterator[Alert]:
         """Yield one alert for each certificate whose records don't match now, or won't match after the renewal."""
         for key, result in self._results.items():
-            certificate = self.base.state.certificates.get(key)
+            certificate = self.deps.state.certificates.get(key)
             if certificate is None or not is_visible(certificate):
                 continue
             status = next((status for status in _RUNBOOK_ENTRIES if status in result.statuses.values()), None)
             if status is not None:
-                yield self._alert(certificate, result, status)
+                yield self._build_mismatch_alert(certificate, result, status)
 
-    async def run_once(self) -> Figures:
+    async def check_due_certificates(self) -> WorkerStats:
         """Check the certificates that have records, then look for records of the other certificates."""
         checked: set[str] = set()
-        due = await self._due()
+        due = await self._list_due_certificates()
 
         async def check_and_mark_done(certificate: Certificate) -> None:
-            await self._check(certificate)
+            await self._check_tlsa_records(certificate)
             checked.add(certificate.key)
 
         with trio.move_on_after(_RUN_TIMEOUT_SECONDS):
-            await together(check_and_mark_done, due, at_once=_MAX_CONCURRENT_LOOKUPS)
+            await map_concurrently(check_and_mark_done, due, max_concurrency=_MAX_CONCURRENT_LOOKUPS)
         due_keys = {certificate.key for certificate in due}
         await self._results.tidy(lambda key, _: key not in due_keys)
         return {"certificates checked": len(checked)}
 
-    async def forget_absent_names(self, reload: Bell, check_now: Bell) -> None:
+    async def recheck_names_on_reload(self, reload: WakeupEvent, check_now: WakeupEvent) -> None:
         """Look up all names again whenever the configuration is reloaded. Never returns."""
         while True:
             await reload.wait()
             self._skip_until.clear()
-            check_now.ring()
+            check_now.notify()
 
-    def _ports(self, certificate: Certificate) -> set[int]:
+    def _get_ports_to_check(self, certificate: Certificate) -> set[int]:
         value = split_labels(certificate.labels).get(PORTS_LABEL) if PORTS_LABEL in certificate.labels else None
         if value:
             return {int(port) for port in re.findall(r"\b[0-9]{1,5}\b", value)}  # `none` has no ports
         ports = {SMTP_PORT, HTTPS_PORT} if certificate.reuse_key else set()
-        for _, installed in self.reports.of(certificate.id):
-            ports |= ports_in_check(installed.check)
+        for _, installed in self.reports.hosts_with_certificate(certificate.id):
+            ports |= parse_check_ports(installed.check)
             if installed.keep_key:
                 ports |= {SMTP_PORT, HTTPS_PORT}
         return ports
 
-    async def _due(self) -> Sequence[Certificate]:
+    async def _list_due_certificates(self) -> Sequence[Certificate]:
         """Return the certificates to check, starting with those that are known to have records."""
-        if not self.base.context.settings.common.tlsa_check:
+        if not self.deps.context.settings.common.tlsa_check:
             return ()
         now = trio.current_time()
         self._skip_until = {name: until for name, until in self._skip_until.items() if until > now}
         with_records: list[Certificate] = []
         others: list[Certificate] = []
-        async for certificate in self.base.state.certificates.each():
-            names = self.names_of(certificate)
-            if names and self._results.text(certificate.key) is not None:
+        async for certificate in self.deps.state.certificates.iter_records_cooperatively():
+            names = self.get_tlsa_names_and_ports(certificate)
+            if names and self._results.get_raw(certificate.key) is not None:
                 with_records.append(certificate)
             elif any(name not in self._skip_until for name in names):
                 others.append(certificate)
         return [*with_records, *others]
 
-    async def _check(self, certificate: Certificate) -> None:
-        previous = self.result_of(certificate)
+    async def _check_tlsa_records(self, certificate: Certificate) -> None:
+        previous = self.get_last_result(certificate)
         known_names = previous.statuses if previous else {}
-        ports = self.names_of(certificate)
+        ports = self.get_tlsa_names_and_ports(certificate)
         records: dict[str, Sequence[TlsaRecord]] = {}
         statuses: dict[str, TlsaStatus] = {}
         for name in ports:
             if name in self._skip_until and name not in known_names:
                 continue
-            name_records = await self._look_up(name)
+            name_records = await self._resolve_tlsa_records(name)
             if name_records:
                 records[name] = name_records
             elif name_records is None and name in known_names:
@@ -188,22 +188,22 @@ class TlsaMonitor:
             else:
                 self._skip_until[name] = trio.current_time() + _ABSENT_RECHECK_SECONDS
         if records or statuses:
-            await self._compare(certificate, records, ports, statuses)
+            await self._compare_and_publish_result(certificate, records, ports, statuses)
         elif previous is not None:
             self._results.remove(certificate.key)
 
-    async def _look_up(self, name: str) -> Sequence[TlsaRecord] | None:
+    async def _resolve_tlsa_records(self, name: str) -> Sequence[TlsaRecord] | None:
         """Return the TLSA records that a DANE client's resolver finds, or None if the lookup fails."""
         try:
             with trio.fail_after(_LOOKUP_TIMEOUT_SECONDS):
-                answers = await self.base.solvers.lookup.resolved_records(name, dns.rdatatype.TLSA)
+                answers = await self.deps.solvers.lookup.fetch_records_from_resolvers(name, dns.rdatatype.TLSA)
         except (DnsFailed, trio.TooSlowError) as error:
             _log.debug("TLSA lookup failed", name=name, error=str(error) or "timeout")
             return None
         tlsa_answers = [answer for answer in answers if isinstance(answer, TLSABase)]
         return [TlsaRecord(answer.usage, answer.selector, answer.mtype, answer.cert) for answer in tlsa_answers]
 
-    async def _compare(
+    async def _compare_and_publish_result(
         self,
         certificate: Certificate,
         records: Mapping[str, Sequence[TlsaRecord]],
@@ -217,23 +217,25 @@ class TlsaMonitor:
         except (CertificateNotFound, ValueError):  # deleted meanwhile, or damaged: other alerts cover that
             return
         current = stored.certificate
-        keeps_key = self.key_reuse.at_renewal(current).keep
+        keeps_key = self.key_reuse.predict_for_renewal(current).keep
         keeps_ca = current.next_issuer == current.actual_issuer
         statuses = dict(earlier_statuses)
         for name, name_records in records.items():
-            status = evaluate(name_records, ports[name], chain, keeps_key=keeps_key, keeps_ca=keeps_ca)
+            status = evaluate_tlsa_records(name_records, ports[name], chain, keeps_key=keeps_key, keeps_ca=keeps_ca)
             if status:
                 statuses[name] = status
-        result = TlsaResult(record_to_publish=str(record_to_publish(chain[0])), statuses=statuses)
-        if result != self.result_of(current):
+        result = TlsaResult(record_to_publish=str(build_recommended_tlsa_record(chain[0])), statuses=statuses)
+        if result != self.get_last_result(current):
             self._results.put(current.key, result)
 
-    def _alert(self, certificate: Certificate, result: TlsaResult, status: TlsaStatus) -> Trouble:
-        names = listed(sorted(name for name, name_status in result.statuses.items() if name_status is status))
+    def _build_mismatch_alert(self, certificate: Certificate, result: TlsaResult, status: TlsaStatus) -> Alert:
+        names = format_truncated_name_list(
+            sorted(name for name, name_status in result.statuses.items() if name_status is status)
+        )
         if status is TlsaStatus.MISMATCH:
             reason = f"No TLSA record at {names} matches the certificate, so DANE clients refuse the connection"
         elif status is TlsaStatus.NEXT_KEY_MISMATCH:
-            replacement_reason = self.key_reuse.at_renewal(certificate).reason
+            replacement_reason = self.key_reuse.predict_for_renewal(certificate).reason
             reason = (
                 f"The TLSA record at {names} pins the key, and the next renewal replaces the key ({replacement_reason})"
             )
@@ -243,11 +245,11 @@ class TlsaMonitor:
             reason = f"The TLSA record at {names} pins the whole certificate, which changes at every renewal"
         if status is not TlsaStatus.NEXT_KEY_MISMATCH:
             reason += f". The record for the current key is: {result.record_to_publish}"
-        return known_trouble(
+        return build_runbook_alert(
             f"{_RUNBOOK_ENTRIES[status]} {certificate.key}",
             _RUNBOOK_ENTRIES[status],
-            title_of(certificate),
-            why=reason,
-            tone=Tone.BAD if status is TlsaStatus.MISMATCH else Tone.WARN,
-            page=of_certificate(certificate.id),
+            format_certificate_title(certificate),
+            reason=reason,
+            severity=Severity.BAD if status is TlsaStatus.MISMATCH else Severity.WARN,
+            page=build_certificate_page_url(certificate.id),
         )

@@ -18,51 +18,51 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.domain import formats
-from acme_manager.domain.access import Access
+from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.discovery import (
-    AGENT,
-    DAY,
-    WEB_UI,
-    Findings,
-    Left,
-    Sighting,
-    Verdict,
-    judge,
-    read_findings,
-    read_sighting,
-    short,
-    source_of,
-    successor_of,
+    AGENT_SOURCE_TEMPLATE,
+    DAY_SECONDS,
+    WEB_UI_REPORTER,
+    DiscoveredCertificate,
+    DiscoveryIgnoreRule,
+    DiscoveryReport,
+    DiscoveryStatus,
+    build_source_key_prefix,
+    classify_discovered_certificate,
+    compute_short_hash,
+    decode_discovered_certificate,
+    find_managed_successor,
+    parse_discovery_report,
 )
-from acme_manager.domain.names import names_at_once, zone_of
-from acme_manager.domain.verification import wildcard_for
+from acme_manager.domain.names import collect_certificate_names, guess_dns_zone
+from acme_manager.domain.verification import get_covering_wildcard
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, RateLimited
-from acme_manager.services.discovery.ownership import OwnedNames, protecting_teams
-from acme_manager.services.runtime.background_tasks import Loop, saved_at_the_end
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.state.tables import Entries, Index, SharedTable
+from acme_manager.services.discovery.ownership import OwnedNames, find_other_protecting_teams
+from acme_manager.services.runtime.background_tasks import Loop, run_and_save_on_shutdown
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.tables import LazyCertificateIndex, ReplicatedTable, SharedMapRecords
 from acme_manager.storage import keys
-from acme_manager.storage.records import Records
-from acme_manager.util.concurrency import Checkpoints, Gently, aside
+from acme_manager.storage.records import RecordStore
+from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder, run_in_thread_if
 
-_PREFIX = "sighting/"
+_OBSERVATION_PREFIX = "sighting/"
 IGNORED_PREFIX = "left-alone/"
-_FEW = 10  # more are parsed in a thread
+_MAX_INLINE_CERTIFICATES = 10  # more are parsed in a thread
 # Limits for the observations from one owner's sources.
-_MOST = 50_000
-_LARGEST = 10_000_000
-_MOST_OF_ALL = 2  # all owners together may have this many times as much
-_MOST_CHANGES = 4 * _MOST
-_MOST_LEFT = 1000
-_PARTS = 1024
+_MAX_OBSERVATIONS = 50_000
+_MAX_NAME_CHARACTERS = 10_000_000
+_GLOBAL_LIMIT_FACTOR = 2  # all owners together may have this many times as much
+_MAX_CHANGES_PER_DAY = 4 * _MAX_OBSERVATIONS
+_MAX_IGNORED_CERTIFICATES = 1000
+_STORAGE_SHARDS = 1024
 # A certificate should have been replaced by 14 days before its expiry, or by the last fifth of a short lifetime.
-_LATE = 14 * DAY
-_SOON = 5
-_MOST_TOLD = 1000  # for which the owners are looked up
+_EXPIRY_WARNING_SECONDS = 14 * DAY_SECONDS
+_EXPIRY_WARNING_LIFETIME_DIVISOR = 5
+_MAX_NOTIFIED_CERTIFICATES = 1000  # for which the owners are looked up
 
 
-class SeenCertificate(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class DiscoveryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A discovered certificate with all locations where it was seen.
 
     `ours` is the key of the managed certificate that it belongs to. `left` says why and until when it is ignored.
@@ -70,16 +70,16 @@ class SeenCertificate(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     of its names. `replaced` is True if this server has not issued it, but manages a newer certificate for its names.
     """
 
-    verdict: Verdict
-    seen: Sequence[Sighting]
+    verdict: DiscoveryStatus
+    seen: Sequence[DiscoveredCertificate]
     ours: str = ""
-    left: Left | None = None
+    left: DiscoveryIgnoreRule | None = None
     partly: bool = False
     protected_by: Sequence[str] = ()
     replaced: bool = False
 
     @property
-    def about(self) -> Sighting:
+    def about(self) -> DiscoveredCertificate:
         """The first observation, for the certificate details that all observations share."""
         return self.seen[0]
 
@@ -94,65 +94,69 @@ class SeenCertificate(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return [observation.place for observation in self.seen if observation.served]
 
 
-class News(msgspec.Struct, frozen=True):
+class DiscoveryNotifications(msgspec.Struct, frozen=True):
     """The certificates to notify an owner about: first discovered yesterday, or still in use and expiring soon."""
 
-    new: Sequence[SeenCertificate] = ()
-    ending: Sequence[SeenCertificate] = ()
+    new: Sequence[DiscoveryEntry] = ()
+    expiring: Sequence[DiscoveryEntry] = ()
 
 
 @attrs.define(eq=False, repr=False)
-class Sightings:
+class DiscoveryInventory:
     """Holds all discovered certificates. Every node has them; only the leader writes.
 
     Enter `watch_shared_map` before use.
     """
 
-    base: Base
-    _seen: SharedTable[Sighting] = attrs.field(init=False)
-    _left: SharedTable[Left] = attrs.field(init=False)  # by the observations' `subject`
-    _names: Index = attrs.field(init=False)
-    _due: set[int] | None = attrs.field(default=None, init=False)  # None until storage has been read
-    _places: dict[str, tuple[str, ...]] = attrs.field(factory=dict, init=False)  # by certificate
-    _touched: set[str] = attrs.field(factory=set, init=False)  # to classify again
-    _judged: dict[str, SeenCertificate] = attrs.field(factory=dict, init=False)  # by certificate
-    _rows: Sequence[SeenCertificate] = attrs.field(default=(), init=False)  # the same entries, the most urgent first
-    _version: tuple[int, ...] = attrs.field(default=(), init=False)  # of their inputs
-    _news: Mapping[str | None, News] = attrs.field(factory=dict, init=False)  # by owner; None: admins
-    _gone: dict[str, int] = attrs.field(factory=dict, init=False)  # by subject: the service may return
-    _day: int = attrs.field(default=0, init=False)  # the day that `_changes` counts
+    deps: NodeDeps
+    _observations: ReplicatedTable[DiscoveredCertificate] = attrs.field(init=False)
+    _ignore_rules: ReplicatedTable[DiscoveryIgnoreRule] = attrs.field(init=False)  # by the observations' `subject`
+    _managed_by_name: LazyCertificateIndex = attrs.field(init=False)
+    _dirty_shards: set[int] | None = attrs.field(default=None, init=False)  # None until storage has been read
+    _observation_keys: dict[str, tuple[str, ...]] = attrs.field(factory=dict, init=False)  # by certificate
+    _dirty_certificates: set[str] = attrs.field(factory=set, init=False)  # to classify again
+    _entries: dict[str, DiscoveryEntry] = attrs.field(factory=dict, init=False)  # by certificate
+    _rows: Sequence[DiscoveryEntry] = attrs.field(default=(), init=False)  # the same entries, the most urgent first
+    _notifications_version: tuple[int, ...] = attrs.field(default=(), init=False)  # of their inputs
+    _notifications: Mapping[str | None, DiscoveryNotifications] = attrs.field(
+        factory=dict, init=False
+    )  # by owner; None: admins
+    _removed_first_seen: dict[str, int] = attrs.field(factory=dict, init=False)  # by subject: the service may return
+    _changes_day: int = attrs.field(default=0, init=False)  # the day that `_changes` counts
     _changes: Counter[str] = attrs.field(factory=Counter, init=False)  # by owner
-    _turn: trio.Lock = attrs.field(factory=trio.Lock, init=False)
+    _classification_lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
 
     def __attrs_post_init__(self) -> None:
-        ring = self.base.ring
-        certificates = self.base.state.certificates
-        self._seen = SharedTable(Entries(ring, _PREFIX, read_sighting))
-        self._left = SharedTable(Entries(ring, IGNORED_PREFIX, Left))
-        self._names = Index(certificates, lambda certificate: tuple(map(hash, _names_of(certificate))))
+        ring = self.deps.ring
+        certificates = self.deps.state.certificates
+        self._observations = ReplicatedTable(SharedMapRecords(ring, _OBSERVATION_PREFIX, decode_discovered_certificate))
+        self._ignore_rules = ReplicatedTable(SharedMapRecords(ring, IGNORED_PREFIX, DiscoveryIgnoreRule))
+        self._managed_by_name = LazyCertificateIndex(
+            certificates, lambda certificate: tuple(map(hash, _get_certificate_names(certificate)))
+        )
 
     @contextmanager
-    def following(self) -> Iterator[None]:
+    def watch_shared_map(self) -> Iterator[None]:
         """Track changes of the shared map while the block runs."""
-        with self._seen.entries.watched_by(self._changed), self._left.following():
+        with self._observations.entries.watch_changes(self._on_observation_changed), self._ignore_rules.subscribed():
             yield
 
-    def _changed(self, key: str, new: Sighting | None) -> None:
-        old = self._seen.get(key)
+    def _on_observation_changed(self, key: str, new: DiscoveredCertificate | None) -> None:
+        old = self._observations.get(key)
         if old is not None and (new is None or new.certificate != old.certificate):
-            self._places[old.certificate] = tuple(
-                other_key for other_key in self._places[old.certificate] if other_key != key
+            self._observation_keys[old.certificate] = tuple(
+                other_key for other_key in self._observation_keys[old.certificate] if other_key != key
             )
-            self._touched.add(old.certificate)
+            self._dirty_certificates.add(old.certificate)
         if new is None:
-            self._seen.remove(key)
+            self._observations.remove(key)
             return
-        self._seen.put(key, new)
-        self._touched.add(new.certificate)
+        self._observations.put(key, new)
+        self._dirty_certificates.add(new.certificate)
         if old is None or new.certificate != old.certificate:
-            self._places[new.certificate] = (*self._places.get(new.certificate, ()), key)
+            self._observation_keys[new.certificate] = (*self._observation_keys.get(new.certificate, ()), key)
 
-    async def take(self, owner: str, told: Findings, *, reporter: str = "") -> None:
+    async def record_submission(self, owner: str, submission: DiscoveryReport, *, reporter: str = "") -> None:
         """As the leader, record the certificates that one of an owner's sources has seen.
 
         Unchanged observations are refreshed once a day. `reporter` is the ID of the caller's token, or WEB_UI. A
@@ -160,74 +164,83 @@ class Sightings:
 
         Raises InvalidRequest, Conflict, NotLeader, NoQuorum.
         """
-        if self.base.ring.format() < formats.SIGHTINGS:
+        if self.deps.ring.get_data_format() < formats.DISCOVERY:
             raise Conflict(
                 "discovered certificates can't be submitted while some nodes run an older release: upgrade all nodes "
                 "first"
             )
-        now = self._now()
-        submitted = await aside(len(told.found) > _FEW, read_findings, told, owner, now, reporter)
-        source = self._seen.by_key(source_of(owner, told.by))
-        previous = {key: observation for key, observation in source.items() if self._may_replace(reporter, observation)}
+        now = self._get_unix_seconds()
+        submitted = await run_in_thread_if(
+            len(submission.found) > _MAX_INLINE_CERTIFICATES, parse_discovery_report, submission, owner, now, reporter
+        )
+        source = self._observations.records_of_owner_by_key(build_source_key_prefix(owner, submission.by))
+        previous = {
+            key: observation
+            for key, observation in source.items()
+            if self._may_replace_observation(reporter, observation)
+        }
         removed_keys = previous.keys() - submitted.keys()
-        if not told.complete:
+        if not submission.complete:
             locations = {observation.location for observation in submitted.values()}
             removed_keys = {key for key in removed_keys if previous[key].location in locations}
-        self._require_room(owner, [observation for key, observation in submitted.items() if key not in previous])
-        self._count(owner, len(submitted.keys() - previous.keys()) + len(removed_keys), now)
+        self._check_capacity(owner, [observation for key, observation in submitted.items() if key not in previous])
+        self._charge_daily_change_limit(owner, len(submitted.keys() - previous.keys()) + len(removed_keys), now)
         for key in removed_keys:
-            self._gone[previous[key].subject] = previous[key].since
-            self._forget(key)
-        for subject in [*self._gone][:-_MOST]:
-            del self._gone[subject]
-        async for key, observation in Gently(submitted.items()):
+            self._removed_first_seen[previous[key].subject] = previous[key].since
+            self._remove_observation(key)
+        for subject in [*self._removed_first_seen][:-_MAX_OBSERVATIONS]:
+            del self._removed_first_seen[subject]
+        async for key, observation in CooperativeIterator(submitted.items()):
             existing = previous.get(key)
             if existing is not None and existing.names == observation.names:
                 since = existing.since
             else:
-                since = self._gone.get(observation.subject, now)
+                since = self._removed_first_seen.get(observation.subject, now)
             updated = replace(observation, since=since)
             if existing is not None:
                 is_unchanged = replace(updated, seen=existing.seen) == existing
-                if is_unchanged and updated.seen - existing.seen < DAY:
+                if is_unchanged and updated.seen - existing.seen < DAY_SECONDS:
                     continue
-            self._seen.entries.put(key, updated)
-            self._note(key)
+            self._observations.entries.put(key, updated)
+            self._mark_shard_dirty(key)
 
-    def _may_replace(self, reporter: str, sighting: Sighting) -> bool:
-        if sighting.reporter == reporter:
+    def _may_replace_observation(self, reporter: str, observation: DiscoveredCertificate) -> bool:
+        if observation.reporter == reporter:
             return True
-        return sighting.reporter != WEB_UI and self.base.state.tokens.get(sighting.reporter) is None
+        return observation.reporter != WEB_UI_REPORTER and self.deps.state.tokens.get(observation.reporter) is None
 
-    def _require_room(self, owner: str, new: Collection[Sighting]) -> None:
+    def _check_capacity(self, owner: str, added: Collection[DiscoveredCertificate]) -> None:
         """Raise InvalidRequest if the owner's limit or the global limit would be exceeded.
 
         The owner's limit keeps one owner's submissions from displacing those of others.
         """
-        if not new:
+        if not added:
             return
-        for existing, factor in ((self._seen.of(short(owner)), 1), (self._seen.records(), _MOST_OF_ALL)):
-            size = sum(len(observation.names) for observation in (*existing, *new))
-            if len(existing) + len(new) > _MOST * factor or size > _LARGEST * factor:
+        for existing, factor in (
+            (self._observations.records_of_owner(compute_short_hash(owner)), 1),
+            (self._observations.records(), _GLOBAL_LIMIT_FACTOR),
+        ):
+            size = sum(len(observation.names) for observation in (*existing, *added))
+            if len(existing) + len(added) > _MAX_OBSERVATIONS * factor or size > _MAX_NAME_CHARACTERS * factor:
                 message = (
                     f"the limit for discovered certificates is reached, with {len(existing):,} stored: submit fewer "
                     "certificates, or wait until old entries expire"
                 )
                 raise InvalidRequest(message, "found")
 
-    def _count(self, owner: str, changes: int, now: int) -> None:
+    def _charge_daily_change_limit(self, owner: str, changes: int, now: int) -> None:
         """Count an owner's changes, and raise RateLimited if there are too many: all nodes retain each for a day."""
-        if self._day != now // DAY:
-            self._day = now // DAY
+        if self._changes_day != now // DAY_SECONDS:
+            self._changes_day = now // DAY_SECONDS
             self._changes = Counter()
-        if changes and self._changes[owner] + changes > _MOST_CHANGES:
+        if changes and self._changes[owner] + changes > _MAX_CHANGES_PER_DAY:
             raise RateLimited(
                 "too many discovered certificates were added or removed for this owner today: try again tomorrow (UTC)",
-                DAY - now % DAY,
+                DAY_SECONDS - now % DAY_SECONDS,
             )
         self._changes[owner] += changes
 
-    async def leave(self, certificate: SeenCertificate, why: str, by: str, until: int) -> None:
+    async def ignore_certificate(self, certificate: DiscoveryEntry, reason: str, by: str, until: int) -> None:
         """As the leader, suppress notifications about a certificate and its successors. Raises InvalidRequest."""
         if certificate.protected_by:
             teams = ", ".join(f"'{team}'" for team in certificate.protected_by)
@@ -242,139 +255,150 @@ class Sightings:
                 "ask an administrator to ignore the certificate",
                 "why",
             )
-        if not why or until <= self._now():
+        if not reason or until <= self._get_unix_seconds():
             raise InvalidRequest(
                 "to ignore a certificate, give a reason and a date in the future until which to ignore it",
-                "until" if why else "why",
+                "until" if reason else "why",
             )
-        if len(self._left) >= _MOST_LEFT:
+        if len(self._ignore_rules) >= _MAX_IGNORED_CERTIFICATES:
             raise InvalidRequest(
-                f"the limit of {_MOST_LEFT} ignored certificates is reached: wait until the ignore period of one of "
-                "them expires",
+                f"the limit of {_MAX_IGNORED_CERTIFICATES} ignored certificates is reached: wait until the ignore "
+                "period of one of them expires",
                 "why",
             )
-        self._left.entries.put(certificate.about.subject, Left(why=why, by=by, until=until))
-        self._touched.add(certificate.about.certificate)
+        self._ignore_rules.entries.put(certificate.about.subject, DiscoveryIgnoreRule(why=reason, by=by, until=until))
+        self._dirty_certificates.add(certificate.about.certificate)
 
-    async def tidy(self) -> None:
+    async def remove_expired_entries(self) -> None:
         """As the leader, remove outdated observations and expired ignore rules. Raises NotLeader, NoQuorum."""
-        now = int(self.base.clock.passed().timestamp())
-        async for key, observation in Gently(tuple(self._seen.items())):
-            if observation.is_over(now):
-                self._forget(key)
-        await self._left.entries.tidy(lambda _, rule: rule.until < now)
+        now = int(self.deps.clock.certainly_passed_time().timestamp())
+        async for key, observation in CooperativeIterator(tuple(self._observations.items())):
+            if observation.is_obsolete(now):
+                self._remove_observation(key)
+        await self._ignore_rules.entries.tidy(lambda _, rule: rule.until < now)
 
-    def forget(self, owner: str, host: str) -> None:
+    def remove_host_observations(self, owner: str, host: str) -> None:
         """As the leader, remove all observations that a host's agent has submitted."""
-        for key in self._seen.by_key(source_of(owner, AGENT.format(host))):
-            self._forget(key)
+        for key in self._observations.records_of_owner_by_key(
+            build_source_key_prefix(owner, AGENT_SOURCE_TEMPLATE.format(host))
+        ):
+            self._remove_observation(key)
 
-    def _forget(self, key: str) -> None:
-        self._seen.entries.remove(key)
-        self._note(key)
+    def _remove_observation(self, key: str) -> None:
+        self._observations.entries.remove(key)
+        self._mark_shard_dirty(key)
 
-    def _note(self, key: str) -> None:
-        if self._due is not None:
-            self._due.add(_part_of(key))
+    def _mark_shard_dirty(self, key: str) -> None:
+        if self._dirty_shards is not None:
+            self._dirty_shards.add(_compute_shard_number(key))
 
-    def _now(self) -> int:
-        return int(self.base.clock.now().timestamp())
+    def _get_unix_seconds(self) -> int:
+        return int(self.deps.clock.now().timestamp())
 
     # --- queries and notifications -------------------------------------------------------------------------------
 
-    async def find(self, access: Access) -> Sequence[SeenCertificate]:
+    async def list_visible_certificates(self, access: CertificateAccessFilter) -> Sequence[DiscoveryEntry]:
         """Return the visible discovered certificates, unmanaged certificates first.
 
         An owner sees certificates with its names. It also sees certificates that its own sources found, but only at
         these locations. A limited token sees only those of the owner's certificates that its patterns cover.
         """
-        await self.look()
-        return await self._seen_by(access, self._rows)
+        await self.classify_changed_certificates()
+        return await self._filter_by_access(access, self._rows)
 
-    async def get(self, access: Access, certificate: str) -> SeenCertificate:
+    async def get_discovered_certificate(self, access: CertificateAccessFilter, certificate_id: str) -> DiscoveryEntry:
         """Return a discovered certificate by its ID, the `certificate` field of its observations. Raises NotFound."""
-        for entry in await self.find(access):
-            if entry.about.certificate == certificate:
-                return self.current(entry, access)
+        for entry in await self.list_visible_certificates(access):
+            if entry.about.certificate == certificate_id:
+                return self.reclassify_for_viewer(entry, access)
         raise NotFound(
             "discovery has not found this certificate recently, or you lack permission to view it: "
             "see the Discovery page for the current list"
         )
 
-    def current(self, one: SeenCertificate, access: Access) -> SeenCertificate:
+    def reclassify_for_viewer(self, entry: DiscoveryEntry, access: CertificateAccessFilter) -> DiscoveryEntry:
         """Classify one entry again, because managed certificates may have changed since the last full run."""
-        fresh = self._judge(one.seen, self._now())
+        fresh = self._classify_observations(entry.seen, self._get_unix_seconds())
         can_view_managed = access.owner is None or fresh.ours.startswith(f"{access.owner}/")
-        teams = dict(self.base.state.teams.items())
-        protected_by = () if access.owner is None else protecting_teams(teams, access.owner, one.names)
-        return replace(fresh, ours=fresh.ours if can_view_managed else "", partly=one.partly, protected_by=protected_by)
+        teams = dict(self.deps.state.teams.items())
+        protected_by = () if access.owner is None else find_other_protecting_teams(teams, access.owner, entry.names)
+        return replace(
+            fresh, ours=fresh.ours if can_view_managed else "", partly=entry.partly, protected_by=protected_by
+        )
 
-    def news(self, mine: Callable[[str], bool] | None) -> News:
+    def get_notifications(self, is_selected_owner: Callable[[str], bool] | None) -> DiscoveryNotifications:
         """Return the notifications for the owners that `is_selected_owner` accepts; None selects administrators."""
-        if mine is None:
-            return self._news.get(None, News())
-        selected = [notices for owner, notices in self._news.items() if owner is not None and mine(owner)]
+        if is_selected_owner is None:
+            return self._notifications.get(None, DiscoveryNotifications())
+        selected = [
+            notices for owner, notices in self._notifications.items() if owner is not None and is_selected_owner(owner)
+        ]
         new = {entry.about.certificate: entry for notices in selected for entry in notices.new}
-        expiring = {entry.about.certificate: entry for notices in selected for entry in notices.ending}
-        return News(list(new.values()), list(expiring.values()))
+        expiring = {entry.about.certificate: entry for notices in selected for entry in notices.expiring}
+        return DiscoveryNotifications(list(new.values()), list(expiring.values()))
 
-    async def look(self) -> None:
+    async def classify_changed_certificates(self) -> None:
         """Classify the certificates whose observations changed. Raises StillStarting until the state is loaded."""
-        self.base.state.require_loaded()
-        async with self._turn:
-            if not self._touched:
+        self.deps.state.require_loaded()
+        async with self._classification_lock:
+            if not self._dirty_certificates:
                 return
-            now = self._now()
-            checkpoints = Checkpoints()
-            await self.base.state.serials.prepare()
-            await self._names.prepare()
-            while self._touched:
-                certificate = self._touched.pop()
-                observation_keys = self._places.get(certificate)
+            now = self._get_unix_seconds()
+            checkpoints = PeriodicYielder()
+            await self.deps.state.serials.ensure_built()
+            await self._managed_by_name.ensure_built()
+            while self._dirty_certificates:
+                certificate = self._dirty_certificates.pop()
+                observation_keys = self._observation_keys.get(certificate)
                 if observation_keys:
-                    candidates = map(self._seen.get, observation_keys)
+                    candidates = map(self._observations.get, observation_keys)
                     observations = [observation for observation in candidates if observation is not None]
-                    self._judged[certificate] = self._judge(observations, now)
+                    self._entries[certificate] = self._classify_observations(observations, now)
                 else:
-                    self._places.pop(certificate, None)
-                    self._judged.pop(certificate, None)
-                await checkpoints.take()
-            self._rows = sorted(self._judged.values(), key=lambda row: _ORDER[row.verdict] + row.about.ends)
+                    self._observation_keys.pop(certificate, None)
+                    self._entries.pop(certificate, None)
+                await checkpoints.yield_if_due()
+            self._rows = sorted(
+                self._entries.values(), key=lambda row: _SORT_OFFSET_BY_VERDICT[row.verdict] + row.about.ends
+            )
 
-    def _judge(self, seen: Sequence[Sighting], now: int) -> SeenCertificate:
-        first = seen[0]
-        names = seen[0].names.split(",")
+    def _classify_observations(self, observations: Sequence[DiscoveredCertificate], now: int) -> DiscoveryEntry:
+        first = observations[0]
+        names = observations[0].names.split(",")
         matches = (
             managed
-            for managed in self.base.state.serials.find(first.serial)
-            if not _names_of(managed).isdisjoint(names)
+            for managed in self.deps.state.serials.find_prepared(first.serial)
+            if not _get_certificate_names(managed).isdisjoint(names)
         )
         issued = next(matches, None)
         newer = None
         if issued is None:
-            covering = {*names, *map(wildcard_for, names)}
-            newer = successor_of(
-                first, (record for name in sorted(covering) for record in self._names.find(hash(name)))
+            covering = {*names, *map(get_covering_wildcard, names)}
+            newer = find_managed_successor(
+                first,
+                (record for name in sorted(covering) for record in self._managed_by_name.find_prepared(hash(name))),
             )
-        ignore_rule = self._left.get(first.subject) if len(self._left) else None
-        verdict = judge(seen, issued, newer, ignore_rule, now)
-        related = (issued or newer) if verdict in {Verdict.OURS, Verdict.OLD} else None
-        replaced = verdict is Verdict.OURS and issued is None
+        ignore_rule = self._ignore_rules.get(first.subject) if len(self._ignore_rules) else None
+        verdict = classify_discovered_certificate(observations, issued, newer, ignore_rule, now)
+        related = (issued or newer) if verdict in {DiscoveryStatus.MANAGED, DiscoveryStatus.REPLACED} else None
+        replaced = verdict is DiscoveryStatus.MANAGED and issued is None
         key = related.key if related else ""
-        return SeenCertificate(verdict=verdict, seen=tuple(seen), ours=key, left=ignore_rule, replaced=replaced)
+        return DiscoveryEntry(verdict=verdict, seen=tuple(observations), ours=key, left=ignore_rule, replaced=replaced)
 
-    async def _seen_by(self, access: Access, rows: Sequence[SeenCertificate]) -> Sequence[SeenCertificate]:
+    async def _filter_by_access(
+        self, access: CertificateAccessFilter, rows: Sequence[DiscoveryEntry]
+    ) -> Sequence[DiscoveryEntry]:
         owner = access.owner
         if owner is None:
             return rows
         certificate_names = set[str]()
-        async for certificate in Gently(self.base.state.certificates.of(owner)):
-            certificate_names |= _names_of(certificate)
-        owned = OwnedNames(self.base.state.team(owner), certificate_names)
-        visible = list[SeenCertificate]()
-        async for row in Gently(rows):
+        async for certificate in CooperativeIterator(self.deps.state.certificates.records_of_owner(owner)):
+            certificate_names |= _get_certificate_names(certificate)
+        owned = OwnedNames(self.deps.state.get_team(owner), certificate_names)
+        visible = list[DiscoveryEntry]()
+        async for row in CooperativeIterator(rows):
             main, *others = row.names
-            if access.limited and not access.covers(Certificate(owner=owner, domain=main, san=",".join(others))):
+            if access.is_restricted and not access.covers(Certificate(owner=owner, domain=main, san=",".join(others))):
                 continue
             is_owned = [name in owned for name in row.names]
             observations = (
@@ -384,94 +408,115 @@ class Sightings:
                 visible.append(replace(row, seen=observations, partly=not all(is_owned)))
         return visible
 
-    async def tell(self) -> None:
+    async def refresh_notifications(self) -> None:
         """Classify all entries against the current managed certificates, and compute each owner's notifications."""
-        version = (self._seen.changes, self._left.changes, self.base.state.certificates.changes, self._now() // DAY)
-        if version == self._version:
+        version = (
+            self._observations.change_count,
+            self._ignore_rules.change_count,
+            self.deps.state.certificates.change_count,
+            self._get_unix_seconds() // DAY_SECONDS,
+        )
+        if version == self._notifications_version:
             return
-        previously_managed = {row.about.certificate for row in self._rows if row.verdict is Verdict.OURS}
-        self._touched.update(self._places)
-        await self.look()
-        self._version = version
-        now = self._now()
+        previously_managed = {row.about.certificate for row in self._rows if row.verdict is DiscoveryStatus.MANAGED}
+        self._dirty_certificates.update(self._observation_keys)
+        await self.classify_changed_certificates()
+        self._notifications_version = version
+        now = self._get_unix_seconds()
         first_seen = dict[tuple[str, str], int]()
         latest_expiry = Counter[str]()
-        today = now - now % DAY
-        async for observation in Gently(self._seen.records()):
+        today = now - now % DAY_SECONDS
+        async for observation in CooperativeIterator(self._observations.records()):
             first_seen[observation.issuer, observation.names] = min(
                 observation.since, first_seen.get((observation.issuer, observation.names), now)
             )
             latest_expiry[observation.names] = max(observation.ends, latest_expiry[observation.names])
-        new = dict[str, SeenCertificate]()
-        expiring = dict[str, SeenCertificate]()
-        async for row in Gently(self._rows):
+        new = dict[str, DiscoveryEntry]()
+        expiring = dict[str, DiscoveryEntry]()
+        async for row in CooperativeIterator(self._rows):
             details = row.about
             if (
-                row.verdict is Verdict.UNKNOWN
+                row.verdict is DiscoveryStatus.UNMANAGED
                 and details.certificate in previously_managed
-                and all(observation.logged for observation in row.seen)
+                and all(observation.is_from_ct_log for observation in row.seen)
             ):
-                if self.base.ring.leads():  # the managed certificate was deleted; only CT logs list it
+                if self.deps.ring.is_leader():  # the managed certificate was deleted; only CT logs list it
                     for observation in row.seen:
-                        self._forget(observation.key)
+                        self._remove_observation(observation.key)
                 continue
-            if row.verdict is Verdict.UNKNOWN and today - DAY <= first_seen[details.issuer, details.names] < today:
+            if (
+                row.verdict is DiscoveryStatus.UNMANAGED
+                and today - DAY_SECONDS <= first_seen[details.issuer, details.names] < today
+            ):
                 new[details.certificate] = row
-            expires_soon = details.ends - now < min(_LATE, (details.ends - details.begins) // _SOON)
-            is_in_use = row.served or (
-                details.ends == latest_expiry[details.names] and not all(observation.logged for observation in row.seen)
+            expires_soon = details.ends - now < min(
+                _EXPIRY_WARNING_SECONDS, (details.ends - details.begins) // _EXPIRY_WARNING_LIFETIME_DIVISOR
             )
-            if expires_soon and is_in_use and row.verdict in {Verdict.UNKNOWN, Verdict.OLD}:
+            is_in_use = row.served or (
+                details.ends == latest_expiry[details.names]
+                and not all(observation.is_from_ct_log for observation in row.seen)
+            )
+            if expires_soon and is_in_use and row.verdict in {DiscoveryStatus.UNMANAGED, DiscoveryStatus.REPLACED}:
                 expiring[details.certificate] = row
-        relevant = await self._in_our_domains([*(new | expiring).values()])
-        rows_by_owner: dict[str | None, Sequence[SeenCertificate]] = {None: relevant}
-        for owner in self.base.state.certificates.owners() | self.base.state.teams.keys() if relevant else ():
-            rows_by_owner[owner] = await self._seen_by(Access(owner), relevant[:_MOST_TOLD])
-        self._news = {
-            owner: News(*([row for row in rows if row.about.certificate in kind] for kind in (new, expiring)))
+        relevant = await self._filter_to_managed_domains([*(new | expiring).values()])
+        rows_by_owner: dict[str | None, Sequence[DiscoveryEntry]] = {None: relevant}
+        for owner in self.deps.state.certificates.owners() | self.deps.state.teams.keys() if relevant else ():
+            rows_by_owner[owner] = await self._filter_by_access(
+                CertificateAccessFilter(owner), relevant[:_MAX_NOTIFIED_CERTIFICATES]
+            )
+        self._notifications = {
+            owner: DiscoveryNotifications(
+                *([row for row in rows if row.about.certificate in kind] for kind in (new, expiring))
+            )
             for owner, rows in rows_by_owner.items()
         }
 
-    async def _in_our_domains(self, rows: Sequence[SeenCertificate]) -> Sequence[SeenCertificate]:
+    async def _filter_to_managed_domains(self, rows: Sequence[DiscoveryEntry]) -> Sequence[DiscoveryEntry]:
         """Return the entries that have a name in the domain of a managed certificate."""
-        unmatched_zones = tuple({f".{zone_of(name)}" for row in rows for name in row.names})
+        unmatched_zones = tuple({f".{guess_dns_zone(name)}" for row in rows for name in row.names})
         managed_zones = set[str]()
-        async for certificate in self.base.state.certificates.each():
+        async for certificate in self.deps.state.certificates.iter_records_cooperatively():
             if unmatched_zones and f".{certificate.domain}".endswith(unmatched_zones):
                 managed_zones.update(zone for zone in unmatched_zones if f".{certificate.domain}".endswith(zone))
                 unmatched_zones = tuple({*unmatched_zones} - managed_zones)
-        return [row for row in rows if any(f".{zone_of(name)}" in managed_zones for name in row.names)]
+        return [row for row in rows if any(f".{guess_dns_zone(name)}" in managed_zones for name in row.names)]
 
     # --- persistence ---------------------------------------------------------------------------------------------
 
     @property
-    def _records(self) -> Records[Mapping[str, Sighting]]:
-        return self.base.records(
-            keys.SIGHTINGS,
-            lambda record: msgspec.json.decode(str(record.get("seen", "{}")), type=dict[str, Sighting]),
+    def _records(self) -> RecordStore[Mapping[str, DiscoveredCertificate]]:
+        return self.deps.make_record_store(
+            keys.DISCOVERED_CERTIFICATES,
+            lambda record: msgspec.json.decode(str(record.get("seen", "{}")), type=dict[str, DiscoveredCertificate]),
             lambda observations: {"seen": msgspec.json.encode(observations).decode()},
         )
 
-    async def lasting(self, saving: Loop) -> None:
+    async def run_save_loop(self, save_loop: Loop) -> None:
         """Run the loop that saves the observations, and save once more when the node stops. Never returns."""
-        self._due = None  # another leader may have written since
-        await saved_at_the_end(self.base.ring, self.save, saving)
+        self._dirty_shards = None  # another leader may have written since
+        await run_and_save_on_shutdown(self.deps.ring, self.save_dirty_shards, save_loop)
 
-    async def save(self) -> dict[str, int]:
+    async def save_dirty_shards(self) -> dict[str, int]:
         """As the leader, write the changed shards, and publish entries that only storage has. Raises storage errors."""
-        if self._due is None:
+        if self._dirty_shards is None:
             stored = {
-                key: observation for shard in (await self._records.all()).values() for key, observation in shard.items()
+                key: observation
+                for shard in (await self._records.read_all()).values()
+                for key, observation in shard.items()
             }
-            for key in stored.keys() - self._seen.keys():
-                self._seen.entries.put(key, stored[key])
-            self._due = {_part_of(key) for key, observation in self._seen.items() if observation != stored.get(key)}
-        dirty = self._due
-        self._due = set()
-        shards = {number: dict[str, Sighting]() for number in dirty}
+            for key in stored.keys() - self._observations.keys():
+                self._observations.entries.put(key, stored[key])
+            self._dirty_shards = {
+                _compute_shard_number(key)
+                for key, observation in self._observations.items()
+                if observation != stored.get(key)
+            }
+        dirty = self._dirty_shards
+        self._dirty_shards = set()
+        shards = {number: dict[str, DiscoveredCertificate]() for number in dirty}
         try:
-            async for key, observation in Gently(tuple(self._seen.items()) if dirty else ()):
-                number = _part_of(key)
+            async for key, observation in CooperativeIterator(tuple(self._observations.items()) if dirty else ()):
+                number = _compute_shard_number(key)
                 if number in shards:
                     shards[number][key] = observation
             while shards:
@@ -479,16 +524,16 @@ class Sightings:
                 await self._records.put(content, f"{number:03x}")
                 del shards[number]
         finally:
-            self._due.update(shards)
-        return {"certificates": len(self._seen)}
+            self._dirty_shards.update(shards)
+        return {"certificates": len(self._observations)}
 
 
-def _part_of(key: str) -> int:
-    return crc32(key.encode()) % _PARTS
+def _compute_shard_number(key: str) -> int:
+    return crc32(key.encode()) % _STORAGE_SHARDS
 
 
-def _names_of(certificate: Certificate) -> AbstractSet[str]:
-    return names_at_once(certificate.domain, certificate.san)
+def _get_certificate_names(certificate: Certificate) -> AbstractSet[str]:
+    return collect_certificate_names(certificate.domain, certificate.san)
 
 
-_ORDER = {verdict: rank << 40 for rank, verdict in enumerate(Verdict)}
+_SORT_OFFSET_BY_VERDICT = {verdict: rank << 40 for rank, verdict in enumerate(DiscoveryStatus)}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 
-from acme_manager.domain.patterns import Patterns
+from acme_manager.domain.patterns import NamePatternMatcher
 from acme_manager.domain.team import Team
 
 
@@ -16,7 +16,7 @@ class OwnedNames:
     """
 
     def __init__(self, team: Team, certificate_names: AbstractSet[str]) -> None:
-        self._patterns = Patterns((*team.names, *team.guards))
+        self._patterns = NamePatternMatcher((*team.names, *team.guards))
         self._has_patterns = bool(team.names or team.guards)
         self._certificate_names = certificate_names
 
@@ -24,14 +24,14 @@ class OwnedNames:
         wildcard = f"*.{name.partition('.')[2]}"
         if name in self._certificate_names or wildcard in self._certificate_names:
             return True
-        return self._has_patterns and self._patterns.cover(name)
+        return self._has_patterns and self._patterns.matches_name(name)
 
 
-def protecting_teams(teams: Mapping[str, Team], owner: str, names: Iterable[str]) -> list[str]:
+def find_other_protecting_teams(teams: Mapping[str, Team], owner: str, names: Iterable[str]) -> list[str]:
     """Return the other teams that protect one of these names, unless the owner's team protects that name too."""
     other_teams = set[str]()
     for name in names:
-        protectors = {team_name for team_name, team in teams.items() if team.has_a_say(name)}
+        protectors = {team_name for team_name, team in teams.items() if team.protects_name(name)}
         if owner not in protectors:
             other_teams |= protectors
     return sorted(other_teams)

@@ -4,21 +4,32 @@ from __future__ import annotations
 
 from functools import partial
 
-from acme_manager.services.discovery.inventory import IGNORED_PREFIX, Sightings
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.discovery.inventory import IGNORED_PREFIX, DiscoveryInventory
+from acme_manager.services.runtime.dependencies import NodeDeps
 
 # Runs without a change do nothing.
-_TELL_INTERVAL = 300.0
-_SAVE_INTERVAL = 10.0
+_NOTIFICATION_INTERVAL_SECONDS = 300.0
+_SAVE_INTERVAL_SECONDS = 10.0
 
 
-def make_sightings(base: Base) -> Sightings:
+def build_discovery_inventory(deps: NodeDeps) -> DiscoveryInventory:
     """Build the inventory of discovered certificates, and register its background tasks."""
-    tasks = base.duties
-    inventory = Sightings(base)
-    tasks.follow(inventory.following)
-    tasks.always.run(tasks.once_loaded(tasks.always.worker(_TELL_INTERVAL, "news of certificates", inventory.tell)))
-    tasks.leading.run(partial(inventory.lasting, tasks.leading.worker(_SAVE_INTERVAL, "sightings", inventory.save)))
-    tasks.upkeep.append(inventory.tidy)
+    tasks = deps.tasks
+    inventory = DiscoveryInventory(deps)
+    tasks.add_subscriptions(inventory.watch_shared_map)
+    tasks.on_every_node.add_loops(
+        tasks.delay_until_state_loaded(
+            tasks.on_every_node.make_periodic_loop(
+                _NOTIFICATION_INTERVAL_SECONDS, "news of certificates", inventory.refresh_notifications
+            )
+        )
+    )
+    tasks.on_leader.add_loops(
+        partial(
+            inventory.run_save_loop,
+            tasks.on_leader.make_periodic_loop(_SAVE_INTERVAL_SECONDS, "sightings", inventory.save_dirty_shards),
+        )
+    )
+    tasks.map_cleanups.append(inventory.remove_expired_entries)
     tasks.kept.append(IGNORED_PREFIX)
     return inventory

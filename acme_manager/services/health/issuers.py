@@ -14,78 +14,81 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.keys import cut_short
-from acme_manager.domain.times import from_milliseconds, milliseconds
-from acme_manager.errors import AcmeManagerError, DirectoryUnavailable, StorageUnavailable
+from acme_manager.domain.keys import find_limiting_issuer_expiry
+from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
+from acme_manager.errors import AcmeDirectoryUnavailable, AcmeManagerError, StorageUnavailable
 from acme_manager.ports.issuance import Issuer
 from acme_manager.services.certificate_store.store import CertificateStore
-from acme_manager.services.issuers.health import IssuerFindings
-from acme_manager.services.issuers.issuers import Issuers
-from acme_manager.util.concurrency import Bell, ending_after
+from acme_manager.services.issuers.health import IssuerHealthRegistry
+from acme_manager.services.issuers.issuers import IssuerRegistry
+from acme_manager.util.concurrency import WakeupEvent, raise_on_timeout
 
 _log = structlog.get_logger(__name__)
 
-_PATIENCE = 60.0
+_CA_CHECK_TIMEOUT_SECONDS = 60.0
 
 
-class IssuerHealth:
+class IssuerHealthChecker:
     """Checks all CAs, on every node. An unavailable CA delays neither the other checks nor any other work."""
 
-    def __init__(self, issuers: Issuers, findings: IssuerFindings, store: CertificateStore, changed: Bell) -> None:
+    def __init__(
+        self, issuers: IssuerRegistry, findings: IssuerHealthRegistry, store: CertificateStore, changed: WakeupEvent
+    ) -> None:
         self._issuers = issuers
         self._findings = findings
         self._store = store
         self._state = store.state
         # triggers another check
         self._changed = changed
-        self.asking = False
-        self.unfinished = False  # a check needed the account while storage was unavailable
-        self._counted = store.state.certificates.changes
+        self.check_in_progress = False
+        self.blocked_by_storage = False  # a check needed the account while storage was unavailable
+        self._change_count_at_recount = store.state.certificates.change_count
 
-    async def check_all(self) -> None:
+    async def check_all_issuers(self) -> None:
         """Check all CAs in parallel.
 
         A change of the issuers cancels the run, so the next need not wait for timeouts.
         """
-        self.unfinished = False
-        self.asking = True
+        self.blocked_by_storage = False
+        self.check_in_progress = True
         try:
-            with trio.CancelScope() as self._changed.interrupts:
+            with trio.CancelScope() as self._changed.interrupt_scope:
                 async with trio.open_nursery() as nursery:
                     for name in self._issuers.names():
-                        nursery.start_soon(self._check, name, self._issuers.get(name))
+                        nursery.start_soon(self._check_issuer, name, self._issuers.get(name))
         finally:
-            self.asking = False
+            self.check_in_progress = False
 
-    async def recount(self) -> None:
+    async def recount_affected_certificates(self) -> None:
         """Update the certificate counts in issuer warnings if a certificate has changed, without contacting a CA."""
-        changed = self._state.certificates.changes != self._counted
-        self._counted = self._state.certificates.changes
+        changed = self._state.certificates.change_count != self._change_count_at_recount
+        self._change_count_at_recount = self._state.certificates.change_count
         if not changed:
             return
         for name, previous in self._findings.all().items():
             if not (previous.withdrawn or previous.from_before or previous.own_end):
                 continue
-            profile_counts, from_before, own_end = await self._look_through(name, previous.new_ca_since)
+            profile_counts, from_before, own_end = await self._scan_issuer_certificates(name, previous.new_ca_since)
             withdrawn = {profile: profile_counts[profile] for profile in previous.withdrawn if profile_counts[profile]}
             updated = replace(previous, withdrawn=withdrawn, from_before=from_before, own_end=own_end)
             if self._findings.get(name) is previous:  # else it was checked meanwhile
                 self._findings.put(name, updated)
 
-    async def _check(self, name: str, issuer: Issuer) -> None:
+    async def _check_issuer(self, name: str, issuer: Issuer) -> None:
         error: AcmeManagerError | None = None
         details = dict[str, Any]()
         try:
-            with ending_after(
-                _PATIENCE,
-                DirectoryUnavailable(
-                    f"the CA did not respond within {_PATIENCE:g} s: check that this server can reach the CA"
+            with raise_on_timeout(
+                _CA_CHECK_TIMEOUT_SECONDS,
+                AcmeDirectoryUnavailable(
+                    f"the CA did not respond within {_CA_CHECK_TIMEOUT_SECONDS:g} s: check that this server can reach "
+                    "the CA"
                 ),
             ) as scope:
-                await issuer.check(scope.deadline)
-                facts = await issuer.facts(scope.deadline)
-                since = from_milliseconds(facts.new_ca_since) if facts.new_ca_since else None
-                profile_counts, from_before, own_end = await self._look_through(name, since)
+                await issuer.check_account(scope.deadline)
+                facts = await issuer.fetch_metadata(scope.deadline)
+                since = from_unix_milliseconds(facts.new_ca_since) if facts.new_ca_since else None
+                profile_counts, from_before, own_end = await self._scan_issuer_certificates(name, since)
                 # A CA that lists no profiles at all may accept them nevertheless.
                 withdrawn = {
                     profile: profile_counts[profile]
@@ -99,22 +102,24 @@ class IssuerHealth:
                     "withdrawn": withdrawn,
                 }
         except StorageUnavailable:
-            self.unfinished = True  # which says nothing about the CA
+            self.blocked_by_storage = True  # which says nothing about the CA
             return
         except AcmeManagerError as check_error:
             error = check_error
-        if self._issuers.has(name, issuer):  # else it was replaced meanwhile: the result is not about its successor
+        if self._issuers.is_current(
+            name, issuer
+        ):  # else it was replaced meanwhile: the result is not about its successor
             previous = self._findings.get(name)
             previous_error = previous.error if previous else ""
             previous_warning = previous.warning if previous else ""
-            current = self._findings.note(name, error, **details)
+            current = self._findings.record_check(name, error, **details)
             if current.error not in {"", previous_error}:
                 _log.warning(
                     "issuer unavailable: its certificates can't be issued or renewed. Fix the cause shown in the "
                     "error field; the Issuers page shows the issuer's status",
                     issuer=name,
                     error=current.error,
-                    told=current.cause,
+                    alerted_as=current.cause,
                 )
             if previous_error and current.ok:
                 _log.info("issuer healthy again", issuer=name)
@@ -123,10 +128,12 @@ class IssuerHealth:
                     "renewals with this issuer will fail; fix the cause given in 'reason'",
                     issuer=name,
                     reason=current.warning,
-                    told=current.warning_key,
+                    alerted_as=current.warning_key,
                 )
 
-    async def _look_through(self, name: str, since: datetime | None) -> tuple[Counter[str], int, datetime | None]:
+    async def _scan_issuer_certificates(
+        self, name: str, new_ca_since: datetime | None
+    ) -> tuple[Counter[str], int, datetime | None]:
         """Scan an issuer's certificates. `new_ca_since` is when the issuer switched to this CA, if it did.
 
         Return the certificate count of each profile, the number of certificates from the previous CA, and the expiry of
@@ -135,8 +142,8 @@ class IssuerHealth:
         profiles = Counter[str]()
         previous_ca_count = 0
         newest = None
-        switched_at = 0 if since is None else milliseconds(since)
-        async for certificate in self._state.certificates.each():
+        switched_at = 0 if new_ca_since is None else to_unix_milliseconds(new_ca_since)
+        async for certificate in self._state.certificates.iter_records_cooperatively():
             if certificate.issuer == certificate.next_issuer == name and certificate.profile:
                 profiles[certificate.profile] += 1
             if certificate.actual_issuer == name:
@@ -147,5 +154,5 @@ class IssuerHealth:
         if newest is not None and newest.issued_at >= switched_at:
             with suppress(AcmeManagerError, ValueError):
                 stored = await self._store.read(newest.id)
-                return profiles, previous_ca_count, cut_short(stored.cert + stored.ca_issuer)
+                return profiles, previous_ca_count, find_limiting_issuer_expiry(stored.cert + stored.ca_issuer)
         return profiles, previous_ca_count, None

@@ -9,102 +9,125 @@ import attrs
 
 from acme_manager.services.activity.signals import CLUSTER
 from acme_manager.services.activity.wiring import ActivityServices
-from acme_manager.services.backup.backup import LatestBackup
+from acme_manager.services.backup.backup import LastBackupMonitor
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.health import monitors
-from acme_manager.services.health.checks import Plugins, ProviderWatch
-from acme_manager.services.health.issuers import IssuerHealth
-from acme_manager.services.health.monitors import ABSENT, ROLLOUT, Lasting
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.health.checks import ConfiguredPlugins, DnsProviderMonitor
+from acme_manager.services.health.issuers import IssuerHealthChecker
+from acme_manager.services.health.monitors import (
+    ABSENT_MEMBER_GRACE_SECONDS,
+    CONFIG_ROLLOUT_GRACE_SECONDS,
+    PersistentConditionFilter,
+)
+from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.readiness import (
-    Check,
-    Dependencies,
-    Findings,
-    Health,
+    DependencyHealthTracker,
+    HealthCheck,
+    HealthProbe,
+    HealthResults,
     LatestDenial,
-    Look,
-    check_ring,
-    describe_ring,
-    in_time,
+    NodeHealthChecker,
+    check_cluster_readiness,
+    describe_cluster_health,
+    run_check_with_timeout,
 )
 
 _MONITOR_INTERVAL_SECONDS = 60.0
-_HEALTH_INTERVAL = 5.0  # pages show the latest result
-_UNWELL = timedelta(minutes=1)
-_BACKUP_INTERVAL = 300.0  # a run reads one record
+_HEALTH_INTERVAL_SECONDS = 5.0  # pages show the latest result
+_UNAVAILABLE_CA_RECHECK_DELAY = timedelta(minutes=1)
+_BACKUP_CHECK_INTERVAL_SECONDS = 300.0  # a run reads one record
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class HealthServices:
     """The services that report the health of this node."""
 
-    health: Health
+    health: NodeHealthChecker
     storage_denial: LatestDenial
-    dependencies: Dependencies
-    plugins: Plugins
-    backup: LatestBackup
+    dependencies: DependencyHealthTracker
+    plugins: ConfiguredPlugins
+    backup: LastBackupMonitor
 
 
-def make_health(
-    base: Base,
+def make_health_services(
+    deps: NodeDeps,
     store: CertificateStore,
     activity: ActivityServices,
-    storage_health: Check,
+    storage_health: HealthCheck,
     storage_denial: LatestDenial,
-    restored: Look,
+    rollback_probe: HealthProbe,
 ) -> HealthServices:
     """Create the health checks. `rollback_probe` reports whether storage was restored from a snapshot."""
-    context = base.context
-    ring = base.ring
-    state = base.state
-    tasks = base.duties
+    context = deps.context
+    ring = deps.ring
+    state = deps.state
+    tasks = deps.tasks
     settings = context.settings
     findings = context.findings
     issuers_changed = context.issuers_changed
-    node_tasks = tasks.always
+    node_tasks = tasks.on_every_node
 
-    async def probe_storage() -> Findings:
-        return {"storage": await in_time(storage_health)}
+    async def probe_storage() -> HealthResults:
+        return {"storage": await run_check_with_timeout(storage_health)}
 
-    async def probe_cluster_and_dependencies() -> Findings:
+    async def probe_cluster_and_dependencies() -> HealthResults:
         issuer_findings = {f"issuer {name}": finding.error or None for name, finding in findings.all().items()}
-        return {**describe_ring(ring), **tasks.dependencies.told(), **issuer_findings}
+        return {**describe_cluster_health(ring), **tasks.dependencies.errors_with_advice(), **issuer_findings}
 
-    health = Health(
-        {"state": state.health, "ring": partial(check_ring, ring)},
-        [probe_storage, probe_cluster_and_dependencies, restored],
+    health = NodeHealthChecker(
+        {"state": state.check_loaded, "ring": partial(check_cluster_readiness, ring)},
+        [probe_storage, probe_cluster_and_dependencies, rollback_probe],
     )
-    issuers = IssuerHealth(base.issuers, findings, store, issuers_changed)
+    issuers = IssuerHealthChecker(deps.issuers, findings, store, issuers_changed)
 
-    backup = LatestBackup(context.registry, base.storage, base.prefix)
+    backup = LastBackupMonitor(context.registry, deps.storage, deps.certificate_prefix)
 
     async def refresh_health() -> None:
         previous_storage_error = health.latest.get("storage", "not known yet")
-        if await health.look():
-            activity.signals.announce(CLUSTER)
-        await issuers.recount()
+        if await health.refresh():
+            activity.signals.announce_change(CLUSTER)
+        await issuers.recount_affected_certificates()
         now = context.clock.now()
         due_for_recheck = [
-            finding for finding in findings.all().values() if not finding.ok and now >= finding.checked_at + _UNWELL
+            finding
+            for finding in findings.all().values()
+            if not finding.ok and now >= finding.checked_at + _UNAVAILABLE_CA_RECHECK_DELAY
         ]
-        if (due_for_recheck and not issuers.asking) or (
-            previous_storage_error and issuers.unfinished and not health.latest["storage"]
+        if (due_for_recheck and not issuers.check_in_progress) or (
+            previous_storage_error and issuers.blocked_by_storage and not health.latest["storage"]
         ):
-            issuers_changed.ring()
+            issuers_changed.notify()
 
-    node_tasks.every(_HEALTH_INTERVAL, "health", refresh_health)
-    node_tasks.every(context.flags.check_issuer_interval, "issuer health", issuers.check_all, issuers_changed)
-    tasks.again.append(issuers_changed)
-    tasks.watch(_MONITOR_INTERVAL_SECONDS, "DNS providers", ProviderWatch(base).look)
-    absent = partial(monitors.absent_members, settings, ring, Lasting(ABSENT))
-    differing = partial(monitors.differing_issuers, ring, activity.node_watch, Lasting(ROLLOUT))
-    tasks.watch(_MONITOR_INTERVAL_SECONDS, "members", absent, differing, partial(monitors.encryption, ring))
-    tasks.watch(_MONITOR_INTERVAL_SECONDS, "strangers", partial(monitors.strangers, ring))
-    node_tasks.run(tasks.once_loaded(node_tasks.worker(_BACKUP_INTERVAL, "last backup", backup.look)))
+    node_tasks.add_periodic_worker(_HEALTH_INTERVAL_SECONDS, "health", refresh_health)
+    node_tasks.add_periodic_worker(
+        context.flags.check_issuer_interval, "issuer health", issuers.check_all_issuers, issuers_changed
+    )
+    tasks.recheck_triggers.append(issuers_changed)
+    tasks.add_dependency_monitor(_MONITOR_INTERVAL_SECONDS, "DNS providers", DnsProviderMonitor(deps).check_providers)
+    absent = partial(
+        monitors.check_absent_members, settings, ring, PersistentConditionFilter(ABSENT_MEMBER_GRACE_SECONDS)
+    )
+    differing = partial(
+        monitors.check_issuers_match_across_nodes,
+        ring,
+        activity.node_watch,
+        PersistentConditionFilter(CONFIG_ROLLOUT_GRACE_SECONDS),
+    )
+    tasks.add_dependency_monitor(
+        _MONITOR_INTERVAL_SECONDS, "members", absent, differing, partial(monitors.check_gossip_encryption, ring)
+    )
+    tasks.add_dependency_monitor(
+        _MONITOR_INTERVAL_SECONDS, "strangers", partial(monitors.check_foreign_cluster_nodes, ring)
+    )
+    node_tasks.add_loops(
+        tasks.delay_until_state_loaded(
+            node_tasks.make_periodic_loop(_BACKUP_CHECK_INTERVAL_SECONDS, "last backup", backup.refresh_from_storage)
+        )
+    )
     return HealthServices(
         health=health,
         storage_denial=storage_denial,
         dependencies=tasks.dependencies,
-        plugins=Plugins(context),
+        plugins=ConfiguredPlugins(context),
         backup=backup,
     )

@@ -10,12 +10,12 @@ from typing import Any
 import msgspec
 from prometheus_client import CollectorRegistry, Gauge
 
-from acme_manager.domain.causes import PRIVATE_CA, classify
-from acme_manager.errors import AcmeManagerError, DirectoryUnavailable, PrivateCaFault
+from acme_manager.domain.causes import PRIVATE_CA, classify_issuance_error
+from acme_manager.errors import AcmeDirectoryUnavailable, AcmeManagerError, PrivateCaFault
 from acme_manager.ports.clock import Clock
 
 
-class IssuerFinding(msgspec.Struct, frozen=True, kw_only=True):
+class IssuerHealth(msgspec.Struct, frozen=True, kw_only=True):
     """The result of the last check of one CA. Times are in UTC."""
 
     error: str = ""  # the problem, as a sentence; empty if the CA is healthy
@@ -38,14 +38,14 @@ class IssuerFinding(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def warning(self) -> str:
         """The problems expected at the next renewals although the CA is healthy; empty if none is known."""
-        return "; ".join(self._warnings())
+        return "; ".join(self._iter_warnings())
 
     @property
     def warning_key(self) -> str:
         """The key of the runbook entry for the warning."""
         return "profile" if self.own_end is None else "CA expiry"
 
-    def _warnings(self) -> Iterator[str]:
+    def _iter_warnings(self) -> Iterator[str]:
         if self.own_end is not None:
             yield (
                 f"the CA's own certificate expires on {self.own_end:%-d %b %Y}, and no certificate that it issues is "
@@ -58,64 +58,64 @@ class IssuerFinding(msgspec.Struct, frozen=True, kw_only=True):
             yield f"the CA no longer offers the profile {names}: {subject} renewed until you choose another profile"
 
 
-def _runbook_key(error: AcmeManagerError | None) -> str:
+def _runbook_key_for_error(error: AcmeManagerError | None) -> str:
     """Return the key of the runbook entry for the error of a health check."""
     if isinstance(error, PrivateCaFault):
         return PRIVATE_CA
-    if error is not None and classify(error).name == "account":
+    if error is not None and classify_issuance_error(error).name == "account":
         return "issuer account"
     return "ca_unavailable"
 
 
-class IssuerFindings:
+class IssuerHealthRegistry:
     """The latest health check result of each configured issuer that has been checked."""
 
     def __init__(self, clock: Clock, registry: CollectorRegistry) -> None:
         self._clock = clock
-        self._findings: dict[str, IssuerFinding] = {}
+        self._results: dict[str, IssuerHealth] = {}
         gauge = partial(Gauge, registry=registry)
         help_text = "1 while the issuer's CA is unavailable, or this server's account at the CA can't be used"
-        self._gauge = gauge("acme_manager_issuer_config_error", help_text, ["issuer"])
+        self._error_gauge = gauge("acme_manager_issuer_config_error", help_text, ["issuer"])
         help_text = "Certificates with a profile that the CA no longer offers, so that they can't be renewed"
-        self._withdrawn = gauge("acme_manager_issuer_withdrawn_profile_certificates", help_text, ["issuer"])
+        self._withdrawn_gauge = gauge("acme_manager_issuer_withdrawn_profile_certificates", help_text, ["issuer"])
 
-    def get(self, issuer: str) -> IssuerFinding | None:
+    def get(self, issuer: str) -> IssuerHealth | None:
         """Return an issuer's health; None if it has not been checked yet."""
-        return self._findings.get(issuer)
+        return self._results.get(issuer)
 
-    def all(self) -> Mapping[str, IssuerFinding]:
+    def all(self) -> Mapping[str, IssuerHealth]:
         """Return the health of all checked issuers, by name."""
-        return dict(sorted(self._findings.items()))
+        return dict(sorted(self._results.items()))
 
-    def note(self, issuer: str, error: AcmeManagerError | None, **needs: Any) -> IssuerFinding:
+    def record_check(self, issuer: str, error: AcmeManagerError | None, **extra_fields: Any) -> IssuerHealth:
         """Record the result of a health check: its error, or None.
 
         `extra_fields` are fields of IssuerHealth with warnings that apply although the CA is healthy.
         """
         now = self._clock.now()
-        previous = self._findings.get(issuer)
+        previous = self._results.get(issuer)
         ok = error is None
         previous_success = previous.last_success if previous else None
-        health = IssuerFinding(
+        health = IssuerHealth(
             error="" if error is None else str(error),
-            cause=_runbook_key(error),
-            directory=not isinstance(error, DirectoryUnavailable),
+            cause=_runbook_key_for_error(error),
+            directory=not isinstance(error, AcmeDirectoryUnavailable),
             since=previous.since if previous and previous.ok is ok else now,
             checked_at=now,
             last_success=now if ok else previous_success,
-            **needs,
+            **extra_fields,
         )
         self.put(issuer, health)
         return health
 
-    def put(self, issuer: str, finding: IssuerFinding) -> None:
+    def put(self, issuer: str, health: IssuerHealth) -> None:
         """Replace an issuer's health, and update its metrics."""
-        self._findings[issuer] = finding
-        self._gauge.labels(issuer).set(0 if finding.ok else 1)
-        self._withdrawn.labels(issuer).set(sum(finding.withdrawn.values()))
+        self._results[issuer] = health
+        self._error_gauge.labels(issuer).set(0 if health.ok else 1)
+        self._withdrawn_gauge.labels(issuer).set(sum(health.withdrawn.values()))
 
     def forget(self, issuer: str) -> None:
         """Forget an issuer that is no longer configured, or whose configuration has changed."""
-        if self._findings.pop(issuer, None) is not None:
-            self._gauge.remove(issuer)
-            self._withdrawn.remove(issuer)
+        if self._results.pop(issuer, None) is not None:
+            self._error_gauge.remove(issuer)
+            self._withdrawn_gauge.remove(issuer)

@@ -12,23 +12,23 @@ import trio
 
 from acme_manager.config.http_stores import HttpStoreConfig
 from acme_manager.config.model import VAULT_PKI, Config, IssuerConfig
-from acme_manager.dns.challenge import record_name
+from acme_manager.dns.challenge import build_txt_record_name
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.confusables import did_you_mean
-from acme_manager.domain.names import check_one_challenge
+from acme_manager.domain.confusables import format_did_you_mean
+from acme_manager.domain.names import validate_names_share_challenge_type
 from acme_manager.errors import (
     AcmeManagerError,
-    Complaint,
     ConfigInvalid,
     DnsFailed,
     InvalidRequest,
     StorageDenied,
     StorageUnavailable,
+    ValidationError,
 )
-from acme_manager.issuance.issuer import ingredients
-from acme_manager.ports.challenges import Solver
-from acme_manager.ports.issuance import Issuer, IssuerFacts
-from acme_manager.services.issuers.solvers import NoProof
+from acme_manager.issuance.issuer import collect_issuer_settings
+from acme_manager.ports.challenges import ChallengeSolver
+from acme_manager.ports.issuance import Issuer, IssuerMetadata
+from acme_manager.services.issuers.solvers import NullSolver
 
 
 class ConfiguredIssuer(msgspec.Struct, frozen=True):
@@ -38,15 +38,15 @@ class ConfiguredIssuer(msgspec.Struct, frozen=True):
     issuer: Issuer
 
 
-class Issuers:
+class IssuerRegistry:
     """Issuers by name, and solvers by the name that a request or an issuer specifies."""
 
     def __init__(
         self,
         issuers: Mapping[str, ConfiguredIssuer],
         *,
-        http_solver: Callable[[str, HttpStoreConfig | None], Solver],
-        dns_solver: Callable[[str, str], Solver],  # takes a dns_challenge and an owner
+        http_solver: Callable[[str, HttpStoreConfig | None], ChallengeSolver],
+        dns_solver: Callable[[str, str], ChallengeSolver],  # takes a dns_challenge and an owner
     ) -> None:
         self._issuers = issuers
         self._http_solver = http_solver
@@ -56,43 +56,43 @@ class Issuers:
         """Return the configured names, sorted."""
         return sorted(self._issuers)
 
-    def replace(self, issuers: Mapping[str, ConfiguredIssuer]) -> None:
+    def replace_all(self, issuers: Mapping[str, ConfiguredIssuer]) -> None:
         """Replace all issuers with these."""
         self._issuers = issuers
 
-    def has(self, name: str, issuer: Issuer) -> bool:
+    def is_current(self, name: str, issuer: Issuer) -> bool:
         """Return True if the name currently refers to this issuer object."""
         return name in self._issuers and self._issuers[name].issuer is issuer
 
     def get(self, name: str) -> Issuer:
         """Return the CA of that name. Raises InvalidRequest."""
-        return self._find(name).issuer
+        return self._get_configured(name).issuer
 
     def is_private_ca(self, name: str) -> bool:
         """Return True if the issuer is a private CA, which signs without validating names."""
         return name in self._issuers and self._issuers[name].config.type == VAULT_PKI
 
-    async def facts_of(self, name: str, within: float) -> IssuerFacts | None:
+    async def try_fetch_info(self, name: str, timeout: float) -> IssuerMetadata | None:
         """Return a CA's metadata; None on an error or after `timeout` seconds. Its health check reports the reason."""
-        with trio.move_on_after(within) as scope, suppress(AcmeManagerError):
-            return await self.get(name).facts(scope.deadline)
+        with trio.move_on_after(timeout) as scope, suppress(AcmeManagerError):
+            return await self.get(name).fetch_metadata(scope.deadline)
         return None
 
-    async def is_silent(self, name: str) -> bool:
+    async def is_without_ari(self, name: str) -> bool:
         """Return True if a CA is known to have no renewal information, so that it does not announce revocations."""
-        issuer_info = await self.facts_of(name, _SHORT_WORK)
+        issuer_info = await self.try_fetch_info(name, _CA_REQUEST_TIMEOUT_SECONDS)
         return issuer_info is not None and not issuer_info.renewal_info
 
-    def solver_for(self, certificate: Certificate) -> Solver:
+    def solver_for(self, certificate: Certificate) -> ChallengeSolver:
         """Return the solver for a certificate: its own choice, else the issuer's. Raises InvalidRequest."""
-        dns, http = self.choice(certificate)
+        dns, http = self.resolve_challenges(certificate)
         if not (dns or http):
-            return NoProof()
-        check_one_challenge(certificate.identifiers)
+            return NullSolver()
+        validate_names_share_challenge_type(certificate.identifiers)
         if dns:
             try:
                 for identifier in certificate.identifiers:
-                    record_name(identifier)
+                    build_txt_record_name(identifier)
             except DnsFailed as error:
                 raise InvalidRequest(str(error), "dns_challenge") from error
             return self._dns_solver(dns, certificate.owner)
@@ -106,7 +106,7 @@ class Issuers:
             )
         return solver
 
-    def choice(self, certificate: Certificate) -> tuple[str, str]:
+    def resolve_challenges(self, certificate: Certificate) -> tuple[str, str]:
         """Return the effective `dns_challenge` and `http_challenge`, one of which is empty. Raises InvalidRequest.
 
         Both are empty for a private CA, which needs no challenge.
@@ -115,7 +115,7 @@ class Issuers:
             return "", ""
         if certificate.dns_challenge or certificate.http_challenge:
             return certificate.dns_challenge, certificate.http_challenge
-        config = self._find(certificate.issuer).config
+        config = self._get_configured(certificate.issuer).config
         if not (config.dns_challenge or config.http_challenge):
             raise InvalidRequest(
                 f"issuer '{config.name}' has no default challenge: specify a 'dns_challenge' or an 'http_challenge'",
@@ -123,12 +123,12 @@ class Issuers:
             )
         return config.dns_challenge, config.http_challenge
 
-    def _find(self, name: str) -> ConfiguredIssuer:
+    def _get_configured(self, name: str) -> ConfiguredIssuer:
         try:
             return self._issuers[name]
         except KeyError:
             configured_names = " ".join(self.names())
-            suggestion = did_you_mean(name, self.names())
+            suggestion = format_did_you_mean(name, self.names())
             raise InvalidRequest(
                 f"invalid issuer '{name}' must be one of [{configured_names}]{suggestion}", "issuer"
             ) from None
@@ -136,28 +136,28 @@ class Issuers:
 
 _log = structlog.get_logger(__name__)
 
-_PATIENCE = 5.0  # a new configuration waits this long for storage
-_SHORT_WORK = 60.0  # for everything that is not an order, such as a health check
+_ACCOUNT_READ_TIMEOUT_SECONDS = 5.0  # a new configuration waits this long for storage
+_CA_REQUEST_TIMEOUT_SECONDS = 60.0  # for everything that is not an order, such as a health check
 
-Open = Callable[[IssuerConfig, Config], AbstractAsyncContextManager[Issuer]]
+IssuerOpener = Callable[[IssuerConfig, Config], AbstractAsyncContextManager[Issuer]]
 """Opens a CA for the duration of a block. Raises ConfigInvalid."""
 
 
 @attrs.define(eq=False)
-class _Held:
+class _OpenIssuer:
     """An open issuer."""
 
     configured: ConfiguredIssuer
-    ingredients: object  # the issuer is reopened only if this changes
-    over: trio.Event = attrs.field(factory=trio.Event)
-    grace: float = 0.0  # how long it stays open after `close_requested` is set
+    settings_key: object  # the issuer is reopened only if this changes
+    close_requested: trio.Event = attrs.field(factory=trio.Event)
+    grace_seconds: float = 0.0  # how long it stays open after `close_requested` is set
 
-    def end(self, grace: float = 0.0) -> None:
-        self.grace = grace
-        self.over.set()
+    def request_close(self, grace_seconds: float = 0.0) -> None:
+        self.grace_seconds = grace_seconds
+        self.close_requested.set()
 
 
-class IssuerKeeper:
+class IssuerPool:
     """Opens and closes CAs as the configuration changes. Removed issuers finish their orders first.
 
     The pool owns the open issuers, each in its own task in `nursery`; `issuers` has the issuers in use.
@@ -169,25 +169,27 @@ class IssuerKeeper:
     def __init__(
         self,
         nursery: trio.Nursery,
-        issuers: Issuers,
-        open: Open,
+        issuers: IssuerRegistry,
+        open_issuer: IssuerOpener,
         *,
-        replaced: Callable[[str], None],
-        closed: Callable[[str], None],
+        on_replaced: Callable[[str], None],
+        on_closed: Callable[[str], None],
     ) -> None:
         self.issuers = issuers
         self._nursery = nursery
-        self._open = open
-        self._replaced = replaced
-        self._closed = closed
-        self._held: dict[str, _Held] = {}
+        self._open_issuer = open_issuer
+        self._on_replaced = on_replaced
+        self._on_closed = on_closed
+        self._open_issuers: dict[str, _OpenIssuer] = {}
 
     async def start(self, config: Config) -> None:
         """Open the issuers that are configured at the start. Raises ConfigInvalid."""
-        self._use({name: await self._nursery.start(self._hold, name, config) for name in config.issuers})
+        self._put_into_use(
+            {name: await self._nursery.start(self._keep_issuer_open, name, config) for name in config.issuers}
+        )
 
     @asynccontextmanager
-    async def prepared(self, old: Config, new: Config) -> AsyncIterator[Callable[[], None]]:
+    async def prepare_reconfiguration(self, old: Config, new: Config) -> AsyncIterator[Callable[[], None]]:
         """Open new and changed issuers, and yield a function that puts them into use.
 
         The replaced issuers stay open for as long as an order may take. Raises ConfigInvalid, also if an account can't
@@ -195,52 +197,54 @@ class IssuerKeeper:
         """
         unchanged = {
             name: open_issuer
-            for name, open_issuer in self._held.items()
-            if open_issuer.ingredients == ingredients(name, new)
+            for name, open_issuer in self._open_issuers.items()
+            if open_issuer.settings_key == collect_issuer_settings(name, new)
         }
-        opened: dict[str, _Held] = {}
+        opened: dict[str, _OpenIssuer] = {}
         unused = opened
-        deadline = trio.current_time() + _PATIENCE
+        deadline = trio.current_time() + _ACCOUNT_READ_TIMEOUT_SECONDS
 
         def commit() -> None:
             nonlocal unused
             unused = {}
-            previous = self._held
-            self._use({**unchanged, **opened})
+            previous = self._open_issuers
+            self._put_into_use({**unchanged, **opened})
             for name in (previous.keys() | opened.keys()) - unchanged.keys():
-                self._replaced(name)
+                self._on_replaced(name)
             for name in previous.keys() - unchanged.keys():
-                previous[name].end(max(old.common.cert_timeout, _SHORT_WORK) + 1)
+                previous[name].request_close(max(old.common.cert_timeout, _CA_REQUEST_TIMEOUT_SECONDS) + 1)
 
         try:
             for name in new.issuers.keys() - unchanged.keys():
-                opened[name] = await self._nursery.start(self._hold, name, new)
-                await _read_account(name, opened[name].configured.issuer, deadline)
+                opened[name] = await self._nursery.start(self._keep_issuer_open, name, new)
+                await _verify_account_readable(name, opened[name].configured.issuer, deadline)
             yield commit
         finally:
             for open_issuer in unused.values():
-                open_issuer.end()
+                open_issuer.request_close()
 
-    def _use(self, held: dict[str, _Held]) -> None:
-        self._held = held
-        self.issuers.replace({name: open_issuer.configured for name, open_issuer in held.items()})
+    def _put_into_use(self, open_issuers: dict[str, _OpenIssuer]) -> None:
+        self._open_issuers = open_issuers
+        self.issuers.replace_all({name: open_issuer.configured for name, open_issuer in open_issuers.items()})
 
-    async def _hold(self, name: str, whole: Config, *, task_status: trio.TaskStatus[_Held]) -> None:
-        config = whole.issuers[name]
-        async with self._open(config, whole) as issuer:
-            open_issuer = _Held(ConfiguredIssuer(config, issuer), ingredients(name, whole))
+    async def _keep_issuer_open(
+        self, name: str, full_config: Config, *, task_status: trio.TaskStatus[_OpenIssuer]
+    ) -> None:
+        config = full_config.issuers[name]
+        async with self._open_issuer(config, full_config) as issuer:
+            open_issuer = _OpenIssuer(ConfiguredIssuer(config, issuer), collect_issuer_settings(name, full_config))
             task_status.started(open_issuer)
-            await open_issuer.over.wait()
-            await trio.sleep(open_issuer.grace)
-        if name not in self._held:
+            await open_issuer.close_requested.wait()
+            await trio.sleep(open_issuer.grace_seconds)
+        if name not in self._open_issuers:
             _log.info("issuer closed: this node no longer uses it. No action is needed", issuer=name)
-            self._closed(name)
+            self._on_closed(name)
 
 
-async def _read_account(name: str, issuer: Issuer, until: float) -> None:
+async def _verify_account_readable(name: str, issuer: Issuer, deadline: float) -> None:
     try:
-        with trio.fail_at(until):
-            await issuer.read_account()
+        with trio.fail_at(deadline):
+            await issuer.check_stored_account()
     except (StorageUnavailable, StorageDenied, trio.TooSlowError) as error:
         _log.info(
             "the issuer's ACME account was not checked because storage is unavailable. Check that storage is "
@@ -249,4 +253,4 @@ async def _read_account(name: str, issuer: Issuer, until: float) -> None:
             reason=str(error) or "no answer in time",
         )
     except AcmeManagerError as error:
-        raise ConfigInvalid("config", [Complaint(f"issuer.{name}", str(error))]) from error
+        raise ConfigInvalid("config", [ValidationError(f"issuer.{name}", str(error))]) from error

@@ -9,15 +9,15 @@ import structlog
 from cryptography import x509
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.crl_location import crl_url
-from acme_manager.domain.private_ca import MAX_LEAF_DAYS, signs_lists
+from acme_manager.domain.crl_location import build_crl_url
+from acme_manager.domain.private_ca import MAX_LEAF_DAYS, can_sign_crls
 from acme_manager.errors import IssuanceFailed
-from acme_manager.issuance.pki_engine import Engine
+from acme_manager.issuance.pki_engine import PkiEngineApi
 
 _log = structlog.get_logger(__name__)
 
-USUAL_MAX_DAYS = 90
-_COMMON = {
+DEFAULT_ROLE_MAX_DAYS = 90
+_COMMON_ROLE_SETTINGS = {
     # Tokens and teams limit the names, so the roles don't.
     "allow_any_name": True,
     "enforce_hostnames": False,
@@ -30,31 +30,35 @@ _COMMON = {
     "not_before_duration": "1h",  # as at public CAs: the clocks of some clients are behind
 }
 ROLES: Mapping[str, Mapping[str, Any]] = {
-    "servers": {**_COMMON, "server_flag": True, "client_flag": False},
-    "clients": {**_COMMON, "server_flag": False, "client_flag": True},
-    "workloads": {**_COMMON, "server_flag": True, "client_flag": True},  # an X.509-SVID must have both purposes
+    "servers": {**_COMMON_ROLE_SETTINGS, "server_flag": True, "client_flag": False},
+    "clients": {**_COMMON_ROLE_SETTINGS, "server_flag": False, "client_flag": True},
+    "workloads": {
+        **_COMMON_ROLE_SETTINGS,
+        "server_flag": True,
+        "client_flag": True,
+    },  # an X.509-SVID must have both purposes
 }
 
 
-async def write_roles(engine: Engine, issuers: Collection[IssuerConfig]) -> None:
+async def write_roles(engine: PkiEngineApi, issuers: Collection[IssuerConfig]) -> None:
     """Create or replace the roles. Each allows the longest lifetime that is configured for one of its issuers."""
     for name, role in ROLES.items():
         configured = [issuer.max_days or issuer.default_days for issuer in issuers if issuer.role == name]
-        max_days = min(max([USUAL_MAX_DAYS, *configured]), MAX_LEAF_DAYS)
-        await engine.ask("POST", f"roles/{name}", {**role, "max_ttl": f"{24 * max_days}h"})
+        max_days = min(max([DEFAULT_ROLE_MAX_DAYS, *configured]), MAX_LEAF_DAYS)
+        await engine.send_request("POST", f"roles/{name}", {**role, "max_ttl": f"{24 * max_days}h"})
 
 
-async def set_distribution_point(engine: Engine, issuer_id: str, base_url: str) -> None:
+async def set_distribution_point(engine: PkiEngineApi, issuer_id: str, base_url: str) -> None:
     """Make an issuer of the engine name its CRL in the certificates that it signs; with no `base_url`, stop that."""
-    issuer = await engine.ask("GET", f"issuer/{issuer_id}")
+    issuer = await engine.send_request("GET", f"issuer/{issuer_id}")
     certificate = x509.load_pem_x509_certificate(issuer["certificate"].encode())
-    urls = [crl_url(base_url, certificate)] if base_url and signs_lists(certificate) else []
+    urls = [build_crl_url(base_url, certificate)] if base_url and can_sign_crls(certificate) else []
     if (issuer.get("crl_distribution_points") or []) == urls:
         return
     # The request resets the settings that it leaves out, and the engine refuses an empty name.
     unchanged = {name: issuer[name] for name in ("issuer_name", "usage", "leaf_not_after_behavior") if issuer.get(name)}
     try:
-        await engine.ask("POST", f"issuer/{issuer_id}", {**unchanged, "crl_distribution_points": urls})
+        await engine.send_request("POST", f"issuer/{issuer_id}", {**unchanged, "crl_distribution_points": urls})
     except IssuanceFailed as error:  # the CA must go on signing
         _log.warning(
             "the CRL distribution point was not set because of an error, so new certificates may lack the CRL's URL: "

@@ -11,27 +11,27 @@ import structlog
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from acme_manager.domain.clock_skew import waits
+from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
-from acme_manager.services.runtime.readiness import Findings
-from acme_manager.services.state.tables import Entries
-from acme_manager.util.concurrency import Gently
+from acme_manager.services.runtime.readiness import HealthResults
+from acme_manager.services.state.tables import SharedMapRecords
+from acme_manager.util.concurrency import CooperativeIterator
 
 _log = structlog.get_logger(__name__)
 
-_KEY = "setback"
-_SHOWN = timedelta(days=1)
-_MOST = 20  # all lists must fit into one entry of the shared map
-_NAMED = 3
-_WORDS = {
+_ROLLBACK_KEY = "setback"
+_ROLLBACK_NOTICE_DURATION = timedelta(days=1)
+_MAX_KEYS_PER_LIST = 20  # all lists must fit into one entry of the shared map
+_MAX_KEYS_IN_MESSAGE = 3
+_CHANGE_DESCRIPTIONS = {
     "back": "that reappeared after deletion or revocation",
     "older": "reverted to an older version",
     "lost": "lost",
 }
 
 
-class Resync(msgspec.Struct, kw_only=True):
+class StorageResyncResult(msgspec.Struct, kw_only=True):
     """The result of one comparison with storage: record counts, differences from the shared map, and duration.
 
     Certificates are listed by key (`owner/issuer/domain`, `owner/name`), tokens by ID.
@@ -73,7 +73,7 @@ class ResyncMetrics:
             f"{prefix}_duration_seconds",
             "Seconds taken by the last check of the in-memory certificates and tokens against storage",
         )
-        self._found = gauge(
+        self._secret_count = gauge(
             f"{prefix}_secrets",
             "Secrets covered by the last check of the in-memory certificates and tokens against storage",
             ["kind"],
@@ -83,12 +83,12 @@ class ResyncMetrics:
         help_text = "Differences between storage and the cluster state that were found and resolved"
         self._changes = counter(f"{prefix}_changes", help_text, ["kind", "change"])
 
-    def note(self, done: Resync) -> None:
+    def record_resync(self, result: StorageResyncResult) -> None:
         """Record a successful comparison."""
         self._last.set_to_current_time()
-        self._seconds.set(done.seconds)
-        for kind, count, changed, deleted in done.kinds:
-            self._found.labels(kind).set(count)
+        self._seconds.set(result.seconds)
+        for kind, count, changed, deleted in result.kinds:
+            self._secret_count.labels(kind).set(count)
             self._changes.labels(kind, "changed").inc(len(changed))
             self._changes.labels(kind, "gone").inc(len(deleted))
 
@@ -102,8 +102,11 @@ class DifferingKeys(msgspec.Struct, frozen=True, kw_only=True):
     keys: tuple[str, ...]
 
     def __str__(self) -> str:
-        more = ", …" if self.count > _NAMED else ""
-        return f"{self.kind}s {_WORDS[self.change]}: {self.count} ({', '.join(self.keys[:_NAMED])}{more})"
+        more = ", …" if self.count > _MAX_KEYS_IN_MESSAGE else ""
+        return (
+            f"{self.kind}s {_CHANGE_DESCRIPTIONS[self.change]}: {self.count} "
+            f"({', '.join(self.keys[:_MAX_KEYS_IN_MESSAGE])}{more})"
+        )
 
 
 class StorageRollback(msgspec.Struct, frozen=True, kw_only=True):
@@ -117,17 +120,17 @@ class StorageRollback(msgspec.Struct, frozen=True, kw_only=True):
         return f"storage went back to an older state, noticed at {self.at:%Y-%m-%d %H:%M} UTC: {differences}"
 
 
-class StorageRollbacks:
+class StorageRollbackTracker:
     """Keeps the latest rollback of storage in the shared map."""
 
     def __init__(self, shared: SharedMap, clock: Clock) -> None:
-        self._entries = Entries(shared, _KEY, StorageRollback)
+        self._entries = SharedMapRecords(shared, _ROLLBACK_KEY, StorageRollback)
         self._clock = clock
 
-    async def report(self, known: Mapping[str, Collection[str]], done: Resync) -> None:
+    async def report_rollback(self, previous_keys: Mapping[str, Collection[str]], result: StorageResyncResult) -> None:
         """As the leader, log and publish a rollback. `previous_keys` are the keys before the comparison, by kind."""
-        differences = tuple(_differences(known, done))
-        truncated = tuple(replace(difference, keys=difference.keys[:_MOST]) for difference in differences)
+        differences = tuple(_classify_differences(previous_keys, result))
+        truncated = tuple(replace(difference, keys=difference.keys[:_MAX_KEYS_PER_LIST]) for difference in differences)
         rollback = StorageRollback(at=self._clock.now(), found=truncated)
         _log.warning(
             "storage went back to an older state, probably through a snapshot restore. The following log lines list "
@@ -135,7 +138,7 @@ class StorageRollbacks:
             result=str(rollback),
         )
         for difference in differences:
-            async for key in Gently(difference.keys):
+            async for key in CooperativeIterator(difference.keys):
                 _log.warning(
                     "record changed because storage went back to an older state. Check the item that the kind and "
                     "key fields identify, and repeat any change that was lost",
@@ -145,26 +148,36 @@ class StorageRollbacks:
                 )
         self._entries.put("", rollback)
 
-    def latest(self) -> StorageRollback | None:
+    def recent_rollback(self) -> StorageRollback | None:
         """Return the latest rollback, if it is recent."""
         if (rollback := self._entries.get("")) is None:
             return None
-        until = rollback.at + _SHOWN
+        until = rollback.at + _ROLLBACK_NOTICE_DURATION
         now = self._clock.now()
-        return rollback if waits(until.timestamp(), now.timestamp(), _SHOWN.total_seconds()) else None
+        return (
+            rollback
+            if should_wait_until(until.timestamp(), now.timestamp(), _ROLLBACK_NOTICE_DURATION.total_seconds())
+            else None
+        )
 
-    async def findings(self) -> Findings:
+    async def health_results(self) -> HealthResults:
         """Return the component `restored` of `/ready`, which exists only after a recent rollback."""
-        rollback = self.latest()
+        rollback = self.recent_rollback()
         if rollback is None:
             return {}
-        return {"restored": f"{rollback}. This notice is shown until {rollback.at + _SHOWN:%Y-%m-%d %H:%M} UTC"}
+        return {
+            "restored": (
+                f"{rollback}. This notice is shown until {rollback.at + _ROLLBACK_NOTICE_DURATION:%Y-%m-%d %H:%M} UTC"
+            )
+        }
 
 
-def _differences(known: Mapping[str, Collection[str]], done: Resync) -> Iterator[DifferingKeys]:
-    for kind, _, changed, deleted in done.kinds:
-        reappeared = set(changed) - set(known[kind])
-        reverted = set(changed) & set(known[kind])
-        for change, keys in zip(_WORDS, (reappeared, reverted, deleted), strict=True):
+def _classify_differences(
+    previous_keys: Mapping[str, Collection[str]], result: StorageResyncResult
+) -> Iterator[DifferingKeys]:
+    for kind, _, changed, deleted in result.kinds:
+        reappeared = set(changed) - set(previous_keys[kind])
+        reverted = set(changed) & set(previous_keys[kind])
+        for change, keys in zip(_CHANGE_DESCRIPTIONS, (reappeared, reverted, deleted), strict=True):
             if keys:
                 yield DifferingKeys(kind=kind, change=change, count=len(keys), keys=tuple(sorted(keys)))

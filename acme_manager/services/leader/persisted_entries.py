@@ -10,24 +10,24 @@ import attrs
 import msgspec
 import structlog
 
-from acme_manager.domain.sizes import SECRET
+from acme_manager.domain.sizes import MAX_SECRET_BYTES
 from acme_manager.errors import (
     StaleVersion,
 )
 from acme_manager.services.leader.retry import retry_forever
-from acme_manager.services.runtime.background_tasks import saved_at_the_end
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.runtime.background_tasks import run_and_save_on_shutdown
+from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
-from acme_manager.storage.records import Records
+from acme_manager.storage.records import RecordStore
 
 _log = structlog.get_logger(__name__)
 
 
-_MOST = SECRET - 16 * 1024
+_MAX_RECORD_BYTES = MAX_SECRET_BYTES - 16 * 1024
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
-class KeptEntries:
+class SharedMapPersister:
     """Persists shared map entries that control permissions, but change too often for one record each.
 
     The map lasts only as long as a node runs. So the leader writes the entries below `prefixes` into a single record,
@@ -35,45 +35,45 @@ class KeptEntries:
     A crash of all nodes can lose the last half minute.
     """
 
-    base: Base
+    deps: NodeDeps
     prefixes: Sequence[str]
     _written: Mapping[str, str] | None = attrs.field(default=None, init=False)
 
     @property
-    def _records(self) -> Records[Mapping[str, str]]:
-        return self.base.records(
-            keys.KEPT_ENTRIES,
+    def _records(self) -> RecordStore[Mapping[str, str]]:
+        return self.deps.make_record_store(
+            keys.PERSISTED_ENTRIES,
             lambda record: msgspec.json.decode(str(record.get("entries")), type=dict[str, str]),
             lambda entries: {"entries": json.dumps(entries)},
         )
 
-    async def restore(self) -> None:
+    async def restore_from_storage(self) -> None:
         """Publish the stored entries, as the first leader after a cold start. Raises NotLeader, NoQuorum."""
         stored, _ = await retry_forever(self._records.get)
         for key, value in (stored or {}).items():
-            if key.startswith(tuple(self.prefixes)) and self.base.ring.get(key) is None:
-                self.base.ring.put(key, value.encode())
+            if key.startswith(tuple(self.prefixes)) and self.deps.ring.get(key) is None:
+                self.deps.ring.put(key, value.encode())
 
-    async def save(self) -> None:
+    async def save_if_changed(self) -> None:
         """Write the entries if they have changed. Raises StorageUnavailable, StorageDenied."""
-        entries = self._entries()
+        entries = self._collect_entries()
         while entries != self._written:
             with suppress(StaleVersion):
                 await self._records.put(entries)
                 self._written = entries
 
-    async def lasting(self, saving: Callable[[], Awaitable[None]]) -> None:
+    async def run_with_final_save(self, save_loop: Callable[[], Awaitable[None]]) -> None:
         """Run the periodic save loop, and save once more if the node stops. Never returns."""
         self._written = None  # another leader may have written since
-        await saved_at_the_end(self.base.ring, self.save, saving)
+        await run_and_save_on_shutdown(self.deps.ring, self.save_if_changed, save_loop)
 
-    def _entries(self) -> Mapping[str, str]:
+    def _collect_entries(self) -> Mapping[str, str]:
         entries = dict[str, str]()
         size = 0
         for prefix in self.prefixes:
-            for key, value in sorted(self.base.ring.items(prefix)):
+            for key, value in sorted(self.deps.ring.items(prefix)):
                 size += len(json.dumps([key, value.decode()])) + 2
-                if size > _MOST:
+                if size > _MAX_RECORD_BYTES:
                     _log.warning(
                         "cluster state (such as the list of revoked keys) is too large to save completely. No restart "
                         "is needed, but never stop all nodes at once, or the unsaved part is lost",

@@ -12,81 +12,91 @@ import trio
 from acme_manager.domain.certificate import (
     Certificate,
     certificate_from_json,
-    certificate_from_text,
+    decode_certificate_record,
 )
 from acme_manager.errors import (
     AcmeManagerError,
-    RingNotReady,
+    ClusterNotReady,
 )
-from acme_manager.observability.deduplication import Told
-from acme_manager.services.access.teams import Teams
-from acme_manager.services.leader.token_reconciler import places_of_tokens, read_token
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.state.index_snapshot import Picture
+from acme_manager.observability.deduplication import DeduplicatingErrorLogger
+from acme_manager.services.access.teams import TeamStore
+from acme_manager.services.leader.token_reconciler import list_token_secret_paths, read_latest_token_secret
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.index_snapshot import IndexSnapshot
 from acme_manager.storage import keys
-from acme_manager.util.concurrency import Gently, together
+from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
 _log = structlog.get_logger(__name__)
 
-_AT_ONCE = 8
+_MAX_CONCURRENT_READS = 8
 
 
-_PATIENCE = 5.0  # a healthy cluster has a leader by then
+_LEADER_WAIT_SECONDS = 5.0  # a healthy cluster has a leader by then
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class StatePreload:
+class StatePreloader:
     """Reads all certificates and tokens once. Cleaning up invalid records is left to the leader."""
 
-    base: Base
-    picture: Picture
-    teams: Teams
+    deps: NodeDeps
+    snapshot: IndexSnapshot
+    teams: TeamStore
 
-    async def run(self) -> None:
+    async def run_until_loaded(self) -> None:
         """Return once this node has its state, from a leader or from storage."""
-        error_log = Told(
+        error_log = DeduplicatingErrorLogger(
             _log,
             "can't load certificates and tokens from storage, will retry. Check that storage is reachable and unsealed",
         )
-        while not self.base.state.loaded.is_set():
-            with trio.move_on_after(_PATIENCE):
-                await self.base.state.loaded.wait()
-            if self.base.ring.leader() is None and not isinstance(self.base.ring.why_not(), RingNotReady):
+        while not self.deps.state.loaded.is_set():
+            with trio.move_on_after(_LEADER_WAIT_SECONDS):
+                await self.deps.state.loaded.wait()
+            if self.deps.ring.get_leader_name() is None and not isinstance(
+                self.deps.ring.explain_why_not_writable(), ClusterNotReady
+            ):
                 try:
-                    await self.read()
+                    await self.load_from_storage()
                 except AcmeManagerError as error:
-                    error_log.say(error, retry_in=_PATIENCE)
+                    error_log.log_failure(error, retry_in=_LEADER_WAIT_SECONDS)
 
-    async def read(self) -> None:
+    async def load_from_storage(self) -> None:
         """Load all certificates, tokens and teams. Raises StorageUnavailable, StorageDenied."""
         certificates = list[Certificate]()
-        token_paths = await places_of_tokens(self.base)
-        content = await self.picture.read() or await self.picture.everything()
-        self.base.state.expect(len(content.entries) + len(content.unread), certificates)
-        async for text in Gently(content.entries.values()):
+        token_paths = await list_token_secret_paths(self.deps)
+        content = await self.snapshot.read() or await self.snapshot.list_all_secrets()
+        self.deps.state.set_expected_certificate_count(len(content.entries) + len(content.unread_paths), certificates)
+        async for text in CooperativeIterator(content.entries.values()):
             with suppress(ValueError):  # written by a node of another version
-                certificates.append(certificate_from_text(text)[0])
-        await together(partial(self._certificate, certificates), content.unread, at_once=_AT_ONCE)
-        results = await together(lambda item: read_token(self.base, *item), list(token_paths.items()), at_once=_AT_ONCE)
+                certificates.append(decode_certificate_record(text)[0])
+        await map_concurrently(
+            partial(self._read_certificate_into, certificates),
+            content.unread_paths,
+            max_concurrency=_MAX_CONCURRENT_READS,
+        )
+        results = await map_concurrently(
+            lambda item: read_latest_token_secret(self.deps, *item),
+            list(token_paths.items()),
+            max_concurrency=_MAX_CONCURRENT_READS,
+        )
         tokens = [token for _, _, token in results if token is not None]
-        teams = await self.teams.stored()
-        if not self.base.state.loaded.is_set():
+        teams = await self.teams.read_stored_teams()
+        if not self.deps.state.loaded.is_set():
             for owner, team in teams.items():
-                self.base.state.teams.put(owner, team)
-            await self.base.state.preload(certificates, tokens)
+                self.deps.state.teams.put(owner, team)
+            await self.deps.state.preload(certificates, tokens)
             _log.info(
                 "the cluster has no leader yet, so this node read the certificates and tokens directly from storage",
                 certificates=len(certificates),
                 tokens=len(tokens),
             )
 
-    async def _certificate(self, found: list[Certificate], key: str) -> None:
-        value = (await self.base.storage.get(key)).value
+    async def _read_certificate_into(self, certificates: list[Certificate], key: str) -> None:
+        value = (await self.deps.storage.get(key)).value
         if value and value.get("cert"):
             try:
                 certificate = certificate_from_json(value)
-                if key == keys.certificate_key(self.base.prefix, certificate.id):
-                    found.append(certificate)
+                if key == keys.build_certificate_path(self.deps.certificate_prefix, certificate.id):
+                    certificates.append(certificate)
             except (ValueError, AcmeManagerError) as error:
                 _log.debug(
                     "ignoring a secret in storage that is not a valid certificate record. Correct the secret, or move "

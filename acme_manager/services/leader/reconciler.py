@@ -14,110 +14,119 @@ import trio
 from acme_manager.domain.certificate import (
     Certificate,
     StoredCertificate,
-    stored_from_json,
-    stored_to_json,
-    without_pasted_keys,
+    stored_certificate_from_json,
+    stored_certificate_to_json,
+    strip_pasted_private_keys,
 )
 from acme_manager.errors import (
     AcmeManagerError,
     InvalidRequest,
     StaleVersion,
 )
-from acme_manager.services.access.teams import Teams
+from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.access.tokens import Tokens
-from acme_manager.services.bulk_operations.actions import Operations
+from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.certificates.wiring import CertificateServices
-from acme_manager.services.leader.differences import Resync, ResyncMetrics, StorageRollbacks
+from acme_manager.services.leader.differences import ResyncMetrics, StorageResyncResult, StorageRollbackTracker
 from acme_manager.services.leader.retry import retry_forever
 from acme_manager.services.leader.token_reconciler import TokenReconciler
-from acme_manager.services.orders.issuing import Issuing
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.state.index_snapshot import Picture, StorageContent
+from acme_manager.services.orders.issuing import IssuanceService
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.index_snapshot import IndexSnapshot, StorageContent
 from acme_manager.storage import keys
-from acme_manager.util.concurrency import Checkpoints, Gently, together
+from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder, map_concurrently
 
 _log = structlog.get_logger(__name__)
 
-_AT_ONCE = 8
-_BATCH = 50
-_REST = 2.0  # a throttled comparison sleeps this multiple of each read's duration
+_MAX_CONCURRENT_READS = 8
+_PUBLISH_BATCH_SIZE = 50
+_THROTTLE_SLEEP_FACTOR = 2.0  # a throttled comparison sleeps this multiple of each read's duration
 
 
-class _Awaited(Exception):
+class _ThrottledResyncInterrupted(Exception):
     """A caller is waiting for a comparison while a throttled one is running."""
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
-class Reconciler:
+class StorageReconciler:
     """Makes the shared map equal to storage. Runs on the leader, and skips certificates that a job is working on."""
 
-    base: Base
+    deps: NodeDeps
     lifecycle: CertificateServices
-    issuing: Issuing
-    operations: Operations
+    issuing: IssuanceService
+    operations: BulkOperations
     tokens: Tokens
-    teams: Teams
-    picture: Picture
+    teams: TeamStore
+    snapshot: IndexSnapshot
     metrics: ResyncMetrics
-    rollbacks: StorageRollbacks
-    _one_at_a_time: trio.Lock = attrs.field(factory=trio.Lock, init=False)
-    _begun: int = attrs.field(default=0, init=False)  # of comparisons
-    _latest: Resync = attrs.field(factory=Resync, init=False)  # of the comparison that started last
+    rollbacks: StorageRollbackTracker
+    _lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
+    _started_count: int = attrs.field(default=0, init=False)  # of comparisons
+    _current_result: StorageResyncResult = attrs.field(
+        factory=StorageResyncResult, init=False
+    )  # of the comparison that started last
     # The number and the result of the comparison that finished last:
-    _complete: tuple[int, Resync] = attrs.field(factory=lambda: (0, Resync()), init=False)
+    _last_finished: tuple[int, StorageResyncResult] = attrs.field(
+        factory=lambda: (0, StorageResyncResult()), init=False
+    )
 
-    async def take_over(self) -> bool:
+    async def take_over_as_leader(self) -> bool:
         """Load the state and resume orders as the new leader. Retries and logs while storage is unavailable.
 
         Return whether every secret was read. If not, most entries come from the index snapshot and still have to be
         compared.
         """
-        for load in (self.picture.begin, self.operations.load, self.teams.load, *self.base.duties.loaders):
+        for load in (
+            self.snapshot.begin_term,
+            self.operations.sync_with_storage,
+            self.teams.sync_with_storage,
+            *self.deps.tasks.loaders,
+        ):
             await retry_forever(load)
-        open_orders = await retry_forever(self.issuing.open_orders.read)
+        open_orders = await retry_forever(self.issuing.open_orders.load)
         await retry_forever(self.lifecycle.removal.resume_deletions)
         for record in open_orders:
-            if self.base.jobs.busy(record.certificate.id.key):
+            if self.deps.jobs.is_running(record.certificate.id.key):
                 continue  # the order was just dismissed, or the certificate is being deleted
             _log.info(
                 "order resumed: this node continues an unfinished certificate order at the CA. No action is needed",
                 key=record.certificate.id.key,
                 url=record.order.url,
             )
-            self.lifecycle.certificates.resume(record)
-        await self.issuing.attempts.interrupt(self.base.jobs.busy)
-        self.base.jobs.admit(self._compare_first)
-        compared = await retry_forever(self._load)
-        self.base.jobs.admit()
+            self.lifecycle.certificates.resume_order(record)
+        await self.issuing.attempts.mark_abandoned_as_interrupted(self.deps.jobs.is_running)
+        self.deps.jobs.start_admitting(self._reconcile_requested_certificate)
+        compared = await retry_forever(self._load_state)
+        self.deps.jobs.start_admitting()
         _log.info(
             "state read from storage",
-            certificates=len(self.base.state.certificates),
-            tokens=len(self.base.state.tokens),
+            certificates=len(self.deps.state.certificates),
+            tokens=len(self.deps.state.tokens),
             orders=len(open_orders),
             every_secret=compared,
         )
         return compared
 
-    async def _compare_first(self, key: str) -> None:
+    async def _reconcile_requested_certificate(self, key: str) -> None:
         """Reconcile a requested certificate early: the previous leader may have stored it without publishing it."""
         with suppress(InvalidRequest):  # an invalid key is reported by the request's validation
-            keys.check_key(key)
-            await self._compare_certificate(Resync(), self.picture.path_of(key))
+            keys.validate_storage_path(key)
+            await self._reconcile_certificate(StorageResyncResult(), self.snapshot.certificate_path(key))
 
-    async def _load(self) -> bool:
-        if self.picture.notes.on and not await self.base.ring.storage.is_behind():
-            async with self._one_at_a_time:
-                result = Resync()
-                await self._compare_tokens(result)
-                content = await self.picture.resume()
+    async def _load_state(self) -> bool:
+        if self.snapshot.dirty_log.enabled and not await self.deps.ring.storage.is_rolled_back():
+            async with self._lock:
+                result = StorageResyncResult()
+                await self._reconcile_tokens(result)
+                content = await self.snapshot.read_and_resume()
                 if content is not None:
-                    await self._compare(result, content)
+                    await self._reconcile_certificates(result, content)
                     return False
-        await self.picture.discard()
-        await self.run_once()
+        await self.snapshot.discard()
+        await self.resync()
         return True
 
-    async def run_once(self, *, gently: bool = False) -> Resync:
+    async def resync(self, *, throttled: bool = False) -> StorageResyncResult:
         """Compare all records with storage, starting no earlier than this call.
 
         `throttled` takes several times as long.
@@ -125,190 +134,212 @@ class Reconciler:
         Callers that arrive during a comparison share the next one. A throttled comparison restarts for them at full
         speed. Raises StorageUnavailable, StorageDenied, OutcomeUnknown.
         """
-        started_before_call = self._begun
-        async with self._one_at_a_time:
-            if self._complete[0] <= started_before_call:
-                result = Resync()
+        started_before_call = self._started_count
+        async with self._lock:
+            if self._last_finished[0] <= started_before_call:
+                result = StorageResyncResult()
                 try:
-                    await self._compare_all(result, gently=gently)
-                except _Awaited:
-                    await self._compare_all(result, gently=False)
-                self.metrics.note(result)
-                self._complete = self._begun, result
-            return self._complete[1]
+                    await self._reconcile_all(result, throttled=throttled)
+                except _ThrottledResyncInterrupted:
+                    await self._reconcile_all(result, throttled=False)
+                self.metrics.record_resync(result)
+                self._last_finished = self._started_count, result
+            return self._last_finished[1]
 
-    def so_far(self) -> Mapping[str, int]:
+    def get_resync_progress(self) -> Mapping[str, int]:
         """Return the progress of the current comparison, for display."""
         return {
-            "certificates compared so far": self._latest.certificates,
-            "certificates in total": len(self.base.state.certificates),
+            "certificates compared so far": self._current_result.certificates,
+            "certificates in total": len(self.deps.state.certificates),
         }
 
-    async def _compare_all(self, done: Resync, *, gently: bool) -> None:
-        self._begun += 1
-        self._latest = done
-        done.certificates = 0
-        done.tokens = 0
+    async def _reconcile_all(self, result: StorageResyncResult, *, throttled: bool) -> None:
+        self._started_count += 1
+        self._current_result = result
+        result.certificates = 0
+        result.tokens = 0
         started_at = trio.current_time()
-        rolled_back = await self.base.ring.storage.is_behind()
+        rolled_back = await self.deps.ring.storage.is_rolled_back()
         previous_keys = dict[str, set[str]]()
         if rolled_back:
-            for load in (self.teams.load, *self.base.duties.loaders):
+            for load in (self.teams.sync_with_storage, *self.deps.tasks.loaders):
                 await load()
-            await self.picture.discard()
-            keys_by_kind = {"certificate": self.base.state.certificates.keys(), "token": self.base.state.tokens.keys()}
+            await self.snapshot.discard()
+            keys_by_kind = {"certificate": self.deps.state.certificates.keys(), "token": self.deps.state.tokens.keys()}
             previous_keys = {kind: set(kind_keys) for kind, kind_keys in keys_by_kind.items()}
-        await self._compare_tokens(done)
-        await self._compare(done, await self.picture.everything(), gently=gently and not rolled_back)
-        done.seconds = round(trio.current_time() - started_at, 3)
+        await self._reconcile_tokens(result)
+        await self._reconcile_certificates(
+            result, await self.snapshot.list_all_secrets(), throttled=throttled and not rolled_back
+        )
+        result.seconds = round(trio.current_time() - started_at, 3)
         if rolled_back:
             self.metrics.rollbacks.inc()
-            await self.rollbacks.report(previous_keys, done)
-            self.base.ring.storage.caught_up()
+            await self.rollbacks.report_rollback(previous_keys, result)
+            self.deps.ring.storage.acknowledge_rollback()
 
-    async def _compare_tokens(self, done: Resync) -> None:
+    async def _reconcile_tokens(self, result: StorageResyncResult) -> None:
         with suppress(StaleVersion):  # the token has just been replaced
-            await self.tokens.settle()  # otherwise an undelivered secret would replace a working one
-        await TokenReconciler(self.base).compare(done, at_once=_AT_ONCE)
-        self.base.state.arrival.tokens.set()
+            await (
+                self.tokens.roll_back_unconfirmed_writes()
+            )  # otherwise an undelivered secret would replace a working one
+        await TokenReconciler(self.deps).reconcile_tokens(result, max_concurrency=_MAX_CONCURRENT_READS)
+        self.deps.state.load_progress.tokens_loaded.set()
 
-    async def _compare(self, done: Resync, found: StorageContent, *, gently: bool = False) -> None:
+    async def _reconcile_certificates(
+        self, result: StorageResyncResult, content: StorageContent, *, throttled: bool = False
+    ) -> None:
         """Make the map match `content`, and check all other entries against storage one by one."""
-        progress = self.base.state.arrival
-        self.base.state.expect(len(found.entries) + len(found.unread))
-        unread, keys = await progress.expect(map(self._below, found.unread), found.entries)
+        progress = self.deps.state.load_progress
+        self.deps.state.set_expected_certificate_count(len(content.entries) + len(content.unread_paths))
+        unread, keys = await progress.make_load_queues(
+            map(self._path_to_certificate_key, content.unread_paths), content.entries
+        )
         read_keys = dict[str, None]()  # not a set: garbage collection goes through each member of that
 
         async def reconcile_key(key: str) -> None:
             read_keys[key] = None
-            await self._compare_certificate(done, self.picture.path_of(key))
-            progress.came([key])
+            await self._reconcile_certificate(result, self.snapshot.certificate_path(key))
+            progress.mark_loaded([key])
 
-        await self._each(reconcile_key, unread, gently=gently)  # few, if there is a snapshot
-        await self._each(reconcile_key, await self._publish(found.entries, keys), gently=gently)
-        current_keys = Gently(tuple(self.base.state.certificates.keys()))
-        unmatched_keys = [key async for key in current_keys if key not in found.entries and key not in read_keys]
-        await self._each(partial(self._withdraw_if_gone, done), unmatched_keys, gently=gently)
+        await self._process_keys(reconcile_key, unread, throttled=throttled)  # few, if there is a snapshot
+        await self._process_keys(
+            reconcile_key, await self._publish_snapshot_entries(content.entries, keys), throttled=throttled
+        )
+        current_keys = CooperativeIterator(tuple(self.deps.state.certificates.keys()))
+        unmatched_keys = [key async for key in current_keys if key not in content.entries and key not in read_keys]
+        await self._process_keys(
+            partial(self._unpublish_certificate_if_deleted, result), unmatched_keys, throttled=throttled
+        )
 
-    async def _publish(self, entries: Mapping[str, bytes], keys: Iterable[str]) -> list[str]:
+    async def _publish_snapshot_entries(self, entries: Mapping[str, bytes], keys: Iterable[str]) -> list[str]:
         """Put snapshot entries into the map. Return the skipped keys, which may have changed in this term."""
         skipped_keys = list[str]()
-        checkpoints = Checkpoints()
+        checkpoints = PeriodicYielder()
         keys = iter(keys)
-        while batch := {key: entries[key] for key in islice(keys, _BATCH)}:
-            for key in [key for key in batch if self.picture.notes.changed(self.picture.path_of(key))]:
+        while batch := {key: entries[key] for key in islice(keys, _PUBLISH_BATCH_SIZE)}:
+            for key in [key for key in batch if self.snapshot.dirty_log.is_dirty(self.snapshot.certificate_path(key))]:
                 del batch[key]
                 skipped_keys.append(key)
-            self.base.state.publish_texts(batch)
-            self.picture.has(batch)
-            self.base.state.arrival.came(batch)
-            await checkpoints.take()
+            self.deps.state.publish_encoded_certificates(batch)
+            self.snapshot.mark_unchanged(batch)
+            self.deps.state.load_progress.mark_loaded(batch)
+            await checkpoints.yield_if_due()
         return skipped_keys
 
-    async def _each(self, read: Callable[[str], Awaitable[None]], items: Collection[str], *, gently: bool) -> None:
+    async def _process_keys(
+        self, process: Callable[[str], Awaitable[None]], certificate_keys: Collection[str], *, throttled: bool
+    ) -> None:
         async def process_throttled(item: str) -> None:
-            if self._one_at_a_time.statistics().tasks_waiting:
-                raise _Awaited
+            if self._lock.statistics().tasks_waiting:
+                raise _ThrottledResyncInterrupted
             started_at = trio.current_time()
-            await read(item)
-            await trio.sleep(_REST * (trio.current_time() - started_at))
+            await process(item)
+            await trio.sleep(_THROTTLE_SLEEP_FACTOR * (trio.current_time() - started_at))
 
-        await together(process_throttled if gently else read, items, at_once=1 if gently else _AT_ONCE)
+        await map_concurrently(
+            process_throttled if throttled else process,
+            certificate_keys,
+            max_concurrency=1 if throttled else _MAX_CONCURRENT_READS,
+        )
 
-    async def _compare_certificate(self, done: Resync, key: str) -> None:
-        current = self.base.state.certificates.get(self._below(key))
-        value = (await self.base.storage.get(key)).value
+    async def _reconcile_certificate(self, result: StorageResyncResult, path: str) -> None:
+        current = self.deps.state.certificates.get(self._path_to_certificate_key(path))
+        value = (await self.deps.storage.get(path)).value
         if not value or not value.get("cert"):  # deleted, or an agent's key backup
-            self._withdraw(done, self._below(key), current)
+            self._unpublish_certificate(result, self._path_to_certificate_key(path), current)
             return
-        done.certificates += 1
+        result.certificates += 1
         try:
-            stored = stored_from_json(value)
-            expected_path = keys.certificate_key(self.base.prefix, stored.certificate.id)
+            stored = stored_certificate_from_json(value)
+            expected_path = keys.build_certificate_path(self.deps.certificate_prefix, stored.certificate.id)
         except (ValueError, AcmeManagerError) as error:
             _log.warning(
                 "ignoring a secret in storage that is not a valid certificate record. Correct the secret, or move it "
                 "out of the storage path for certificates",
-                key=key,
+                key=path,
                 error=str(error),
             )
             return
-        if without_pasted_keys(value) is not value:
-            self.lifecycle.pasted_keys.found(key, stored.certificate.id)
-        if key != expected_path:
-            if keys.old_named_id_from_key(self.base.prefix, key) != stored.certificate.id:
+        if strip_pasted_private_keys(value) is not value:
+            self.lifecycle.pasted_keys.schedule_removal(path, stored.certificate.id)
+        if path != expected_path:
+            if keys.parse_legacy_named_certificate_path(self.deps.certificate_prefix, path) != stored.certificate.id:
                 _log.warning(
                     "ignoring a certificate that is stored at the wrong path. To have it managed, move the secret to "
                     "the path in the 'belongs' field",
-                    key=key,
+                    key=path,
                     belongs=expected_path,
                 )
                 return
-            await self._migrate(key, expected_path, stored)
+            await self._move_from_legacy_path(path, expected_path, stored)
         id = stored.certificate.id.key
         is_published = (
             current is not None
-            and self.base.state.certificates.is_shared(current.key)
-            and id not in self.base.state.unclean
+            and self.deps.state.certificates.is_shared(current.key)
+            and id not in self.deps.state.keys_with_pasted_private_key
         )
         # An order that was resumed, and has not stored anything yet, hides no earlier certificate.
         is_new = (
-            current is None and self.base.state.certificates.get(id) is None and not self.picture.notes.changed(key)
+            current is None
+            and self.deps.state.certificates.get(id) is None
+            and not self.snapshot.dirty_log.is_dirty(path)
         )
-        if (is_new or self._untouched(id, current)) and (current != stored.certificate or not is_published):
+        if (is_new or self._is_idle_and_unchanged(id, current)) and (current != stored.certificate or not is_published):
             try:
-                self.base.state.publish(stored.certificate)
+                self.deps.state.publish_certificate(stored.certificate)
             except InvalidRequest as error:
                 _log.warning(
                     "ignoring a stored certificate whose name is too long; it won't be listed or renewed. Request the "
                     "certificate again with a shorter name",
-                    key=key,
+                    key=path,
                     error=str(error),
                 )
                 return
-            done.certificates_changed.append(stored.certificate.id.key)
+            result.certificates_changed.append(stored.certificate.id.key)
 
-    async def _withdraw_if_gone(self, done: Resync, key: str) -> None:
+    async def _unpublish_certificate_if_deleted(self, result: StorageResyncResult, key: str) -> None:
         """Withdraw a certificate that storage does not have."""
-        current = self.base.state.certificates.get(key)
+        current = self.deps.state.certificates.get(key)
         if current is None:
             return
-        stored = (await self.base.storage.get(keys.certificate_key(self.base.prefix, current.id))).value
+        stored = (
+            await self.deps.storage.get(keys.build_certificate_path(self.deps.certificate_prefix, current.id))
+        ).value
         if not stored:
-            self._withdraw(done, key, current)
+            self._unpublish_certificate(result, key, current)
 
-    def _withdraw(self, done: Resync, key: str, known: Certificate | None) -> None:
-        if known is not None and self._untouched(key, known):
-            self.base.state.withdraw(key)
-            self.issuing.attempts.note_removal(known)
-            done.certificates_gone.append(key)
+    def _unpublish_certificate(self, result: StorageResyncResult, key: str, certificate: Certificate | None) -> None:
+        if certificate is not None and self._is_idle_and_unchanged(key, certificate):
+            self.deps.state.unpublish_certificate(key)
+            self.issuing.attempts.record_manual_removal(certificate)
+            result.certificates_gone.append(key)
             _log.info(
                 "certificate is no longer in storage, so it is no longer renewed. If the removal was not intended, "
                 "restore the certificate or request it again",
                 key=key,
             )
 
-    def _below(self, key: str) -> str:
-        return key.removeprefix(keys.clean_prefix(self.base.prefix) + "/")
+    def _path_to_certificate_key(self, path: str) -> str:
+        return path.removeprefix(keys.strip_slashes(self.deps.certificate_prefix) + "/")
 
-    def _untouched(self, key: str, known: Certificate | None) -> bool:
-        return not self.base.jobs.busy(key) and self.base.state.certificates.get(key) is known
+    def _is_idle_and_unchanged(self, key: str, expected: Certificate | None) -> bool:
+        return not self.deps.jobs.is_running(key) and self.deps.state.certificates.get(key) is expected
 
-    async def _migrate(self, key: str, proper: str, stored: StoredCertificate) -> None:
+    async def _move_from_legacy_path(self, legacy_path: str, new_path: str, stored: StoredCertificate) -> None:
         """Move a named certificate that an early Go version stored below issuer and domain."""
         try:
-            await self.base.storage.put(proper, stored_to_json(stored), expected=0)
+            await self.deps.storage.put(new_path, stored_certificate_to_json(stored), expected=0)
         except StaleVersion:
             _log.warning(
                 "ignoring an outdated copy of a certificate at its former storage path. The path in the 'newer' field "
                 "is used instead. No action is needed",
-                key=key,
-                newer=proper,
+                key=legacy_path,
+                newer=new_path,
             )
             return
-        await self.base.storage.delete(key)
+        await self.deps.storage.delete(legacy_path)
         _log.info(
             "certificate moved from the storage path of an earlier release to its current path. No action is needed",
-            key=key,
-            path=proper,
+            key=legacy_path,
+            path=new_path,
         )

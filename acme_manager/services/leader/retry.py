@@ -11,17 +11,17 @@ import trio
 from acme_manager.errors import (
     AcmeManagerError,
 )
-from acme_manager.util.backoff import Pauses
+from acme_manager.util.backoff import Backoff
 
 _log = structlog.get_logger(__name__)
 
 T = TypeVar("T")
-_PAUSES = Pauses(0.5, 10.0)
+_BACKOFF = Backoff(0.5, 10.0)
 
 
 async def retry_forever(step: Callable[[], Awaitable[T]]) -> T:
     """Run a step until it succeeds. Log each AcmeManagerError, and retry with backoff."""
-    delays = iter(_PAUSES)
+    delays = iter(_BACKOFF)
     while True:
         try:
             return await step()

@@ -6,71 +6,74 @@ from functools import partial
 
 import attrs
 
-from acme_manager.services.access.teams import Teams
+from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.access.tokens import Tokens
-from acme_manager.services.bulk_operations.actions import Operations
+from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.certificates.wiring import CertificateServices
-from acme_manager.services.leader.differences import ResyncMetrics, StorageRollbacks
-from acme_manager.services.leader.persisted_entries import KeptEntries
-from acme_manager.services.leader.preload import StatePreload
-from acme_manager.services.leader.reconciler import Reconciler
-from acme_manager.services.orders.issuing import Issuing
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.state.index_snapshot import SNAPSHOT_INTERVAL_SECONDS, Picture
+from acme_manager.services.leader.differences import ResyncMetrics, StorageRollbackTracker
+from acme_manager.services.leader.persisted_entries import SharedMapPersister
+from acme_manager.services.leader.preload import StatePreloader
+from acme_manager.services.leader.reconciler import StorageReconciler
+from acme_manager.services.orders.issuing import IssuanceService
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.index_snapshot import SNAPSHOT_INTERVAL_SECONDS, IndexSnapshot
 
-_KEPT_INTERVAL = 30.0  # a run without a change writes nothing
+_PERSIST_INTERVAL_SECONDS = 30.0  # a run without a change writes nothing
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class LeaderParts:
+class LeaderServices:
     """The services that a new leader runs at the start of its term."""
 
-    reconciler: Reconciler
-    rollbacks: StorageRollbacks
-    kept: KeptEntries
+    reconciler: StorageReconciler
+    rollbacks: StorageRollbackTracker
+    kept: SharedMapPersister
 
 
-def make_leader_parts(
-    base: Base,
-    issuing: Issuing,
+def make_leader_services(
+    deps: NodeDeps,
+    issuing: IssuanceService,
     lifecycle: CertificateServices,
-    operations: Operations,
+    operations: BulkOperations,
     tokens: Tokens,
-    teams: Teams,
-) -> LeaderParts:
+    teams: TeamStore,
+) -> LeaderServices:
     """Create the services that keep storage and the shared map consistent."""
-    context = base.context
-    ring = base.ring
-    tasks = base.duties
-    rollbacks = StorageRollbacks(ring, context.clock)
+    context = deps.context
+    ring = deps.ring
+    tasks = deps.tasks
+    rollbacks = StorageRollbackTracker(ring, context.clock)
 
     def has_active_jobs() -> bool:
-        return any(not base.jobs.delayed(key) for key in base.jobs.running())
+        return any(not deps.jobs.is_waiting_for_ca(key) for key in deps.jobs.running_keys())
 
-    snapshot = Picture(
-        storage=base.storage,
-        prefix=base.prefix,
-        state=base.state,
+    snapshot = IndexSnapshot(
+        storage=deps.storage,
+        prefix=deps.certificate_prefix,
+        state=deps.state,
         cluster=ring,
         has_active_jobs=has_active_jobs,
-        notes=base.dirty_log,
+        dirty_log=deps.dirty_log,
     )
-    reconciler = Reconciler(
-        base=base,
+    reconciler = StorageReconciler(
+        deps=deps,
         lifecycle=lifecycle,
         issuing=issuing,
         operations=operations,
         tokens=tokens,
         teams=teams,
-        picture=snapshot,
+        snapshot=snapshot,
         metrics=ResyncMetrics(context.registry),
         rollbacks=rollbacks,
     )
-    persisted_entries = KeptEntries(base=base, prefixes=tasks.kept)
-    tasks.always.run(StatePreload(base=base, picture=snapshot, teams=teams).run)
-    tasks.leading.run(snapshot.notes.run)
-    tasks.leading.run(
-        partial(persisted_entries.lasting, tasks.leading.worker(_KEPT_INTERVAL, "limits", persisted_entries.save))
+    persisted_entries = SharedMapPersister(deps=deps, prefixes=tasks.kept)
+    tasks.on_every_node.add_loops(StatePreloader(deps=deps, snapshot=snapshot, teams=teams).run_until_loaded)
+    tasks.on_leader.add_loops(snapshot.dirty_log.flush_continuously)
+    tasks.on_leader.add_loops(
+        partial(
+            persisted_entries.run_with_final_save,
+            tasks.on_leader.make_periodic_loop(_PERSIST_INTERVAL_SECONDS, "limits", persisted_entries.save_if_changed),
+        )
     )
-    tasks.leading.every(SNAPSHOT_INTERVAL_SECONDS, "storage picture", snapshot.update)
-    return LeaderParts(reconciler=reconciler, rollbacks=rollbacks, kept=persisted_entries)
+    tasks.on_leader.add_periodic_worker(SNAPSHOT_INTERVAL_SECONDS, "storage picture", snapshot.update_if_worthwhile)
+    return LeaderServices(reconciler=reconciler, rollbacks=rollbacks, kept=persisted_entries)

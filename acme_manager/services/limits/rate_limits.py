@@ -16,21 +16,21 @@ import msgspec
 from msgspec.structs import replace
 from prometheus_client import Counter
 
-from acme_manager.domain.access import EVERYTHING, Access
+from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.causes import REFUSED_KEY
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.clock_skew import is_ahead
-from acme_manager.domain.times import from_milliseconds, milliseconds, parse_go_duration
+from acme_manager.domain.clock_skew import is_recorded_in_future
+from acme_manager.domain.times import from_unix_milliseconds, parse_go_duration, to_unix_milliseconds
 from acme_manager.domain.token import Token
 from acme_manager.errors import IssuanceFailed, RateLimited, Unavailable
 from acme_manager.ports.cluster import SharedMap
-from acme_manager.ports.issuance import Step
-from acme_manager.services.activity.attempts import IssuanceProgress
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.state.tables import Entries
+from acme_manager.ports.issuance import IssuanceStep
+from acme_manager.services.activity.attempts import IssuanceStepPublisher
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.tables import SharedMapRecords
 
 PREFIX = "ratelimit/"  # the Go original's name for these keys
-_WEEK = 7 * 86400.0
+_WEEK_SECONDS = 7 * 86400.0
 
 
 class RequestLimit(msgspec.Struct, frozen=True):
@@ -63,34 +63,34 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def start(self) -> datetime:
         """When the window started."""
-        return from_milliseconds(self.window_start_at)
+        return from_unix_milliseconds(self.window_start_at)
 
     def end(self, window: float | None = None) -> datetime:
         """Return when the window ends, or would end if it had another length."""
         return self.start + timedelta(seconds=self.window if window is None else window)
 
-    def is_over(self, window: float, at: datetime) -> bool:
+    def is_expired(self, window: float, at: datetime) -> bool:
         """Return True if a window of that length has ended, or if its start is unreliable because a clock was ahead."""
-        return at > self.end(window) or is_ahead(self.start.timestamp(), at.timestamp())
+        return at > self.end(window) or is_recorded_in_future(self.start.timestamp(), at.timestamp())
 
 
-def limit_of(token: Token, general: RequestLimit) -> RequestLimit:
+def effective_limit_for_token(token: Token, default_limit: RequestLimit) -> RequestLimit:
     """Return the limit for a token: each value that it has itself replaces the general one."""
-    window = general.window
+    window = default_limit.window
     if token.rate_limit_window:
         try:
             window = parse_go_duration(token.rate_limit_window)
         except ValueError:  # in a record that another program wrote; ours are checked
-            window = general.window
+            window = default_limit.window
     return RequestLimit(
-        window, token.rate_limit_max_requests if token.rate_limit_max_requests > 0 else general.max_requests
+        window, token.rate_limit_max_requests if token.rate_limit_max_requests > 0 else default_limit.max_requests
     )
 
 
-def spend(usage: Usage | None, id: CertificateId, limit: RequestLimit, at: datetime) -> Usage:
+def count_order(usage: Usage | None, id: CertificateId, limit: RequestLimit, at: datetime) -> Usage:
     """Count one more order. Raises RateLimited if the window is full."""
-    if usage is None or usage.is_over(limit.window, at):
-        start = milliseconds(at)
+    if usage is None or usage.is_expired(limit.window, at):
+        start = to_unix_milliseconds(at)
         count = 0
     else:
         start = usage.window_start_at
@@ -115,25 +115,25 @@ def spend(usage: Usage | None, id: CertificateId, limit: RequestLimit, at: datet
     )
 
 
-def give_back(usage: Usage | None, spent: Usage) -> Usage | None:
+def refund_order(usage: Usage | None, spent: Usage) -> Usage | None:
     """Count one order less in the window in which `spent` was counted; None if none is left."""
     if usage is None or usage.window_start_at != spent.window_start_at:
         return usage
     return replace(usage, request_count=usage.request_count - 1) if usage.request_count > 1 else None
 
 
-def forget_orders(shared: SharedMap, id: CertificateId) -> None:
+def reset_order_count(shared: SharedMap, id: CertificateId) -> None:
     """As the leader, reset the count of orders for one certificate. Raises NotLeader, NoQuorum."""
     if shared.get(PREFIX + id.key) is not None:
         shared.remove(PREFIX + id.key)
 
 
-class RateLimits:
+class OrderRateLimiter:
     """Limits orders per certificate and per team. The leader writes the counts; every node can read them."""
 
-    def __init__(self, base: Base, progress: IssuanceProgress) -> None:
+    def __init__(self, base: NodeDeps, progress: IssuanceStepPublisher) -> None:
         context = base.context
-        self._counts = Entries(base.ring, PREFIX, Usage)
+        self._counts = SharedMapRecords(base.ring, PREFIX, Usage)
         self._state = base.state
         self._progress = progress
         self._clock = context.clock
@@ -147,96 +147,105 @@ class RateLimits:
         )
 
     @contextmanager
-    def counted(self, caller: Token, wanted: Certificate) -> Iterator[None]:
+    def counting_order(self, caller: Token, requested: Certificate) -> Iterator[None]:
         """Count the order that is placed in the block, if any.
 
         Raises RateLimited at once if there have been too many, and NotLeader or NoQuorum if the count can't be written.
         """
-        spent = self._with_one_more(caller, wanted)
+        spent = self._compute_usage_after_order(caller, requested)
         for usage in spent:
             self._counts.put(usage.id.key, usage)
-        steps = set[Step]()
+        steps = set[IssuanceStep]()
         refused = False
         try:
-            with self._progress.watched_by(lambda _, step: steps.add(step), wanted.id):
+            with self._progress.watch_steps(lambda _, step: steps.add(step), requested.id):
                 yield
         except IssuanceFailed as error:
             refused = error.problem is not None  # by the CA
             raise
         finally:
-            if steps <= {Step.ORDERED} and not refused:
+            if steps <= {IssuanceStep.ORDERED} and not refused:
                 for usage in spent:
-                    self._give_back(usage)
+                    self._refund_usage(usage)
 
-    def check(self, caller: Token, wanted: Certificate) -> None:
+    def check(self, caller: Token, requested: Certificate) -> None:
         """Raise RateLimited if another order would exceed a limit, without counting anything."""
-        self._with_one_more(caller, wanted)
+        self._compute_usage_after_order(caller, requested)
 
     def seconds_until_renewal(self, caller: Token, certificate: Certificate) -> float:
         """Return how long the caller has to wait before renewing a certificate; 0 if the limit allows it now."""
         if not self._settings.common.rate_limit_enabled:
             return 0.0
         try:
-            spend(self._counts.get(certificate.key), certificate.id, limit_of(caller, self._limit()), self._clock.now())
+            count_order(
+                self._counts.get(certificate.key),
+                certificate.id,
+                effective_limit_for_token(caller, self._default_limit()),
+                self._clock.now(),
+            )
         except RateLimited as error:
             return error.retry_after
         return 0.0
 
-    def this_week(self, owner: str) -> int:
+    def count_orders_this_week(self, owner: str) -> int:
         """Return how many orders an owner has placed in the present week of the limit for its team."""
         usage = self._counts.get(CertificateId(owner).key)
-        return 0 if usage is None or usage.is_over(_WEEK, self._clock.now()) else usage.request_count
+        return 0 if usage is None or usage.is_expired(_WEEK_SECONDS, self._clock.now()) else usage.request_count
 
-    def list(self, access: Access = EVERYTHING) -> Sequence[Usage]:
+    def list(self, access: CertificateAccessFilter = ALL_CERTIFICATES) -> Sequence[Usage]:
         """Return the counts for visible certificates, sorted by key."""
         entries = sorted(self._counts.items("" if access.owner is None else f"{access.owner}/"), key=itemgetter(0))
-        return [usage for _, usage in entries if usage.issuer and access.covers(self._about(usage))]
+        return [usage for _, usage in entries if usage.issuer and access.covers(self._certificate_for_usage(usage))]
 
-    def _about(self, usage: Usage) -> Certificate:
+    def _certificate_for_usage(self, usage: Usage) -> Certificate:
         ordered = Certificate(owner=usage.owner, issuer=usage.issuer, domain=usage.domain)
         return self._state.certificates.get(usage.id.key) or ordered
 
-    async def forget_expired(self) -> None:
+    async def remove_expired_counts(self) -> None:
         """As the leader, remove counts that no longer limit any token of their owner. Raises NotLeader, NoQuorum."""
         now = self._clock.now()
-        default_limit = self._limit()
+        default_limit = self._default_limit()
         max_window: dict[str, float] = {}  # among each owner's tokens, in seconds
         for token in [token for _, token in self._state.tokens.items()]:
-            max_window[token.username] = max(limit_of(token, default_limit).window, max_window.get(token.username, 0))
-        await self._counts.tidy(lambda _, usage: usage.is_over(max(usage.window, max_window.get(usage.owner, 0)), now))
+            max_window[token.username] = max(
+                effective_limit_for_token(token, default_limit).window, max_window.get(token.username, 0)
+            )
+        await self._counts.tidy(
+            lambda _, usage: usage.is_expired(max(usage.window, max_window.get(usage.owner, 0)), now)
+        )
 
-    def _with_one_more(self, caller: Token, wanted: Certificate) -> Sequence[Usage]:
+    def _compute_usage_after_order(self, caller: Token, requested: Certificate) -> Sequence[Usage]:
         """Return the counts with one more order: for the certificate, and for its owner if that is a limited team.
 
         Renewals don't count against a team, whoever orders them, since ACME clients order their own. An order that
         replaces a leaked key is never delayed by the limit for the certificate.
         """
-        current = self._state.certificates.get(wanted.id.key)
-        weekly_limit = self._state.team(wanted.owner).orders_a_week
+        current = self._state.certificates.get(requested.id.key)
+        weekly_limit = self._state.get_team(requested.owner).orders_a_week
         limits = dict[CertificateId, RequestLimit]()
         if self._settings.common.rate_limit_enabled and not (current and self._needs_new_key(current)):
-            limits[wanted.id] = limit_of(caller, self._limit())
-        if weekly_limit and not (current and set(current.identifiers) == set(wanted.identifiers)):
-            limits[CertificateId(wanted.owner)] = RequestLimit(_WEEK, weekly_limit)
+            limits[requested.id] = effective_limit_for_token(caller, self._default_limit())
+        if weekly_limit and not (current and set(current.identifiers) == set(requested.identifiers)):
+            limits[CertificateId(requested.owner)] = RequestLimit(_WEEK_SECONDS, weekly_limit)
         try:
-            return [spend(self._counts.get(id.key), id, limit, self._clock.now()) for id, limit in limits.items()]
+            return [count_order(self._counts.get(id.key), id, limit, self._clock.now()) for id, limit in limits.items()]
         except RateLimited:
-            self._blocked.labels(wanted.issuer, wanted.owner, "update" if current else "create").inc()
+            self._blocked.labels(requested.issuer, requested.owner, "update" if current else "create").inc()
             raise
 
     def _needs_new_key(self, certificate: Certificate) -> bool:
-        refused = self._state.renewal(certificate).cause == REFUSED_KEY
-        return bool(refused or certificate.revoked_at or self._state.demands_on(certificate).new_key)
+        refused = self._state.get_renewal_state(certificate).cause == REFUSED_KEY
+        return bool(refused or certificate.revoked_at or self._state.bulk_requirements_for(certificate).new_key)
 
-    def _give_back(self, spent: Usage) -> None:
+    def _refund_usage(self, spent: Usage) -> None:
         key = spent.id.key
-        remaining = give_back(self._counts.get(key), spent)
+        remaining = refund_order(self._counts.get(key), spent)
         with suppress(Unavailable):  # no longer the leader: the request stays counted until the window ends
             if remaining is None:
                 self._counts.remove(key)
             else:
                 self._counts.put(key, remaining)
 
-    def _limit(self) -> RequestLimit:
+    def _default_limit(self) -> RequestLimit:
         common = self._settings.common
         return RequestLimit(common.rate_limit_window, common.rate_limit_max_requests)

@@ -17,263 +17,317 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.config.model import Receiver
+from acme_manager.config.model import NotificationReceiver
 from acme_manager.domain import formats
 from acme_manager.domain.alerts import (
-    DIGEST,
-    Ledger,
-    Message,
-    Trouble,
-    about,
-    adopt,
-    advance,
-    arrived,
-    attempted,
-    caught_up,
-    digest,
-    digest_due,
-    due,
-    first_digest,
-    plain,
-    resting,
-    rests,
-    settled,
+    DIGEST_KEY,
+    Alert,
+    Notification,
+    NotificationState,
+    apply_send_result,
+    build_digest_notification,
+    downgrade_state_to_format_11,
+    filter_state_by_alert,
+    find_due_digest_month,
+    initialize_digest_month,
+    is_retry_delayed,
+    iter_targets_in_backoff,
+    list_due_notifications,
+    mark_notification_delivered,
+    mark_notifications_attempted,
+    merge_states_from_other_nodes,
+    prune_lagging_targets,
+    track_active_alerts,
 )
-from acme_manager.domain.calendar import Calendar, parse_calendar
+from acme_manager.domain.calendar import RenewalCalendar, parse_renewal_calendar
 from acme_manager.domain.formats import RECORD_OWNER
-from acme_manager.domain.patterns import Patterns
-from acme_manager.domain.renewal_plan import life_of
-from acme_manager.domain.titles import title_of
-from acme_manager.services.alerts.alerts import Alerts, Mine, Snapshot, of_nodes
+from acme_manager.domain.patterns import NamePatternMatcher
+from acme_manager.domain.renewal_plan import get_validity_period
+from acme_manager.domain.titles import format_certificate_title
+from acme_manager.services.alerts.alerts import AlertCollector, AlertSnapshot, OwnerFilter, merge_node_alerts
 from acme_manager.services.alerts.server_url import server_url
-from acme_manager.services.alerts.system import LEADER, Surroundings, leaderless, own_troubles
+from acme_manager.services.alerts.system import (
+    NO_LEADER_ALERT_KEY,
+    SystemAlertContext,
+    get_no_leader_alert,
+    node_local_alerts,
+)
 from acme_manager.services.notifications.notifier import Notifier
-from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.state.state import State
-from acme_manager.services.state.tables import Fact
+from acme_manager.services.renewal.plans import RenewalPlanner
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.state import ClusterState
+from acme_manager.services.state.tables import NodeAttribute
 from acme_manager.storage import keys
-from acme_manager.util.concurrency import together
+from acme_manager.util.concurrency import map_concurrently
 
 _log = structlog.get_logger(__name__)
 
-_TURN = 60.0  # how long each node waits for the node before it
-_LOOK_UP = 600.0  # for receiver addresses that are stored as secrets
-_LONGEST = 500_000  # OpenBao's Raft accepts twice as much
-_LOG = Receiver(name="", to="", after=60.0)  # configured receivers have names
+_LEADERLESS_STAGGER_SECONDS = 60.0  # how long each node waits for the node before it
+_ADDRESS_REFRESH_INTERVAL_SECONDS = 600.0  # for receiver addresses that are stored as secrets
+_MAX_STORED_CHARS = 500_000  # OpenBao's Raft accepts twice as much
+_AUDIT_LOG_RECEIVER = NotificationReceiver(name="", to="", after=60.0)  # configured receivers have names
 T = TypeVar("T")
 
-Ledgers = dict[str, Ledger]
+StatesByReceiver = dict[str, NotificationState]
 """The notification state of each receiver, by name."""
 
-Letter = tuple[str, Message]
+TargetedMessage = tuple[str, Notification]
 """A target and its message. An empty target means all targets of the address that aren't tracked separately."""
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
-class Teller:
+class NotificationDispatcher:
     """Sends the notifications that are due. Runs as a worker on every node."""
 
-    alerts: Alerts
-    plans: Plans
+    alerts: AlertCollector
+    plans: RenewalPlanner
     notifier: Notifier
-    base: Base
-    log: Callable[[Message], None]  # receives the notifications for administrators
-    _ledgers: Ledgers = attrs.field(factory=dict)
-    _stored: str = ""  # the states as they are in storage
+    deps: NodeDeps
+    record_in_audit_log: Callable[[Notification], None]  # receives the notifications for administrators
+    _states: StatesByReceiver = attrs.field(factory=dict)
+    _stored_json: str = ""  # the states as they are in storage
     _version: int | None = None  # of that record; None: this node does not lead, or has to read it
-    _notes: Ledgers = attrs.field(factory=dict)  # only about the no-leader alert
-    _looked_up: float = -_LOOK_UP
-    _told: Fact = attrs.field(init=False)
-    _troubles: Fact = attrs.field(init=False)
+    _leaderless_states: StatesByReceiver = attrs.field(factory=dict)  # only about the no-leader alert
+    _addresses_refreshed_at: float = -_ADDRESS_REFRESH_INTERVAL_SECONDS
+    _sent_attribute: NodeAttribute = attrs.field(init=False)
+    _alerts_attribute: NodeAttribute = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._told = Fact(self.base.ring, "told")
-        self._troubles = Fact(self.base.ring, "troubles")
+        self._sent_attribute = NodeAttribute(self.deps.ring, "told")
+        self._alerts_attribute = NodeAttribute(self.deps.ring, "troubles")
 
     @property
-    def around(self) -> Surroundings:
+    def context(self) -> SystemAlertContext:
         """The inputs of system alerts: the node, its cluster and its CAs."""
-        return self.alerts.around
+        return self.alerts.context
 
-    async def run_once(self) -> None:
+    async def send_due_notifications(self) -> None:
         """Send the notifications that are due. Raises StorageUnavailable, StorageDenied."""
-        if trio.current_time() - self._looked_up >= _LOOK_UP:
-            self._looked_up = trio.current_time()
-            await self.notifier.look_up()
-        self._publish(self._troubles, msgspec.json.encode(own_troubles(self.around)), b"[]")
-        if self.around.cluster.leads():
-            if self.base.state.loaded.is_set():
-                await self._lead()
+        if trio.current_time() - self._addresses_refreshed_at >= _ADDRESS_REFRESH_INTERVAL_SECONDS:
+            self._addresses_refreshed_at = trio.current_time()
+            await self.notifier.refresh_receiver_addresses()
+        self._publish_attribute_if_needed(
+            self._alerts_attribute, msgspec.json.encode(node_local_alerts(self.context)), b"[]"
+        )
+        if self.context.cluster.is_leader():
+            if self.deps.state.loaded.is_set():
+                await self._dispatch_as_leader()
         else:
             self._version = None
-            await self._follow()
+            await self._dispatch_as_follower()
 
     # --- as the leader -------------------------------------------------------------------------------------------
 
-    async def _lead(self) -> None:
+    async def _dispatch_as_leader(self) -> None:
         if self._version is None:
-            secret = await self.base.storage.get_current(keys.NOTIFICATIONS.at(self.base.prefix))
+            secret = await self.deps.storage.get_consistent(keys.NOTIFICATIONS.build_path(self.deps.certificate_prefix))
             self._version = secret.version
-            self._stored = (secret.value or {}).get("ledgers", "{}")
-            self._ledgers = _ledgers(self._stored)
-        states = dict[str, Ledger]()
-        outgoing = dict[str, Sequence[Letter]]()
-        snapshot = await self.alerts.look()
-        for receiver in (_LOG, *self.notifier.receivers):
+            self._stored_json = (secret.value or {}).get("ledgers", "{}")
+            self._states = _decode_notification_states(self._stored_json)
+        states = dict[str, NotificationState]()
+        outgoing = dict[str, Sequence[TargetedMessage]]()
+        snapshot = await self.alerts.take_snapshot()
+        for receiver in (_AUDIT_LOG_RECEIVER, *self.notifier.receivers):
             name = receiver.name
-            states[name], outgoing[name] = await self._plan(snapshot, receiver, self._ledgers.get(name))
-        await self._keep(states)
-        for _, message in outgoing[_LOG.name]:
-            self.log(message)
-            states[_LOG.name] = arrived(states[_LOG.name], message, self._now())
-        await self._deliver(states, outgoing)
-        await self._keep(states)
-        self._share(states)
+            states[name], outgoing[name] = await self._plan_messages_for_receiver(
+                snapshot, receiver, self._states.get(name)
+            )
+        await self._store_states(states)
+        for _, message in outgoing[_AUDIT_LOG_RECEIVER.name]:
+            self.record_in_audit_log(message)
+            states[_AUDIT_LOG_RECEIVER.name] = mark_notification_delivered(
+                states[_AUDIT_LOG_RECEIVER.name], message, self._now_unix_seconds()
+            )
+        await self._send_to_all_receivers(states, outgoing)
+        await self._store_states(states)
+        self._publish_leaderless_states(states)
 
-    async def _plan(self, seen: Snapshot, receiver: Receiver, known: Ledger | None) -> tuple[Ledger, Sequence[Letter]]:
-        address = await self.notifier.address_mark(receiver, known.address if known else "")
-        same_address = (other for other in self._ledgers.values() if address and other.address == address)
-        state = (known or next(same_address, Ledger())).at(address)
-        current_time = self.around.clock.now()
-        now = self._now()
-        calendar = _quiet(receiver)
-        owner_filter = Patterns(receiver.owners).cover if receiver.owners else None
-        incidents = self.notifier.keeps_incidents(receiver)
-        is_dismissed = self.alerts.hosts.is_dismissed
-        alerts = self.alerts.of(seen, owner_filter)
+    async def _plan_messages_for_receiver(
+        self, snapshot: AlertSnapshot, receiver: NotificationReceiver, previous: NotificationState | None
+    ) -> tuple[NotificationState, Sequence[TargetedMessage]]:
+        address = await self.notifier.fingerprint_receiver_address(receiver, previous.address if previous else "")
+        same_address = (other for other in self._states.values() if address and other.address == address)
+        state = (previous or next(same_address, NotificationState())).for_address(address)
+        current_time = self.context.clock.now()
+        now = self._now_unix_seconds()
+        calendar = _quiet_hours_calendar(receiver)
+        owner_filter = NamePatternMatcher(receiver.owners).matches_name if receiver.owners else None
+        incidents = self.notifier.is_incident_receiver(receiver)
+        is_dismissed = self.alerts.hosts.is_alert_of_dismissed_host
+        alerts = self.alerts.compute_alerts(snapshot, owner_filter)
         alerts_by_node = {
-            name: _read(value, list[Trouble]) or [] for name, value in self._troubles.all(alive=False).items()
+            name: _decode_json_or_warn(value, list[Alert]) or []
+            for name, value in self._alerts_attribute.values_by_node(alive_only=False).items()
         }
         if owner_filter is None:
             alerts |= {
-                alert.key: alert for alert in of_nodes((name, alerts_by_node[name]) for name in self._troubles.all())
+                alert.key: alert
+                for alert in merge_node_alerts(
+                    (name, alerts_by_node[name]) for name in self._alerts_attribute.values_by_node()
+                )
             }
-            state = adopt(state, self._notes_for(receiver), now, leads=True)
+            state = merge_states_from_other_nodes(
+                state, self._published_leaderless_states(receiver), now, is_leader=True
+            )
         if receiver.name in self.notifier.tested:  # a test has succeeded, so retry failed notifications now
             self.notifier.tested.discard(receiver.name)
             state = replace(state, attempts={})
-        state = first_digest(state, current_time, calendar.zone)
+        state = initialize_digest_month(state, current_time, calendar.zone)
         node_alert_keys = {
             alert.key for node_alerts in alerts_by_node.values() for alert in node_alerts
         }  # also of nodes that are down
-        state = caught_up(
-            advance(state, alerts, now, receiver.after, node_alert_keys if seen.complete else state.problems)
+        state = prune_lagging_targets(
+            track_active_alerts(
+                state, alerts, now, receiver.after, node_alert_keys if snapshot.is_complete else state.problems
+            )
         )
-        if calendar.against(current_time) is not None:
+        if calendar.describe_restriction_at(current_time) is not None:
             return state, ()
-        outgoing = list[Letter]()
+        outgoing = list[TargetedMessage]()
         for target, target_state in {"": state, **state.apart}.items():
-            messages = due(target_state, alerts, now, receiver.after, self._link(), is_dismissed, incidents=incidents)
+            messages = list_due_notifications(
+                target_state, alerts, now, receiver.after, self._server_url(), is_dismissed, incidents=incidents
+            )
             outgoing += ((target, message) for message in messages)
-            month = digest_due(target_state, current_time, calendar.zone) if receiver.digest and not incidents else ""
-            if month and not rests(target_state, DIGEST, now):
-                lines = await digest_lines(
-                    self.base.state, self.plans, current_time, owner_filter, month, calendar.zone, alerts
+            month = (
+                find_due_digest_month(target_state, current_time, calendar.zone)
+                if receiver.digest and not incidents
+                else ""
+            )
+            if month and not is_retry_delayed(target_state, DIGEST_KEY, now):
+                lines = await format_monthly_digest_lines(
+                    self.deps.state, self.plans, current_time, owner_filter, month, calendar.zone, alerts
                 )
-                outgoing.append((target, digest(month, lines, receiver.name)))
-        return attempted(state, (message for target, message in outgoing if not target), now), outgoing
+                outgoing.append((target, build_digest_notification(month, lines, receiver.name)))
+        return mark_notifications_attempted(
+            state, (message for target, message in outgoing if not target), now
+        ), outgoing
 
-    async def _keep(self, ledgers: Ledgers) -> None:
+    async def _store_states(self, states: StatesByReceiver) -> None:
         """Write the notification states to storage, if they have changed."""
-        self._ledgers = dict(ledgers)
-        text = msgspec.json.encode(ledgers).decode()
-        if self.around.cluster.format() < formats.DELIVERIES or len(text) > _LONGEST:
-            text = msgspec.json.encode({name: plain(state) for name, state in ledgers.items()}).decode()
-        if text == self._stored:
+        self._states = dict(states)
+        text = msgspec.json.encode(states).decode()
+        if self.context.cluster.get_data_format() < formats.DELIVERIES or len(text) > _MAX_STORED_CHARS:
+            text = msgspec.json.encode(
+                {name: downgrade_state_to_format_11(state) for name, state in states.items()}
+            ).decode()
+        if text == self._stored_json:
             return
         # If the write fails, the states must be read again.
         expected = self._version or 0
         self._version = None
         record = {"owner": RECORD_OWNER, "ledgers": text}
-        self._version = await self.base.storage.put(keys.NOTIFICATIONS.at(self.base.prefix), record, expected=expected)
-        self._stored = text
+        self._version = await self.deps.storage.put(
+            keys.NOTIFICATIONS.build_path(self.deps.certificate_prefix), record, expected=expected
+        )
+        self._stored_json = text
 
     # --- without a leader ----------------------------------------------------------------------------------------
 
-    async def _follow(self) -> None:
+    async def _dispatch_as_follower(self) -> None:
         """Notify receivers that the cluster has no leader, unless another node does."""
-        alert = leaderless(self.around)
-        if alert is None and not self._notes:
+        alert = get_no_leader_alert(self.context)
+        if alert is None and not self._leaderless_states:
             return
         alerts = {} if alert is None else {alert.key: alert}
-        delay = self._turn() if alert else 0.0
-        now = self._now()
-        states = dict[str, Ledger]()
-        outgoing = dict[str, Sequence[Letter]]()
+        delay = self._leaderless_notification_delay() if alert else 0.0
+        now = self._now_unix_seconds()
+        states = dict[str, NotificationState]()
+        outgoing = dict[str, Sequence[TargetedMessage]]()
         for receiver in self.notifier.receivers:
             name = receiver.name
             if receiver.owners:
                 continue
-            state = adopt(self._notes.get(name, Ledger()), self._notes_for(receiver, alive=True), now, leads=False)
-            state = caught_up(advance(state, alerts, now, receiver.after))
+            state = merge_states_from_other_nodes(
+                self._leaderless_states.get(name, NotificationState()),
+                self._published_leaderless_states(receiver, alive_only=True),
+                now,
+                is_leader=False,
+            )
+            state = prune_lagging_targets(track_active_alerts(state, alerts, now, receiver.after))
             messages = [
                 (target, message)
                 for target, target_state in {"": state, **state.apart}.items()
-                for message in due(target_state, alerts, now, receiver.after + delay, self._link())
+                for message in list_due_notifications(
+                    target_state, alerts, now, receiver.after + delay, self._server_url()
+                )
             ]
             if alert is None:  # the leader reports the recovery
                 for _, message in messages:
-                    state = arrived(state, message, now)
-            elif _quiet(receiver).against(self.around.clock.now()) is None:
+                    state = mark_notification_delivered(state, message, now)
+            elif _quiet_hours_calendar(receiver).describe_restriction_at(self.context.clock.now()) is None:
                 outgoing[name] = [(target, message) for target, message in messages if not message.over]
             states[name] = state
-        await self._deliver(states, outgoing)
-        self._share(states)
+        await self._send_to_all_receivers(states, outgoing)
+        self._publish_leaderless_states(states)
 
-    def _share(self, ledgers: Ledgers) -> None:
+    def _publish_leaderless_states(self, states: StatesByReceiver) -> None:
         """Keep each receiver's state of the no-leader alert, and publish the states with a sent notification."""
-        self._notes = {name: about(state, LEADER) for name, state in ledgers.items() if LEADER in state.problems}
-        notified = {name: plain(state) for name, state in self._notes.items() if state.problems[LEADER].told}
-        self._publish(self._told, msgspec.json.encode(notified), b"{}")
+        self._leaderless_states = {
+            name: filter_state_by_alert(state, NO_LEADER_ALERT_KEY)
+            for name, state in states.items()
+            if NO_LEADER_ALERT_KEY in state.problems
+        }
+        notified = {
+            name: downgrade_state_to_format_11(state)
+            for name, state in self._leaderless_states.items()
+            if state.problems[NO_LEADER_ALERT_KEY].told
+        }
+        self._publish_attribute_if_needed(self._sent_attribute, msgspec.json.encode(notified), b"{}")
 
-    def _turn(self) -> float:
+    def _leaderless_notification_delay(self) -> float:
         """Return how many seconds this node lets other nodes go first before it reports a missing leader."""
-        names = sorted(member["name"] for member in self.around.cluster.members() if member.get("state") == "ACTIVE")
-        own_name = self.around.cluster.name
-        return _TURN * (names.index(own_name) if own_name in names else len(names))
+        names = sorted(
+            member["name"] for member in self.context.cluster.describe_members() if member.get("state") == "ACTIVE"
+        )
+        own_name = self.context.cluster.name
+        return _LEADERLESS_STAGGER_SECONDS * (names.index(own_name) if own_name in names else len(names))
 
     # --- both ----------------------------------------------------------------------------------------------------
 
-    async def _deliver(self, ledgers: Ledgers, letters: Mapping[str, Sequence[Letter]]) -> None:
+    async def _send_to_all_receivers(
+        self, states: StatesByReceiver, outgoing: Mapping[str, Sequence[TargetedMessage]]
+    ) -> None:
         """Send messages to all receivers concurrently, and record the outcomes in their states."""
 
-        async def send_to_receiver(receiver: Receiver) -> None:
+        async def send_to_receiver(receiver: NotificationReceiver) -> None:
             unreachable = set[str]()  # targets that get no further message in this run
-            for target, message in letters.get(receiver.name, ()):
+            for target, message in outgoing.get(receiver.name, ()):
                 if unreachable & {"", target}:
                     continue
-                state = ledgers[receiver.name]
-                excluded = () if target else [*resting(state, self._now())]
-                outcome = await self.notifier.send(receiver, message, only=target, but=excluded)
-                ledgers[receiver.name] = settled(state, target, message, outcome, self._now())
+                state = states[receiver.name]
+                excluded = () if target else [*iter_targets_in_backoff(state, self._now_unix_seconds())]
+                outcome = await self.notifier.send(receiver, message, only_target=target, excluded_targets=excluded)
+                states[receiver.name] = apply_send_result(state, target, message, outcome, self._now_unix_seconds())
                 if not outcome.reached and not outcome.refused:
                     unreachable.add(target)
 
-        await together(send_to_receiver, self.notifier.receivers, at_once=4)
+        await map_concurrently(send_to_receiver, self.notifier.receivers, max_concurrency=4)
 
-    def _link(self) -> str:
-        return server_url(self.around.settings, self.around.cluster)
+    def _server_url(self) -> str:
+        return server_url(self.context.settings, self.context.cluster)
 
-    def _now(self) -> float:
-        return self.around.clock.now().timestamp()
+    def _now_unix_seconds(self) -> float:
+        return self.context.clock.now().timestamp()
 
-    def _publish(self, fact: Fact, value: bytes, nothing: bytes) -> None:
-        if value != nothing or fact.of(self.around.cluster.name) is not None:
-            fact.tell(value)
+    def _publish_attribute_if_needed(self, attribute: NodeAttribute, value: bytes, empty_value: bytes) -> None:
+        if value != empty_value or attribute.value_of_node(self.context.cluster.name) is not None:
+            attribute.publish(value)
 
-    def _notes_for(self, receiver: Receiver, *, alive: bool = False) -> Iterator[Ledger]:
+    def _published_leaderless_states(
+        self, receiver: NotificationReceiver, *, alive_only: bool = False
+    ) -> Iterator[NotificationState]:
         """Yield the states that nodes published for a receiver while the cluster had no leader."""
-        for value in self._told.all(alive=alive).values():
-            if (state := _ledgers(value).get(receiver.name)) is not None:
+        for value in self._sent_attribute.values_by_node(alive_only=alive_only).values():
+            if (state := _decode_notification_states(value).get(receiver.name)) is not None:
                 yield state
 
 
-def _ledgers(text: str | bytes) -> Ledgers:
-    return _read(text, Ledgers) or {}
+def _decode_notification_states(text: str | bytes) -> StatesByReceiver:
+    return _decode_json_or_warn(text, StatesByReceiver) or {}
 
 
-def _read(text: str | bytes, kind: type[T]) -> T | None:
+def _decode_json_or_warn(text: str | bytes, kind: type[T]) -> T | None:
     try:
         return msgspec.json.decode(text, type=kind)
     except msgspec.DecodeError as error:  # written by a node of another version
@@ -285,52 +339,52 @@ def _read(text: str | bytes, kind: type[T]) -> T | None:
         return None
 
 
-def _quiet(receiver: Receiver) -> Calendar:
-    return parse_calendar((), receiver.quiet_hours, receiver.timezone)
+def _quiet_hours_calendar(receiver: NotificationReceiver) -> RenewalCalendar:
+    return parse_renewal_calendar((), receiver.quiet_hours, receiver.timezone)
 
 
-_NAMED = 50
-_AHEAD = timedelta(days=31)
+_MAX_NAMES_PER_DIGEST_LIST = 50
+_DIGEST_LOOKAHEAD = timedelta(days=31)
 
 
-async def digest_lines(
-    state: State,
-    plans: Plans,
+async def format_monthly_digest_lines(
+    state: ClusterState,
+    plans: RenewalPlanner,
     now: datetime,
-    mine: Mine | None,
+    owner_filter: OwnerFilter | None,
     month: str,
     zone: tzinfo,
-    troubles: Mapping[str, Trouble],
+    alerts: Mapping[str, Alert],
 ) -> Sequence[str]:
     """Return the text of a receiver's digest, line by line."""
     total = 0
     renewed = list[tuple[datetime, str]]()
     upcoming = list[tuple[datetime, str]]()
-    async for certificate in state.certificates.each():
-        validity = life_of(certificate)
-        if validity is None or not (mine is None or mine(certificate.owner)):
+    async for certificate in state.certificates.iter_records_cooperatively():
+        validity = get_validity_period(certificate)
+        if validity is None or not (owner_filter is None or owner_filter(certificate.owner)):
             continue
         total += 1
         start = validity.start.astimezone(zone)
         if f"{start:%Y-%m}" == month:
-            renewed.append((start, title_of(certificate)))
-        plan = plans.plan(certificate, now)
-        if plan is not None and plan.due < now + _AHEAD:
-            upcoming.append((plan.due.astimezone(zone), title_of(certificate)))
+            renewed.append((start, format_certificate_title(certificate)))
+        plan = plans.plan_renewal(certificate, now)
+        if plan is not None and plan.due < now + _DIGEST_LOOKAHEAD:
+            upcoming.append((plan.due.astimezone(zone), format_certificate_title(certificate)))
     return [
         f"Certificates: {total:,}",
         "",
-        *_listed("Issued or renewed", renewed),
+        *_format_digest_list("Issued or renewed", renewed),
         "",
-        *_listed("Automatic renewals in the next 31 days", upcoming),
+        *_format_digest_list("Automatic renewals in the next 31 days", upcoming),
         "",
-        f"Active alerts: {len(troubles) or 'none'}",
-        *(f"- {alert.title}" for alert in troubles.values()),
+        f"Active alerts: {len(alerts) or 'none'}",
+        *(f"- {alert.title}" for alert in alerts.values()),
     ]
 
 
-def _listed(title: str, found: Sequence[tuple[datetime, str]]) -> Iterator[str]:
-    yield f"{title}: {len(found):,}" if found else f"{title}: none"
-    yield from (f"- {name}, {at:%-d %b}" for at, name in sorted(found)[:_NAMED])
-    if len(found) > _NAMED:
-        yield f"- and {len(found) - _NAMED:,} more"
+def _format_digest_list(title: str, dated_names: Sequence[tuple[datetime, str]]) -> Iterator[str]:
+    yield f"{title}: {len(dated_names):,}" if dated_names else f"{title}: none"
+    yield from (f"- {name}, {at:%-d %b}" for at, name in sorted(dated_names)[:_MAX_NAMES_PER_DIGEST_LIST])
+    if len(dated_names) > _MAX_NAMES_PER_DIGEST_LIST:
+        yield f"- and {len(dated_names) - _MAX_NAMES_PER_DIGEST_LIST:,} more"

@@ -3,35 +3,41 @@
 from __future__ import annotations
 
 from acme_manager.domain.alerts import (
-    Message,
+    Notification,
 )
-from acme_manager.services.alerts.alerts import Alerts
-from acme_manager.services.audit.log import Audit
-from acme_manager.services.catalogue.hosts import HOST
-from acme_manager.services.notifications.dispatcher import Teller
+from acme_manager.services.alerts.alerts import AlertCollector
+from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.catalogue.hosts import HOST_ALERT_PREFIX
+from acme_manager.services.notifications.dispatcher import NotificationDispatcher
 from acme_manager.services.notifications.notifier import Notifier
-from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.renewal.plans import RenewalPlanner
+from acme_manager.services.runtime.dependencies import NodeDeps
 
-_INTERVAL = 30.0  # a run without a change writes nothing
+_DISPATCH_INTERVAL_SECONDS = 30.0  # a run without a change writes nothing
 
 
-def make_notifications(base: Base, alerts: Alerts, plans: Plans, audit: Audit) -> Notifier:
+def make_notifier_and_dispatcher(
+    deps: NodeDeps, alerts: AlertCollector, plans: RenewalPlanner, audit: AuditLog
+) -> Notifier:
     """Create the notifier, and register the worker that sends notifications and records alerts in the audit log."""
-    context = base.context
+    context = deps.context
     settings = context.settings
-    notifier = Notifier(context.registry, settings, base.solvers.secrets, context.clock, teams=base.state.teams.items)
+    notifier = Notifier(context.registry, settings, deps.solvers.secrets, context.clock, teams=deps.state.teams.items)
 
-    def record_alert_in_audit_log(message: Message) -> None:
-        owners = {key.partition("/")[0] for key in message.about if key.startswith(HOST)} or {""}
+    def record_alert_in_audit_log(message: Notification) -> None:
+        owners = {key.partition("/")[0] for key in message.about if key.startswith(HOST_ALERT_PREFIX)} or {""}
         is_single_host = all(key.startswith(f"{owner}/") for owner in owners for key in message.about)
-        host = message.about[0].removeprefix(HOST) if is_single_host else ""  # so its owner sees the entry, too
+        host = (
+            message.about[0].removeprefix(HOST_ALERT_PREFIX) if is_single_host else ""
+        )  # so its owner sees the entry, too
         if message.over:
-            audit.note_own("problem.end", host, detail=message.title)
+            audit.record_system_action("problem.end", host, detail=message.title)
         else:
-            audit.note_own("problem.begin", host, detail=message.title)
+            audit.record_system_action("problem.begin", host, detail=message.title)
 
-    dispatcher = Teller(alerts=alerts, plans=plans, notifier=notifier, base=base, log=record_alert_in_audit_log)
-    interval = min([_INTERVAL, *(receiver.after for receiver in settings.common.notifications)])
-    base.duties.always.every(interval, "notifications", dispatcher.run_once)
+    dispatcher = NotificationDispatcher(
+        alerts=alerts, plans=plans, notifier=notifier, deps=deps, record_in_audit_log=record_alert_in_audit_log
+    )
+    interval = min([_DISPATCH_INTERVAL_SECONDS, *(receiver.after for receiver in settings.common.notifications)])
+    deps.tasks.on_every_node.add_periodic_worker(interval, "notifications", dispatcher.send_due_notifications)
     return notifier

@@ -7,77 +7,98 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from acme_manager.domain.audit import difference
-from acme_manager.domain.bulk_operation import Demands
-from acme_manager.domain.certificate import ASKED_FOR, EDITED, MADE_OF, Certificate, quoted
-from acme_manager.domain.keys import DEFAULT_KEY_TYPE, csr_content, same_key
+from acme_manager.domain.audit import describe_field_changes
+from acme_manager.domain.bulk_operation import BulkOperationRequirements
+from acme_manager.domain.certificate import (
+    METADATA_ONLY_FIELDS,
+    REISSUE_FIELDS,
+    REQUEST_FIELDS,
+    Certificate,
+    encode_quoted_text,
+)
+from acme_manager.domain.keys import DEFAULT_KEY_TYPE, csrs_have_same_key, extract_csr_signed_content
 from acme_manager.errors import ChangedField
 
-_SETTINGS = ("domain", *MADE_OF, "san", "key_type", *EDITED)
+_USER_SETTABLE_FIELDS = ("domain", *REISSUE_FIELDS, "san", "key_type", *METADATA_ONLY_FIELDS)
 
 
-def made_otherwise(present: Certificate, wanted: Certificate) -> Sequence[str]:
+def fields_requiring_reissue(current: Certificate, requested: Certificate) -> Sequence[str]:
     """Return the changed fields that require another certificate; none if only metadata changes."""
-    fields = ["domain"] if present.identifiers[0] != wanted.identifiers[0] else []
-    fields += [field for field in MADE_OF if getattr(present, field) != getattr(wanted, field)]
-    if not (present.csr or wanted.csr) and _key_type(present) != _key_type(wanted):
+    fields = ["domain"] if current.identifiers[0] != requested.identifiers[0] else []
+    fields += [field for field in REISSUE_FIELDS if getattr(current, field) != getattr(requested, field)]
+    if not (current.csr or requested.csr) and _effective_key_type(current) != _effective_key_type(requested):
         fields.append("key_type")
-    return fields if _same_names(present, wanted) or "domain" in fields else [*fields, "san"]
+    return fields if _has_same_names(current, requested) or "domain" in fields else [*fields, "san"]
 
 
-def differences(present: Certificate, wanted: Certificate) -> Iterator[ChangedField]:
+def iter_changed_fields(current: Certificate, requested: Certificate) -> Iterator[ChangedField]:
     """Yield every user-settable field that differs, with its current value."""
-    for field in _SETTINGS:
-        if field == "san" and _same_names(present, wanted):
+    for field in _USER_SETTABLE_FIELDS:
+        if field == "san" and _has_same_names(current, requested):
             continue
-        current_value = getattr(present, field)
-        if current_value != getattr(wanted, field):
+        current_value = getattr(current, field)
+        if current_value != getattr(requested, field):
             yield ChangedField(field=field, now=str(current_value))
 
 
-def with_facts_of(wanted: Certificate, one: Certificate) -> Certificate:
+def copy_editable_metadata(source: Certificate, target: Certificate) -> Certificate:
     """Return `target` with the fields of `source` that can change without a reissue."""
-    return replace(one, **{name: getattr(wanted, name) for name in EDITED})
+    return replace(target, **{name: getattr(source, name) for name in METADATA_ONLY_FIELDS})
 
 
-def comparable(wanted: Certificate) -> Certificate:
+def normalize_for_comparison(requested: Certificate) -> Certificate:
     """Normalize a request, so that equivalent requests are equal even if the caller has signed the CSR again.
 
     An ACME client may even have another key: the CA gets the latest CSR.
     """
-    content = "" if wanted.acme_account else csr_content(wanted.csr)
+    content = "" if requested.acme_account else extract_csr_signed_content(requested.csr)
     return replace(
-        wanted, quoted_csr=quoted(content), acme_order="", acme_client="", acme_replaces="", acme_not_after=0
+        requested,
+        quoted_csr=encode_quoted_text(content),
+        acme_order="",
+        acme_client="",
+        acme_replaces="",
+        acme_not_after=0,
     )
 
 
-def only_edited(before: Certificate, wanted: Certificate) -> bool:
+def differs_only_in_metadata(before: Certificate, requested: Certificate) -> bool:
     """Return True if two requests differ at most in fields that don't require a reissue."""
-    return comparable(with_edits(before, before, wanted)) == comparable(wanted)
+    return normalize_for_comparison(apply_metadata_edits(before, before, requested)) == normalize_for_comparison(
+        requested
+    )
 
 
-def with_edits(wanted: Certificate, before: Certificate, now: Certificate) -> Certificate:
+def apply_metadata_edits(requested: Certificate, before: Certificate, after: Certificate) -> Certificate:
     """Return a request with the metadata changes that users made between `before` and `after`."""
-    changed = {name: getattr(now, name) for name in EDITED if getattr(now, name) != getattr(before, name)}
-    return replace(wanted, **changed)
+    changed = {
+        name: getattr(after, name) for name in METADATA_ONLY_FIELDS if getattr(after, name) != getattr(before, name)
+    }
+    return replace(requested, **changed)
 
 
-def with_edits_since(wanted: Certificate, before: Certificate, now: Certificate) -> Certificate:
+def refresh_unchanged_metadata(requested: Certificate, before: Certificate, current: Certificate) -> Certificate:
     """Return a request in which metadata that equals `before` is taken from `current`. Its own changes stay.
 
     `before` is from memory and may be older than storage, so a difference between the two can predate the request.
     """
-    refreshed = {name: getattr(now, name) for name in EDITED if getattr(wanted, name) == getattr(before, name)}
-    return replace(wanted, **refreshed)
+    refreshed = {
+        name: getattr(current, name)
+        for name in METADATA_ONLY_FIELDS
+        if getattr(requested, name) == getattr(before, name)
+    }
+    return replace(requested, **refreshed)
 
 
-def in_words(present: Certificate, wanted: Certificate) -> str:
+def describe_update(current: Certificate, requested: Certificate) -> str:
     """Describe the changes of an update, for the audit log."""
-    return difference(_facts(present), _facts(wanted)) + ("; key: another CSR" if present.csr != wanted.csr else "")
+    return describe_field_changes(_fields_for_audit(current), _fields_for_audit(requested)) + (
+        "; key: another CSR" if current.csr != requested.csr else ""
+    )
 
 
-def _facts(one: Certificate) -> Mapping[str, Any]:
-    fields = {name: getattr(one, name) for name in ASKED_FOR}
+def _fields_for_audit(certificate: Certificate) -> Mapping[str, Any]:
+    fields = {name: getattr(certificate, name) for name in REQUEST_FIELDS}
     names = (fields.pop("domain"), *fields.pop("san").split(","))
     labels = fields.pop("labels").split(",")
     days = fields.pop("days")
@@ -89,21 +110,33 @@ def _facts(one: Certificate) -> Mapping[str, Any]:
     }
 
 
-def at_its_ca(wanted: Certificate, present: Certificate, demands: Demands) -> Certificate:
+def apply_issuer_move(
+    requested: Certificate, current: Certificate, requirements: BulkOperationRequirements
+) -> Certificate:
     """Direct a request to the issuer that the certificate was or is being moved to, unless it names a new issuer."""
-    return wanted.moved(demands.move_to or present.next_issuer) if wanted.issuer == present.issuer else wanted
+    return (
+        requested.with_renewal_issuer(requirements.move_to or current.next_issuer)
+        if requested.issuer == current.issuer
+        else requested
+    )
 
 
-def with_new_key(wanted: Certificate, present: Certificate, demands: Demands) -> Certificate:
+def apply_required_key_type(
+    requested: Certificate, current: Certificate, requirements: BulkOperationRequirements
+) -> Certificate:
     """Apply the key type that a bulk operation requires, unless the request has a CSR or changes the type itself."""
-    keeps_key_type = not wanted.csr and _key_type(wanted) == _key_type(present)
-    return replace(wanted, key_type=demands.new_key_type) if keeps_key_type and demands.new_key_type else wanted
+    keeps_key_type = not requested.csr and _effective_key_type(requested) == _effective_key_type(current)
+    return (
+        replace(requested, key_type=requirements.new_key_type)
+        if keeps_key_type and requirements.new_key_type
+        else requested
+    )
 
 
-def request_again(present: Certificate) -> Certificate:
+def build_reissue_request(current: Certificate) -> Certificate:
     """Return the request that reissues the same certificate."""
     return replace(
-        present,
+        current,
         expires="",
         renewal_date="",
         fingerprint="",
@@ -115,21 +148,21 @@ def request_again(present: Certificate) -> Certificate:
         updated_at=0,
         revoked_at=0,
         others="",
-        renewal_count=present.renewal_count + 1,
+        renewal_count=current.renewal_count + 1,
     )
 
 
-def asks_for_same(present: Certificate, wanted: Certificate) -> bool:
+def is_same_client_request(current: Certificate, requested: Certificate) -> bool:
     """Return True if an ACME client requests the current certificate again: same names, issuer, profile and key."""
-    has_same_settings = (present.issuer, present.profile) == (wanted.issuer, wanted.profile) and _same_names(
-        present, wanted
+    has_same_settings = (current.issuer, current.profile) == (requested.issuer, requested.profile) and _has_same_names(
+        current, requested
     )
-    return has_same_settings and bool(present.csr) and same_key(present.csr, wanted.csr)
+    return has_same_settings and bool(current.csr) and csrs_have_same_key(current.csr, requested.csr)
 
 
-def _same_names(present: Certificate, wanted: Certificate) -> bool:
-    return set(present.identifiers) == set(wanted.identifiers)
+def _has_same_names(current: Certificate, requested: Certificate) -> bool:
+    return set(current.identifiers) == set(requested.identifiers)
 
 
-def _key_type(one: Certificate) -> str:
-    return (one.key_type or DEFAULT_KEY_TYPE).upper()
+def _effective_key_type(certificate: Certificate) -> str:
+    return (certificate.key_type or DEFAULT_KEY_TYPE).upper()

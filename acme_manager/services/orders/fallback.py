@@ -15,76 +15,82 @@ import trio
 from dns.rdatatype import TXT
 from msgspec.structs import replace
 
-from acme_manager.dns.challenge import record_name
-from acme_manager.dns.lookup import Lookup
-from acme_manager.domain.causes import CAA, CHALLENGE, classify
+from acme_manager.dns.challenge import build_txt_record_name
+from acme_manager.dns.lookup import DnsLookup
+from acme_manager.domain.causes import CAA, CHALLENGE, classify_issuance_error
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.rate_limits import known_ca
+from acme_manager.domain.rate_limits import get_ca_capabilities
 from acme_manager.errors import AcmeManagerError, IssuanceFailed, IssuerUnavailable
-from acme_manager.ports.issuance import IssuerFacts
-from acme_manager.services.preflight.dns import judge_caa, look_at_addresses
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.util.concurrency import ending_after
+from acme_manager.ports.issuance import IssuerMetadata
+from acme_manager.services.preflight.dns import check_challenge_addresses, evaluate_caa_for_names
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.concurrency import raise_on_timeout
 
 _log = structlog.get_logger(__name__)
 
-_PATIENCE = 15.0
-_LOOK_UP = 10.0
-_FIT = 7  # so many fit beside ours in 512 bytes, the UDP size that all resolvers accept
-_FROM_AFAR = "secondary validation"  # as in the errors of Let's Encrypt
-_EVERYWHERE = (
+_FALLBACK_CHECK_TIMEOUT_SECONDS = 15.0
+_DIAGNOSIS_TIMEOUT_SECONDS = 10.0
+_MAX_OTHER_TXT_RECORDS = 7  # so many fit beside ours in 512 bytes, the UDP size that all resolvers accept
+_SECONDARY_VALIDATION_MARKER = "secondary validation"  # as in the errors of Let's Encrypt
+_GEO_BLOCKING_ADVICE = (
     "the CA validates from several countries: make sure that no firewall or geo-blocking rejects some of these requests"
 )
 
 
 @attrs.frozen(eq=False, repr=False)
-class Fallback:
+class IssuerFailover:
     """Chooses the fallback issuer, and diagnoses a CA's refusal, since CAs don't say what to change.
 
     Only the fallback list of the certificate's own issuer applies, not the lists of its fallbacks.
     """
 
-    base: Base
+    base: NodeDeps
 
     @property
-    def _lookup(self) -> Lookup:
+    def _lookup(self) -> DnsLookup:
         return self.base.solvers.lookup
 
-    async def after(self, error: AcmeManagerError, wanted: Certificate, tried: set[str]) -> Certificate | None:
+    async def next_fallback_request(
+        self, error: AcmeManagerError, requested: Certificate, tried: set[str]
+    ) -> Certificate | None:
         """Return the certificate to request from the next issuer, or None if there is none.
 
         `error` is the last issuer's failure. `tried` holds the issuers that are ruled out, and is updated. The
         certificate's own issuer is a candidate too: an earlier leader may have placed the order elsewhere. Raises no
         errors of its own.
         """
-        cause = classify(error)
-        if not cause.elsewhere and (wanted.csr or not _is_about_csr(error)):
+        cause = classify_issuance_error(error)
+        if not cause.allows_fallback and (requested.csr or not _is_bad_csr_error(error)):
             return None
-        own_issuer = wanted.next_issuer
-        former_issuer = wanted.issuer if wanted.moved_to else None
+        own_issuer = requested.next_issuer
+        former_issuer = requested.issuer if requested.moved_to else None
         config = self.base.context.settings.issuers.get(own_issuer)
         for name in (own_issuer, *(config.fallback if config else ())):
             if name in tried or name == former_issuer:
                 continue
             tried.add(name)
             try:
-                with trio.fail_after(_PATIENCE) as scope:
+                with trio.fail_after(_FALLBACK_CHECK_TIMEOUT_SECONDS) as scope:
                     adapted = (
-                        wanted if name == wanted.issuer else await self._for_stand_in(name, wanted, scope.deadline)
+                        requested
+                        if name == requested.issuer
+                        else await self._check_and_adapt_request(name, requested, scope.deadline)
                     )
             except (AcmeManagerError, trio.TooSlowError) as check_error:
-                skip_reason = str(check_error) or f"the check did not finish within {_PATIENCE:g} s"
+                skip_reason = (
+                    str(check_error) or f"the check did not finish within {_FALLBACK_CHECK_TIMEOUT_SECONDS:g} s"
+                )
                 _log.warning(
                     "fallback CA skipped because it can't issue this certificate. Fix the cause given in the reason "
                     "field, or remove this issuer from the 'fallback' setting",
-                    key=wanted.id.key,
+                    key=requested.id.key,
                     issuer=name,
                     reason=skip_reason,
                 )
                 continue
             _log.info(
                 "order failed; trying a fallback CA. No action is needed unless the primary CA keeps failing",
-                key=wanted.id.key,
+                key=requested.id.key,
                 issuer=name,
                 cause=cause.name,
                 error=str(error),
@@ -92,94 +98,98 @@ class Fallback:
             return adapted
         return None
 
-    async def instead(self, wanted: Certificate) -> Certificate:
+    async def request_for_moved_certificate(self, requested: Certificate) -> Certificate:
         """Return the certificate to request from the issuer that it was moved to.
 
         Raises IssuanceFailed if that issuer may not issue it, and any error of the check.
         """
         timeout_error = IssuerUnavailable(
-            f"the certificate was not ordered: checking its new issuer '{wanted.moved_to}' and the CAA records "
-            f"took longer than {_PATIENCE:g} s. Try again later"
+            f"the certificate was not ordered: checking its new issuer '{requested.moved_to}' and the CAA records "
+            f"took longer than {_FALLBACK_CHECK_TIMEOUT_SECONDS:g} s. Try again later"
         )
-        with ending_after(_PATIENCE, timeout_error) as scope:
-            return await self._for_stand_in(wanted.moved_to, wanted, scope.deadline)
+        with raise_on_timeout(_FALLBACK_CHECK_TIMEOUT_SECONDS, timeout_error) as scope:
+            return await self._check_and_adapt_request(requested.moved_to, requested, scope.deadline)
 
-    async def explained(self, error: AcmeManagerError, ordered: Certificate) -> AcmeManagerError:
+    async def add_diagnosis(self, error: AcmeManagerError, ordered: Certificate) -> AcmeManagerError:
         """Return an order's error, extended by its likely cause if one is found. Raises no errors."""
         if not isinstance(error, IssuanceFailed):
             return error
         message = ""
-        with trio.move_on_after(_LOOK_UP) as scope, suppress(AcmeManagerError):
-            cause = classify(error).name
-            uses_dns, _ = self.base.issuers.choice(ordered)
+        with trio.move_on_after(_DIAGNOSIS_TIMEOUT_SECONDS) as scope, suppress(AcmeManagerError):
+            cause = classify_issuance_error(error).name
+            uses_dns, _ = self.base.issuers.resolve_challenges(ordered)
             hint = ""
             if cause == CAA:
-                message = await self._forbidding(ordered, scope.deadline)
+                message = await self._diagnose_caa(ordered, scope.deadline)
             elif cause == CHALLENGE and uses_dns:
-                hint = await self._crowd(ordered)
-            elif cause == CHALLENGE and _FROM_AFAR in str(error):
-                hint = _EVERYWHERE
+                hint = await self._diagnose_excess_txt_records(ordered)
+            elif cause == CHALLENGE and _SECONDARY_VALIDATION_MARKER in str(error):
+                hint = _GEO_BLOCKING_ADVICE
             elif cause == "dns" and not uses_dns:
-                hint = await self._missing_addresses(ordered)
+                hint = await self._diagnose_missing_addresses(ordered)
             if hint:
                 message = f"{error}; {hint}"
         return IssuanceFailed(message, error.problem) if message else error
 
-    async def _forbidding(self, ordered: Certificate, until: float) -> str:
+    async def _diagnose_caa(self, ordered: Certificate, deadline: float) -> str:
         """Describe the CAA record that forbids a certificate, and the fix; empty if no such record is found."""
-        issuer_info = await self.base.issuers.get(ordered.issuer).facts(until)
+        issuer_info = await self.base.issuers.get(ordered.issuer).fetch_metadata(deadline)
         method = self.base.issuers.solver_for(ordered).type
-        for name, verdict in (await judge_caa(self._lookup, issuer_info, ordered.identifiers, method)).items():
+        for name, verdict in (
+            await evaluate_caa_for_names(self._lookup, issuer_info, ordered.identifiers, method)
+        ).items():
             if verdict.allowed is False:
                 problem = f"issuer '{ordered.issuer}': CAA records do not allow this CA to issue for {name}"
-                return f"{problem}: {verdict.why}; {verdict.remedy}"
+                return f"{problem}: {verdict.reason}; {verdict.remedy}"
         return ""
 
-    async def _missing_addresses(self, ordered: Certificate) -> str:
+    async def _diagnose_missing_addresses(self, ordered: Certificate) -> str:
         """Return the preflight check's finding about names without an address; empty if all names have one."""
-        findings = await look_at_addresses(self._lookup, ordered.identifiers, "http-01", None)
+        findings = await check_challenge_addresses(self._lookup, ordered.identifiers, "http-01", None)
         failed = next((finding for finding in findings if finding.ok is False), None)
         return f"{failed.detail}; {failed.remedy}" if failed else ""
 
-    async def _crowd(self, ordered: Certificate) -> str:
+    async def _diagnose_excess_txt_records(self, ordered: Certificate) -> str:
         """Describe a name with so many TXT records that the CA may have missed the challenge; empty if none has."""
-        for name in dict.fromkeys(record_name(identifier) for identifier in ordered.identifiers):
-            if self._lookup.rules(name).ask_authoritative:  # resolvers would cache a negative response
-                txt_records = await self._lookup.records(name, TXT)
-                if len(txt_records.data) > _FIT:
+        for name in dict.fromkeys(build_txt_record_name(identifier) for identifier in ordered.identifiers):
+            if self._lookup.get_query_settings(name).ask_authoritative:  # resolvers would cache a negative response
+                txt_records = await self._lookup.fetch_records(name, TXT)
+                if len(txt_records.data) > _MAX_OTHER_TXT_RECORDS:
                     problem = f"{txt_records.name} has {len(txt_records.data)} other TXT records"
                     return f"{problem}: delete the stale records, because the CA may not read that many"
         return ""
 
-    async def _for_stand_in(self, name: str, wanted: Certificate, until: float) -> Certificate:
+    async def _check_and_adapt_request(self, issuer_name: str, requested: Certificate, deadline: float) -> Certificate:
         """Adapt a request to another issuer. Raises IssuanceFailed if CAA forbids it, and any error of the check.
 
         If the CAA check is inconclusive, a fallback issuer is skipped, but an issuer that a user chose is used.
         """
-        issuer_info = await self.base.issuers.get(name).facts(until)
-        adapted = _in_terms_of(issuer_info, replace(wanted, issuer=name))
-        is_chosen_by_user = name == wanted.moved_to
+        issuer_info = await self.base.issuers.get(issuer_name).fetch_metadata(deadline)
+        adapted = _drop_unsupported_options(issuer_info, replace(requested, issuer=issuer_name))
+        is_chosen_by_user = issuer_name == requested.moved_to
         method = self.base.issuers.solver_for(adapted).type
-        for domain, verdict in (await judge_caa(self._lookup, issuer_info, adapted.identifiers, method)).items():
+        for domain, verdict in (
+            await evaluate_caa_for_names(self._lookup, issuer_info, adapted.identifiers, method)
+        ).items():
             is_allowed = is_chosen_by_user if verdict.allowed is None else verdict.allowed
             if not is_allowed:
                 raise IssuanceFailed(
-                    f"the CAA check did not confirm that this CA is allowed to issue for {domain}: {verdict.why}. "
+                    f"the CAA check did not confirm that this CA is allowed to issue for {domain}: {verdict.reason}. "
                     "Allow this CA in the CAA records, or use another issuer"
                 )
         return adapted
 
 
-def _is_about_csr(error: AcmeManagerError) -> bool:
+def _is_bad_csr_error(error: AcmeManagerError) -> bool:
     """Return True if the CA rejected the CSR. Another CA may accept a CSR that the server generated."""
     problem = error.problem if isinstance(error, IssuanceFailed) else None
     return problem is not None and problem.code == "badCSR"
 
 
-def _in_terms_of(facts: IssuerFacts, wanted: Certificate) -> Certificate:
+def _drop_unsupported_options(issuer_info: IssuerMetadata, requested: Certificate) -> Certificate:
     """Drop the options that a CA does not support: an unknown profile, or a lifetime if it accepts none."""
     return replace(
-        wanted,
-        profile=wanted.profile if wanted.profile in facts.profiles else "",
-        days=0 if known_ca(facts.caa_identities).takes_lifetime is False else wanted.days,
+        requested,
+        profile=requested.profile if requested.profile in issuer_info.profiles else "",
+        days=0 if get_ca_capabilities(issuer_info.caa_identities).takes_lifetime is False else requested.days,
     )

@@ -18,83 +18,83 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.plugins import HOOK
-from acme_manager.dns.solver import DnsSolver
+from acme_manager.dns.solver import Dns01Solver
 from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.keys import (
-    belong_together,
-    cut_short,
-    describe,
-    fingerprint,
+    compute_effective_expiry,
+    create_csr,
+    find_limiting_issuer_expiry,
+    hash_pem_text,
     key_to_pem,
-    make_csr,
+    leaf_matches_csr_key,
     parse_csr,
+    parse_leaf_certificate,
     split_chain,
-    usable_until,
 )
-from acme_manager.domain.lifetime import shortened_lifetime
+from acme_manager.domain.lifetime import describe_shortened_lifetime
 from acme_manager.domain.names import Identifier
-from acme_manager.domain.renewal_plan import life_of, renewal_date
-from acme_manager.domain.request import Reason
-from acme_manager.domain.times import format_time, milliseconds
-from acme_manager.domain.validation import validate_certificate
+from acme_manager.domain.renewal_plan import compute_renewal_date, get_validity_period
+from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.times import format_go_time, to_unix_milliseconds
+from acme_manager.domain.validation import validate_issued_certificate
 from acme_manager.errors import (
-    LEADERS_LOG,
+    LEADER_LOG_HINT,
     AcmeManagerError,
     CertificateNotFound,
     CertificateRejected,
     IssuanceTimedOut,
-    OrderRefused,
+    OrderRejectedByHook,
     RecordTooLarge,
     StorageUnavailable,
     Unavailable,
 )
 from acme_manager.plugin_runner import PluginFailed
-from acme_manager.ports.issuance import IssuedChain, Issuer, PlacedOrder, Step
-from acme_manager.services.activity.attempts import Attempts, IssuanceProgress
+from acme_manager.ports.issuance import IssuanceStep, IssuedChain, Issuer, PlacedOrder
+from acme_manager.services.activity.attempts import IssuanceAttemptLog, IssuanceStepPublisher
 from acme_manager.services.certificate_store.store import CertificateStore
-from acme_manager.services.limits.budgets import Budgets
+from acme_manager.services.limits.budgets import CaRateLimitBudgets
 from acme_manager.services.orders import changes
-from acme_manager.services.orders.driver import Order, OrderAtCa
-from acme_manager.services.orders.fallback import Fallback
-from acme_manager.services.orders.key_reuse import KeyReuse
+from acme_manager.services.orders.driver import ActiveOrder, OrderDriver
+from acme_manager.services.orders.fallback import IssuerFailover
+from acme_manager.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.services.orders.open_orders import OpenOrders
-from acme_manager.services.orders.records import OrderRecord, Spool
-from acme_manager.services.orders.recovery import Fate, fate, replaced
+from acme_manager.services.orders.records import CertificateSpool, OrderRecord
+from acme_manager.services.orders.recovery import RecoveryAction, choose_recovery_action, find_replaced_leaf
 from acme_manager.services.orders.rejected import revoke_rejected
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.runtime.jobs import InterimAnswer, Job
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.jobs import InterimJobResponse, Job
 
 _log = structlog.get_logger(__name__)
 
-RECENT = 0.25  # a new leader needs longer to start, and the lease is checked anyway
+MAX_CONFIRMATION_AGE_SECONDS = 0.25  # a new leader needs longer to start, and the lease is checked anyway
 
-_FORGET_SECONDS = 10.0
-_LONGEST = 14 * 86400.0  # how long an order may continue
+_RECORD_DELETE_TIMEOUT_SECONDS = 10.0
+_MAX_BACKGROUND_SECONDS = 14 * 86400.0  # how long an order may continue
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class Issuing:
+class IssuanceService:
     """Runs certificate orders. Its methods are called inside jobs (jobs.py)."""
 
-    base: Base
+    base: NodeDeps
     store: CertificateStore
-    spool: Spool
-    budgets: Budgets
-    progress: IssuanceProgress
-    attempts: Attempts
-    fallback: Fallback
+    spool: CertificateSpool
+    budgets: CaRateLimitBudgets
+    progress: IssuanceStepPublisher
+    attempts: IssuanceAttemptLog
+    fallback: IssuerFailover
     open_orders: OpenOrders
-    key_reuse: KeyReuse
+    key_reuse: KeyReusePolicy
 
     async def issue(
         self,
-        wanted: Certificate,
+        requested: Certificate,
         job: Job[StoredCertificate],
         *,
-        before: Certificate | None = None,
-        revoke: Reason | None = None,
+        previous: Certificate | None = None,
+        revoke: RevocationReason | None = None,
         reason: str,
-        heeded: tuple[str, ...] = (),
+        applied_operation_ids: tuple[str, ...] = (),
     ) -> StoredCertificate:
         """Obtain and store a certificate. If `revoke` gives a reason, then revoke the certificate that it replaces.
 
@@ -104,31 +104,33 @@ class Issuing:
 
         Raises the errors of the steps of ports.Issuer, and StorageUnavailable as long as nothing has been issued.
         """
-        with self._noted(wanted, reason):
+        with self._recording_attempt(requested, reason):
             started_at = trio.current_time()
-            current, version = await self._stored(wanted.id)
-            if before is not None and current is not None:
-                wanted = changes.with_edits_since(wanted, before, current.certificate)
-            recovered = await self._earlier(wanted, current, version)
+            current, version = await self._read_current_certificate(requested.id)
+            if previous is not None and current is not None:
+                requested = changes.refresh_unchanged_metadata(requested, previous, current.certificate)
+            recovered = await self._recover_interrupted_order(requested, current, version)
             if isinstance(recovered, StoredCertificate):
                 return recovered
-            record = recovered or await self._new(wanted, current, version, heeded, revoke)
-            order = Order(
+            record = recovered or await self._create_order_record(
+                requested, current, version, applied_operation_ids, revoke
+            )
+            order = ActiveOrder(
                 record=attrs.evolve(record, revoke=revoke),
                 job=job,
                 settings=self.base.context.settings,
                 open_orders=self.open_orders,
                 progress=self.progress,
-                longest=self._longest(current),
+                max_background_seconds=self._max_background_seconds(current),
             )
-            issued = await self._have_issued(order)
-            job.tell(None)
-            stored = await self._keep(order, issued)
-            self.progress.publish(wanted.id, Step.STORED)
-            await self.open_orders.settle(order.record)
+            issued = await self._order_with_fallback(order)
+            job.set_interim_response(None)
+            stored = await self._store_issued_certificate(order, issued)
+            self.progress.publish_step(requested.id, IssuanceStep.STORED)
+            await self.open_orders.finish_stored_order(order.record)
             _log.info(
                 "certificate issued",
-                key=wanted.id.key,
+                key=requested.id.key,
                 issuer=order.issuer,
                 serial=stored.certificate.serial,
                 expires=stored.certificate.expires,
@@ -137,78 +139,92 @@ class Issuing:
                 reason=reason,
                 seconds=round(trio.current_time() - started_at, 3),
             )
-            notice = shortened_lifetime(stored.certificate)
+            notice = describe_shortened_lifetime(stored.certificate)
             if notice:
                 _log.info(
                     "certificate was issued with a shorter lifetime than requested, because the issuer limits the "
                     "lifetime. No action is needed",
-                    key=wanted.id.key,
+                    key=requested.id.key,
                     issuer=order.issuer,
                     notice=notice,
                 )
-            if cut_short(issued.chain) is not None:
+            if find_limiting_issuer_expiry(issued.chain) is not None:
                 _log.warning(
                     "the certificate is only usable until the CA's own certificate expires; renew the CA's "
                     "certificate, or use another issuer",
-                    key=wanted.id.key,
+                    key=requested.id.key,
                     issuer=order.issuer,
                     expires=stored.certificate.expires,
-                    told="profile",
+                    alerted_as="profile",
                 )
             return stored
 
-    def _longest(self, current: StoredCertificate | None) -> float:
+    def _max_background_seconds(self, current: StoredCertificate | None) -> float:
         """Return how many seconds the order that replaces `current` may continue without its callers."""
-        validity = life_of(current.certificate) if current else None
-        return min(_LONGEST, validity.patience(self.base.clock.now()).total_seconds()) if validity else _LONGEST
+        validity = get_validity_period(current.certificate) if current else None
+        return (
+            min(_MAX_BACKGROUND_SECONDS, validity.compute_order_timeout(self.base.clock.now()).total_seconds())
+            if validity
+            else _MAX_BACKGROUND_SECONDS
+        )
 
     @contextmanager
-    def _noted(self, wanted: Certificate, reason: str) -> Iterator[None]:
+    def _recording_attempt(self, requested: Certificate, reason: str) -> Iterator[None]:
         """Record the block as an issuance attempt, with its result."""
-        request = None if self.store.knows(wanted.id) else wanted
+        request = None if self.store.exists(requested.id) else requested
         try:
-            with self.attempts.noted(wanted.id, reason, request=request):
+            with self.attempts.record_attempt(requested.id, reason, request=request):
                 yield
         except CertificateNotFound:
-            self.attempts.note_removal(wanted)
+            self.attempts.record_manual_removal(requested)
             raise
 
-    async def _stored(self, id: CertificateId) -> tuple[StoredCertificate | None, int]:
+    async def _read_current_certificate(self, id: CertificateId) -> tuple[StoredCertificate | None, int]:
         """Return the certificate that the order replaces, and the version of its secret."""
-        has_open_order = self.open_orders.of(id) is not None
-        if not has_open_order and not self.store.knows(id):
+        has_open_order = self.open_orders.get_record(id) is not None
+        if not has_open_order and not self.store.exists(id):
             return None, 0  # most likely new; if not, the write detects the conflict
         current, version = await self.store.read_version(id)
-        return (current, version) if has_open_order or current is not None else await self.store.read_lost(id)
+        return (
+            (current, version)
+            if has_open_order or current is not None
+            else await self.store.read_or_withdraw_missing(id)
+        )
 
-    async def _earlier(
-        self, wanted: Certificate, current: StoredCertificate | None, version: int
+    async def _recover_interrupted_order(
+        self, requested: Certificate, current: StoredCertificate | None, version: int
     ) -> OrderRecord | StoredCertificate | None:
         """Return the resumable order of an earlier process for the same request, or its certificate, or None."""
-        record = self.open_orders.of(wanted.id)
+        record = self.open_orders.get_record(requested.id)
         if record is None:
             return None
-        is_same_request = changes.comparable(record.certificate) == changes.comparable(wanted)
-        edited = await self._edited(record, current, version) if current is not None else None
+        is_same_request = changes.normalize_for_comparison(record.certificate) == changes.normalize_for_comparison(
+            requested
+        )
+        edited = await self._merge_metadata_edits(record, current, version) if current is not None else None
         if edited is not None:
             if is_same_request:
-                wanted = edited.certificate
+                requested = edited.certificate
             record = edited
-        match fate(record, wanted, version, gone=current is None):
-            case Fate.SETTLE:
-                await self.open_orders.settle(record)
+        match choose_recovery_action(record, requested, version, is_deleted=current is None):
+            case RecoveryAction.FINISH:
+                await self.open_orders.finish_stored_order(record)
                 if is_same_request and current is not None:
                     self.store.publish(current)
                     return current
-            case Fate.ABANDON:
+            case RecoveryAction.ABANDON:
                 await self.open_orders.abandon(record)
-            case Fate.GO_ON:  # keeps the order's key; labels may differ
+            case RecoveryAction.RESUME:  # keeps the order's key; labels may differ
                 # `replaces` is not in the record, see OrderRecord.
-                replaces = replaced(wanted, current) if record.ordered.issuer == wanted.next_issuer else ""
-                return attrs.evolve(record.with_csr_of(wanted), certificate=wanted, replaces=replaces)
+                replaces = (
+                    find_replaced_leaf(requested, current) if record.ordered.issuer == requested.next_issuer else ""
+                )
+                return attrs.evolve(record.with_latest_csr(requested), certificate=requested, replaces=replaces)
         return None
 
-    async def _edited(self, record: OrderRecord, current: StoredCertificate, version: int) -> OrderRecord | None:
+    async def _merge_metadata_edits(
+        self, record: OrderRecord, current: StoredCertificate, version: int
+    ) -> OrderRecord | None:
         """Return the record with the edits that users made since the order, such as labels or the renewal window.
 
         Return None if storage has no newer version, or if that version is a different certificate.
@@ -218,58 +234,62 @@ class Issuing:
         old, _ = await self.store.read_version(record.certificate.id, record.expected)
         if old is None or old.cert != current.cert:
             return None
-        certificate = changes.with_edits(record.certificate, old.certificate, current.certificate)
+        certificate = changes.apply_metadata_edits(record.certificate, old.certificate, current.certificate)
         return attrs.evolve(record, certificate=certificate, expected=version)
 
-    async def _new(
+    async def _create_order_record(
         self,
-        wanted: Certificate,
+        requested: Certificate,
         current: StoredCertificate | None,
         version: int,
-        heeded: tuple[str, ...],
-        revoke: Reason | None,
+        applied_operation_ids: tuple[str, ...],
+        revoke: RevocationReason | None,
     ) -> OrderRecord:
-        csr = parse_csr(wanted.csr).der if wanted.csr else b""
+        csr = parse_csr(requested.csr).der if requested.csr else b""
         private_key = ""
         if not csr:
-            key = await self.key_reuse.key_for(wanted, current, revoke)
-            csr = make_csr(key, wanted.identifiers)
+            key = await self.key_reuse.choose_key(requested, current, revoke)
+            csr = create_csr(key, requested.identifiers)
             private_key = key_to_pem(key)
         return OrderRecord(
-            certificate=wanted,
+            certificate=requested,
             csr=csr,
             private_key=private_key,
             expected=version,
-            stand_in=await self.fallback.instead(wanted) if wanted.moved_to else None,
-            replaces=replaced(wanted, current),
-            heeded=heeded,
+            fallback_request=await self.fallback.request_for_moved_certificate(requested)
+            if requested.moved_to
+            else None,
+            replaces=find_replaced_leaf(requested, current),
+            applied_operation_ids=applied_operation_ids,
             order=PlacedOrder(""),
         )
 
-    async def _have_issued(self, order: Order) -> IssuedChain:
+    async def _order_with_fallback(self, order: ActiveOrder) -> IssuedChain:
         """Order from the certificate's own CA, then from its fallback CAs. Raises the error of the first CA."""
         first_failure: AcmeManagerError | None = None
         tried = {order.issuer}
         while True:
             try:
-                return await self._order_at_ca(order)
+                return await self._run_order_at_ca(order)
             except AcmeManagerError as error:
                 if isinstance(error, CertificateRejected) and self.base.issuers.is_private_ca(order.issuer):
                     await revoke_rejected(self.open_orders.revocations, order.record, error.chain)
-                failure = await self.fallback.explained(error, order.record.ordered)
+                failure = await self.fallback.add_diagnosis(error, order.record.ordered)
             first_failure = first_failure or failure
             requested = order.record.certificate
-            next_request = await self.fallback.after(failure, requested, tried)
+            next_request = await self.fallback.next_fallback_request(failure, requested, tried)
             if next_request is None:
                 raise first_failure
             # The next order will replace this one in storage, so remove this one's DNS records first.
-            failed_record = self.open_orders.of(requested.id)
+            failed_record = self.open_orders.get_record(requested.id)
             if failed_record is not None:
-                await self.open_orders.try_to_clean_up(failed_record)
+                await self.open_orders.try_remove_challenge_responses(failed_record)
             fallback_request = next_request if next_request != requested else None
-            order.record = attrs.evolve(order.record, stand_in=fallback_request, replaces="", order=PlacedOrder(""))
+            order.record = attrs.evolve(
+                order.record, fallback_request=fallback_request, replaces="", order=PlacedOrder("")
+            )
 
-    async def _order_at_ca(self, order: Order) -> IssuedChain:
+    async def _run_order_at_ca(self, order: ActiveOrder) -> IssuedChain:
         record = order.record
         requested = record.certificate
         ordered = record.ordered
@@ -277,51 +297,53 @@ class Issuing:
         solver = self.base.issuers.solver_for(ordered)
         if placed.url:
             spooled_chain = self.spool.load(requested.id, placed.url)
-            if spooled_chain and belong_together(spooled_chain, record.csr):
-                await solver.remove(placed.traces)
-                await self._validate_copy(record, spooled_chain)
+            if spooled_chain and leaf_matches_csr_key(spooled_chain, record.csr):
+                await solver.remove_records(placed.traces)
+                await self._validate_spooled_chain(record, spooled_chain)
                 return IssuedChain(spooled_chain, "")
         else:  # first, because hooks can be slow, and can refuse
-            if isinstance(solver, DnsSolver):
-                solver.check_open()
-            dns_provider, _ = self.base.issuers.choice(ordered)
-            await self._ask_hooks(ordered.identifiers, ordered.issuer, dns=bool(dns_provider))
+            if isinstance(solver, Dns01Solver):
+                solver.raise_if_provider_rate_limited()
+            dns_provider, _ = self.base.issuers.resolve_challenges(ordered)
+            await self._run_pre_issuance_hooks(ordered.identifiers, ordered.issuer, dns=bool(dns_provider))
         async with AsyncExitStack() as slot:
             # Wait before the timeout starts and the budget is charged, since other orders cause the wait.
-            issuer = await self._with_slot(ordered.issuer, slot)
-            await self.base.ring.confirm(recent=RECENT)
+            issuer = await self._acquire_issuer_slot(ordered.issuer, slot)
+            await self.base.ring.confirm_leadership(max_age=MAX_CONFIRMATION_AGE_SECONDS)
             state = self.base.state
             current = state.certificates.get(requested.id.key) if record.replaces else None
-            counted_order = state.order_for(ordered.issuer, ordered.identifiers, current, self.base.clock.now())
-            budget = self.budgets.ordering(ordered.issuer, counted_order, resumed=bool(placed.url))
-            self.attempts.watch(requested.id, ordered.issuer, solver)
+            counted_order = state.describe_order_for_rate_limits(
+                ordered.issuer, ordered.identifiers, current, self.base.clock.now()
+            )
+            budget = self.budgets.charging_order(ordered.issuer, counted_order, resumed=bool(placed.url))
+            self.attempts.observe_solver(requested.id, ordered.issuer, solver)
             try:
-                async with order.at_ca(slot):
+                async with order.running_at_ca(slot):
                     with budget:
-                        return await OrderAtCa(issuer=issuer, solver=solver, order=order).issue(placed)
+                        return await OrderDriver(issuer=issuer, solver=solver, order=order).issue(placed)
             except (Unavailable, IssuanceTimedOut):
                 raise  # the order may still succeed, perhaps with the next leader: its record stays
             except AcmeManagerError:
-                with trio.move_on_after(_FORGET_SECONDS, shield=True):
-                    await self.open_orders.forget(self.open_orders.of(requested.id))
+                with trio.move_on_after(_RECORD_DELETE_TIMEOUT_SECONDS, shield=True):
+                    await self.open_orders.delete_record(self.open_orders.get_record(requested.id))
                 raise
 
-    async def _validate_copy(self, record: OrderRecord, chain: str) -> None:
+    async def _validate_spooled_chain(self, record: OrderRecord, chain: str) -> None:
         """Validate a certificate from the spool, which an earlier release may have left. Raises CertificateRejected."""
         request = record.request
         issuer = record.ordered.issuer
         private_ca = self.base.issuers.is_private_ca(issuer)
         try:
-            validate_certificate(
+            validate_issued_certificate(
                 chain, request.csr, request.identifiers, replaces=request.replaces, private_ca=private_ca
             )
         except CertificateRejected as rejection:
-            with trio.move_on_after(_FORGET_SECONDS, shield=True):
-                await self.open_orders.forget(record)
+            with trio.move_on_after(_RECORD_DELETE_TIMEOUT_SECONDS, shield=True):
+                await self.open_orders.delete_record(record)
             self.spool.remove(record.certificate.id)
-            raise rejection.of_issuer(issuer) from rejection
+            raise rejection.with_issuer_name(issuer) from rejection
 
-    async def _ask_hooks(self, identifiers: Iterable[Identifier], issuer: str, *, dns: bool) -> None:
+    async def _run_pre_issuance_hooks(self, identifiers: Iterable[Identifier], issuer: str, *, dns: bool) -> None:
         """Run all pre-issuance hooks. Raises OrderRefused at the first hook that rejects the order.
 
         Each hook gets the names, the issuer and the challenge type. Its output is only written to the server's log.
@@ -333,45 +355,47 @@ class Issuing:
             try:
                 result = await self.base.context.plugins.run(plugin, HOOK, arguments)
             except PluginFailed as error:
-                raise OrderRefused(
+                raise OrderRejectedByHook(
                     f"the certificate was not ordered because a pre-issuance hook failed: {error}. Ask an "
                     "administrator to fix the hook in common.plugins"
                 ) from error
             if result.returncode:
                 reason = (
                     f"the pre-issuance hook '{plugin.name}' rejected the order with exit code {result.returncode}; "
-                    f"{LEADERS_LOG}"
+                    f"{LEADER_LOG_HINT}"
                 )
-                raise OrderRefused(f"the certificate was not ordered: {reason}")
+                raise OrderRejectedByHook(f"the certificate was not ordered: {reason}")
 
-    async def _with_slot(self, name: str, slot: AsyncExitStack) -> Issuer:
+    async def _acquire_issuer_slot(self, issuer_name: str, slot: AsyncExitStack) -> Issuer:
         """Return the issuer once it has a slot. Raises InvalidRequest if it has left the configuration meanwhile."""
         while True:
-            issuer = self.base.issuers.get(name)
-            await slot.enter_async_context(issuer.slot())
-            if self.base.issuers.has(name, issuer):
+            issuer = self.base.issuers.get(issuer_name)
+            await slot.enter_async_context(issuer.acquire_order_slot())
+            if self.base.issuers.is_current(issuer_name, issuer):
                 return issuer
             await slot.aclose()  # a configuration reload replaced the issuer
 
-    def _as_stored(self, record: OrderRecord, issued: IssuedChain) -> StoredCertificate:
+    def _build_stored_certificate(self, record: OrderRecord, issued: IssuedChain) -> StoredCertificate:
         requested = record.certificate
         leaf, issuer_chain = split_chain(issued.chain)
         cert = issued.chain if requested.bundle else leaf
-        cert_info = describe(leaf)
-        issued_at = cert_info.issued_at(self.base.clock.now())
+        cert_info = parse_leaf_certificate(leaf)
+        issued_at = cert_info.estimate_issue_time(self.base.clock.now())
         certificate = replace(
             requested,
             encryption=cert_info.encryption,
             serial=cert_info.serial,
-            expires=format_time(usable_until(issued.chain, issued_at)),
-            fingerprint=fingerprint(cert),
+            expires=format_go_time(compute_effective_expiry(issued.chain, issued_at)),
+            fingerprint=hash_pem_text(cert),
             leaf_sha256=cert_info.sha256,
-            updated_at=milliseconds(issued_at),
-            issued_by=record.stand_in.issuer if record.stand_in else "",
+            updated_at=to_unix_milliseconds(issued_at),
+            issued_by=record.fallback_request.issuer if record.fallback_request else "",
         )
-        effective_issued_at = self.base.state.issued_at(certificate, milliseconds(issued_at), record.heeded)
+        effective_issued_at = self.base.state.effective_issue_time(
+            certificate, to_unix_milliseconds(issued_at), record.applied_operation_ids
+        )
         certificate = replace(certificate, issued_at=effective_issued_at)
-        due = renewal_date(certificate, self.base.context.settings.common.cert_days_renewal)
+        due = compute_renewal_date(certificate, self.base.context.settings.common.cert_days_renewal)
         return StoredCertificate(
             certificate=replace(certificate, renewal_date=due),
             cert=cert,
@@ -380,27 +404,30 @@ class Issuing:
             private_key=record.private_key,
         )
 
-    async def _keep(self, order: Order, issued: IssuedChain) -> StoredCertificate:
+    async def _store_issued_certificate(self, order: ActiveOrder, issued: IssuedChain) -> StoredCertificate:
         record = order.record
         url = order.record.order.url
         id = record.certificate.id
-        stored = self._as_stored(record, issued)
+        stored = self._build_stored_certificate(record, issued)
         chain = stored.cert if stored.certificate.bundle else stored.cert + stored.ca_issuer
 
         async def rebuild_after_conflict() -> tuple[StoredCertificate, int]:
             # The new certificate wins over anything written meanwhile, such as a deletion or a change of labels.
             current, version = await self.store.read_version(id)
-            edited = await self._edited(record, current, version) if current is not None else None
-            return self._as_stored(edited or record, issued), version
+            edited = await self._merge_metadata_edits(record, current, version) if current is not None else None
+            return self._build_stored_certificate(edited or record, issued), version
 
         def spool_and_notify_callers(error: Exception) -> None:
             self.spool.save(id, url, chain)
             message = f"the certificate has been issued, and will be stored once storage is available: {error}"
-            order.job.tell(InterimAnswer(StorageUnavailable(message, 10.0)))
+            order.job.set_interim_response(InterimJobResponse(StorageUnavailable(message, 10.0)))
 
         try:
-            stored = await self.store.keep(
-                stored, expected=record.expected, outdated=rebuild_after_conflict, on_failure=spool_and_notify_callers
+            stored = await self.store.write_with_retries(
+                stored,
+                expected=record.expected,
+                on_conflict=rebuild_after_conflict,
+                on_failure=spool_and_notify_callers,
             )
         except RecordTooLarge:  # the order's record stays: the next request tries again, without a new order
             self.spool.save(id, url, chain)

@@ -12,15 +12,15 @@ from acme_manager.domain.certificate import Certificate, StoredCertificate
 from acme_manager.domain.keys import (
     DEFAULT_KEY_TYPE,
     PrivateKey,
-    key_type_for,
-    make_key,
+    encryption_to_key_type,
+    generate_private_key,
     parse_key_type,
     read_private_key,
 )
-from acme_manager.domain.request import Reason
-from acme_manager.services.activity.host_reports import Reports
+from acme_manager.domain.request import RevocationReason
+from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.versions import RevokedSerials
-from acme_manager.services.state.state import State
+from acme_manager.services.state.state import ClusterState
 
 _log = structlog.get_logger(__name__)
 
@@ -33,36 +33,36 @@ class KeyDecision(msgspec.Struct, frozen=True):
 
 
 @attrs.frozen(eq=False, repr=False)
-class KeyReuse:
+class KeyReusePolicy:
     """The one rule for reusing keys. Orders follow it, and the TLSA check predicts renewals with it."""
 
-    _state: State
-    _reports: Reports
+    _state: ClusterState
+    _reports: HostReportRegistry
     _revoked: RevokedSerials
 
-    async def key_for(
-        self, wanted: Certificate, current: StoredCertificate | None, revoke: Reason | None
+    async def choose_key(
+        self, requested: Certificate, current: StoredCertificate | None, revoke: RevocationReason | None
     ) -> PrivateKey:
         """Return the key for an order without a CSR. `revoke` is the reason for which `current` will be revoked."""
         if (
             current is not None
-            and revoke is not Reason.keyCompromise
-            and self._for_order(wanted, current.certificate).keep
+            and revoke is not RevocationReason.keyCompromise
+            and self._decide_for_order(requested, current.certificate).keep
         ):
-            key = await self._load(current)
+            key = await self._load_reusable_key(current)
             if key:
                 return key
             _log.warning(
                 "the stored private key is missing, damaged or compromised and can't be reused; generating a new key. "
                 "Update any TLSA records or key pins for this certificate",
-                key=wanted.key,
+                key=requested.key,
             )
-        key_type = parse_key_type(wanted.key_type or DEFAULT_KEY_TYPE)
-        if key_type.slow:  # RSA can take seconds, and the library lets other threads run meanwhile
-            return await trio.to_thread.run_sync(make_key, key_type)
-        return make_key(key_type)
+        key_type = parse_key_type(requested.key_type or DEFAULT_KEY_TYPE)
+        if key_type.is_slow:  # RSA can take seconds, and the library lets other threads run meanwhile
+            return await trio.to_thread.run_sync(generate_private_key, key_type)
+        return generate_private_key(key_type)
 
-    async def _load(self, current: StoredCertificate) -> PrivateKey | None:
+    async def _load_reusable_key(self, current: StoredCertificate) -> PrivateKey | None:
         """Return a certificate's stored key, or None if the key is missing, damaged or known to have leaked."""
         try:
             if self._revoked.has_leaked_key(current):
@@ -72,52 +72,52 @@ class KeyReuse:
             return None
         return key if isinstance(key, PrivateKey) else None
 
-    def at_renewal(self, current: Certificate) -> KeyDecision:
+    def predict_for_renewal(self, current: Certificate) -> KeyDecision:
         """Return whether the next renewal keeps a certificate's key, whoever generated the key."""
-        reason = self._why_unsafe(current)
+        reason = self._reason_to_replace_key(current)
         if reason:
             return KeyDecision(keep=False, reason=reason)
         if current.acme_account:
             return KeyDecision(keep=True, reason="unless the ACME client sends a new key")
         if current.csr:
             return KeyDecision(keep=True, reason="renewals use the CSR that the host sent")
-        key_type = self._state.demands_on(current).new_key_type or current.key_type
-        return self._for_order(msgspec.structs.replace(current, key_type=key_type), current)
+        key_type = self._state.bulk_requirements_for(current).new_key_type or current.key_type
+        return self._decide_for_order(msgspec.structs.replace(current, key_type=key_type), current)
 
-    def _for_order(self, wanted: Certificate, current: Certificate) -> KeyDecision:
+    def _decide_for_order(self, requested: Certificate, current: Certificate) -> KeyDecision:
         """Return whether an order without a CSR uses the key of the certificate that it replaces."""
-        hosts = self._hosts_that_keep(current)
-        if not (wanted.reuse_key or hosts):
+        hosts = self._find_hosts_keeping_key(current)
+        if not (requested.reuse_key or hosts):
             return KeyDecision(keep=False, reason="'reuse_key' is not set")
         if current.csr:
             return KeyDecision(keep=False, reason="the server doesn't have the current key")
-        reason = self._why_unsafe(current)
+        reason = self._reason_to_replace_key(current)
         if reason:
             return KeyDecision(keep=False, reason=reason)
-        if (wanted.key_type or DEFAULT_KEY_TYPE).lower() != key_type_for(current.encryption):
+        if (requested.key_type or DEFAULT_KEY_TYPE).lower() != encryption_to_key_type(current.encryption):
             return KeyDecision(keep=False, reason="the key type changes")
-        if wanted.reuse_key:
+        if requested.reuse_key:
             return KeyDecision(keep=True, reason="'reuse_key' is set")
         return KeyDecision(keep=True, reason=f"the agent on {hosts[0]} has 'key_renewal: keep'")
 
-    def _hosts_that_keep(self, certificate: Certificate) -> list[str]:
+    def _find_hosts_keeping_key(self, certificate: Certificate) -> list[str]:
         """Return the hosts whose agents ask to keep the key. A host whose token was revoked has no say."""
         return [
             host.report.host
-            for host, installed in self._reports.of(certificate.id)
+            for host, installed in self._reports.hosts_with_certificate(certificate.id)
             if installed.keep_key and any(self._state.tokens.get(sender) for sender in host.senders)
         ]
 
-    def _why_unsafe(self, current: Certificate) -> str:
+    def _reason_to_replace_key(self, current: Certificate) -> str:
         """Return why a key must be replaced whatever the settings say, or an empty string."""
-        renewal = self._state.renewal(current)
+        renewal = self._state.get_renewal_state(current)
         if current.revoked_at or (renewal.ari is not None and renewal.ari.revoked):
             return "the certificate was revoked"
-        if self._state.disclosed(current):
+        if self._state.is_key_disclosed(current):
             return "the key was exposed"
         if renewal.cause == REFUSED_KEY:
             return "the CA refused the key"
         for operation in self._state.open_operations:
-            if operation.wants_new_keys and operation.covers(current, renewal):
+            if operation.requires_new_keys and operation.is_pending_for(current, renewal):
                 return f"bulk operation {operation.id} replaces the key"
         return ""

@@ -11,23 +11,23 @@ import attrs
 import structlog
 import trio
 
-from acme_manager.dns.challenge import TxtRecord, record_of
-from acme_manager.dns.solver import DnsSolvers
+from acme_manager.dns.challenge import TxtRecord, parse_txt_challenge_record
+from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.request import Reason
-from acme_manager.domain.times import rfc3339
-from acme_manager.errors import AcmeManagerError, ChallengeFailed, DnsFailed, Rejected, StaleVersion
-from acme_manager.ports.acme_clients import AcmeClients
+from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.times import format_rfc3339
+from acme_manager.errors import AcmeManagerError, ChallengeFailed, DnsFailed, InputRejected, StaleVersion
+from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage
 from acme_manager.services.certificate_store.store import CertificateStore
-from acme_manager.services.certificate_store.versions import ReadVersion
-from acme_manager.services.orders.records import OrderRecord, OrderRecords
-from acme_manager.services.revocation.revocation import Revocations
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.certificate_store.versions import LoadedVersion
+from acme_manager.services.orders.records import OrderRecord, OrderRecordStore
+from acme_manager.services.revocation.revocation import RevocationService
+from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
-from acme_manager.util.backoff import Pauses
-from acme_manager.util.concurrency import together
+from acme_manager.util.backoff import Backoff
+from acme_manager.util.concurrency import map_concurrently
 
 _log = structlog.get_logger(__name__)
 
@@ -36,24 +36,24 @@ _log = structlog.get_logger(__name__)
 class OpenOrders:
     """The leader's view of unfinished orders. The records are also in storage, so the next leader can resume them."""
 
-    base: Base
+    base: NodeDeps
     store: CertificateStore
-    order_records: OrderRecords
-    revocations: Revocations
-    left_records: LeftRecords
-    acme_clients: AcmeClients
+    order_records: OrderRecordStore
+    revocations: RevocationService
+    orphaned_txt_records: OrphanedTxtRecords
+    acme_clients: AcmeClientQueries
     records: dict[str, OrderRecord] = attrs.field(factory=dict)  # by the certificate's key
     to_revoke: set[str] = attrs.field(
         factory=set
     )  # keys whose new certificate is stored, but the old one not yet revoked
-    clients_want: dict[str, Certificate] = attrs.field(factory=dict)  # of ACME clients, by key
+    latest_client_requests: dict[str, Certificate] = attrs.field(factory=dict)  # of ACME clients, by key
 
     @property
-    def waiting_to_revoke(self) -> int:
+    def pending_revocation_count(self) -> int:
         """The number of certificates that are still to be revoked, and that no CA has refused to revoke."""
-        return len(self.to_revoke) + self.revocations.unrevoked.unanswered
+        return len(self.to_revoke) + self.revocations.unrevoked.unanswered_count
 
-    async def read(self) -> list[OrderRecord]:
+    async def load(self) -> list[OrderRecord]:
         """Load the orders that an earlier leader left unfinished, and return them."""
         self.records.clear()
         self.to_revoke.clear()
@@ -71,15 +71,15 @@ class OpenOrders:
         try:
             await self.order_records.write(record)
         except StaleVersion:
-            await self.base.ring.confirm()
-            former = await self.order_records.take(record.certificate.id)
+            await self.base.ring.confirm_leadership()
+            former = await self.order_records.read_for_overwrite(record.certificate.id)
             if former is not None and former.order.url != record.order.url:
-                await self.try_to_clean_up(former)
+                await self.try_remove_challenge_responses(former)
             await self.order_records.write(record)
         self.records[record.certificate.id.key] = record
         self.to_revoke.discard(record.certificate.id.key)
 
-    def of(self, id: CertificateId) -> OrderRecord | None:
+    def get_record(self, id: CertificateId) -> OrderRecord | None:
         """Return the record of a certificate's order, if it has one."""
         return self.records.get(id.key)
 
@@ -88,26 +88,26 @@ class OpenOrders:
 
         An earlier certificate that is still to be revoked is revoked first. Raises StorageUnavailable, StorageDenied.
         """
-        record = self.of(id)
+        record = self.get_record(id)
         if record is None:
             return
         if id.key in self.to_revoke:
-            await self._revoke_old(record)
-        await self.try_to_clean_up(record)
-        await self.left_records.save()
-        await self.order_records.forget(record)
-        self._forgotten(record)
+            await self._revoke_replaced_certificates(record)
+        await self.try_remove_challenge_responses(record)
+        await self.orphaned_txt_records.save()
+        await self.order_records.delete(record)
+        self._remove_from_memory(record)
 
     async def abandon(self, record: OrderRecord) -> None:
         """Clean up after an order whose certificate is no longer wanted."""
-        await self._clean_up(record)
-        await self.forget(record)
+        await self._remove_challenge_responses(record)
+        await self.delete_record(record)
 
-    async def _clean_up(self, record: OrderRecord) -> None:
+    async def _remove_challenge_responses(self, record: OrderRecord) -> None:
         """Remove an order's challenge responses. Raises ChallengeFailed."""
         try:
             solver = self.base.issuers.solver_for(record.ordered)
-        except Rejected as error:  # its issuer or its provider is no longer configured
+        except InputRejected as error:  # its issuer or its provider is no longer configured
             _log.warning(
                 "the challenge responses of an abandoned order were not removed because its issuer or DNS provider is "
                 "no longer configured; delete stale _acme-challenge records manually",
@@ -115,12 +115,12 @@ class OpenOrders:
                 error=str(error),
             )
             return
-        await solver.remove(record.order.traces)
+        await solver.remove_records(record.order.traces)
 
-    async def try_to_clean_up(self, record: OrderRecord) -> None:
+    async def try_remove_challenge_responses(self, record: OrderRecord) -> None:
         """Remove an order's challenge responses, and only log a failure."""
         try:
-            await self._clean_up(record)
+            await self._remove_challenge_responses(record)
         except ChallengeFailed as error:
             _log.warning(
                 "the challenge responses of an abandoned order could not be removed; stale _acme-challenge records "
@@ -129,11 +129,11 @@ class OpenOrders:
                 error=str(error),
             )
 
-    async def settle(self, record: OrderRecord) -> None:
+    async def finish_stored_order(self, record: OrderRecord) -> None:
         """Finish an order whose certificate is stored: revoke the old one if requested, and delete the record."""
         self.to_revoke.add(record.certificate.id.key)  # keeps bulk operations from finishing early
         try:
-            await self._revoke_old(record)
+            await self._revoke_replaced_certificates(record)
         except AcmeManagerError as error:
             # The record stays, so that this is retried (services/bulk_operations/runs.py), by the next leader too.
             _log.error(
@@ -143,36 +143,41 @@ class OpenOrders:
                 error=error,
             )
             return
-        await self.forget(self.of(record.certificate.id))
+        await self.delete_record(self.get_record(record.certificate.id))
 
-    async def revoked_next(self, id: CertificateId, replaced: Sequence[ReadVersion]) -> Collection[int]:
+    async def find_versions_about_to_be_revoked(
+        self, id: CertificateId, replaced: Sequence[LoadedVersion]
+    ) -> Collection[int]:
         """Return the numbers of the versions that an order in progress is about to revoke. Works on any node.
 
         Raises StorageUnavailable, StorageDenied.
         """
         record = await self.order_records.read(id) if replaced else None
         return [
-            version.facts.version
+            version.info.version
             for version in replaced
             if record is not None
             and version.stored is not None
-            and version.facts.version <= record.expected
-            and (record.revoke is not None or self.base.state.revocation_of(version.stored.certificate) is not None)
+            and version.info.version <= record.expected
+            and (
+                record.revoke is not None
+                or self.base.state.bulk_revocation_reason_for(version.stored.certificate) is not None
+            )
         ]
 
-    def _may_revoke(self, record: OrderRecord) -> bool:
+    def _may_need_revocation(self, record: OrderRecord) -> bool:
         operations = self.base.state.open_operations
         return bool(record.expected) and (
             record.revoke is not None or any(operation.revokes for operation in operations)
         )
 
-    async def _revoke_old(self, record: OrderRecord) -> None:
+    async def _revoke_replaced_certificates(self, record: OrderRecord) -> None:
         """Revoke the replaced certificate and its predecessors if requested, even by a later bulk operation.
 
         Only a user can tell whether an ACME client still uses some of them, so these are skipped and listed in the bulk
         operation's progress.
         """
-        if not self._may_revoke(record):
+        if not self._may_need_revocation(record):
             return
         id = record.certificate.id
         reason = record.revoke
@@ -180,13 +185,13 @@ class OpenOrders:
         stored, _ = await self.store.read_version(id, record.expected)
         old = None if stored is None else stored.certificate
         if reason is None and old is not None:
-            reason = state.revocation_of(old)
+            reason = state.bulk_revocation_reason_for(old)
         if reason is None:
             return
-        revoke_all = not record.certificate.acme_account or (old is not None and state.ends(old))
-        leaked_serial = old.serial if old is not None and reason is Reason.keyCompromise else ""
+        revoke_all = not record.certificate.acme_account or (old is not None and state.is_scheduled_for_revocation(old))
+        leaked_serial = old.serial if old is not None and reason is RevocationReason.keyCompromise else ""
         skipped_serials = await self.revocations.revoke_replaced(
-            id, reason, upto=record.expected, spare_clients=not revoke_all, leaked=leaked_serial
+            id, reason, max_version=record.expected, spare_clients=not revoke_all, leaked_serial=leaked_serial
         )
         if skipped_serials:
             _log.warning(
@@ -196,15 +201,15 @@ class OpenOrders:
                 serials=skipped_serials,
             )
         if skipped_serials and old is not None:
-            state.note_spared(old)
+            state.record_revocation_skipped(old)
 
-    async def forget(self, record: OrderRecord | None) -> None:
+    async def delete_record(self, record: OrderRecord | None) -> None:
         """Delete the record of a finished order. A storage failure is only logged."""
         if record is None:
             return
         try:
-            await self.left_records.save()  # until now, only the order's record lists them
-            await self.order_records.forget(record)
+            await self.orphaned_txt_records.save()  # until now, only the order's record lists them
+            await self.order_records.delete(record)
         except AcmeManagerError as error:
             # It stays in `records`: the next order replaces the record, a deletion removes it.
             _log.warning(
@@ -215,62 +220,66 @@ class OpenOrders:
             )
             self.to_revoke.discard(record.certificate.id.key)
         else:
-            self._forgotten(record)
+            self._remove_from_memory(record)
 
-    def _forgotten(self, record: OrderRecord) -> None:
+    def _remove_from_memory(self, record: OrderRecord) -> None:
         self.records.pop(record.certificate.id.key, None)
         self.to_revoke.discard(record.certificate.id.key)
 
 
-_AT_ONCE = 4
-_PAUSES = Pauses(60.0, 3600.0)
-_SHOWN = timedelta(hours=1)  # by then, DNS reflects the provider's records
-_KEPT = timedelta(days=30)  # by then, the provider or the zone no longer exists
+_MAX_CONCURRENT_REMOVALS = 4
+_REMOVAL_BACKOFF = Backoff(60.0, 3600.0)
+_MAX_DNS_PROPAGATION_TIME = timedelta(hours=1)  # by then, DNS reflects the provider's records
+_MAX_RETRY_PERIOD = timedelta(days=30)  # by then, the provider or the zone no longer exists
 
 
 @attrs.define(kw_only=True, eq=False)
-class LeftRecords:
+class OrphanedTxtRecords:
     """Retries the removal of TXT records that an order left behind, and stores them for the next leader.
 
     Orders add such records to `solvers.records.left`.
     """
 
-    solvers: DnsSolvers
+    solvers: DnsSolverFactory
     storage: Storage
     clock: Clock
     prefix: str  # of the certificates in storage
     # By path: the time of the next attempt, and the backoff delays after that.
-    _next: dict[str, tuple[float, Iterator[float]]] = attrs.field(factory=dict, init=False)
+    _schedule: dict[str, tuple[float, Iterator[float]]] = attrs.field(factory=dict, init=False)
 
     async def save(self) -> None:
         """Store the records that only this process knows of: the record of their order may be about to go.
 
         Raises StorageUnavailable, StorageDenied.
         """
-        for record in tuple(self.solvers.records.left):
-            value = {**record.trace(), "left_at": rfc3339(self.clock.now())}
+        for record in tuple(self.solvers.record_state.leftover_records):
+            value = {**record.to_challenge_record(), "left_at": format_rfc3339(self.clock.now())}
             with suppress(StaleVersion):  # it is stored already
-                await self.storage.put(keys.LEFT_RECORD.at(self.prefix, _name(record)), value, expected=0)
-            self.solvers.records.left.pop(record, None)
+                await self.storage.put(
+                    keys.LEFTOVER_TXT_RECORD.build_path(self.prefix, _txt_record_storage_name(record)),
+                    value,
+                    expected=0,
+                )
+            self.solvers.record_state.leftover_records.pop(record, None)
 
     async def run_once(self) -> Mapping[str, int]:
         """Try to remove the records that are due. Raises StorageUnavailable, StorageDenied."""
         await self.save()
-        paths = await self.storage.list(keys.LEFT_RECORD.at(self.prefix))
-        self._next = {path: self._next[path] for path in paths if path in self._next}
-        due = [path for path in paths if path not in self._next or self._next[path][0] <= trio.current_time()]
-        removed = sum(await together(self._settle, due, at_once=_AT_ONCE))
+        paths = await self.storage.list(keys.LEFTOVER_TXT_RECORD.build_path(self.prefix))
+        self._schedule = {path: self._schedule[path] for path in paths if path in self._schedule}
+        due = [path for path in paths if path not in self._schedule or self._schedule[path][0] <= trio.current_time()]
+        removed = sum(await map_concurrently(self._process_due_record, due, max_concurrency=_MAX_CONCURRENT_REMOVALS))
         return {"removed": removed, "left": len(paths) - removed}
 
-    async def _settle(self, path: str) -> bool:
+    async def _process_due_record(self, path: str) -> bool:
         """Try to remove one record, and return whether it needs no further attention."""
         value = (await self.storage.get(path)).value
-        failure = await self._remove(value) if value is not None else ""
+        failure = await self._remove_from_dns(value) if value is not None else ""
         if value is not None and failure:
-            if not self._is_older(value, _KEPT):
-                delays = self._next[path][1] if path in self._next else iter(_PAUSES)
+            if not self._is_older_than(value, _MAX_RETRY_PERIOD):
+                delays = self._schedule[path][1] if path in self._schedule else iter(_REMOVAL_BACKOFF)
                 delay = next(delays)
-                self._next[path] = trio.current_time() + delay, delays
+                self._schedule[path] = trio.current_time() + delay, delays
                 _log.info(
                     "challenge TXT record could not be removed from DNS; removal will be retried. No action is needed "
                     "yet",
@@ -287,20 +296,22 @@ class LeftRecords:
         await self.storage.purge(path)
         return True
 
-    async def _remove(self, value: Mapping[str, str]) -> str:
+    async def _remove_from_dns(self, value: Mapping[str, str]) -> str:
         """Remove a TXT record. Return the reason for a failure, or an empty string.
 
         Providers report a missing record with many different errors, including providers that remove all records of a
         name at once. So after an error, DNS is queried to see whether the record still exists.
         """
         try:
-            record = record_of(value)
+            record = parse_txt_challenge_record(value)
         except DnsFailed as error:
             return str(error)
         try:
-            await self.solvers.remove(record)
+            await self.solvers.remove_record(record)
         except DnsFailed as error:
-            if not self._is_older(value, _SHOWN) or not await self.solvers.is_gone(record):
+            if not self._is_older_than(value, _MAX_DNS_PROPAGATION_TIME) or not await self.solvers.is_record_absent(
+                record
+            ):
                 return str(error)
         except Exception as error:  # noqa: BLE001 a bug in one provider must not block the others
             _log.exception(
@@ -313,14 +324,14 @@ class LeftRecords:
         _log.info("leftover challenge TXT record removed on retry", name=record.name, provider=record.provider)
         return ""
 
-    def _is_older(self, value: Mapping[str, str], age: timedelta) -> bool:
+    def _is_older_than(self, value: Mapping[str, str], age: timedelta) -> bool:
         try:
-            return self.clock.passed() - datetime.fromisoformat(value["left_at"]) > age
+            return self.clock.certainly_passed_time() - datetime.fromisoformat(value["left_at"]) > age
         except (KeyError, TypeError, ValueError):  # edited manually
             return True
 
 
-def _name(record: TxtRecord) -> str:
+def _txt_record_storage_name(record: TxtRecord) -> str:
     """Return a short storage name for a TXT record that is the same for every order."""
     parts = (record.provider, record.credentials, record.name, record.value)
     return hashlib.sha256("\n".join(parts).encode()).hexdigest()[:32]

@@ -29,18 +29,18 @@ from acme_manager.domain.certificate import (
     CertificateId,
     certificate_from_json,
     certificate_to_json,
-    without_pasted_keys,
+    strip_pasted_private_keys,
 )
 from acme_manager.domain.keys import parse_csr
-from acme_manager.domain.names import file_safe
-from acme_manager.domain.request import Reason
-from acme_manager.domain.times import from_milliseconds
+from acme_manager.domain.names import domain_to_file_name
+from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.errors import RecordTooLarge, StorageDenied
-from acme_manager.ports.challenges import Trace
+from acme_manager.ports.challenges import ChallengeRecord
 from acme_manager.ports.issuance import OrderRequest, PlacedOrder
 from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys
-from acme_manager.util.files import replace_text
+from acme_manager.util.files import write_text_atomically
 
 _log = structlog.get_logger(__name__)
 
@@ -53,16 +53,16 @@ class OrderRecord:
     csr: bytes = attrs.field(repr=False)  # DER
     private_key: str = attrs.field(default="", repr=False)  # PEM, if the server created it
     expected: int  # the secret's version before the new certificate is stored
-    revoke: Reason | None = None  # why to revoke the certificate of that version once the new one is stored
+    revoke: RevocationReason | None = None  # why to revoke the certificate of that version once the new one is stored
     replaces: str = attrs.field(default="", repr=False)  # PEM of the leaf that the order tells the CA it replaces
-    stand_in: Certificate | None = None  # the certificate as requested from a fallback issuer
-    heeded: tuple[str, ...] = ()  # the bulk operations that were open at the request
+    fallback_request: Certificate | None = None  # the certificate as requested from a fallback issuer
+    applied_operation_ids: tuple[str, ...] = ()  # the bulk operations that were open at the request
     order: PlacedOrder
 
     @property
     def ordered(self) -> Certificate:
         """The certificate as requested from the issuer that has the order."""
-        return self.stand_in or self.certificate
+        return self.fallback_request or self.certificate
 
     @property
     def request(self) -> OrderRequest:
@@ -72,29 +72,29 @@ class OrderRecord:
             identifiers=self.certificate.identifiers,
             csr=self.csr,
             days=ordered.days,
-            not_after=from_milliseconds(ordered.acme_not_after) if ordered.acme_not_after else None,
+            not_after=from_unix_milliseconds(ordered.acme_not_after) if ordered.acme_not_after else None,
             profile=ordered.profile,
             replaces=self.replaces,
         )
 
-    def with_csr_of(self, wanted: Certificate) -> OrderRecord:
+    def with_latest_csr(self, requested: Certificate) -> OrderRecord:
         """Return a copy with the CSR of the caller's latest request, if the key is the caller's."""
-        if not wanted.csr:
+        if not requested.csr:
             return self
-        fallback_request = self.stand_in and replace(self.stand_in, quoted_csr=wanted.quoted_csr)
-        return attrs.evolve(self, csr=parse_csr(wanted.csr).der, stand_in=fallback_request)
+        fallback_request = self.fallback_request and replace(self.fallback_request, quoted_csr=requested.quoted_csr)
+        return attrs.evolve(self, csr=parse_csr(requested.csr).der, fallback_request=fallback_request)
 
 
-class OrderRecords:
+class OrderRecordStore:
     """Stores order records. `get_format` returns the record format to write.
 
     `OrderRecord.replaces` is not read back: the leaf is in storage.
     """
 
-    def __init__(self, storage: Storage, prefix: str, format: Callable[[], int]) -> None:
+    def __init__(self, storage: Storage, prefix: str, get_format: Callable[[], int]) -> None:
         self._storage = storage
         self._prefix = prefix
-        self._format = format
+        self._get_format = get_format
         self._versions: dict[str, int] = {}  # of the records that this process has read or written, by key
 
     async def write(self, record: OrderRecord) -> None:
@@ -102,55 +102,55 @@ class OrderRecords:
 
         Raises StaleVersion if another process has written one that this one has not read.
         """
-        if self._format() >= formats.COMPACT:
-            await self._put(record, _to_json(record))
+        if self._get_format() >= formats.COMPACT:
+            await self._put_with_version_check(record, _record_to_json(record))
             return
-        value = _to_json(record) | {  # as nodes of the first release read it
+        value = _record_to_json(record) | {  # as nodes of the first release read it
             "order_csr": base64.b64encode(record.csr).decode(),
             "order_replaces": record.replaces,
-            "order_stand_in": certificate_to_json(record.stand_in) if record.stand_in else None,
+            "order_stand_in": certificate_to_json(record.fallback_request) if record.fallback_request else None,
         }
         try:
-            await self._put(record, value)
+            await self._put_with_version_check(record, value)
         except RecordTooLarge:  # nodes of the first release can continue the order, but not clean up after it
-            await self._put(
+            await self._put_with_version_check(
                 record, value | {"order_traces": [], "order_traces_text": json.dumps(value["order_traces"])}
             )
 
-    async def _put(self, record: OrderRecord, value: Mapping[str, Any]) -> None:
-        key = keys.ORDER.at(self._prefix, record.certificate.id)
+    async def _put_with_version_check(self, record: OrderRecord, value: Mapping[str, Any]) -> None:
+        key = keys.ORDER.build_path(self._prefix, record.certificate.id)
         self._versions[key] = await self._storage.put(key, value, expected=self._versions.get(key, 0))
 
-    async def forget(self, record: OrderRecord) -> None:
+    async def delete(self, record: OrderRecord) -> None:
         """Delete the record of an order that needs no further attention."""
-        key = keys.ORDER.at(self._prefix, record.certificate.id)
+        key = keys.ORDER.build_path(self._prefix, record.certificate.id)
         await self._storage.purge(key)
         self._versions.pop(key, None)
 
     async def read(self, id: CertificateId) -> OrderRecord | None:
         """Return the record of a certificate's order; None if there is none that can be read."""
-        return _readable((await self._storage.get(keys.ORDER.at(self._prefix, id))).value)
+        return _parse_record_or_none((await self._storage.get(keys.ORDER.build_path(self._prefix, id))).value)
 
-    async def take(self, id: CertificateId) -> OrderRecord | None:
+    async def read_for_overwrite(self, id: CertificateId) -> OrderRecord | None:
         """Return the newest record of a certificate's order, whoever wrote it, so that `write` can replace it."""
-        key = keys.ORDER.at(self._prefix, id)
-        entry = await self._storage.get_current(key)
+        key = keys.ORDER.build_path(self._prefix, id)
+        entry = await self._storage.get_consistent(key)
         self._versions[key] = entry.version
-        return _readable(entry.value)
+        return _parse_record_or_none(entry.value)
 
     async def read_all(self) -> Sequence[OrderRecord]:
         """Return every record that can be read, for use after a start."""
         records = []
         self._versions.clear()
-        for key in await self._storage.list(keys.ORDER.at(self._prefix)):
+        for key in await self._storage.list(keys.ORDER.build_path(self._prefix)):
             entry = await self._storage.get(key)
             value = entry.value
             self._versions[key] = entry.version
             try:
                 if value is not None:
-                    records.append(_from_json(value))
-                    if without_pasted_keys(value) is not value:
-                        await self._write_without_keys(key, records[-1])
+                    records.append(_record_from_json(value))
+                    if strip_pasted_private_keys(value) is not value:
+                        await self._rewrite_without_pasted_keys(key, records[-1])
             except ValueError as error:  # written by another release, or edited manually
                 _log.error(
                     "unfinished order in storage can't be read and will not be resumed; request or renew the "
@@ -160,11 +160,11 @@ class OrderRecords:
                 )
         return records
 
-    async def _write_without_keys(self, key: str, record: OrderRecord) -> None:
+    async def _rewrite_without_pasted_keys(self, key: str, record: OrderRecord) -> None:
         """Replace a record whose request had a private key in its texts, which the first release kept."""
         await self.write(record)
         try:
-            await self._storage.destroy(key, range(1, (await self._storage.get(key)).version))
+            await self._storage.destroy_versions(key, range(1, (await self._storage.get(key)).version))
         except StorageDenied as error:  # these versions go with the record, once the order is finished
             _log.warning(
                 "a private key was pasted into a certificate request, so treat that key as exposed and replace "
@@ -175,13 +175,13 @@ class OrderRecords:
             )
 
 
-def _readable(value: Mapping[str, Any] | None) -> OrderRecord | None:
+def _parse_record_or_none(value: Mapping[str, Any] | None) -> OrderRecord | None:
     with suppress(ValueError):
-        return _from_json(value or {})
+        return _record_from_json(value or {})
     return None
 
 
-def _to_json(record: OrderRecord) -> dict[str, Any]:
+def _record_to_json(record: OrderRecord) -> dict[str, Any]:
     requested = certificate_to_json(record.certificate)
     return requested | {
         "order_url": record.order.url,
@@ -190,24 +190,32 @@ def _to_json(record: OrderRecord) -> dict[str, Any]:
         "order_expected": record.expected,
         "order_revoke": record.revoke is not None,
         "order_revoke_reason": record.revoke,
-        "order_instead": _changes(requested, certificate_to_json(record.stand_in)) if record.stand_in else None,
-        "order_heeded": list(record.heeded),
+        "order_instead": _diff_fallback_fields(requested, certificate_to_json(record.fallback_request))
+        if record.fallback_request
+        else None,
+        "order_heeded": list(record.applied_operation_ids),
         "private_key": record.private_key,
     }
 
 
-def _changes(wanted: Mapping[str, Any], stand_in: Mapping[str, Any]) -> dict[str, Any]:
+def _diff_fallback_fields(requested: Mapping[str, Any], fallback_request: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields in which the fallback request differs; None for each field that it lacks."""
-    return {name: stand_in.get(name) for name in {**wanted, **stand_in} if stand_in.get(name) != wanted.get(name)}
+    return {
+        name: fallback_request.get(name)
+        for name in {**requested, **fallback_request}
+        if fallback_request.get(name) != requested.get(name)
+    }
 
 
-def _from_json(value: Mapping[str, Any]) -> OrderRecord:
+def _record_from_json(value: Mapping[str, Any]) -> OrderRecord:
     """Parse a record. Raises ValueError if it is invalid."""
     try:
         certificate = certificate_from_json(value)
         csr = base64.b64decode(value["order_csr"])
-        keys.check_key(certificate.id.key)
-        traces: Sequence[Trace] = value.get("order_traces") or json.loads(value.get("order_traces_text") or "[]")
+        keys.validate_storage_path(certificate.id.key)
+        traces: Sequence[ChallengeRecord] = value.get("order_traces") or json.loads(
+            value.get("order_traces_text") or "[]"
+        )
         reason_code = value.get("order_revoke_reason")  # missing in records of releases with only one reason
         return OrderRecord(
             certificate=certificate,
@@ -215,19 +223,19 @@ def _from_json(value: Mapping[str, Any]) -> OrderRecord:
             private_key=value.get("private_key") or "",
             expected=int(value["order_expected"]),
             revoke=_parse_revocation_reason(reason_code) if value.get("order_revoke") else None,
-            stand_in=_stand_in(value, certificate),
-            heeded=tuple(value.get("order_heeded") or ()),
+            fallback_request=_parse_fallback_request(value, certificate),
+            applied_operation_ids=tuple(value.get("order_heeded") or ()),
             order=PlacedOrder(value["order_url"], tuple(traces)),
         )
     except Exception as error:
         raise ValueError(f"invalid order record: {type(error).__name__}: {error}") from error
 
 
-def _parse_revocation_reason(reason_code: int | None) -> Reason:
-    return Reason.superseded if reason_code is None else Reason(reason_code)
+def _parse_revocation_reason(reason_code: int | None) -> RevocationReason:
+    return RevocationReason.superseded if reason_code is None else RevocationReason(reason_code)
 
 
-def _stand_in(value: Mapping[str, Any], certificate: Certificate) -> Certificate | None:
+def _parse_fallback_request(value: Mapping[str, Any], certificate: Certificate) -> Certificate | None:
     full_request = value.get("order_stand_in")
     changed_fields = value.get("order_instead")
     if full_request:
@@ -235,11 +243,11 @@ def _stand_in(value: Mapping[str, Any], certificate: Certificate) -> Certificate
     return certificate_from_json({**certificate_to_json(certificate), **changed_fields}) if changed_fields else None
 
 
-_ORDER = ".order"
-_LONGEST = 240  # file systems allow 255 bytes, including the suffix
+_ORDER_URL_SUFFIX = ".order"
+_MAX_FILE_STEM_BYTES = 240  # file systems allow 255 bytes, including the suffix
 
 
-class Spool:
+class CertificateSpool:
     """Copies on disk of certificates that were issued, but are not in storage yet.
 
     With the order's record, any node can download the certificate from the CA again; a copy helps if the CA no longer
@@ -250,15 +258,17 @@ class Spool:
     def __init__(self, root: Path | None) -> None:
         self._root = root
 
-    def save(self, id: CertificateId, order: str, chain: str) -> None:
+    def save(self, id: CertificateId, order_url: str, chain: str) -> None:
         """Write a copy of the chain that an order yielded. A disk error is only logged."""
-        path = self._path(id)
+        path = self._certificate_path(id)
         if path is None:
             return
         try:
             path.parent.mkdir(mode=0o750, parents=True, exist_ok=True)
-            replace_text(path, chain)
-            replace_text(path.with_suffix(_ORDER), order)  # last, so that it never goes with an older copy
+            write_text_atomically(path, chain)
+            write_text_atomically(
+                path.with_suffix(_ORDER_URL_SUFFIX), order_url
+            )  # last, so that it never goes with an older copy
         except OSError as error:
             _log.warning(
                 "the issued certificate could not be backed up to disk while storage is unavailable; if this node "
@@ -269,11 +279,11 @@ class Spool:
                 error=str(error),
             )
 
-    def load(self, id: CertificateId, order: str) -> str:
+    def load(self, id: CertificateId, order_url: str) -> str:
         """Return the copy of the chain that an order yielded; empty if there is none."""
-        path = self._path(id)
+        path = self._certificate_path(id)
         try:
-            if path is None or path.with_suffix(_ORDER).read_text() != order:
+            if path is None or path.with_suffix(_ORDER_URL_SUFFIX).read_text() != order_url:
                 return ""
             return path.read_text()
         except OSError:
@@ -281,12 +291,12 @@ class Spool:
 
     def remove(self, id: CertificateId) -> None:
         """Delete the copy, since storage has the certificate now. A disk error is only logged."""
-        path = self._path(id)
+        path = self._certificate_path(id)
         if path is None:
             return
         try:
             path.unlink(missing_ok=True)
-            path.with_suffix(_ORDER).unlink(missing_ok=True)
+            path.with_suffix(_ORDER_URL_SUFFIX).unlink(missing_ok=True)
         except OSError as error:
             _log.warning(
                 "the temporary copy of a certificate could not be removed from disk; you can delete the file",
@@ -295,11 +305,11 @@ class Spool:
                 error=str(error),
             )
 
-    def _path(self, id: CertificateId) -> Path | None:
+    def _certificate_path(self, id: CertificateId) -> Path | None:
         if self._root is None:
             return None
-        parts = [file_safe(part) for part in id.key.split("/")]
+        parts = [domain_to_file_name(part) for part in id.key.split("/")]
         shortened_parts = [
-            part if len(part.encode()) <= _LONGEST else sha256(part.encode()).hexdigest() for part in parts
+            part if len(part.encode()) <= _MAX_FILE_STEM_BYTES else sha256(part.encode()).hexdigest() for part in parts
         ]
         return self._root / f"{'/'.join(shortened_parts)}.crt"

@@ -11,33 +11,35 @@ from acme_manager.services.orders import changes
 from acme_manager.services.orders.records import OrderRecord
 
 
-class Fate(enum.Enum):
+class RecoveryAction(enum.Enum):
     """The action for an interrupted order, whose process has died or whose callers have given up."""
 
-    GO_ON = "it is for what is wanted"
-    SETTLE = "its certificate is stored, or a later one: only the steps after that can be missing"
+    RESUME = "it is for what is wanted"
+    FINISH = "its certificate is stored, or a later one: only the steps after that can be missing"
     ABANDON = "nobody wants its certificate any more"
 
 
-def fate(left: OrderRecord, wanted: Certificate, version: int, *, gone: bool) -> Fate:
+def choose_recovery_action(
+    record: OrderRecord, requested: Certificate, version: int, *, is_deleted: bool
+) -> RecoveryAction:
     """Decide what to do with an interrupted order.
 
     `version` is that of the stored secret; `is_deleted` means that the secret has no certificate. `record.expected` is
     the version that the order was to replace, so comparing them shows what has happened since.
     """
-    if not gone and version > left.expected:
-        return Fate.SETTLE
-    if (gone or version == left.expected) and changes.only_edited(left.certificate, wanted):
-        return Fate.GO_ON
-    return Fate.ABANDON  # other names, or another key
+    if not is_deleted and version > record.expected:
+        return RecoveryAction.FINISH
+    if (is_deleted or version == record.expected) and changes.differs_only_in_metadata(record.certificate, requested):
+        return RecoveryAction.RESUME
+    return RecoveryAction.ABANDON  # other names, or another key
 
 
-def replaced(wanted: Certificate, current: StoredCertificate | None) -> str:
+def find_replaced_leaf(requested: Certificate, current: StoredCertificate | None) -> str:
     """Return the leaf that a new certificate replaces in the sense of RFC 9773 section 5; empty if there is none."""
-    if current is None or wanted.next_issuer != current.certificate.actual_issuer:
+    if current is None or requested.next_issuer != current.certificate.actual_issuer:
         return ""
     try:
-        common_names = set(wanted.identifiers) & set(current.certificate.identifiers)
+        common_names = set(requested.identifiers) & set(current.certificate.identifiers)
         return split_chain(current.cert)[0] if common_names else ""
     except (ValueError, AcmeManagerError):  # a record of another program
         return ""

@@ -8,14 +8,14 @@ from msgspec.structs import replace
 from acme_manager.domain.certificate import StoredCertificate
 from acme_manager.domain.keys import split_chain
 from acme_manager.errors import AcmeManagerError, StorageUnavailable
-from acme_manager.services.certificate_store.versions import CertificateVersion, ReadVersion, facts_of
+from acme_manager.services.certificate_store.versions import CertificateVersion, LoadedVersion, with_certificate_details
 from acme_manager.services.orders.records import OrderRecord
-from acme_manager.services.revocation.revocation import NOT_REVOKED, Revocations
+from acme_manager.services.revocation.revocation import REVOCATION_ERRORS, RevocationService
 
 _log = structlog.get_logger(__name__)
 
 
-async def revoke_rejected(revocations: Revocations, record: OrderRecord, chain: str) -> None:
+async def revoke_rejected(revocations: RevocationService, record: OrderRecord, chain: str) -> None:
     """Revoke the leaf of a rejected chain, or queue its revocation if the CA fails. Errors are only logged.
 
     The requester has the private key, and the engine hands out every certificate that it stores. So discarding the
@@ -38,11 +38,11 @@ async def revoke_rejected(revocations: Revocations, record: OrderRecord, chain: 
         )
 
 
-async def _revoke_or_queue(revocations: Revocations, stored: StoredCertificate) -> None:
+async def _revoke_or_queue(revocations: RevocationService, stored: StoredCertificate) -> None:
     try:
         await revocations.revoker.revoke(stored)
-    except (*NOT_REVOKED, StorageUnavailable) as error:
+    except (*REVOCATION_ERRORS, StorageUnavailable) as error:
         now = revocations.revoker.base.clock.now()
         never_stored = CertificateVersion(version=0, created=now, destroyed=True)
-        version = ReadVersion(facts=facts_of(never_stored, stored, now), stored=stored)
-        await revocations.unrevoked.add(version, None, error)
+        version = LoadedVersion(info=with_certificate_details(never_stored, stored, now), stored=stored)
+        await revocations.unrevoked.queue_for_retry(version, None, error)

@@ -11,74 +11,91 @@ from contextlib import suppress
 import trio
 from msgspec.structs import replace
 
-from acme_manager.config.model import Common
-from acme_manager.domain.bulk_operation import Demands
-from acme_manager.domain.certificate import ASKED_FOR, Certificate, CertificateParams, quoted
-from acme_manager.domain.keys import DEFAULT_KEY_TYPE, check_csr, parse_csr, parse_key_type, same_key
-from acme_manager.domain.labels import check_labels, parse_labels
-from acme_manager.domain.names import Identifier, IdentifierType, check_one_challenge, parse_identifier, parse_san
-from acme_manager.domain.renewal_plan import parse_window
-from acme_manager.domain.request import Reason
+from acme_manager.config.model import CommonConfig
+from acme_manager.domain.bulk_operation import BulkOperationRequirements
+from acme_manager.domain.certificate import REQUEST_FIELDS, Certificate, CertificateParams, encode_quoted_text
+from acme_manager.domain.keys import DEFAULT_KEY_TYPE, csrs_have_same_key, parse_csr, parse_key_type, validate_csr_names
+from acme_manager.domain.labels import parse_labels, validate_labels
+from acme_manager.domain.names import (
+    Identifier,
+    IdentifierType,
+    parse_identifier,
+    parse_san,
+    validate_names_share_challenge_type,
+)
+from acme_manager.domain.renewal_plan import parse_renewal_window
+from acme_manager.domain.request import RevocationReason
 from acme_manager.domain.restrictions import check_token_restrictions
-from acme_manager.domain.sizes import CERTIFICATE_KEY, CSR, KIB, NAMES_TEXT, check_sizes, size_of
+from acme_manager.domain.sizes import (
+    KIB,
+    MAX_CERTIFICATE_KEY_BYTES,
+    MAX_CSR_BYTES,
+    MAX_NAMES_BYTES,
+    count_utf8_bytes,
+    validate_field_sizes,
+)
 from acme_manager.domain.token import Token
 from acme_manager.domain.validation import check_csr_for_private_ca
-from acme_manager.domain.validation_errors import Complaints
+from acme_manager.domain.validation_errors import ValidationErrorCollector
 from acme_manager.errors import CertificateNotFound, InvalidRequest
-from acme_manager.services.issuers.issuers import Issuers
+from acme_manager.services.issuers.issuers import IssuerRegistry
 
 # Longer texts are parsed in a thread.
-_MUCH = 1000
-_MUCH_OF_A_CSR = 8 * KIB
+_MAX_INLINE_SAN_CHARACTERS = 1000
+_MAX_INLINE_CSR_CHARACTERS = 8 * KIB
 
 
-async def read_names(params: CertificateParams) -> None:
+async def preparse_large_san_and_csr(params: CertificateParams) -> None:
     """Parse a long name list or CSR in a thread, so that the synchronous checks find the result cached."""
-    if _MUCH_OF_A_CSR < len(params.csr) <= CSR:
+    if _MAX_INLINE_CSR_CHARACTERS < len(params.csr) <= MAX_CSR_BYTES:
         with suppress(InvalidRequest):
             await trio.to_thread.run_sync(parse_csr, params.csr)
-    if len(params.san) > _MUCH and size_of(params.san) <= NAMES_TEXT:
+    if len(params.san) > _MAX_INLINE_SAN_CHARACTERS and count_utf8_bytes(params.san) <= MAX_NAMES_BYTES:
         with suppress(InvalidRequest):  # the checks report it
             await trio.to_thread.run_sync(parse_san, params.san)
 
 
 def check_certificate_params(
-    caller: Token, params: CertificateParams, common: Common, issuers: Issuers, stored: Certificate | None = None
+    caller: Token,
+    params: CertificateParams,
+    common: CommonConfig,
+    issuers: IssuerRegistry,
+    stored: Certificate | None = None,
 ) -> Certificate:
     """Validate a request, and return the certificate in normalized form. Raises InvalidRequest, NameNotAllowed.
 
     `stored` is the certificate to update: values that earlier releases accepted may stay unchanged.
     """
-    check_sizes(params, stored)
+    validate_field_sizes(params, stored)
     if not params.issuer or not params.domain:
         raise InvalidRequest("missing 'issuer' and/or 'domain' parameter", "issuer" if not params.issuer else "domain")
-    errors = Complaints()
+    errors = ValidationErrorCollector()
     ordering_issuer = stored.next_issuer if stored and stored.issuer == params.issuer else params.issuer
-    errors.collect(issuers.get, ordering_issuer)
-    errors.collect(check_name, params.name)
-    domain = errors.collect(parse_identifier, params.domain)
-    san = errors.collect(parse_san, params.san) or ()
-    errors.collect(check_days, params, common)
+    errors.run_and_collect(issuers.get, ordering_issuer)
+    errors.run_and_collect(check_certificate_name, params.name)
+    domain = errors.run_and_collect(parse_identifier, params.domain)
+    san = errors.run_and_collect(parse_san, params.san) or ()
+    errors.run_and_collect(check_lifetime_and_renewal_window, params, common)
     if params.dns_challenge and params.http_challenge:
-        errors.collect(check_one_challenge, filter(None, (domain, *san)))
-        errors.add("dns_challenge", "'dns_challenge' and 'http_challenge' are mutually exclusive")
+        errors.run_and_collect(validate_names_share_challenge_type, filter(None, (domain, *san)))
+        errors.add_error("dns_challenge", "'dns_challenge' and 'http_challenge' are mutually exclusive")
     labels_unchanged = stored is not None and stored.labels == params.labels
-    errors.collect(parse_labels if labels_unchanged else check_labels, params.labels)
-    if domain is not None and not errors.about("san"):
-        errors.collect(check_key, params, (domain, *san), common)
-        errors.collect(check_spiffe_ids, (domain, *san), stored)
-        if params.csr and not errors.about("csr") and issuers.is_private_ca(ordering_issuer):
-            errors.collect(check_csr_for_private_ca, parse_csr(params.csr).der, (domain, *san))
+    errors.run_and_collect(parse_labels if labels_unchanged else validate_labels, params.labels)
+    if domain is not None and not errors.has_error_for("san"):
+        errors.run_and_collect(check_csr_or_key_type, params, (domain, *san), common)
+        errors.run_and_collect(check_spiffe_ids, (domain, *san), stored)
+        if params.csr and not errors.has_error_for("csr") and issuers.is_private_ca(ordering_issuer):
+            errors.run_and_collect(check_csr_for_private_ca, parse_csr(params.csr).der, (domain, *san))
     errors.raise_if_any()
     assert domain is not None
-    fields = {name: getattr(params, name) for name in ASKED_FOR} | {"domain": domain.value}
-    fields["reuse_key"] = _reuse_key(params, stored)
-    requested = Certificate(owner=caller.username, quoted_csr=quoted(params.csr), **fields)
-    if stored is None and size_of(requested.id.key) > CERTIFICATE_KEY:
+    fields = {name: getattr(params, name) for name in REQUEST_FIELDS} | {"domain": domain.value}
+    fields["reuse_key"] = _resolve_reuse_key(params, stored)
+    requested = Certificate(owner=caller.username, quoted_csr=encode_quoted_text(params.csr), **fields)
+    if stored is None and count_utf8_bytes(requested.id.key) > MAX_CERTIFICATE_KEY_BYTES:
         field = "name" if params.name else "domain"
         raise InvalidRequest(
             f"'{field}' is too long: the certificate's ID (owner/name, or owner/issuer/domain if it has no name) "
-            f"is limited to {CERTIFICATE_KEY} bytes. Give the certificate a short 'name'",
+            f"is limited to {MAX_CERTIFICATE_KEY_BYTES} bytes. Give the certificate a short 'name'",
             field,
         )
     issuers.solver_for(replace(requested, issuer=ordering_issuer))
@@ -86,14 +103,14 @@ def check_certificate_params(
     return requested
 
 
-def check_reach(caller: Token, present: Certificate) -> None:
+def check_token_may_modify(caller: Token, existing: Certificate) -> None:
     """Check that a token may change an existing certificate. Raises NameNotAllowed, CertificateNotFound if hidden."""
-    if not caller.read_access.covers(present):
-        raise CertificateNotFound(present.id.key)
-    check_token_restrictions(caller, present.issuer, present.identifiers)
+    if not caller.read_access.covers(existing):
+        raise CertificateNotFound(existing.id.key)
+    check_token_restrictions(caller, existing.issuer, existing.identifiers)
 
 
-def _reuse_key(params: CertificateParams, stored: Certificate | None) -> bool:
+def _resolve_reuse_key(params: CertificateParams, stored: Certificate | None) -> bool:
     """Return the value of `reuse_key` to store. The setting applies only to keys that the server generates."""
     if params.csr:
         return False  # renewals use the same CSR, and so keep the key anyway
@@ -102,7 +119,7 @@ def _reuse_key(params: CertificateParams, stored: Certificate | None) -> bool:
     return params.reuse_key
 
 
-def check_name(name: str) -> None:
+def check_certificate_name(name: str) -> None:
     """Check that the name can be part of paths and URLs. Raises InvalidRequest."""
     if "/" in name or "\\" in name:
         problem = "must not contain a path separator"
@@ -117,9 +134,9 @@ def check_name(name: str) -> None:
     raise InvalidRequest(f"invalid 'name' parameter: name \"{name}\" {problem}", "name")
 
 
-def check_days(params: CertificateParams, common: Common) -> None:
+def check_lifetime_and_renewal_window(params: CertificateParams, common: CommonConfig) -> None:
     """Check that lifetime and renewal window fit together. Raises InvalidRequest."""
-    window = parse_window(params.renewal_days or common.cert_days_renewal)
+    window = parse_renewal_window(params.renewal_days or common.cert_days_renewal)
     if params.days < 0:
         raise InvalidRequest(
             "invalid 'days' parameter: the lifetime must not be negative. Omit 'days' for the issuer's default", "days"
@@ -143,26 +160,31 @@ def check_spiffe_ids(identifiers: Iterable[Identifier], stored: Certificate | No
     )
 
 
-def check_key(params: CertificateParams, identifiers: tuple[Identifier, ...], common: Common) -> None:
+def check_csr_or_key_type(params: CertificateParams, identifiers: tuple[Identifier, ...], common: CommonConfig) -> None:
     """Check that the CSR is for these names, or that we can create that type of key. Raises InvalidRequest."""
     if params.csr:
-        check_csr(parse_csr(params.csr), identifiers)
+        validate_csr_names(parse_csr(params.csr), identifiers)
     elif not common.server_managed_keys:
         raise InvalidRequest("missing 'csr' parameter", "csr")
     else:
         parse_key_type(params.key_type or DEFAULT_KEY_TYPE)
 
 
-def check_new_key(demands: Demands, wanted: Certificate, present: Certificate, reason: Reason | None = None) -> None:
+def check_csr_has_new_key(
+    requirements: BulkOperationRequirements,
+    requested: Certificate,
+    existing: Certificate,
+    reason: RevocationReason | None = None,
+) -> None:
     """Raise InvalidRequest for a CSR with the existing key, if that key must be replaced."""
-    if wanted.csr and present.csr and same_key(wanted.csr, present.csr):
-        if demands.new_key:
+    if requested.csr and existing.csr and csrs_have_same_key(requested.csr, existing.csr):
+        if requirements.new_key:
             raise InvalidRequest(
-                f"the CSR uses the key that bulk operation {demands.new_key} is replacing: create a new key, "
+                f"the CSR uses the key that bulk operation {requirements.new_key} is replacing: create a new key, "
                 "and send a CSR for the new key",
                 "csr",
             )
-        if reason is Reason.keyCompromise or present.revoked_at:
+        if reason is RevocationReason.keyCompromise or existing.revoked_at:
             raise InvalidRequest(
                 "the CSR uses the compromised key: create a new key, and send a CSR for the new key", "csr"
             )

@@ -13,29 +13,34 @@ import msgspec
 from cryptography import x509
 
 from acme_manager.domain import formats
-from acme_manager.domain.bulk_operation import plain_serial
-from acme_manager.domain.ca_hierarchy import Authority, is_issued_by, roots_of
+from acme_manager.domain.bulk_operation import normalize_serial
+from acme_manager.domain.ca_hierarchy import PrivateCaAuthority, find_root_certificates, is_issued_by
 from acme_manager.domain.certificate import Certificate, StoredCertificate
-from acme_manager.domain.pem_files import certificates_in
-from acme_manager.domain.private_ca import newest_root
-from acme_manager.domain.renewal_plan import life_of
+from acme_manager.domain.pem_files import iter_certificates_in_text
+from acme_manager.domain.private_ca import get_newest_root
+from acme_manager.domain.renewal_plan import get_validity_period
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, Unavailable
 from acme_manager.issuance.vault_pki import PkiIssuer
-from acme_manager.ports.issuance import Trust
+from acme_manager.ports.issuance import TrustBundle
 from acme_manager.services.certificate_store.store import CertificateStore
-from acme_manager.services.private_ca.builtin_ca import HouseCa, add_root, ending_lists, house_ca
-from acme_manager.services.private_ca.engine_ca import EngineCa
-from acme_manager.services.private_ca.publication import Published, stored_certificate
+from acme_manager.services.private_ca.builtin_ca import (
+    BuiltinCaMaintainer,
+    add_builtin_root,
+    builtin_ca_record,
+    check_offline_root_crl_expiry,
+)
+from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
+from acme_manager.services.private_ca.publication import PublishedCaState, read_engine_certificate
 from acme_manager.services.private_ca.recovery import RestoredRevocations
-from acme_manager.services.revocation.revocation import Revocations
+from acme_manager.services.revocation.revocation import RevocationService
 from acme_manager.services.revocation.revoked_keys import require_new_key
-from acme_manager.services.runtime.background_tasks import Figures
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.runtime.readiness import Findings
+from acme_manager.services.runtime.background_tasks import WorkerStats
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.readiness import HealthResults
 from acme_manager.storage.pki import PkiEngine
-from acme_manager.util.concurrency import Bell
+from acme_manager.util.concurrency import WakeupEvent
 
-_SERIAL = re.compile(r"[0-9a-f]{1,40}")  # RFC 5280 allows 20 octets
+_SERIAL_PATTERN = re.compile(r"[0-9a-f]{1,40}")  # RFC 5280 allows 20 octets
 _SET_UP_INTERVAL_SECONDS = 3600.0
 _RECONCILE_INTERVAL_SECONDS = 600.0
 _CRL_CHECK_INTERVAL_SECONDS = 60.0
@@ -56,70 +61,81 @@ class Revoked(msgspec.Struct, frozen=True, kw_only=True):
 
 def parse_serial(text: str, field: str) -> int:
     """Parse a serial number in hex, as OpenSSL, browsers and Vault print it. Raises InvalidRequest."""
-    digits = plain_serial(text.strip().lower().removeprefix("serial=").replace("-", ""))
-    if not _SERIAL.fullmatch(digits):
+    digits = normalize_serial(text.strip().lower().removeprefix("serial=").replace("-", ""))
+    if not _SERIAL_PATTERN.fullmatch(digits):
         raise InvalidRequest(f"'{field}' must be a serial number of up to 40 hex digits, such as 1f:a0:03", field)
     return int(digits, 16)
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
-class PrivateCas:
+class PrivateCaService:
     """Administers the private CAs, by issuer name. Methods raise NotFound, Unavailable and IssuanceFailed.
 
     Methods that change something run on the leader.
     """
 
-    _base: Base
+    _base: NodeDeps
     _store: CertificateStore
-    _revocations: Revocations
+    _revocations: RevocationService
     _check_managed_certificates: Callable[[], None]  # schedules the renewal of certificates in a CRL
     _set_up_built_in_ca: Callable[[], Awaitable[object]] | None = attrs.field(default=None, init=False)
 
-    def add_duties(self, engines: Callable[[str], PkiEngine]) -> None:
+    def register_background_tasks(self, engines: Callable[[str], PkiEngine]) -> None:
         """Have the leader maintain the built-in CA and all CRLs, and have every node watch the CRLs."""
-        tasks = self._base.duties
-        set_up_now = Bell()
-        reconcile_now = Bell()
-        tasks.again += [set_up_now, reconcile_now]
-        self._set_up_built_in_ca = HouseCa(self._base, engines, after_set_up=reconcile_now.ring).run_once
-        tasks.leading.every(_SET_UP_INTERVAL_SECONDS, "house CA", self._set_up_built_in_ca, set_up_now)
-        tasks.leading.every(_RECONCILE_INTERVAL_SECONDS, "private CA revocations", self.reconcile, reconcile_now)
-        tasks.watch(_SET_UP_INTERVAL_SECONDS, "CRLs", partial(ending_lists, self._base), once_loaded=True)
-        tasks.watch(_CRL_CHECK_INTERVAL_SECONDS, "private CA CRLs", self.crl_problems, once_loaded=True)
+        tasks = self._base.tasks
+        set_up_now = WakeupEvent()
+        reconcile_now = WakeupEvent()
+        tasks.recheck_triggers += [set_up_now, reconcile_now]
+        self._set_up_built_in_ca = BuiltinCaMaintainer(self._base, engines, after_set_up=reconcile_now.notify).run_once
+        tasks.on_leader.add_periodic_worker(_SET_UP_INTERVAL_SECONDS, "house CA", self._set_up_built_in_ca, set_up_now)
+        tasks.on_leader.add_periodic_worker(
+            _RECONCILE_INTERVAL_SECONDS, "private CA revocations", self.reconcile, reconcile_now
+        )
+        tasks.add_dependency_monitor(
+            _SET_UP_INTERVAL_SECONDS,
+            "CRLs",
+            partial(check_offline_root_crl_expiry, self._base),
+            after_state_loaded=True,
+        )
+        tasks.add_dependency_monitor(
+            _CRL_CHECK_INTERVAL_SECONDS, "private CA CRLs", self.check_crl_readiness, after_state_loaded=True
+        )
 
-    def get(self, issuer: str) -> EngineCa:
+    def get(self, issuer: str) -> EnginePrivateCa:
         """Return the private CA behind an issuer."""
-        ca = self._by_issuer().get(issuer)
+        ca = self._cas_by_issuer().get(issuer)
         if ca is None:
             raise NotFound(
                 f"issuer '{issuer}' does not exist or is not a private CA: choose an issuer of the type 'vault-pki'"
             )
         return ca
 
-    def _by_issuer(self) -> dict[str, EngineCa]:
-        cas = dict[str, EngineCa]()
+    def _cas_by_issuer(self) -> dict[str, EnginePrivateCa]:
+        cas = dict[str, EnginePrivateCa]()
         for name in self._base.issuers.names():
             issuer = self._base.issuers.get(name)
-            if isinstance(issuer, PkiIssuer) and isinstance(issuer.ca, EngineCa):
+            if isinstance(issuer, PkiIssuer) and isinstance(issuer.ca, EnginePrivateCa):
                 cas[name] = issuer.ca
         return cas
 
-    async def reconcile(self) -> Figures:
+    async def reconcile(self) -> WorkerStats:
         """Make the CRLs of all engines agree with the copies of revoked certificates in storage."""
         totals = Counter[str]()
-        for ca in dict.fromkeys(self._by_issuer().values()):
+        for ca in dict.fromkeys(self._cas_by_issuer().values()):
             totals.update(await ca.reconcile())
         return totals
 
-    async def crl_problems(self) -> Findings:
+    async def check_crl_readiness(self) -> HealthResults:
         """Return the parts `crl ENGINE` of `/ready`, for the engines that have a problem."""
-        problems = {f"crl {ca.path}": await ca.crl_problem() for ca in dict.fromkeys(self._by_issuer().values())}
+        problems = {
+            f"crl {ca.path}": await ca.check_crl_health() for ca in dict.fromkeys(self._cas_by_issuer().values())
+        }
         return {part: problem for part, problem in problems.items() if problem}
 
-    async def trust_bundle(self, issuer: str) -> Trust:
+    async def get_trust_bundle(self, issuer: str) -> TrustBundle:
         """Return the roots and CRLs for hosts. There is at least one root."""
         ca = self.get(issuer)
-        published = await ca.published()
+        published = await ca.read_published()
         if published.trust.roots:
             return published.trust
         if any(authority.retired for authority in published.authorities):
@@ -133,14 +149,14 @@ class PrivateCas:
     async def revoke_pem(self, issuer: str, pem: str) -> Revoked:
         """Revoke the first certificate in a PEM text. Also raises InvalidRequest."""
         ca = self.get(issuer)
-        certificate = next(certificates_in(pem), None)
+        certificate = next(iter_certificates_in_text(pem), None)
         if certificate is None:
             raise InvalidRequest(
                 "'certificate' must be a certificate in PEM format, starting with -----BEGIN CERTIFICATE-----",
                 "certificate",
             )
-        published = await ca.published()
-        _refuse_ca(published, certificate.serial_number, "certificate")
+        published = await ca.read_published()
+        _reject_ca_serial(published, certificate.serial_number, "certificate")
         if published.issuer_of(certificate) is None:
             signer = certificate.issuer.rfc4514_string()
             message = (
@@ -148,7 +164,7 @@ class PrivateCas:
                 "the issuer of that CA"
             )
             raise InvalidRequest(message, "certificate")
-        return await self._revoke(ca, certificate, "certificate")
+        return await self._revoke_certificate(ca, certificate, "certificate")
 
     async def revoke_serial(self, issuer: str, text: str, *, force: bool) -> Revoked:
         """Revoke the certificate with a serial number. Also raises InvalidRequest and Conflict.
@@ -157,11 +173,11 @@ class PrivateCas:
         """
         ca = self.get(issuer)
         serial = parse_serial(text, "serial")
-        published = await ca.published()
-        _refuse_ca(published, serial, "serial")
-        certificate = await self._find(ca, published, serial)
+        published = await ca.read_published()
+        _reject_ca_serial(published, serial, "serial")
+        certificate = await self._find_certificate_by_serial(ca, published, serial)
         if certificate is not None:
-            return await self._revoke(ca, certificate, "serial")
+            return await self._revoke_certificate(ca, certificate, "serial")
         now = self._base.clock.now()
         signers = [signer for signer in published.crl_signers if signer.certificate.not_valid_after_utc > now]
         if not signers:
@@ -176,36 +192,38 @@ class PrivateCas:
                 "errors. If it is right, for example after a restore, set 'force' to revoke it anyway",
                 "force",
             )
-        await self._base.ring.confirm()
+        await self._base.ring.confirm_leadership()
         for signer in unlisted:  # nothing tells which of them has issued the certificate
             await ca.revoker.revoke_serials(signer, {serial: now})
         await ca.records.announce_change()
         return Revoked(serial=f"{serial:x}", subject="", already_revoked=not unlisted)
 
-    async def _find(self, ca: EngineCa, published: Published, serial: int) -> x509.Certificate | None:
+    async def _find_certificate_by_serial(
+        self, ca: EnginePrivateCa, published: PublishedCaState, serial: int
+    ) -> x509.Certificate | None:
         """Return the certificate with a serial number from the engine or from storage."""
-        stored = await stored_certificate(ca.engine, serial)
+        stored = await read_engine_certificate(ca.engine, serial)
         if stored is not None:
             return stored.certificate
         digits = f"{serial:x}"
-        managed = self._base.state.certificates.each()
+        managed = self._base.state.certificates.iter_records_cooperatively()
         ids = [record.id async for record in managed if digits in f"{record.serial} {record.others}".lower()]
-        for version in await self._revocations.find(digits, ids):
-            certificate = next(certificates_in(version.stored.cert), None) if version.stored else None
+        for version in await self._revocations.find_by_serial(digits, ids):
+            certificate = next(iter_certificates_in_text(version.stored.cert), None) if version.stored else None
             if certificate is not None and published.issuer_of(certificate) is not None:
                 return certificate
         return None
 
-    async def _revoke(self, ca: EngineCa, certificate: x509.Certificate, field: str) -> Revoked:
+    async def _revoke_certificate(self, ca: EnginePrivateCa, certificate: x509.Certificate, field: str) -> Revoked:
         serial = f"{certificate.serial_number:x}"
         expiry = certificate.not_valid_after_utc
         if expiry <= self._base.clock.now():
             message = f"certificate {serial} expired on {expiry:%Y-%m-%d %H:%M} UTC, so there is nothing to revoke"
             raise InvalidRequest(message, field)
-        await self._base.ring.confirm()
-        managed = await self._managed_as_current(certificate)
+        await self._base.ring.confirm_leadership()
+        managed = await self._find_managed_record(certificate)
         if managed is None:
-            was_valid = await ca.revoke(certificate)
+            was_valid = await ca.revoke_certificate(certificate)
         else:  # so that its agent generates a new key, and the certificate is renewed
             was_valid = await self._revocations.revoker.revoke(managed)
             if managed.certificate.csr and not managed.certificate.acme_account:
@@ -213,25 +231,25 @@ class PrivateCas:
             self._check_managed_certificates()
         return Revoked(serial=serial, subject=certificate.subject.rfc4514_string(), already_revoked=not was_valid)
 
-    async def _managed_as_current(self, certificate: x509.Certificate) -> StoredCertificate | None:
+    async def _find_managed_record(self, certificate: x509.Certificate) -> StoredCertificate | None:
         """Return the record whose current version is this certificate, if its issuer is still configured."""
         serial = f"{certificate.serial_number:x}"
-        issuers = self._by_issuer()
-        async for record in self._base.state.certificates.each():
-            if record.actual_issuer in issuers and plain_serial(record.serial) == serial:
+        issuers = self._cas_by_issuer()
+        async for record in self._base.state.certificates.iter_records_cooperatively():
+            if record.actual_issuer in issuers and normalize_serial(record.serial) == serial:
                 stored, _ = await self._store.read_version(record.id)
-                if stored is not None and next(certificates_in(stored.cert), None) == certificate:
+                if stored is not None and next(iter_certificates_in_text(stored.cert), None) == certificate:
                     return stored
         return None
 
-    async def expired_among(self, issuer: str, serials: Collection[int]) -> Collection[int]:
+    async def filter_expired_serials(self, issuer: str, serials: Collection[int]) -> Collection[int]:
         """Return the serial numbers that have left the CRL because their certificates expired."""
-        return await self.get(issuer).recovery.expired_among(serials)
+        return await self.get(issuer).recovery.filter_expired_serials(serials)
 
     async def restore_revocations(self, issuer: str, crl: str) -> RestoredRevocations:
         """Revoke the serials that an earlier CRL (PEM) lists and the current lacks. Raises InvalidRequest, Conflict."""
         ca = self.get(issuer)
-        await self._base.ring.confirm()
+        await self._base.ring.confirm_leadership()
         result = await ca.restore_from(crl)
         if result.restored:
             self._check_managed_certificates()
@@ -246,24 +264,24 @@ class PrivateCas:
                 f"issuer '{issuer}' uses your own PKI engine in Vault, whose roots ACME Manager does not manage. "
                 f"Create the root there: {command}"
             )
-        await self._base.ring.confirm()
-        await add_root(self._base)
+        await self._base.ring.confirm_leadership()
+        await add_builtin_root(self._base)
         await self._publish_roots(ca)
 
-    async def retire_root(self, issuer: str, fingerprint: str, *, force: bool) -> Authority:
+    async def retire_root(self, issuer: str, fingerprint: str, *, force: bool) -> PrivateCaAuthority:
         """Permanently remove a root from the trust bundle, and return it. Also raises Conflict.
 
         Without `force`, a root is refused while current certificates chain to it.
         """
         ca = self.get(issuer)
-        published = await ca.published()
+        published = await ca.read_published()
         normalized = fingerprint.lower().replace(":", "")
         roots = [authority for authority in published.authorities if authority.is_root]
         root = next((root for root in roots if root.fingerprint == normalized), None)
         if root is None:
             raise NotFound(f"issuer '{issuer}' has no root with the SHA-256 fingerprint {normalized[:64]}")
         if not root.retired:
-            if self._base.ring.format() < formats.RETIRED_ROOTS:
+            if self._base.ring.get_data_format() < formats.RETIRED_ROOTS:
                 raise Conflict(
                     "retiring a root needs this release on all nodes, because older nodes would still serve the "
                     "root: upgrade all nodes first"
@@ -271,23 +289,23 @@ class PrivateCas:
             if ca.built_in:
                 await self._require_newer_root(published, root)
             else:
-                _require_other_default(ca, published, root)
+                _require_default_issuer_under_other_root(ca, published, root)
             if not force:
-                await self._require_unused(ca, published, root)
-            await self._base.ring.confirm()
+                await self._require_root_unused(ca, published, root)
+            await self._base.ring.confirm_leadership()
             await ca.records.add_retired_root(root.certificate)
         await self._publish_roots(ca)
         return root
 
-    async def _publish_roots(self, ca: EngineCa) -> None:
+    async def _publish_roots(self, ca: EnginePrivateCa) -> None:
         if ca.built_in and self._set_up_built_in_ca:
             await self._set_up_built_in_ca()
         await ca.records.announce_change()
 
-    async def _require_newer_root(self, published: Published, root: Authority) -> None:
+    async def _require_newer_root(self, published: PublishedCaState, root: PrivateCaAuthority) -> None:
         """Raise Conflict unless the built-in CA can go on signing under its newest root."""
-        bundle, _ = await house_ca(self._base.storage, self._base.prefix).get()
-        newest = newest_root(bundle or "")
+        bundle, _ = await builtin_ca_record(self._base.storage, self._base.certificate_prefix).get()
+        newest = get_newest_root(bundle or "")
         intermediates = [authority.certificate for authority in published.crl_signers if not authority.is_root]
         if newest == root.certificate or not any(is_issued_by(signer, newest) for signer in intermediates):
             raise Conflict(
@@ -295,17 +313,19 @@ class PrivateCas:
                 "the old root"
             )
 
-    async def _require_unused(self, ca: EngineCa, published: Published, root: Authority) -> None:
+    async def _require_root_unused(
+        self, ca: EnginePrivateCa, published: PublishedCaState, root: PrivateCaAuthority
+    ) -> None:
         """Raise Conflict if a current certificate depends on the root. Checking the oldest certificates is enough."""
-        issuers = {name for name, other in self._by_issuer().items() if other is ca}
+        issuers = {name for name, other in self._cas_by_issuer().items() if other is ca}
         now = self._base.clock.now()
         managed = list[Certificate]()
-        async for record in self._base.state.certificates.each():
-            validity = life_of(record) if record.actual_issuer in issuers else None
+        async for record in self._base.state.certificates.iter_records_cooperatively():
+            validity = get_validity_period(record) if record.actual_issuer in issuers else None
             if validity is not None and validity.end > now:
                 managed.append(record)
         for record in heapq.nsmallest(_OLDEST_CERTIFICATES_CHECKED, managed, key=lambda record: record.issued_at):
-            if await self._depends_on(record, published, root):
+            if await self._chains_only_to_root(record, published, root):
                 raise Conflict(
                     f"{root.name} can't be retired: certificates in use, such as '{record.key}', still chain to it, "
                     "and hosts would refuse them. Wait until newly issued certificates chain to the new root, renew "
@@ -313,22 +333,30 @@ class PrivateCas:
                     "set 'force' and renew afterwards"
                 )
 
-    async def _depends_on(self, record: Certificate, published: Published, root: Authority) -> bool:
+    async def _chains_only_to_root(
+        self, record: Certificate, published: PublishedCaState, root: PrivateCaAuthority
+    ) -> bool:
         stored, _ = await self._store.read_version(record.id)
-        certificate = next(certificates_in(stored.cert), None) if stored else None
+        certificate = next(iter_certificates_in_text(stored.cert), None) if stored else None
         if certificate is None:
             return False
-        return _trusted_roots_of(certificate, published.authorities) == {root.certificate}
+        return _find_trusted_roots(certificate, published.authorities) == {root.certificate}
 
 
-def _trusted_roots_of(certificate: x509.Certificate, authorities: Sequence[Authority]) -> set[x509.Certificate]:
-    return roots_of(certificate, [authority.certificate for authority in authorities if not authority.retired])
+def _find_trusted_roots(
+    certificate: x509.Certificate, authorities: Sequence[PrivateCaAuthority]
+) -> set[x509.Certificate]:
+    return find_root_certificates(
+        certificate, [authority.certificate for authority in authorities if not authority.retired]
+    )
 
 
-def _require_other_default(ca: EngineCa, published: Published, root: Authority) -> None:
+def _require_default_issuer_under_other_root(
+    ca: EnginePrivateCa, published: PublishedCaState, root: PrivateCaAuthority
+) -> None:
     """Raise Conflict if the default issuer of the operator's engine chains only to this root."""
     for default in (authority for authority in published.authorities if authority.is_default):
-        if _trusted_roots_of(default.certificate, published.authorities) == {root.certificate}:
+        if _find_trusted_roots(default.certificate, published.authorities) == {root.certificate}:
             raise Conflict(
                 f"{root.name} can't be retired: the default issuer of the PKI engine '{ca.path}' still chains to it. "
                 f"Choose a Vault issuer under another root (vault list {ca.path}/issuers), and make it the default: "
@@ -336,7 +364,7 @@ def _require_other_default(ca: EngineCa, published: Published, root: Authority) 
             )
 
 
-def _refuse_ca(published: Published, serial: int, field: str) -> None:
+def _reject_ca_serial(published: PublishedCaState, serial: int, field: str) -> None:
     for authority in published.authorities:
         if authority.certificate.serial_number == serial:
             message = f"{authority.name} is a certificate of the CA itself. To stop trusting it, retire its root"

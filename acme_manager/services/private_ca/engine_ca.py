@@ -9,26 +9,26 @@ import trio
 from cryptography import x509
 
 from acme_manager.errors import Conflict, IssuanceFailed, Unavailable
-from acme_manager.issuance.pki_engine import Engine
+from acme_manager.issuance.pki_engine import PkiEngineApi
 from acme_manager.ports.clock import Clock
-from acme_manager.ports.issuance import Trust
-from acme_manager.services.private_ca.publication import Publication, Published
-from acme_manager.services.private_ca.records import CaRecords
-from acme_manager.services.private_ca.recovery import Recovery, RestoredRevocations
-from acme_manager.services.private_ca.revoker import CaRevoker
+from acme_manager.ports.issuance import TrustBundle
+from acme_manager.services.private_ca.publication import CaPublicationReader, PublishedCaState
+from acme_manager.services.private_ca.records import PrivateCaRecords
+from acme_manager.services.private_ca.recovery import RestoredRevocations, RevocationRecovery
+from acme_manager.services.private_ca.revoker import PrivateCaRevoker
 
-_ALERT_AT_SHARE_LEFT = 0.4  # a CRL should have been rebuilt at one half
+_ALERT_AT_LIFETIME_FRACTION_LEFT = 0.4  # a CRL should have been rebuilt at one half
 _LOST_ALERT_SECONDS = 3600.0  # agents send their CRL again at each run
 
 
-class EngineCa:
+class EnginePrivateCa:
     """Revokes, publishes and recovers for one engine. `built_in`: the server itself sets the engine up."""
 
     def __init__(
         self,
         path: str,
-        engine: Engine,
-        records: CaRecords,
+        engine: PkiEngineApi,
+        records: PrivateCaRecords,
         clock: Clock,
         *,
         storage_format: Callable[[], int],
@@ -39,8 +39,8 @@ class EngineCa:
         self.records = records
         self.built_in = built_in
         self._clock = clock
-        self._publication = Publication(engine, records, clock, built_in=built_in)
-        self.revoker = CaRevoker(
+        self._publication = CaPublicationReader(engine, records, clock, built_in=built_in)
+        self.revoker = PrivateCaRevoker(
             path=path,
             engine=engine,
             records=records,
@@ -48,30 +48,30 @@ class EngineCa:
             clock=clock,
             storage_format=storage_format,
         )
-        self.recovery = Recovery(
+        self.recovery = RevocationRecovery(
             engine=engine, records=records, publication=self._publication, revoker=self.revoker, clock=clock
         )
         self._reconcile_error = ""
         self._restore_error = ""
         self._restore_error_until = 0.0
 
-    async def published(self) -> Published:
+    async def read_published(self) -> PublishedCaState:
         """Return the roots and the complete CRLs. Raises Unavailable and IssuanceFailed."""
-        return await self.recovery.complete_publication()
+        return await self.recovery.read_complete_publication()
 
-    async def trust(self) -> Trust:
+    async def fetch_trust_bundle(self) -> TrustBundle:
         """Return the roots and the complete CRLs in PEM. Raises Unavailable and IssuanceFailed."""
-        return (await self.published()).trust
+        return (await self.read_published()).trust
 
-    async def revoke(self, certificate: x509.Certificate) -> bool:
+    async def revoke_certificate(self, certificate: x509.Certificate) -> bool:
         """Revoke a certificate, and return whether it was valid until then. Raises Unavailable and IssuanceFailed."""
-        await self.published()  # while no CRL is published, no revocation can be complete
+        await self.read_published()  # while no CRL is published, no revocation can be complete
         return await self.revoker.revoke(certificate)
 
     async def restore_from(self, crl: str) -> RestoredRevocations:
-        """Call `Recovery.restore_from`, and raise an alert if revocations stay lost."""
+        """Call `RevocationRecovery.restore_from`, and raise an alert if revocations stay lost."""
         try:
-            result = await self.recovery.restore_from(crl)
+            result = await self.recovery.restore_from_crl(crl)
         except (IssuanceFailed, Conflict) as error:
             self._restore_error = (
                 "an agent's CRL lists revocations that were lost in a storage restore, and they can't be recovered: "
@@ -84,7 +84,7 @@ class EngineCa:
         return result
 
     async def reconcile(self) -> Mapping[str, int]:
-        """Call `Recovery.reconcile`, and raise an alert if the engine refuses. Raises Unavailable."""
+        """Call `RevocationRecovery.reconcile`, and raise an alert if the engine refuses. Raises Unavailable."""
         if not await self._publication.is_set_up():  # the health check of the issuer reports that
             return {}
         try:
@@ -95,7 +95,7 @@ class EngineCa:
         self._reconcile_error = ""
         return figures
 
-    async def crl_problem(self) -> str | None:
+    async def check_crl_health(self) -> str | None:
         """Return why a CRL can't be built or is incomplete, or None. A rebuild that has failed is tried again."""
         published = None
         with suppress(IssuanceFailed, Unavailable):  # recorded below, or reported by storage and the issuer
@@ -109,12 +109,12 @@ class EngineCa:
             return f"some revoked certificates are missing from the CRL: {self._reconcile_error}"
         if self._restore_error and trio.current_time() < self._restore_error_until:
             return self._restore_error
-        return self._overdue_crl(published) if published else None
+        return self._describe_overdue_crl(published) if published else None
 
-    def _overdue_crl(self, published: Published) -> str | None:
+    def _describe_overdue_crl(self, published: PublishedCaState) -> str | None:
         now = self._clock.now()
         for ca in published.authorities:
-            if ca.crl and ca.crl.share_left(now) < _ALERT_AT_SHARE_LEFT:
+            if ca.crl and ca.crl.remaining_lifetime_share(now) < _ALERT_AT_LIFETIME_FRACTION_LEFT:
                 return (
                     f"the engine has not rebuilt the CRL of {ca.name}, which expires on "
                     f"{ca.crl.next_update:%Y-%m-%d %H:%M} UTC. Allow 'read' on \"{self.path}/crl/rotate\" in the "

@@ -11,33 +11,33 @@ import trio
 from cryptography import x509
 from msgspec.structs import replace
 
-from acme_manager.domain.ca_hierarchy import Authority, Crl, is_issued_by, to_pem
-from acme_manager.domain.private_ca import signs_lists
+from acme_manager.domain.ca_hierarchy import PrivateCaAuthority, SignedCrl, certificate_to_pem, is_issued_by
+from acme_manager.domain.private_ca import can_sign_crls
 from acme_manager.errors import AccountRefused, IssuanceFailed, StorageUnavailable, Unavailable
-from acme_manager.issuance.pki_engine import Engine, format_serial
+from acme_manager.issuance.pki_engine import PkiEngineApi, format_serial_number
 from acme_manager.ports.clock import Clock
-from acme_manager.ports.issuance import Trust
-from acme_manager.services.private_ca.additions import merge_additions, parse_crl
-from acme_manager.services.private_ca.records import CaRecords
-from acme_manager.services.private_ca.shared_run import SharedRun
+from acme_manager.ports.issuance import TrustBundle
+from acme_manager.services.private_ca.additions import merge_crl_additions, parse_crl
+from acme_manager.services.private_ca.records import PrivateCaRecords
+from acme_manager.services.private_ca.shared_run import CoalescedCall
 
 _MAX_CACHE_AGE = timedelta(minutes=1)  # until a CRL is noticed that the engine has built without a request from a node
-_REBUILD_AT_SHARE_LEFT = 1 / 2  # by default, engines let their CRLs expire
-_MERGE_AGAIN_AT_SHARE_LEFT = 1 / 3
+_REBUILD_AT_LIFETIME_FRACTION_LEFT = 1 / 2  # by default, engines let their CRLs expire
+_REMERGE_AT_LIFETIME_FRACTION_LEFT = 1 / 3
 
 
-class Published(msgspec.Struct, frozen=True, kw_only=True):
+class PublishedCaState(msgspec.Struct, frozen=True, kw_only=True):
     """The CAs of an engine with their CRLs, at one moment."""
 
-    authorities: Sequence[Authority]
-    trust: Trust
+    authorities: Sequence[PrivateCaAuthority]
+    trust: TrustBundle
 
     @property
-    def crl_signers(self) -> list[Authority]:
+    def crl_signers(self) -> list[PrivateCaAuthority]:
         """The authorities that have a CRL. Of those that share a CRL, only one has it."""
         return [ca for ca in self.authorities if ca.crl]
 
-    def issuer_of(self, certificate: x509.Certificate) -> Authority | None:
+    def issuer_of(self, certificate: x509.Certificate) -> PrivateCaAuthority | None:
         """Return the CA that has signed a certificate, or None if the engine does not have that CA."""
         issuers = [ca for ca in self.authorities if is_issued_by(certificate, ca.certificate)]
         return max(issuers, key=lambda ca: ca.crl is not None, default=None)
@@ -46,7 +46,7 @@ class Published(msgspec.Struct, frozen=True, kw_only=True):
         """Return whether any of the CRLs lists a serial number."""
         return any(ca.crl and serial in ca.crl.serials for ca in self.authorities)
 
-    def lists(self, certificate: x509.Certificate) -> bool:
+    def lists_certificate(self, certificate: x509.Certificate) -> bool:
         """Return whether the CRL of a certificate's CA lists the certificate.
 
         If its CA was deleted, the engine lists the certificate in the CRL of the default issuer.
@@ -60,39 +60,39 @@ class Published(msgspec.Struct, frozen=True, kw_only=True):
 class _CachedCrl(msgspec.Struct, frozen=True, kw_only=True):
     """The CRL of an engine, the additions to it, and the result of merging them."""
 
-    engine_crl: Crl
+    engine_crl: SignedCrl
     additions: frozenset[str]
-    merged: Crl
+    merged: SignedCrl
 
 
-class Publication:
+class CaPublicationReader:
     """Reads the roots and CRLs of an engine. Its methods raise Unavailable and IssuanceFailed.
 
     `read` never returns a state from before a change that any node has announced.
     """
 
-    def __init__(self, engine: Engine, records: CaRecords, clock: Clock, *, built_in: bool) -> None:
+    def __init__(self, engine: PkiEngineApi, records: PrivateCaRecords, clock: Clock, *, built_in: bool) -> None:
         self._built_in = built_in
         self._engine = engine
         self._records = records
         self._clock = clock
-        self._cached: Published | None = None
+        self._cached: PublishedCaState | None = None
         self._cached_state: object = None
         self._certificates: dict[str, x509.Certificate] = {}  # by issuer ID
         self._cached_at: datetime
         self._crls: dict[str, _CachedCrl] = {}  # by CRL scope
         self._rebuilding = trio.Lock()
-        self.read = SharedRun(self._read_if_changed)  # shared, because the route that serves the result is public
+        self.read = CoalescedCall(self._read_if_changed)  # shared, because the route that serves the result is public
         self.rebuild_error = ""
         """Why the engine has failed to rebuild its CRLs; empty after a rebuild has succeeded."""
         self.merge_error = ""
         """Why the engine has failed to merge the additions into a CRL."""
 
-    async def rebuild(self) -> None:
+    async def rebuild_crls(self) -> None:
         """Have the engine rebuild its CRLs. Lacking the permission is no error here: the engine may do so by itself."""
         try:
             async with self._rebuilding:
-                await self._engine.ask("GET", "crl/rotate")
+                await self._engine.send_request("GET", "crl/rotate")
         except AccountRefused:
             return
         except (IssuanceFailed, StorageUnavailable) as error:
@@ -107,79 +107,86 @@ class Publication:
     async def is_set_up(self) -> bool:
         """Return whether the engine has its CAs. The built-in CA gets its roles after the last import of a CA."""
         try:
-            await self._engine.ask("LIST", "roles" if self._built_in else "issuers")
+            await self._engine.send_request("LIST", "roles" if self._built_in else "issuers")
         except IssuanceFailed:
             return False
         return True
 
-    async def _read_if_changed(self) -> Published:
+    async def _read_if_changed(self) -> PublishedCaState:
         if self._built_in and not await self.is_set_up():
             raise Unavailable(
                 "the private CA is not set up yet. The leader creates it within a minute after starting: try again "
                 "shortly"
             )
-        version = await self._records.version()
+        version = await self._records.read_change_token()
         authorities, signers = await self._read_authorities()
         state = (version, authorities, signers)
         now = self._clock.now()  # the wall clock, so that a CRL is rebuilt at once if the clock jumps past its expiry
         if self._cached is None or state != self._cached_state or abs(now - self._cached_at) > _MAX_CACHE_AGE:
-            self._cached = await self._read(authorities, signers)
+            self._cached = await self._build_published_state(authorities, signers)
             self._cached_state = state
             self._cached_at = now
         return self._cached
 
-    async def _read(self, authorities: Sequence[Authority], signers: Mapping[str, str]) -> Published:
+    async def _build_published_state(
+        self, authorities: Sequence[PrivateCaAuthority], signers: Mapping[str, str]
+    ) -> PublishedCaState:
         crls = await self._read_engine_crls(signers)
-        if any(crl.share_left(self._clock.now()) < _REBUILD_AT_SHARE_LEFT for crl in crls.values()):
+        if any(
+            crl.remaining_lifetime_share(self._clock.now()) < _REBUILD_AT_LIFETIME_FRACTION_LEFT
+            for crl in crls.values()
+        ):
             with suppress(IssuanceFailed, StorageUnavailable):  # the old CRL is better than none; this raises an alert
-                await self.rebuild()
+                await self.rebuild_crls()
             crls = await self._read_engine_crls(signers)
-        self._crls = await self._with_additions(crls, signers)
+        self._crls = await self._apply_crl_additions(crls, signers)
         merged = {signers[scope]: cached.merged for scope, cached in self._crls.items()}
-        retired_roots = await self._records.retired_roots()
+        retired_roots = await self._records.list_retired_roots()
         authorities = [
             replace(ca, crl=merged.get(ca.issuer_id), retired=ca.retired or ca.certificate in retired_roots)
             for ca in authorities
         ]
-        roots = dict.fromkeys(to_pem(ca.certificate) for ca in authorities if ca.is_root and not ca.retired)
-        pems = [*await self._records.offline_root_crls(), *(crl.pem for crl in merged.values())]
-        trust = Trust(roots="".join(roots), revoked="".join(f"{pem}\n" for pem in pems))
-        return Published(authorities=authorities, trust=trust)
+        roots = dict.fromkeys(certificate_to_pem(ca.certificate) for ca in authorities if ca.is_root and not ca.retired)
+        pems = [*await self._records.list_offline_root_crls(), *(crl.pem for crl in merged.values())]
+        trust = TrustBundle(roots="".join(roots), revoked="".join(f"{pem}\n" for pem in pems))
+        return PublishedCaState(authorities=authorities, trust=trust)
 
-    async def _read_authorities(self) -> tuple[list[Authority], dict[str, str]]:
+    async def _read_authorities(self) -> tuple[list[PrivateCaAuthority], dict[str, str]]:
         """Return the CAs without their CRLs, and by CRL scope the ID of the issuer that signs the CRL."""
-        authorities = list[Authority]()
+        authorities = list[PrivateCaAuthority]()
         signers = dict[str, str]()
-        for issuer_id, listed in (await self._engine.ask("LIST", "issuers"))["key_info"].items():
-            certificate = await self._certificate_of(issuer_id)
-            authority = Authority(issuer_id=issuer_id, certificate=certificate, is_default=listed["is_default"])
-            if authority.is_root and await self._is_revoked(authority):
+        for issuer_id, listed in (await self._engine.send_request("LIST", "issuers"))["key_info"].items():
+            certificate = await self._get_issuer_certificate(issuer_id)
+            authority = PrivateCaAuthority(
+                issuer_id=issuer_id, certificate=certificate, is_default=listed["is_default"]
+            )
+            if authority.is_root and await self._is_root_revoked(authority):
                 authority = replace(authority, retired=True)
-            if listed.get("key_id") and signs_lists(certificate):
+            if listed.get("key_id") and can_sign_crls(certificate):
                 signers.setdefault(authority.crl_scope, issuer_id)
             authorities.append(authority)
         return authorities, signers
 
-    async def _certificate_of(self, issuer_id: str) -> x509.Certificate:
+    async def _get_issuer_certificate(self, issuer_id: str) -> x509.Certificate:
         if issuer_id not in self._certificates:
-            issuer = await self._engine.ask("GET", f"issuer/{issuer_id}/json")
+            issuer = await self._engine.send_request("GET", f"issuer/{issuer_id}/json")
             self._certificates[issuer_id] = x509.load_pem_x509_certificate(issuer["certificate"].encode())
         return self._certificates[issuer_id]
 
-    async def _is_revoked(self, root: Authority) -> bool:
+    async def _is_root_revoked(self, root: PrivateCaAuthority) -> bool:
         """Return whether `issuer/:ref/revoke` was called for a root. No CRL lists a root.
 
         For a root that the engine has generated, finding that out needs no permission.
         """
-        stored = await stored_certificate(self._engine, root.certificate.serial_number)
+        stored = await read_engine_certificate(self._engine, root.certificate.serial_number)
         if stored is not None and stored.certificate == root.certificate:
             return stored.revoked
         return bool((await self._engine.read_if_allowed(f"issuer/{root.issuer_id}")).get("revoked"))
 
-    async def _read_engine_crls(self, signers: Mapping[str, str]) -> dict[str, Crl]:
-        crls = dict[str, Crl]()
+    async def _read_engine_crls(self, signers: Mapping[str, str]) -> dict[str, SignedCrl]:
+        crls = dict[str, SignedCrl]()
         for scope, issuer_id in signers.items():
-            pem = (await self._engine.ask("GET", f"issuer/{issuer_id}/crl"))["crl"].strip()
+            pem = (await self._engine.send_request("GET", f"issuer/{issuer_id}/crl"))["crl"].strip()
             cached = self._crls.get(scope)
             if cached and cached.engine_crl.pem == pem:
                 crls[scope] = cached.engine_crl
@@ -187,8 +194,10 @@ class Publication:
                 crls[scope] = await parse_crl(pem)
         return crls
 
-    async def _with_additions(self, crls: Mapping[str, Crl], signers: Mapping[str, str]) -> dict[str, _CachedCrl]:
-        all_additions = await self._records.additions()
+    async def _apply_crl_additions(
+        self, crls: Mapping[str, SignedCrl], signers: Mapping[str, str]
+    ) -> dict[str, _CachedCrl]:
+        all_additions = await self._records.list_crl_additions()
         now = self._clock.now()
         result = dict[str, _CachedCrl]()
         for scope, crl in crls.items():
@@ -199,35 +208,35 @@ class Publication:
             elif (
                 cached
                 and (cached.engine_crl.pem, cached.additions) == (crl.pem, additions)
-                and cached.merged.share_left(now) > _MERGE_AGAIN_AT_SHARE_LEFT
+                and cached.merged.remaining_lifetime_share(now) > _REMERGE_AT_LIFETIME_FRACTION_LEFT
             ):
                 merged = cached.merged  # new bytes would make hosts reload their services
             else:
-                merged = await self._merge(signers[scope], crl, sorted(additions))
+                merged = await self._merge_and_record_error(signers[scope], crl, sorted(additions))
             result[scope] = _CachedCrl(engine_crl=crl, additions=additions, merged=merged)
         self.merge_error = ""
         return result
 
-    async def _merge(self, issuer_id: str, crl: Crl, additions: Sequence[str]) -> Crl:
+    async def _merge_and_record_error(self, issuer_id: str, crl: SignedCrl, additions: Sequence[str]) -> SignedCrl:
         try:
-            return await merge_additions(self._engine, issuer_id, crl, additions)
+            return await merge_crl_additions(self._engine, issuer_id, crl, additions)
         except IssuanceFailed as error:
             self.merge_error = str(error)
             raise
 
 
-class StoredInEngine(msgspec.Struct, frozen=True, kw_only=True):
+class EngineCertificate(msgspec.Struct, frozen=True, kw_only=True):
     """A certificate that an engine has stored."""
 
     certificate: x509.Certificate
     revoked: bool
 
 
-async def stored_certificate(engine: Engine, serial: int) -> StoredInEngine | None:
+async def read_engine_certificate(engine: PkiEngineApi, serial: int) -> EngineCertificate | None:
     """Return the certificate with a serial number, or None if the engine has not stored it. Raises Unavailable."""
     try:
-        stored = await engine.ask("GET", f"cert/{format_serial(serial)}")
+        stored = await engine.send_request("GET", f"cert/{format_serial_number(serial)}")
         certificate = x509.load_pem_x509_certificate(stored["certificate"].encode())
     except (IssuanceFailed, KeyError, ValueError):
         return None
-    return StoredInEngine(certificate=certificate, revoked=bool(stored.get("revocation_time")))
+    return EngineCertificate(certificate=certificate, revoked=bool(stored.get("revocation_time")))

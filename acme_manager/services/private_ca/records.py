@@ -11,15 +11,15 @@ from typing import Generic, TypeVar
 import msgspec
 from cryptography import x509
 
-from acme_manager.domain.ca_hierarchy import is_crl_of, to_pem
-from acme_manager.domain.private_ca import REVOKED
+from acme_manager.domain.ca_hierarchy import certificate_to_pem, is_crl_signed_by
+from acme_manager.domain.private_ca import CRL_PEM_BLOCK
 from acme_manager.errors import StaleVersion
 from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys
-from acme_manager.storage.records import Records
-from acme_manager.util.concurrency import together
+from acme_manager.storage.records import RecordStore
+from acme_manager.util.concurrency import map_concurrently
 
-EXPIRED_SERIALS_KEPT = timedelta(days=90)
+EXPIRED_SERIALS_RETENTION = timedelta(days=90)
 """How long the server can tell an agent that a serial number has left the CRL because its certificate expired."""
 MAX_CONCURRENCY = 8
 _SERIALS_PER_RECORD = 5000  # about 200 KiB
@@ -44,28 +44,28 @@ class _ExpiredSerials(msgspec.Struct, frozen=True, kw_only=True):
     noticed_at: datetime
 
 
-class _Pem(msgspec.Struct, frozen=True):
+class _PemRecord(msgspec.Struct, frozen=True):
     pem: str
 
 
-class _Version(msgspec.Struct, frozen=True):
+class _ChangeToken(msgspec.Struct, frozen=True):
     version: str
 
 
 class _ImmutableRecords(Generic[T]):
     """A folder of records that never change, so that each is read only once."""
 
-    def __init__(self, records: Records[T]) -> None:
+    def __init__(self, records: RecordStore[T]) -> None:
         self._records = records
         self._cached: dict[str, T] = {}
 
-    async def all(self) -> dict[str, T]:
+    async def read_all(self) -> dict[str, T]:
         """Return the records by path."""
         records = self._records
-        paths = await records.storage.list(records.kind.at(records.prefix))
+        paths = await records.storage.list(records.kind.build_path(records.prefix))
         by_path = {path: self._cached[path] for path in paths if path in self._cached}
         unread = [path for path in paths if path not in by_path]
-        results = await together(records.at, unread, at_once=MAX_CONCURRENCY)
+        results = await map_concurrently(records.get_by_path, unread, max_concurrency=MAX_CONCURRENCY)
         for path, (record, _) in zip(unread, results, strict=True):
             if record is not None:
                 by_path[path] = record
@@ -77,20 +77,20 @@ class _ImmutableRecords(Generic[T]):
         await self._records.put(record, token_hex(8), expected=0)
 
 
-class CaRecords:
+class PrivateCaRecords:
     """The records of all private CAs. All methods raise StorageUnavailable and StorageDenied."""
 
     def __init__(self, storage: Storage, prefix: str) -> None:
         self._storage = storage
         self._prefix = prefix
-        self._revoked = Records(storage, prefix, keys.HOUSE_REVOKED, _Pem)
-        self._built_in_ca = Records(storage, prefix, keys.HOUSE_CA, _Pem)
-        self._retired = Records(storage, prefix, keys.CA_RETIRED_ROOTS, _Pem)
-        self._version = Records(storage, prefix, keys.CA_VERSION, _Version)
-        self._additions = _ImmutableRecords(Records(storage, prefix, keys.CA_CRL_ADDITION, CrlAddition))
-        self._expired = _ImmutableRecords(Records(storage, prefix, keys.CA_EXPIRED_SERIALS, _ExpiredSerials))
+        self._revoked = RecordStore(storage, prefix, keys.PRIVATE_CA_REVOKED, _PemRecord)
+        self._built_in_ca = RecordStore(storage, prefix, keys.PRIVATE_CA, _PemRecord)
+        self._retired = RecordStore(storage, prefix, keys.CA_RETIRED_ROOTS, _PemRecord)
+        self._version = RecordStore(storage, prefix, keys.CA_VERSION, _ChangeToken)
+        self._additions = _ImmutableRecords(RecordStore(storage, prefix, keys.CA_CRL_ADDITION, CrlAddition))
+        self._expired = _ImmutableRecords(RecordStore(storage, prefix, keys.CA_EXPIRED_SERIALS, _ExpiredSerials))
 
-    async def version(self) -> str:
+    async def read_change_token(self) -> str:
         """Return a token that changes whenever a node has changed a CRL or the roots."""
         record, _ = await self._version.get()
         return record.version if record else ""
@@ -98,17 +98,17 @@ class CaRecords:
     async def announce_change(self) -> None:
         """Make every node read the roots and CRLs again before it serves them."""
         with suppress(StaleVersion):  # another node has just written a new token, which has the same effect
-            await self._version.put(_Version(token_hex(8)))
+            await self._version.put(_ChangeToken(token_hex(8)))
 
-    async def revoked_serials(self) -> set[int]:
+    async def list_revoked_serials(self) -> set[int]:
         """Return the serial numbers of the revoked certificates that storage has a copy of."""
         serials = set[int]()
-        for path in await self._storage.list(keys.HOUSE_REVOKED.at(self._prefix)):
+        for path in await self._storage.list(keys.PRIVATE_CA_REVOKED.build_path(self._prefix)):
             with suppress(ValueError):
                 serials.add(int(path.rpartition("/")[2], 16))
         return serials
 
-    async def revoked_certificate(self, serial: int) -> x509.Certificate | None:
+    async def read_revoked_certificate(self, serial: int) -> x509.Certificate | None:
         """Return the copy of a revoked certificate, or None if there is no readable copy."""
         record, _ = await self._revoked.get(f"{serial:x}")
         try:
@@ -119,11 +119,13 @@ class CaRecords:
     async def add_revoked(self, certificate: x509.Certificate) -> None:
         """Keep a copy of a revoked certificate, with which a new engine can revoke it again."""
         with suppress(StaleVersion):  # the copy exists
-            await self._revoked.put(_Pem(to_pem(certificate)), f"{certificate.serial_number:x}", expected=0)
+            await self._revoked.put(
+                _PemRecord(certificate_to_pem(certificate)), f"{certificate.serial_number:x}", expected=0
+            )
 
-    async def expired_serials(self) -> set[int]:
+    async def list_expired_serials(self) -> set[int]:
         """Return the serial numbers that have left a CRL because their certificates expired."""
-        records = await self._expired.all()
+        records = await self._expired.read_all()
         return {int(serial, 16) for record in records.values() for serial in record.serials.split()}
 
     async def add_expired(self, serials: Sequence[int], now: datetime) -> None:
@@ -131,26 +133,26 @@ class CaRecords:
         for start in range(0, len(serials), _SERIALS_PER_RECORD):
             names = [f"{serial:x}" for serial in serials[start : start + _SERIALS_PER_RECORD]]
             await self._expired.add(_ExpiredSerials(serials=" ".join(names), noticed_at=now))
-            await together(self._revoked.forget, names, at_once=MAX_CONCURRENCY)
+            await map_concurrently(self._revoked.delete_record, names, max_concurrency=MAX_CONCURRENCY)
 
-    async def additions(self) -> Collection[CrlAddition]:
+    async def list_crl_additions(self) -> Collection[CrlAddition]:
         """Return the additions to all CRLs."""
-        return (await self._additions.all()).values()
+        return (await self._additions.read_all()).values()
 
-    async def add_addition(self, addition: CrlAddition) -> None:
+    async def add_crl_addition(self, addition: CrlAddition) -> None:
         """Store an addition to a CRL."""
         await self._additions.add(addition)
 
     async def remove_obsolete(self, now: datetime) -> None:
         """Remove old lists of expired serial numbers, and the additions of expired CAs."""
-        for path, expired in (await self._expired.all()).items():
-            if expired.noticed_at + EXPIRED_SERIALS_KEPT < now:
+        for path, expired in (await self._expired.read_all()).items():
+            if expired.noticed_at + EXPIRED_SERIALS_RETENTION < now:
                 await self._storage.purge(path)
-        for path, addition in (await self._additions.all()).items():
+        for path, addition in (await self._additions.read_all()).items():
             if addition.ca_expiry < now:
                 await self._storage.purge(path)
 
-    async def retired_roots(self) -> list[x509.Certificate]:
+    async def list_retired_roots(self) -> list[x509.Certificate]:
         """Return the roots that an administrator has retired."""
         record, _ = await self._retired.get()
         return x509.load_pem_x509_certificates(record.pem.encode()) if record else []
@@ -159,16 +161,16 @@ class CaRecords:
         """Mark a root as retired. Also raises StaleVersion."""
         record, version = await self._retired.get()
         earlier = record.pem if record else ""
-        await self._retired.put(_Pem(earlier + to_pem(root)), expected=version)
+        await self._retired.put(_PemRecord(earlier + certificate_to_pem(root)), expected=version)
 
-    async def offline_root_crls(self) -> list[str]:
+    async def list_offline_root_crls(self) -> list[str]:
         """Return the CRLs (PEM) that `storage ca-signed` has imported, without those of retired roots."""
         record, _ = await self._built_in_ca.get()
-        crls = REVOKED.findall(record.pem if record else "")
-        retired = await self.retired_roots() if crls else []
-        return [pem.strip() for pem in crls if not _is_crl_of_any(pem, retired)]
+        crls = CRL_PEM_BLOCK.findall(record.pem if record else "")
+        retired = await self.list_retired_roots() if crls else []
+        return [pem.strip() for pem in crls if not _is_crl_of_any_root(pem, retired)]
 
 
-def _is_crl_of_any(pem: str, roots: Sequence[x509.Certificate]) -> bool:
+def _is_crl_of_any_root(pem: str, roots: Sequence[x509.Certificate]) -> bool:
     crl = x509.load_pem_x509_crl(pem.encode())
-    return any(is_crl_of(crl, root) for root in roots)
+    return any(is_crl_signed_by(crl, root) for root in roots)

@@ -10,15 +10,15 @@ import trio
 from cryptography import x509
 
 from acme_manager.domain import formats
-from acme_manager.domain.ca_hierarchy import Authority, to_pem
+from acme_manager.domain.ca_hierarchy import PrivateCaAuthority, certificate_to_pem
 from acme_manager.errors import AccountRefused, Conflict, IssuanceFailed, RevocationFailed
-from acme_manager.issuance.pki_engine import Engine
+from acme_manager.issuance.pki_engine import PkiEngineApi
 from acme_manager.ports.clock import Clock
-from acme_manager.services.private_ca.additions import store_additions
-from acme_manager.services.private_ca.publication import Publication, Published, stored_certificate
-from acme_manager.services.private_ca.records import MAX_CONCURRENCY, CaRecords
-from acme_manager.services.private_ca.shared_run import SharedRun
-from acme_manager.util.concurrency import included, together
+from acme_manager.services.private_ca.additions import store_crl_additions
+from acme_manager.services.private_ca.publication import CaPublicationReader, PublishedCaState, read_engine_certificate
+from acme_manager.services.private_ca.records import MAX_CONCURRENCY, PrivateCaRecords
+from acme_manager.services.private_ca.shared_run import CoalescedCall
+from acme_manager.util.concurrency import map_concurrently, temporarily_append
 
 # The engine holds these requests while it builds a CRL. They must not take all four connections to storage.
 _MAX_OPEN_REVOKE_REQUESTS = 2
@@ -26,7 +26,7 @@ _EXPIRY_MARGIN = timedelta(minutes=1)  # the engine does not revoke a certificat
 
 
 @attrs.define(eq=False)
-class _Request:
+class _RevokeRequest:
     """A certificate that waits for the next rebuild of the CRL, with the engine's response."""
 
     certificate: x509.Certificate
@@ -36,7 +36,7 @@ class _Request:
     error: IssuanceFailed | None = None
 
 
-class CaRevoker:
+class PrivateCaRevoker:
     """Revokes certificates of one engine. Its methods raise RevocationFailed, IssuanceFailed and Unavailable.
 
     Concurrent revocations share one rebuild of the CRL, which takes seconds if the CRL is long.
@@ -46,9 +46,9 @@ class CaRevoker:
         self,
         *,
         path: str,
-        engine: Engine,
-        records: CaRecords,
-        publication: Publication,
+        engine: PkiEngineApi,
+        records: PrivateCaRecords,
+        publication: CaPublicationReader,
         clock: Clock,
         storage_format: Callable[[], int],
     ) -> None:
@@ -58,35 +58,39 @@ class CaRevoker:
         self._publication = publication
         self._clock = clock
         self._storage_format = storage_format
-        self._waiting: list[_Request] = []
+        self._waiting: list[_RevokeRequest] = []
         self._sending = trio.Semaphore(_MAX_OPEN_REVOKE_REQUESTS)
-        self._publish = SharedRun(self._revoke_waiting)
+        self._publish = CoalescedCall(self._revoke_waiting_and_publish)
 
     async def revoke(self, certificate: x509.Certificate) -> bool:
         """Revoke a certificate, and return whether it was valid until then."""
-        if certificate.not_valid_after_utc <= self._clock.passed():
+        if certificate.not_valid_after_utc <= self._clock.certainly_passed_time():
             return False
-        request = _Request(certificate)
-        if (await self._publication.read()).lists(certificate):
+        request = _RevokeRequest(certificate)
+        if (await self._publication.read()).lists_certificate(certificate):
             await self._records.announce_change()  # an earlier attempt may have ended before it told the other nodes
         else:
-            with included(request, self._waiting):
+            with temporarily_append(request, self._waiting):
                 published = await self._publish()
             if request.error:
                 raise RevocationFailed(f"certificate {certificate.serial_number:x} was not revoked: {request.error}")
             if request.expired and certificate.not_valid_after_utc <= self._clock.now() + _EXPIRY_MARGIN:
                 return False
-            if not published.lists(certificate):
-                raise self._not_listed(request, published)
+            if not published.lists_certificate(certificate):
+                raise self._build_not_in_crl_error(request, published)
         await self._records.add_revoked(certificate)
         return request.was_valid
 
-    async def revoke_again(self, certificates: Sequence[x509.Certificate]) -> Published:
+    async def revoke_batch(self, certificates: Sequence[x509.Certificate]) -> PublishedCaState:
         """Revoke many certificates with one rebuild, and return the published CRLs. The engine may refuse some."""
-        await together(self._send, [_Request(certificate) for certificate in certificates], at_once=MAX_CONCURRENCY)
+        await map_concurrently(
+            self._send_revoke_request,
+            [_RevokeRequest(certificate) for certificate in certificates],
+            max_concurrency=MAX_CONCURRENCY,
+        )
         return await self.rebuild_and_publish()
 
-    async def revoke_serials(self, authority: Authority, entries: Mapping[int, datetime]) -> None:
+    async def revoke_serials(self, authority: PrivateCaAuthority, entries: Mapping[int, datetime]) -> None:
         """Add serial numbers that the engine has no certificates for to the CRL of a CA. Also raises Conflict."""
         if self._storage_format() < formats.CRL_ADDITIONS:
             raise Conflict(
@@ -94,7 +98,7 @@ class CaRevoker:
                 "nodes, or revoke the certificate by its PEM"
             )
         try:
-            await store_additions(self._engine, self._records, authority, entries)
+            await store_crl_additions(self._engine, self._records, authority, entries)
         except AccountRefused as error:
             paths = f'"{self._path}/issuer/+/sign-revocation-list" and "{self._path}/issuer/+/resign-crls"'
             raise RevocationFailed(
@@ -114,28 +118,34 @@ class CaRevoker:
                 f"the serial numbers that you revoked are not in the CRL of {authority.name} yet: repeat the revocation"
             )
 
-    async def rebuild_and_publish(self) -> Published:
+    async def rebuild_and_publish(self) -> PublishedCaState:
         """Have the engine rebuild its CRLs, make all nodes serve them, and return them."""
         try:
-            await self._publication.rebuild()
+            await self._publication.rebuild_crls()
         except IssuanceFailed as error:
             raise RevocationFailed(f"the PKI engine '{self._path}' can't build its CRL: {error}") from error
         await self._records.announce_change()
         return await self._publication.read()
 
-    async def _revoke_waiting(self) -> Published:
+    async def _revoke_waiting_and_publish(self) -> PublishedCaState:
         requests = list(self._waiting)
-        await together(self._send, [request for request in requests if not request.sent], at_once=MAX_CONCURRENCY)
+        await map_concurrently(
+            self._send_revoke_request,
+            [request for request in requests if not request.sent],
+            max_concurrency=MAX_CONCURRENCY,
+        )
         if all(request.error or request.expired for request in requests):
             return await self._publication.read()
         return await self.rebuild_and_publish()
 
-    async def _send(self, request: _Request) -> None:
-        stored = await stored_certificate(self._engine, request.certificate.serial_number)
+    async def _send_revoke_request(self, request: _RevokeRequest) -> None:
+        stored = await read_engine_certificate(self._engine, request.certificate.serial_number)
         if stored is None or not stored.revoked:
             try:  # by PEM, which also works for a role with `no_store`, and in a new engine after a restore
                 async with self._sending:
-                    response = await self._engine.ask("POST", "revoke", {"certificate": to_pem(request.certificate)})
+                    response = await self._engine.send_request(
+                        "POST", "revoke", {"certificate": certificate_to_pem(request.certificate)}
+                    )
             except IssuanceFailed as error:
                 request.error = error
             else:
@@ -143,7 +153,7 @@ class CaRevoker:
                 request.expired = not request.was_valid
         request.sent = True
 
-    def _not_listed(self, request: _Request, published: Published) -> RevocationFailed:
+    def _build_not_in_crl_error(self, request: _RevokeRequest, published: PublishedCaState) -> RevocationFailed:
         issuer = published.issuer_of(request.certificate)
         if request.expired:
             reason = (

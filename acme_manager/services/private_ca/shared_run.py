@@ -12,7 +12,7 @@ from acme_manager.errors import AcmeManagerError
 T = TypeVar("T")
 
 
-class SharedRun(Generic[T]):
+class CoalescedCall(Generic[T]):
     """Gives each caller the result or the error of a run that began after its call. Runs never overlap.
 
     If the caller that performs a run is cancelled, the next caller starts another run.

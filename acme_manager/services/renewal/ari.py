@@ -20,49 +20,54 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Counter
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.domain.bulk_operation import plain_serial
+from acme_manager.domain.bulk_operation import normalize_serial
 from acme_manager.domain.certificate import Certificate, StoredCertificate
 from acme_manager.domain.chain import describe_chain
-from acme_manager.domain.clock_skew import waits
+from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.crl_bundle import parse_crl_bundle
-from acme_manager.domain.keys import certificate_id, spki
-from acme_manager.domain.private_ca import REVOKED
-from acme_manager.domain.renewal_plan import RenewalState, Suggestion, life_of, spread
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.keys import compute_ari_certificate_id, encode_public_key_info
+from acme_manager.domain.private_ca import CRL_PEM_BLOCK
+from acme_manager.domain.renewal_plan import (
+    AriRenewalWindow,
+    RenewalState,
+    compute_jitter_fraction,
+    get_validity_period,
+)
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError, IssuanceFailed
-from acme_manager.issuance.crl import Revocation, fetch_crl, revoked_in
-from acme_manager.observability.metrics import PREFIX, from_zero
+from acme_manager.issuance.crl import CrlRevocation, fetch_crl, find_revoked_serials
+from acme_manager.observability.metrics import METRIC_PREFIX, initialize_counter_labels
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
 from acme_manager.ports.issuance import RenewalInfo
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificate_store.versions import RevokedSerials
-from acme_manager.services.issuers.issuers import Issuers
+from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.services.revocation.revoked_keys import require_new_key
-from acme_manager.services.runtime.background_tasks import Figures
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.runtime.queues import AtEachCa
-from acme_manager.services.state.state import State
-from acme_manager.services.state.tables import Entries
-from acme_manager.util.backoff import Pauses
-from acme_manager.util.concurrency import Bell, aside
+from acme_manager.services.runtime.background_tasks import WorkerStats
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.queues import PerIssuerWorkQueue
+from acme_manager.services.state.state import ClusterState
+from acme_manager.services.state.tables import SharedMapRecords
+from acme_manager.util.backoff import Backoff
+from acme_manager.util.concurrency import WakeupEvent, run_in_thread_if
 
 _log = structlog.get_logger(__name__)
 
-_AT_ONCE = 8
-_PATIENCE = 60.0
-_NEW = timedelta(minutes=10)  # younger certificates are polled immediately
-_RARELY = timedelta(hours=6)  # maximum backoff, and interval for rechecking whether a CA supports ARI
-_PAUSES = Pauses(60.0, _RARELY.total_seconds())
+_MAX_CONCURRENT_REQUESTS_PER_CA = 8
+_REQUEST_TIMEOUT_SECONDS = 60.0
+_RECENTLY_ISSUED_AGE = timedelta(minutes=10)  # younger certificates are polled immediately
+_SLOW_POLL_INTERVAL = timedelta(hours=6)  # maximum backoff, and interval for rechecking whether a CA supports ARI
+_POLL_BACKOFF = Backoff(60.0, _SLOW_POLL_INTERVAL.total_seconds())
 
 
 # An alert is raised if a CA moves this many renewal windows forward within this period.
-_MANY = 10
-_AT_A_TIME = 3600.0
-_TOLD_FOR = 86400.0  # counted from the last moved window
+_MOVED_WINDOWS_ALERT_COUNT = 10
+_MOVED_WINDOWS_PERIOD_SECONDS = 3600.0
+_ALERT_DURATION_SECONDS = 86400.0  # counted from the last moved window
 
 
-class MovedWindows(msgspec.Struct, frozen=True, kw_only=True):
+class MovedRenewalWindows(msgspec.Struct, frozen=True, kw_only=True):
     """Counts the renewal windows that a CA has moved forward. Times are in Unix seconds.
 
     `latest` has the times of the most recent moves. `many_since` is when the alert threshold was reached, or 0.
@@ -72,99 +77,112 @@ class MovedWindows(msgspec.Struct, frozen=True, kw_only=True):
     latest: tuple[float, ...] = ()  # at most _MOVED_WINDOWS_ALERT_COUNT
     many_since: float = 0.0
 
-    def tells(self, now: float) -> bool:
+    def should_alert(self, now: float) -> bool:
         """Return True if the alert threshold was reached and the last move is recent."""
-        return bool(self.many_since) and waits(self.latest[-1] + _TOLD_FOR, now, _TOLD_FOR)
+        return bool(self.many_since) and should_wait_until(
+            self.latest[-1] + _ALERT_DURATION_SECONDS, now, _ALERT_DURATION_SECONDS
+        )
 
-    def with_one(self, now: float) -> MovedWindows:
+    def with_additional_move(self, now: float) -> MovedRenewalWindows:
         """Return a copy that counts one more move at `now`. The count restarts if the last move is too old."""
-        if self.latest and not waits(self.latest[-1] + _TOLD_FOR, now, _TOLD_FOR):
-            return MovedWindows().with_one(now)
-        latest = (*self.latest, now)[-_MANY:]
-        is_above_threshold = len(latest) == _MANY and now - latest[0] <= _AT_A_TIME
+        if self.latest and not should_wait_until(
+            self.latest[-1] + _ALERT_DURATION_SECONDS, now, _ALERT_DURATION_SECONDS
+        ):
+            return MovedRenewalWindows().with_additional_move(now)
+        latest = (*self.latest, now)[-_MOVED_WINDOWS_ALERT_COUNT:]
+        is_above_threshold = (
+            len(latest) == _MOVED_WINDOWS_ALERT_COUNT and now - latest[0] <= _MOVED_WINDOWS_PERIOD_SECONDS
+        )
         many_since = self.many_since or (now if is_above_threshold else 0.0)
-        return MovedWindows(number=self.number + 1, latest=latest, many_since=many_since)
+        return MovedRenewalWindows(number=self.number + 1, latest=latest, many_since=many_since)
 
 
-def moved_windows(shared: SharedMap) -> Entries[MovedWindows]:
+def moved_window_entries(shared: SharedMap) -> SharedMapRecords[MovedRenewalWindows]:
     """Return the shared table of moved renewal windows, by issuer."""
-    return Entries(shared, "windows/", MovedWindows)
+    return SharedMapRecords(shared, "windows/", MovedRenewalWindows)
 
 
-def note_moved(shared: SharedMap, clock: Clock, counter: Counter, issuer: str) -> None:
+def record_moved_window(shared: SharedMap, clock: Clock, counter: Counter, issuer: str) -> None:
     """As the leader, record that a CA has moved a renewal window forward. Raises NotLeader, NoQuorum."""
     counter.labels(issuer).inc()
-    entries = moved_windows(shared)
-    entries.put(issuer, (entries.get(issuer) or MovedWindows()).with_one(clock.now().timestamp()))
+    entries = moved_window_entries(shared)
+    entries.put(issuer, (entries.get(issuer) or MovedRenewalWindows()).with_additional_move(clock.now().timestamp()))
 
 
-class AriPolling:
+class AriPoller:
     """Fetches renewal windows and stores them in the state. CAs that don't support ARI are left alone."""
 
     def __init__(
-        self, state: State, store: CertificateStore, issuers: Issuers, clock: Clock, moved: Callable[[str], None]
+        self,
+        state: ClusterState,
+        store: CertificateStore,
+        issuers: IssuerRegistry,
+        clock: Clock,
+        on_window_moved: Callable[[str], None],
     ) -> None:
         self._state = state
         self._store = store
         self._issuers = issuers
         self._clock = clock
-        self._moved = moved  # called with the issuer for each window moved forward
-        self._began = clock.now()
-        self.asked = AtEachCa(lambda _issuer: _AT_ONCE)  # keys that are queued or being fetched
-        self._held: dict[str, datetime] = {}  # by key, after an internal failure
-        self._silent: dict[str, datetime] = {}  # and when to check them again
-        self._heard: dict[str, datetime] = {}  # for CAs that added ARI support later
+        self._on_window_moved = on_window_moved  # called with the issuer for each window moved forward
+        self._started_at = clock.now()
+        self.pending = PerIssuerWorkQueue(
+            lambda _issuer: _MAX_CONCURRENT_REQUESTS_PER_CA
+        )  # keys that are queued or being fetched
+        self._retry_not_before: dict[str, datetime] = {}  # by key, after an internal failure
+        self._issuers_without_ari: dict[str, datetime] = {}  # and when to check them again
+        self._ari_supported_since: dict[str, datetime] = {}  # for CAs that added ARI support later
 
-    def begin(self) -> None:
+    def reset_for_new_term(self) -> None:
         """Start afresh: this node has become the leader."""
-        self.asked.clear()
-        self.forget_times()
+        self.pending.clear()
+        self.reset_schedule()
 
-    def forget_times(self) -> None:
+    def reset_schedule(self) -> None:
         """Discard all poll times, since the clock or the leader has changed."""
-        self._began = self._clock.now()
-        self._held.clear()
-        self._heard.clear()
-        self._silent = dict.fromkeys(self._silent, self._began)
+        self._started_at = self._clock.now()
+        self._retry_not_before.clear()
+        self._ari_supported_since.clear()
+        self._issuers_without_ari = dict.fromkeys(self._issuers_without_ari, self._started_at)
 
-    def when(self, certificate: Certificate) -> datetime | None:
+    def next_poll_time(self, certificate: Certificate) -> datetime | None:
         """Return when to fetch a certificate's renewal window; None if that is pointless or already pending."""
         key = certificate.id.key
         issuer = certificate.actual_issuer
-        validity = life_of(certificate)
-        if key in self.asked or issuer in self._silent or validity is None:
+        validity = get_validity_period(certificate)
+        if key in self.pending or issuer in self._issuers_without_ari or validity is None:
             return None
-        polling_since = max(self._began, self._heard.get(issuer, self._began))
-        state = self._state.renewal(certificate).at(self._clock.now())
+        polling_since = max(self._started_at, self._ari_supported_since.get(issuer, self._started_at))
+        state = self._state.get_renewal_state(certificate).without_future_attempts(self._clock.now())
         if state.ask_at is not None:
             at = state.ask_at
-        elif certificate.issued_at > milliseconds(polling_since - _NEW):
+        elif certificate.issued_at > to_unix_milliseconds(polling_since - _RECENTLY_ISSUED_AGE):
             at = polling_since
         else:  # spread out the certificates that have never been polled
-            at = polling_since + _RARELY * spread(f"ask {key}")
-        at = max(at, self._held.get(key, at))
+            at = polling_since + _SLOW_POLL_INTERVAL * compute_jitter_fraction(f"ask {key}")
+        at = max(at, self._retry_not_before.get(key, at))
         return at if at < validity.end else None
 
-    def add(self, certificate: Certificate) -> None:
+    def queue_poll(self, certificate: Certificate) -> None:
         """Queue a certificate for fetching its renewal window."""
-        self.asked.add(certificate.actual_issuer, certificate.id.key)
+        self.pending.add(certificate.actual_issuer, certificate.id.key)
 
-    def start(self, nursery: trio.Nursery, finished: Callable[[str], None]) -> None:
+    def start_queued_polls(self, nursery: trio.Nursery, on_finished: Callable[[str], None]) -> None:
         """Start the queued polls, within each CA's concurrency limit, and call `on_finished` with each key.
 
         `on_finished` is also called for every certificate of a CA that has added ARI support, so that it gets
         scheduled.
         """
         now = self._clock.now()
-        for issuer, until in tuple(self._silent.items()):
+        for issuer, until in tuple(self._issuers_without_ari.items()):
             if until <= now:
-                self._silent[issuer] = now + _RARELY
-                nursery.start_soon(self._look_again, issuer, finished)
-        self.asked.start(nursery, partial(self._work, finished))
+                self._issuers_without_ari[issuer] = now + _SLOW_POLL_INTERVAL
+                nursery.start_soon(self._recheck_ari_support, issuer, on_finished)
+        self.pending.start_workers(nursery, partial(self._poll_and_log_errors, on_finished))
 
-    async def _work(self, finished: Callable[[str], None], key: str) -> None:
+    async def _poll_and_log_errors(self, on_finished: Callable[[str], None], key: str) -> None:
         try:
-            await self._ask(key)
+            await self._fetch_renewal_window(key)
         except AcmeManagerError as error:  # this node is no longer the leader
             _log.warning(
                 "the CA's suggested renewal window (ARI) was not saved; the current renewal date stays. "
@@ -172,20 +190,20 @@ class AriPolling:
                 key=key,
                 error=str(error),
             )
-            self._held[key] = self._clock.now() + _RARELY
+            self._retry_not_before[key] = self._clock.now() + _SLOW_POLL_INTERVAL
         except Exception:  # noqa: BLE001 a bug or an unexpected record must not stop the renewals
             _log.exception(
                 "the CA's suggested renewal window (ARI) was not fetched because of an internal error; the current "
                 "renewal date stays. Please report this as a bug",
                 key=key,
             )
-            self._held[key] = self._clock.now() + _RARELY
-        finished(key)
+            self._retry_not_before[key] = self._clock.now() + _SLOW_POLL_INTERVAL
+        on_finished(key)
 
-    async def _look_again(self, issuer: str, finished: Callable[[str], None]) -> None:
+    async def _recheck_ari_support(self, issuer: str, on_finished: Callable[[str], None]) -> None:
         """Check whether a CA has added ARI support."""
         try:
-            issuer_info = await self._issuers.facts_of(issuer, _PATIENCE)
+            issuer_info = await self._issuers.try_fetch_info(issuer, _REQUEST_TIMEOUT_SECONDS)
         except Exception:  # noqa: BLE001 a bug must not stop the renewals
             _log.exception(
                 "could not determine whether the CA supports renewal information (ARI), will retry. "
@@ -194,33 +212,35 @@ class AriPolling:
             )
             return
         if issuer_info and issuer_info.renewal_info:
-            del self._silent[issuer]
-            self._heard[issuer] = self._clock.now()
-            async for certificate in self._state.certificates.each():
+            del self._issuers_without_ari[issuer]
+            self._ari_supported_since[issuer] = self._clock.now()
+            async for certificate in self._state.certificates.iter_records_cooperatively():
                 if certificate.actual_issuer == issuer:
-                    finished(certificate.key)
+                    on_finished(certificate.key)
 
-    async def _ask(self, key: str) -> None:
+    async def _fetch_renewal_window(self, key: str) -> None:
         certificate = self._state.certificates.get(key)
         if certificate is None:
             return
         issuer = certificate.actual_issuer
-        if issuer in self._silent:
+        if issuer in self._issuers_without_ari:
             return
         fingerprint = certificate.fingerprint
-        ari_id = self._state.renewal(certificate).ari_id
+        ari_id = self._state.get_renewal_state(certificate).ari_id
         try:
-            with trio.fail_after(_PATIENCE) as scope:
+            with trio.fail_after(_REQUEST_TIMEOUT_SECONDS) as scope:
                 ca = self._issuers.get(issuer)
-                if not (await ca.facts(scope.deadline)).renewal_info:
-                    self._silent[issuer] = self._clock.now() + _RARELY
+                if not (await ca.fetch_metadata(scope.deadline)).renewal_info:
+                    self._issuers_without_ari[issuer] = self._clock.now() + _SLOW_POLL_INTERVAL
                     return
-                ari_id = ari_id or await self._id_of(certificate)
-                info = await ca.renewal_info(ari_id, scope.deadline) if ari_id else None
+                ari_id = ari_id or await self._read_ari_id(certificate)
+                info = await ca.fetch_renewal_info(ari_id, scope.deadline) if ari_id else None
         except (AcmeManagerError, trio.TooSlowError) as error:
-            renewal = self._state.renewal(certificate)
-            delay = timedelta(seconds=_PAUSES.after(renewal.ask_failures)) * (1 + 0.1 * spread(key))
-            reason = str(error) or f"no response within {_PATIENCE:g} s"
+            renewal = self._state.get_renewal_state(certificate)
+            delay = timedelta(seconds=_POLL_BACKOFF.get_delay(renewal.ask_failures)) * (
+                1 + 0.1 * compute_jitter_fraction(key)
+            )
+            reason = str(error) or f"no response within {_REQUEST_TIMEOUT_SECONDS:g} s"
             level = logging.DEBUG if renewal.ask_failures else logging.INFO
             _log.log(
                 level,
@@ -232,28 +252,28 @@ class AriPolling:
                 again_in=delay.total_seconds(),
             )
             changes = {"ask_at": self._clock.now() + delay, "ask_failures": renewal.ask_failures + 1}
-            self._keep(key, fingerprint, {"ari_id": ari_id, **changes})
+            self._update_renewal_state(key, fingerprint, {"ari_id": ari_id, **changes})
             return
         if info is not None:
-            self._learn(key, fingerprint, ari_id, info, issuer)
+            self._record_renewal_window(key, fingerprint, ari_id, info, issuer)
         else:
-            ask_at = self._clock.now() + 4 * _RARELY * (1 + 0.1 * spread(key))
-            self._keep(key, fingerprint, {"ari_id": ari_id, "ask_at": ask_at, "ari": None})
+            ask_at = self._clock.now() + 4 * _SLOW_POLL_INTERVAL * (1 + 0.1 * compute_jitter_fraction(key))
+            self._update_renewal_state(key, fingerprint, {"ari_id": ari_id, "ask_at": ask_at, "ari": None})
 
-    async def _id_of(self, certificate: Certificate) -> str:
+    async def _read_ari_id(self, certificate: Certificate) -> str:
         """Return a certificate's ARI identifier; empty if it has none or was just replaced. Raises IssuanceFailed."""
         stored, _ = await self._store.read_version(certificate.id)
         if stored is None or stored.certificate.fingerprint != certificate.fingerprint:
             return ""
         try:
-            return certificate_id(stored.cert)
+            return compute_ari_certificate_id(stored.cert)
         except ValueError as error:
             raise IssuanceFailed(f"not a certificate: {error}") from error
 
-    def _learn(self, key: str, leaf: str, id: str, info: RenewalInfo, issuer: str) -> None:
-        ari = Suggestion(start=info.start, end=info.end, explanation=info.explanation)
+    def _record_renewal_window(self, key: str, fingerprint: str, ari_id: str, info: RenewalInfo, issuer: str) -> None:
+        ari = AriRenewalWindow(start=info.start, end=info.end, explanation=info.explanation)
         renewal = self._state.renewals.get(key)
-        previous = renewal.of(leaf).ari if renewal else None
+        previous = renewal.for_fingerprint(fingerprint).ari if renewal else None
         if previous is not None and previous != ari:
             _log.info(
                 "the CA changed its suggested renewal window (ARI). No action is needed",
@@ -263,32 +283,34 @@ class AriPolling:
                 explanation=ari.explanation,
             )
         if previous is not None and ari.end < previous.start:
-            self._moved(issuer)
-        wait = timedelta(seconds=info.ask_again) * (1 + 0.1 * spread(f"{key} {leaf}"))
-        self._keep(key, leaf, {"ari_id": id, "ari": ari, "ask_at": self._clock.now() + wait, "ask_failures": 0})
+            self._on_window_moved(issuer)
+        wait = timedelta(seconds=info.ask_again) * (1 + 0.1 * compute_jitter_fraction(f"{key} {fingerprint}"))
+        self._update_renewal_state(
+            key, fingerprint, {"ari_id": ari_id, "ari": ari, "ask_at": self._clock.now() + wait, "ask_failures": 0}
+        )
 
-    def _keep(self, key: str, leaf: str, changes: dict[str, object]) -> None:
+    def _update_renewal_state(self, key: str, fingerprint: str, changes: dict[str, object]) -> None:
         certificate = self._state.certificates.get(key)
-        if certificate is None or certificate.fingerprint != leaf:
+        if certificate is None or certificate.fingerprint != fingerprint:
             return  # replaced in the meantime
         now = self._clock.now()
-        renewal: RenewalState = self._state.renewal(certificate).at(now)
-        self._state.publish_renewal(key, replace(renewal, noted_at=now, **changes))
+        renewal: RenewalState = self._state.get_renewal_state(certificate).without_future_attempts(now)
+        self._state.publish_renewal_state(key, replace(renewal, noted_at=now, **changes))
 
 
-_DAY = 86400.0
-_EARLY_CHECK_PAUSES_SECONDS = (15.0, 45.0, 240.0)  # after a restore, the CRL takes a while to return
-_SETTLE = 3600.0  # a new leader has more urgent work to do first
-_SMALL = 100_000  # parsed in a few milliseconds; larger CRLs go to a thread
+_CRL_CHECK_INTERVAL_SECONDS = 86400.0
+_EARLY_CHECK_DELAYS_SECONDS = (15.0, 45.0, 240.0)  # after a restore, the CRL takes a while to return
+_INITIAL_CRL_CHECK_DELAY_SECONDS = 3600.0  # a new leader has more urgent work to do first
+_MAX_INLINE_CRL_BYTES = 100_000  # parsed in a few milliseconds; larger CRLs go to a thread
 _GOOD = "good"
 _REVOKED = "revoked"
 _UNKNOWN = "unknown"
 _RESULTS = (_GOOD, _REVOKED, _UNKNOWN)
 
-Fetch = Callable[[str, IssuerConfig, Mapping[str, str]], Awaitable[bytes]]
+CrlFetcher = Callable[[str, IssuerConfig, Mapping[str, str]], Awaitable[bytes]]
 
 
-class _Source(msgspec.Struct, frozen=True):
+class _CrlSource(msgspec.Struct, frozen=True):
     """The CRL URLs named in an issuer's certificates, and the public key that signs both the certificates and the CRL.
 
     Certificates of a private CA may have no URL.
@@ -300,38 +322,40 @@ class _Source(msgspec.Struct, frozen=True):
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class CrlWorker:
+class CrlRevocationChecker:
     """Checks the CRLs of CAs without ARI once a day, and schedules the renewal of revoked certificates.
 
     A CRL that can't be fetched or has expired is ignored until the next day.
     """
 
-    base: Base
+    base: NodeDeps
     store: CertificateStore
     revoked: RevokedSerials
-    results: Counter
-    fetch: Fetch = fetch_crl
-    check_now: Bell = attrs.field(factory=Bell)
+    result_counter: Counter
+    fetch: CrlFetcher = fetch_crl
+    check_now: WakeupEvent = attrs.field(factory=WakeupEvent)
 
     @staticmethod
-    def counter(registry: CollectorRegistry) -> Counter:
+    def create_result_counter(registry: CollectorRegistry) -> Counter:
         """Create the metric for `result_counter`."""
         help_text = (
             "Revocation checks against the CRL of CAs without renewal information (ARI), by result: good, revoked "
             "or unknown"
         )
-        return Counter(f"{PREFIX}_crl_lookups", help_text, ["issuer", "result"], registry=registry)
+        return Counter(f"{METRIC_PREFIX}_crl_lookups", help_text, ["issuer", "result"], registry=registry)
 
     async def __call__(self) -> None:
         """Check the CRLs at intervals. Never returns."""
-        from_zero(self.results, self.base.issuers.names(), _RESULTS)
-        with trio.move_on_after(_SETTLE):
-            await self._wait_until_needed()
-        await self.base.duties.leading.worker(_DAY, "revocation lists", self.run_once, self.check_now)()
+        initialize_counter_labels(self.result_counter, self.base.issuers.names(), _RESULTS)
+        with trio.move_on_after(_INITIAL_CRL_CHECK_DELAY_SECONDS):
+            await self._wait_until_check_needed()
+        await self.base.tasks.on_leader.make_periodic_loop(
+            _CRL_CHECK_INTERVAL_SECONDS, "revocation lists", self.run_once, self.check_now
+        )()
 
-    async def _wait_until_needed(self) -> None:
+    async def _wait_until_check_needed(self) -> None:
         """Return once a check is requested, or a private CA has revoked a current certificate, as after a restore."""
-        for delay in _EARLY_CHECK_PAUSES_SECONDS:
+        for delay in _EARLY_CHECK_DELAYS_SECONDS:
             with trio.move_on_after(delay):
                 await self.check_now.wait()
                 return
@@ -344,21 +368,23 @@ class CrlWorker:
         serials: dict[str, set[str]] = {}
         for name in filter(self.base.issuers.is_private_ca, self.base.issuers.names()):
             with suppress(AcmeManagerError, ValueError):  # the issuer's health check reports that
-                trust = await self.base.issuers.get(name).trust()
+                trust = await self.base.issuers.get(name).fetch_trust_bundle()
                 if trust:
-                    serials[name] = await aside(len(trust.revoked) > _SMALL, _serials_in, trust.revoked)
+                    serials[name] = await run_in_thread_if(
+                        len(trust.revoked) > _MAX_INLINE_CRL_BYTES, _parse_crl_serials, trust.revoked
+                    )
         if any(serials.values()):
-            async for certificate in self.base.state.certificates.each():
-                is_listed = plain_serial(certificate.serial) in serials.get(certificate.actual_issuer, ())
+            async for certificate in self.base.state.certificates.iter_records_cooperatively():
+                is_listed = normalize_serial(certificate.serial) in serials.get(certificate.actual_issuer, ())
                 if is_listed and self._may_be_revoked(certificate):
                     return True
         return False
 
-    async def run_once(self) -> Figures:
+    async def run_once(self) -> WorkerStats:
         """Fetch each CRL once, and look up all its certificates. Raises StorageUnavailable, StorageDenied."""
         counts = dict.fromkeys(_RESULTS, 0)
-        for source, certificates in (await self._sources()).items():
-            revocations = await self._revoked_in(source, certificates)
+        for source, certificates in (await self._group_certificates_by_crl()).items():
+            revocations = await self._find_revocations_in_crl(source, certificates)
             for serial, certificate in certificates.items():
                 if revocations is None:
                     result = _UNKNOWN
@@ -366,44 +392,46 @@ class CrlWorker:
                     result = _REVOKED
                 else:
                     result = _GOOD
-                self.results.labels(source.issuer, result).inc()
+                self.result_counter.labels(source.issuer, result).inc()
                 counts[result] += 1
                 if revocations and serial in revocations:
-                    await self._mark(certificate, revocations[serial])
+                    await self._schedule_replacement(certificate, revocations[serial])
         return counts
 
-    async def _sources(self) -> Mapping[_Source, Mapping[int, Certificate]]:
+    async def _group_certificates_by_crl(self) -> Mapping[_CrlSource, Mapping[int, Certificate]]:
         """Return the certificates to check, by CRL source and serial number."""
         candidates = [
             certificate
-            async for certificate in self.base.state.certificates.each()
+            async for certificate in self.base.state.certificates.iter_records_cooperatively()
             if self._may_be_revoked(certificate)
         ]
         issuers_without_ari = {
             name
             for name in {certificate.actual_issuer for certificate in candidates}
-            if await self.base.issuers.is_silent(name)
+            if await self.base.issuers.is_without_ari(name)
         }
         private_issuers = {
             name for name, config in self.base.context.settings.issuers.items() if config.type == VAULT_PKI
         }
-        by_source = defaultdict[_Source, dict[int, Certificate]](dict)
+        by_source = defaultdict[_CrlSource, dict[int, Certificate]](dict)
         for certificate in candidates:
             if certificate.actual_issuer in issuers_without_ari:
                 stored, _ = await self.store.read_version(certificate.id)
-                for source, serial in _sources_of(stored) if stored else ():
+                for source, serial in _iter_crl_sources(stored) if stored else ():
                     if source.urls or source.issuer in private_issuers:
                         by_source[source][serial] = certificate
         return by_source
 
-    def _may_be_revoked(self, one: Certificate) -> bool:
+    def _may_be_revoked(self, certificate: Certificate) -> bool:
         """Return True if the CA may have revoked a certificate unnoticed. Our own revocations are deleted or marked."""
-        validity = life_of(one)
+        validity = get_validity_period(certificate)
         now = self.base.clock.now()
-        suggestion = self.base.state.renewal(one).ari
-        return not one.revoked_at and validity is not None and validity.end > now and suggestion is None
+        suggestion = self.base.state.get_renewal_state(certificate).ari
+        return not certificate.revoked_at and validity is not None and validity.end > now and suggestion is None
 
-    async def _revoked_in(self, source: _Source, serials: Collection[int]) -> Mapping[int, Revocation] | None:
+    async def _find_revocations_in_crl(
+        self, source: _CrlSource, serials: Collection[int]
+    ) -> Mapping[int, CrlRevocation] | None:
         """Return which of these certificates were revoked; None if no CRL can be read."""
         config = self.base.context.settings.issuers.get(source.issuer)
         if config is None:
@@ -413,8 +441,15 @@ class CrlWorker:
                 if url:
                     crl = await self.fetch(url, config, self.base.context.settings.environ)
                 else:
-                    crl = await self._list_of(source)
-                return await aside(len(crl) > _SMALL, revoked_in, crl, source.key, serials, self.base.clock.now())
+                    crl = await self._read_private_ca_crl(source)
+                return await run_in_thread_if(
+                    len(crl) > _MAX_INLINE_CRL_BYTES,
+                    find_revoked_serials,
+                    crl,
+                    source.key,
+                    serials,
+                    self.base.clock.now(),
+                )
             except (AcmeManagerError, ValueError) as error:
                 _log.warning(
                     "the CA's CRL can't be read, so revoked certificates may go unnoticed. "
@@ -425,18 +460,18 @@ class CrlWorker:
                 )
         return None
 
-    async def _list_of(self, source: _Source) -> bytes:
+    async def _read_private_ca_crl(self, source: _CrlSource) -> bytes:
         """Return the CRL (DER) of a private CA. Raises ValueError if it has none, and the errors of `Issuer.trust`."""
-        trust = await self.base.issuers.get(source.issuer).trust()
+        trust = await self.base.issuers.get(source.issuer).fetch_trust_bundle()
         key = cast("Any", load_der_public_key(source.key))
-        pems = REVOKED.findall(trust.revoked) if trust else ()
+        pems = CRL_PEM_BLOCK.findall(trust.revoked) if trust else ()
         for pem in pems:
             crl = x509.load_pem_x509_crl(pem.encode())
             if crl.is_signature_valid(key):
                 return crl.public_bytes(Encoding.DER)
         raise ValueError("the private CA has no CRL")
 
-    async def _mark(self, revoked: Certificate, how: Revocation) -> None:
+    async def _schedule_replacement(self, revoked: Certificate, revocation: CrlRevocation) -> None:
         """Schedule the renewal of a revoked certificate, unless it was renewed meanwhile. A leaked key is not reused.
 
         Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum, OutcomeUnknown.
@@ -446,34 +481,38 @@ class CrlWorker:
         if stored is None or current is None or current.fingerprint != revoked.fingerprint:
             return
         issuer = revoked.actual_issuer
-        revoked_at = how.at
+        revoked_at = revocation.at
         _log.warning(
             "certificate revoked by its CA, scheduling a replacement. Act only if leaked=true: the private key is "
             "then compromised, so also replace other certificates that use that key",
             key=revoked.key,
             issuer=issuer,
             revoked=revoked_at,
-            leaked=how.leaked,
+            leaked=revocation.key_compromised,
         )
-        if how.leaked:
-            self.revoked.note_leaked(stored)
-        suggestion = Suggestion(start=revoked_at, end=revoked_at + timedelta(seconds=1), revoked=True)
-        self.base.state.publish_renewal(revoked.key, replace(self.base.state.renewal(current), ari=suggestion))
+        if revocation.key_compromised:
+            self.revoked.record_leaked_key(stored)
+        suggestion = AriRenewalWindow(start=revoked_at, end=revoked_at + timedelta(seconds=1), revoked=True)
+        self.base.state.publish_renewal_state(
+            revoked.key, replace(self.base.state.get_renewal_state(current), ari=suggestion)
+        )
         if self.base.issuers.is_private_ca(issuer) and current.csr and not current.acme_account:
             require_new_key(self.base, current, "the private CA has revoked the certificate")
 
 
-def _serials_in(crls: str) -> set[str]:
-    return {f"{serial:x}" for crl in parse_crl_bundle(crls) for serial in crl.serials()}
+def _parse_crl_serials(crls: str) -> set[str]:
+    return {f"{serial:x}" for crl in parse_crl_bundle(crls) for serial in crl.read_revoked_serials()}
 
 
-def _sources_of(stored: StoredCertificate) -> Iterator[tuple[_Source, int]]:
+def _iter_crl_sources(stored: StoredCertificate) -> Iterator[tuple[_CrlSource, int]]:
     """Yield a certificate's CRL source and serial number; nothing if it has no chain."""
     try:
         leaf, *chain = x509.load_pem_x509_certificates(f"{stored.cert}\n{stored.ca_issuer}".encode())
         urls = tuple(url for url in describe_chain(stored.cert)[0].crl_urls if url.lower().startswith("http"))
     except ValueError:  # edited manually
         return
-    issuer_keys = [spki(ca_certificate) for ca_certificate in chain if ca_certificate.subject == leaf.issuer]
+    issuer_keys = [
+        encode_public_key_info(ca_certificate) for ca_certificate in chain if ca_certificate.subject == leaf.issuer
+    ]
     if issuer_keys:
-        yield _Source(stored.certificate.actual_issuer, urls, issuer_keys[0]), leaf.serial_number
+        yield _CrlSource(stored.certificate.actual_issuer, urls, issuer_keys[0]), leaf.serial_number

@@ -11,202 +11,225 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.config.model import Config
-from acme_manager.domain.bulk_operation import Demands, Operation
-from acme_manager.domain.calendar import parse_calendar
+from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationRequirements
+from acme_manager.domain.calendar import parse_renewal_calendar
 from acme_manager.domain.causes import REFUSED_KEY
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.go_json import Line, encode
-from acme_manager.domain.renewal_plan import NOTHING_KNOWN, Policy, RenewalPlan, RenewalState, plan
-from acme_manager.domain.times import from_milliseconds, rfc3339
+from acme_manager.domain.go_json import JsonFragments, encode_go_json
+from acme_manager.domain.renewal_plan import EMPTY_RENEWAL_STATE, RenewalPlan, RenewalPolicy, RenewalState, plan_renewal
+from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
 from acme_manager.ports.clock import Clock
 from acme_manager.services.settings import Settings
-from acme_manager.services.state.state import State
-from acme_manager.util.concurrency import let_go
+from acme_manager.services.state.state import ClusterState
+from acme_manager.util.concurrency import clear_list_incrementally
 
-_SLACK = 1000
-_KEPT = timedelta(hours=1)
+_MAX_EXTRA_CACHE_ENTRIES = 1000
+_CACHE_IDLE_TIMEOUT = timedelta(hours=1)
 
 
-class _Basis(msgspec.Struct, frozen=True, eq=False):
+class _PlanningInputs(msgspec.Struct, frozen=True, eq=False):
     """The inputs that the plans of all certificates depend on."""
 
     config: Config
-    policy: Policy
-    operations: Sequence[Operation]
+    policy: RenewalPolicy
+    operations: Sequence[BulkOperation]
 
 
-class _Line(msgspec.Struct, kw_only=True, eq=False, gc=False):
+class _CachedListEntry(msgspec.Struct, kw_only=True, eq=False, gc=False):
     """A certificate's record and its `renewal` member as JSON, with the inputs from which they were computed."""
 
     certificate: Certificate
     state: RenewalState
-    basis: _Basis
-    configured: bool
-    demands: Demands
-    until: datetime | None  # afterwards the plan depends on the time; None: it never does
+    inputs: _PlanningInputs
+    has_issuer: bool
+    requirements: BulkOperationRequirements
+    valid_until: datetime | None  # afterwards the plan depends on the time; None: it never does
     record: bytes
     renewal: bytes
 
-    def still(self, certificate: Certificate, state: RenewalState, now: datetime) -> bool:
+    def is_current(self, certificate: Certificate, state: RenewalState, now: datetime) -> bool:
         """Return True if the entry was computed from these objects and has not expired."""
-        return self.certificate is certificate and self.state is state and (self.until is None or now < self.until)
+        return (
+            self.certificate is certificate
+            and self.state is state
+            and (self.valid_until is None or now < self.valid_until)
+        )
 
 
-class Plans:
+class RenewalPlanner:
     """Computes renewal plans on demand. Listings need thousands at once, so these are cached as JSON."""
 
-    def __init__(self, state: State, settings: Settings, clock: Clock) -> None:
+    def __init__(self, state: ClusterState, settings: Settings, clock: Clock) -> None:
         self._state = state
         self._settings = settings
         self._clock = clock
-        self._basis: _Basis | None = None
-        self._lines: dict[str, _Line] = {}  # by the certificate's key
+        self._inputs: _PlanningInputs | None = None
+        self._list_cache: dict[str, _CachedListEntry] = {}  # by the certificate's key
         self._listed_at: datetime | None = None  # None: the cache is empty
 
     @property
-    def policy(self) -> Policy:
+    def policy(self) -> RenewalPolicy:
         """The current renewal policy from the configuration."""
-        return self._current().policy
+        return self._current_inputs().policy
 
-    def _current(self) -> _Basis:
+    def _current_inputs(self) -> _PlanningInputs:
         config = self._settings.config
         operations = self._state.open_operations
-        inputs = self._basis
+        inputs = self._inputs
         if inputs is None or inputs.config is not config or inputs.operations is not operations:
             if inputs is not None and inputs.config.common is config.common:
                 policy = inputs.policy
             else:
                 common = config.common
-                calendar = parse_calendar(common.renewal_windows, common.renewal_freezes, common.renewal_timezone)
-                policy = Policy(window=common.cert_days_renewal, calendar=calendar)
-            inputs = self._basis = _Basis(config, policy, operations)
+                calendar = parse_renewal_calendar(
+                    common.renewal_windows, common.renewal_freezes, common.renewal_timezone
+                )
+                policy = RenewalPolicy(window=common.cert_days_renewal, calendar=calendar)
+            inputs = self._inputs = _PlanningInputs(config, policy, operations)
         return inputs
 
-    def plan(self, certificate: Certificate, now: datetime) -> RenewalPlan | None:
+    def plan_renewal(self, certificate: Certificate, now: datetime) -> RenewalPlan | None:
         """Return when to renew a certificate; None if it has no expiry date or a bulk operation holds it back."""
-        return self._plan(certificate, self._state.demands_on(certificate), now)
+        return self._plan_with_requirements(certificate, self._state.bulk_requirements_for(certificate), now)
 
-    def _plan(self, certificate: Certificate, demands: Demands, now: datetime) -> RenewalPlan | None:
-        state = self._state.renewal(certificate)
+    def _plan_with_requirements(
+        self, certificate: Certificate, requirements: BulkOperationRequirements, now: datetime
+    ) -> RenewalPlan | None:
+        state = self._state.get_renewal_state(certificate)
         policy = self.policy
-        if demands.forced:
-            forced_at = from_milliseconds(demands.turn) if demands.turn else None
-            state = replace(state, forced=demands.forced, forced_at=forced_at)
-            policy = policy if demands.calm else Policy(window=policy.window)
-        return None if demands.held else plan(certificate, state, policy, now)
+        if requirements.force_reason:
+            forced_at = from_unix_milliseconds(requirements.scheduled_at) if requirements.scheduled_at else None
+            state = replace(state, forced=requirements.force_reason, forced_at=forced_at)
+            policy = policy if requirements.respect_calendar else RenewalPolicy(window=policy.window)
+        return None if requirements.hold_reason else plan_renewal(certificate, state, policy, now)
 
-    def readable_plan(self, certificate: Certificate, now: datetime) -> RenewalPlan | None:
+    def plan_renewal_or_none(self, certificate: Certificate, now: datetime) -> RenewalPlan | None:
         """Like `plan_renewal`, but also return None if another program's record has dates near the datetime limits."""
         try:
-            return self.plan(certificate, now)
+            return self.plan_renewal(certificate, now)
         except (OverflowError, ValueError):
             return None
 
-    def describe(self, certificate: Certificate) -> Mapping[str, Any]:
+    def describe_renewal(self, certificate: Certificate) -> Mapping[str, Any]:
         """Return the `renewal` member of a certificate's metadata."""
-        requirements = self._state.demands_on(certificate)
-        planned = self._plan(certificate, requirements, self._clock.now())
-        return _describe(
+        requirements = self._state.bulk_requirements_for(certificate)
+        planned = self._plan_with_requirements(certificate, requirements, self._clock.now())
+        return _build_renewal_json(
             certificate,
-            self._state.renewal(certificate),
+            self._state.get_renewal_state(certificate),
             requirements,
             planned,
             configured=self.has_issuer(certificate, requirements),
         )
 
-    def lines(
-        self, certificates: Iterable[Certificate], marks: Callable[[Certificate], Mapping[str, Any]]
-    ) -> Iterator[Line]:
+    def encode_list_entries(
+        self, certificates: Iterable[Certificate], get_warning_fields: Callable[[Certificate], Mapping[str, Any]]
+    ) -> Iterator[JsonFragments]:
         """Yield each metadata record as JSON, with its warnings and `renewal`.
 
         Each is re-encoded only if it changes.
         """
         now = self._clock.now()
-        inputs = self._current()
+        inputs = self._current_inputs()
         self._listed_at = now
         for certificate in certificates:
-            entry = self._line(certificate, now, inputs)
-            warnings = marks(certificate)
+            entry = self._get_list_entry(certificate, now, inputs)
+            warnings = get_warning_fields(certificate)
             record = memoryview(entry.record)[:-1]
-            yield (record, b"," + encode(warnings)[1:-1], entry.renewal) if warnings else (record, entry.renewal)
+            yield (
+                (record, b"," + encode_go_json(warnings)[1:-1], entry.renewal) if warnings else (record, entry.renewal)
+            )
 
-    async def forget_lines(self) -> None:
+    async def evict_idle_cache(self) -> None:
         """Free the cached list entries if no listing was requested for a while."""
-        if self._listed_at is None or abs(self._clock.now() - self._listed_at) < _KEPT:
+        if self._listed_at is None or abs(self._clock.now() - self._listed_at) < _CACHE_IDLE_TIMEOUT:
             return
-        entries = list(self._lines.values())
+        entries = list(self._list_cache.values())
         self._listed_at = None
-        self._lines = {}
-        await let_go(entries)
+        self._list_cache = {}
+        await clear_list_incrementally(entries)
 
-    def _line(self, certificate: Certificate, now: datetime, basis: _Basis) -> _Line:
+    def _get_list_entry(self, certificate: Certificate, now: datetime, inputs: _PlanningInputs) -> _CachedListEntry:
         key = certificate.key
-        state = self._state.renewals.get(key) or NOTHING_KNOWN
-        entry = self._lines.get(key)
-        if entry is not None and not entry.still(certificate, state, now):
+        state = self._state.renewals.get(key) or EMPTY_RENEWAL_STATE
+        entry = self._list_cache.get(key)
+        if entry is not None and not entry.is_current(certificate, state, now):
             entry = None
-        if entry is not None and entry.basis is basis:
+        if entry is not None and entry.inputs is inputs:
             return entry
-        requirements = self._state.demands_on(certificate)
+        requirements = self._state.bulk_requirements_for(certificate)
         configured = self.has_issuer(certificate, requirements)
-        if entry is None or (entry.basis.policy, entry.configured, entry.demands) != (
-            basis.policy,
+        if entry is None or (entry.inputs.policy, entry.has_issuer, entry.requirements) != (
+            inputs.policy,
             configured,
             requirements,
         ):
-            if len(self._lines) > 2 * len(self._state.certificates) + _SLACK:
-                self._lines.clear()  # most of these certificates are gone
-            planned = self._plan(certificate, requirements, now)
-            described = _describe(
-                certificate, state.of(certificate.fingerprint), requirements, planned, configured=configured
+            if len(self._list_cache) > 2 * len(self._state.certificates) + _MAX_EXTRA_CACHE_ENTRIES:
+                self._list_cache.clear()  # most of these certificates are gone
+            planned = self._plan_with_requirements(certificate, requirements, now)
+            described = _build_renewal_json(
+                certificate,
+                state.for_fingerprint(certificate.fingerprint),
+                requirements,
+                planned,
+                configured=configured,
             )
-            is_time_independent = planned is None or (basis.policy.calendar.empty and planned.code != "forced")
-            entry = self._lines[intern(key)] = _Line(
+            is_time_independent = planned is None or (inputs.policy.calendar.is_empty and planned.code != "forced")
+            entry = self._list_cache[intern(key)] = _CachedListEntry(
                 certificate=certificate,
                 state=state,
-                basis=basis,
-                configured=configured,
-                demands=requirements,
-                until=None if planned is None or is_time_independent else planned.due,
-                record=self._state.encoded(certificate),
-                renewal=b"," + encode({"renewal": described})[1:],
+                inputs=inputs,
+                has_issuer=configured,
+                requirements=requirements,
+                valid_until=None if planned is None or is_time_independent else planned.due,
+                record=self._state.encode_certificate(certificate),
+                renewal=b"," + encode_go_json({"renewal": described})[1:],
             )
-        entry.basis = basis
+        entry.inputs = inputs
         return entry
 
-    def has_issuer(self, certificate: Certificate, demands: Demands) -> bool:
+    def has_issuer(self, certificate: Certificate, requirements: BulkOperationRequirements) -> bool:
         """Return whether a renewal has an issuer: an ACME client chooses one each time."""
-        issuer = demands.move_to or certificate.next_issuer
+        issuer = requirements.move_to or certificate.next_issuer
         return bool(certificate.acme_account) or issuer in self._settings.config.issuers
 
 
-def _describe(
-    certificate: Certificate, state: RenewalState, demands: Demands, planned: RenewalPlan | None, *, configured: bool
+def _build_renewal_json(
+    certificate: Certificate,
+    state: RenewalState,
+    requirements: BulkOperationRequirements,
+    planned: RenewalPlan | None,
+    *,
+    configured: bool,
 ) -> dict[str, Any]:
     """Return the `renewal` member, with times in RFC 3339 and without empty fields."""
     view: dict[str, Any] = {}
-    if demands.held:
-        view |= {"code": "held", "reason": demands.held}
+    if requirements.hold_reason:
+        view |= {"code": "held", "reason": requirements.hold_reason}
     elif planned is None:
         view |= {
             "code": "unknown",
             "reason": "the certificate has no readable expiry date, so it is not renewed automatically",
         }
     else:
-        view |= {"due": rfc3339(planned.due), "code": planned.code, "reason": planned.reason}
-        view["window"] = {"start": rfc3339(planned.start), "end": rfc3339(planned.end)}
+        view |= {"due": format_rfc3339(planned.due), "code": planned.code, "reason": planned.reason}
+        view["window"] = {"start": format_rfc3339(planned.start), "end": format_rfc3339(planned.end)}
     if not configured:
         reason = (
             f"issuer '{certificate.next_issuer}' is not configured, so the certificate is not renewed: add the "
             "issuer to config.yml, or change the certificate's issuer"
         )
         view |= {"code": "no_issuer", "reason": reason}
-    if demands.new_key or (certificate.csr and (certificate.revoked_at or state.cause == REFUSED_KEY)):
+    if requirements.new_key or (certificate.csr and (certificate.revoked_at or state.cause == REFUSED_KEY)):
         view["new_key_wanted"] = True
     if state.ari is not None and not state.ari.revoked:
-        ari = {"start": rfc3339(state.ari.start), "end": rfc3339(state.ari.end), "explanation": state.ari.explanation}
-        ari["ask_again"] = rfc3339(state.ask_at) if state.ask_at else ""
+        ari = {
+            "start": format_rfc3339(state.ari.start),
+            "end": format_rfc3339(state.ari.end),
+            "explanation": state.ari.explanation,
+        }
+        ari["ask_again"] = format_rfc3339(state.ask_at) if state.ask_at else ""
         view["ari"] = {name: value for name, value in ari.items() if value}
     view |= {"failures": state.failures, "last_error": state.error, "cause": state.cause, "cure": state.cure}
-    view |= {"next_try": rfc3339(state.retry_at) if state.retry_at else "", "waits_for": state.waits_for}
+    view |= {"next_try": format_rfc3339(state.retry_at) if state.retry_at else "", "waits_for": state.waits_for}
     return {name: value for name, value in view.items() if value}

@@ -8,39 +8,43 @@ import attrs
 
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificate_store.versions import RevokedSerials
-from acme_manager.services.certificates.actions import Certificates
-from acme_manager.services.limits.budgets import Budgets
-from acme_manager.services.renewal.ari import AriPolling, CrlWorker, note_moved
-from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.renewal.renewals import RenewalMetrics, Renewals
-from acme_manager.services.runtime.background_tasks import within
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.util.concurrency import Bell
+from acme_manager.services.certificates.actions import CertificateService
+from acme_manager.services.limits.budgets import CaRateLimitBudgets
+from acme_manager.services.renewal.ari import AriPoller, CrlRevocationChecker, record_moved_window
+from acme_manager.services.renewal.plans import RenewalPlanner
+from acme_manager.services.renewal.renewals import RenewalMetrics, RenewalScheduler
+from acme_manager.services.runtime.background_tasks import wrap_loop_in_context
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.concurrency import WakeupEvent
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class RenewalServices:
     """The services that plan and run renewals."""
 
-    plans: Plans
-    renewals: Renewals
-    check_crls: Bell  # makes the leader check the CRLs now, and renew revoked certificates
+    plans: RenewalPlanner
+    renewals: RenewalScheduler
+    check_crls: WakeupEvent  # makes the leader check the CRLs now, and renew revoked certificates
 
 
-def make_renewals(base: Base, certificates: Certificates, store: CertificateStore, budgets: Budgets) -> RenewalServices:
+def build_renewal_services(
+    base: NodeDeps, certificates: CertificateService, store: CertificateStore, budgets: CaRateLimitBudgets
+) -> RenewalServices:
     """Create the renewal services, and schedule their tasks on the leader."""
     context = base.context
     state = base.state
-    tasks = base.duties
+    tasks = base.tasks
     settings = context.settings
     clock = context.clock
     interval = context.flags.check_renewal_interval
-    plans = Plans(state, settings, clock)
+    plans = RenewalPlanner(state, settings, clock)
     metrics = RenewalMetrics(context.registry)
-    renewals = Renewals(
+    renewals = RenewalScheduler(
         state=state,
         plans=plans,
-        ari=AriPolling(state, store, base.issuers, clock, partial(note_moved, base.ring, clock, metrics.moved)),
+        ari=AriPoller(
+            state, store, base.issuers, clock, partial(record_moved_window, base.ring, clock, metrics.windows_moved)
+        ),
         certificates=certificates,
         budgets=budgets,
         settings=settings,
@@ -49,8 +53,8 @@ def make_renewals(base: Base, certificates: Certificates, store: CertificateStor
         interval=interval,
     )
     revoked = RevokedSerials(base.ring, clock)
-    results = CrlWorker.counter(context.registry)
-    crl_worker = CrlWorker(base=base, store=store, revoked=revoked, results=results)
-    renewal_worker = tasks.leading.worker(interval, "renewal", renewals.run_once, renewals.bell)
-    tasks.leading.run(within(renewals.open, renewal_worker), crl_worker)
+    results = CrlRevocationChecker.create_result_counter(context.registry)
+    crl_worker = CrlRevocationChecker(base=base, store=store, revoked=revoked, result_counter=results)
+    renewal_worker = tasks.on_leader.make_periodic_loop(interval, "renewal", renewals.run_once, renewals.wakeup)
+    tasks.on_leader.add_loops(wrap_loop_in_context(renewals.leadership_term, renewal_worker), crl_worker)
     return RenewalServices(plans=plans, renewals=renewals, check_crls=crl_worker.check_now)

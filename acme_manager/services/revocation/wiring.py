@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from acme_manager.services.activity.attempts import IssuanceProgress
-from acme_manager.services.certificate_store.versions import RevokedSerials, Versions
-from acme_manager.services.revocation.revocation import Revocations, Revoker, Unrevoked
-from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.activity.attempts import IssuanceStepPublisher
+from acme_manager.services.certificate_store.versions import CertificateVersionStore, RevokedSerials
+from acme_manager.services.revocation.revocation import RevocationService, Revoker, UnrevokedCertificates
+from acme_manager.services.runtime.dependencies import NodeDeps
 
-_INTERVAL = 60.0  # a run with nothing to do reads one record or folder
+_RETRY_INTERVAL_SECONDS = 60.0  # a run with nothing to do reads one record or folder
 
 
-def make_revocations(base: Base, progress: IssuanceProgress) -> Revocations:
+def build_revocation_service(base: NodeDeps, progress: IssuanceStepPublisher) -> RevocationService:
     """Create the revocation service, and schedule the retries of failed revocations."""
     revoked = RevokedSerials(base.ring, base.clock)
     revoker = Revoker(base=base, progress=progress, revoked=revoked)
-    unrevoked = Unrevoked(base=base, revoke=revoker.revoke)
-    unrevoked.measure()
-    revocations = Revocations(revoker=revoker, versions=Versions(base=base, revoked=revoked), unrevoked=unrevoked)
-    base.duties.leading.every(_INTERVAL, "revocations", revocations.run_once)
+    unrevoked = UnrevokedCertificates(base=base, revoke=revoker.revoke)
+    unrevoked.register_metrics()
+    revocations = RevocationService(
+        revoker=revoker, versions=CertificateVersionStore(base=base, revoked=revoked), unrevoked=unrevoked
+    )
+    base.tasks.on_leader.add_periodic_worker(_RETRY_INTERVAL_SECONDS, "revocations", revocations.run_once)
     return revocations

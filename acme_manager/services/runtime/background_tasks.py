@@ -17,27 +17,27 @@ import structlog
 import trio
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from acme_manager.domain.times import from_milliseconds, milliseconds
+from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError, Unavailable
 from acme_manager.ports.clock import Clock
-from acme_manager.ports.cluster import RingPort
-from acme_manager.services.runtime.readiness import Dependencies, Look
-from acme_manager.services.state.tables import Entries
-from acme_manager.util.concurrency import Bell
+from acme_manager.ports.cluster import ClusterPort
+from acme_manager.services.runtime.readiness import DependencyHealthTracker, HealthProbe
+from acme_manager.services.state.tables import SharedMapRecords
+from acme_manager.util.concurrency import WakeupEvent
 
 _log = structlog.get_logger(__name__)
 
-_UPKEEP_INTERVAL = 3600.0  # as in the Go original
+_MAP_CLEANUP_INTERVAL_SECONDS = 3600.0  # as in the Go original
 
 
-_LAST_CHANCE = 3.0
-_PAUSE = 30.0  # between updates of the shared map
-_MOMENT = timedelta(seconds=5)  # most runs take less, and are shown once they have ended
-_LONGEST_ERROR = 500
-_GRACE = timedelta(seconds=2 * _PAUSE)  # other nodes learn of runs with a delay
-_KEPT = timedelta(days=7)  # after the next run was due: the worker may have been switched off
+_SHUTDOWN_SAVE_TIMEOUT_SECONDS = 3.0
+_PUBLISH_INTERVAL_SECONDS = 30.0  # between updates of the shared map
+_SHOW_IN_PROGRESS_AFTER = timedelta(seconds=5)  # most runs take less, and are shown once they have ended
+_MAX_ERROR_CHARS = 500
+_MIN_OVERDUE_GRACE = timedelta(seconds=2 * _PUBLISH_INTERVAL_SECONDS)  # other nodes learn of runs with a delay
+_RUN_RETENTION = timedelta(days=7)  # after the next run was due: the worker may have been switched off
 
-Figures = Mapping[str, int]
+WorkerStats = Mapping[str, int]
 
 # Worker names are metric labels, so they stay the same. These workers have a clearer name in pages and alerts.
 _WORKER_TITLES = {
@@ -73,7 +73,7 @@ class WorkerRun:
     succeeded: datetime | None = None  # when a run on this node last succeeded
     error: str = ""  # why the run failed; empty if it succeeded
     failures: int = 0  # in a row, on this node
-    figures: Figures = attrs.field(factory=dict)  # statistics of the run, by display name
+    figures: WorkerStats = attrs.field(factory=dict)  # statistics of the run, by display name
 
     @property
     def title(self) -> str:
@@ -90,19 +90,19 @@ class WorkerRun:
         """When the next run is due."""
         return max(self.began + timedelta(seconds=self.interval), self.ended)
 
-    def late(self, now: datetime) -> bool:
+    def is_overdue(self, now: datetime) -> bool:
         """Return whether the next run is overdue, allowing for its duration and for the delay in learning of it."""
-        return now > self.next + max(timedelta(seconds=self.interval), _GRACE)
+        return now > self.next + max(timedelta(seconds=self.interval), _MIN_OVERDUE_GRACE)
 
 
-class WorkerRuns:
+class WorkerRunTracker:
     """Records the last run of each worker on this node.
 
     Runs of leader-only workers go into the shared map, so that every node can show them. Every write reaches all nodes,
     so runs with the same outcome as the previous run are published at most twice a minute.
     """
 
-    def __init__(self, ring: RingPort, clock: Clock, registry: CollectorRegistry) -> None:
+    def __init__(self, ring: ClusterPort, clock: Clock, registry: CollectorRegistry) -> None:
         self.ring = ring
         self._clock = clock
         self.failures = Counter(
@@ -118,27 +118,27 @@ class WorkerRuns:
         self.last_success = gauge("acme_manager_worker_last_success_timestamp_seconds", help_text, ["worker"])
         help_text = "Seconds between runs of a background worker, while the worker is active"
         self.interval = gauge("acme_manager_worker_interval_seconds", help_text, ["worker"])
-        self._shared = Entries(ring, "pass/", _decode, _encode)  # by the worker's name
-        self._own: dict[str, WorkerRun] = {}
-        self._begun: dict[str, tuple[WorkerRun, Callable[[], Figures]]] = {}
-        self._untold: set[str] = set()
+        self._shared = SharedMapRecords(ring, "pass/", _decode_worker_run, _encode_worker_run)  # by the worker's name
+        self._local_runs: dict[str, WorkerRun] = {}
+        self._active_runs: dict[str, tuple[WorkerRun, Callable[[], WorkerStats]]] = {}
+        self._unpublished: set[str] = set()
 
-    def all(self) -> Sequence[WorkerRun]:
+    def latest_runs(self) -> Sequence[WorkerRun]:
         """Return each worker's last run, sorted by name: this node's run, or the leader's for leader-only workers."""
         latest = dict(self._shared.items())
-        for local_run in (*self._own.values(), *self._under_way()):
+        for local_run in (*self._local_runs.values(), *self._runs_in_progress()):
             other_run = latest.get(local_run.worker)
             if other_run is None or other_run.ended <= local_run.ended:
                 latest[local_run.worker] = local_run
         return [latest[worker] for worker in sorted(latest)]
 
-    def has_ended(self, worker: str) -> bool:
+    def has_finished_a_run(self, worker: str) -> bool:
         """Return whether a worker has finished a run, successfully or not, since the cluster started."""
-        return any(run.worker == worker and (run.succeeded or run.error) for run in self.all())
+        return any(run.worker == worker and (run.succeeded or run.error) for run in self.latest_runs())
 
     @contextmanager
-    def noted(
-        self, worker: str, interval: float, *, leader_only: bool = False, so_far: Callable[[], Figures] = dict
+    def record_run(
+        self, worker: str, interval: float, *, leader_only: bool = False, get_progress: Callable[[], WorkerStats] = dict
     ) -> Iterator[dict[str, int]]:
         """Record the run in the block and its outcome. The block puts its statistics into the yielded dict.
 
@@ -147,7 +147,7 @@ class WorkerRuns:
         """
         began = self._clock.now()
         stats = dict[str, int]()
-        previous_run = self._own.get(worker)
+        previous_run = self._local_runs.get(worker)
         started_run = WorkerRun(
             worker=worker,
             node=self.ring.name,
@@ -158,84 +158,86 @@ class WorkerRuns:
             succeeded=previous_run.succeeded if previous_run else None,
         )
         if previous_run is None or not previous_run.error:  # otherwise the last error must stay visible
-            self._begun[worker] = started_run, so_far
+            self._active_runs[worker] = started_run, get_progress
         try:
             yield stats
         except Exception as failure:
             error = str(failure) if isinstance(failure, AcmeManagerError) else type(failure).__name__
-            self._note(started_run, previous_run, stats, error or "failed")
+            self._record_finished_run(started_run, previous_run, stats, error or "failed")
             raise
         finally:
-            self._begun.pop(worker, None)
-        self._note(started_run, previous_run, stats)
+            self._active_runs.pop(worker, None)
+        self._record_finished_run(started_run, previous_run, stats)
 
-    async def run(self) -> None:
+    async def publish_periodically(self) -> None:
         """Periodically publish runs that are in progress or had an unchanged outcome. Never returns."""
         while True:
-            await trio.sleep(_PAUSE)
-            for run in self._under_way():
+            await trio.sleep(_PUBLISH_INTERVAL_SECONDS)
+            for run in self._runs_in_progress():
                 if run.leader_only:
-                    self._tell(run)
-            for worker in tuple(self._untold):
-                self._tell(self._own[worker])
+                    self._publish_run(run)
+            for worker in tuple(self._unpublished):
+                self._publish_run(self._local_runs[worker])
 
-    def _under_way(self) -> Iterator[WorkerRun]:
+    def _runs_in_progress(self) -> Iterator[WorkerRun]:
         now = self._clock.now()
-        for started_run, get_progress in tuple(self._begun.values()):
-            if started_run.worker not in self._own or now - started_run.began >= _MOMENT:
+        for started_run, get_progress in tuple(self._active_runs.values()):
+            if started_run.worker not in self._local_runs or now - started_run.began >= _SHOW_IN_PROGRESS_AFTER:
                 yield attrs.evolve(started_run, ended=now, figures=get_progress())
 
-    async def forget_old(self) -> None:
+    async def remove_expired_runs(self) -> None:
         """As the leader, forget workers that have not been heard from for a week. Raises NotLeader, NoQuorum."""
-        await self._shared.tidy(lambda _, run: self._clock.passed() > run.next + _KEPT)
+        await self._shared.tidy(lambda _, run: self._clock.certainly_passed_time() > run.next + _RUN_RETENTION)
 
-    def _note(self, begun: WorkerRun, before: WorkerRun | None, figures: Figures, error: str = "") -> None:
-        if begun.leader_only and not self.ring.leads():
+    def _record_finished_run(
+        self, started_run: WorkerRun, previous_run: WorkerRun | None, stats: WorkerStats, error: str = ""
+    ) -> None:
+        if started_run.leader_only and not self.ring.is_leader():
             return
         now = self._clock.now()
-        previous_failures = before.failures if before else 0
+        previous_failures = previous_run.failures if previous_run else 0
         run = attrs.evolve(
-            begun,
+            started_run,
             ended=now,
-            succeeded=begun.succeeded if error else now,
-            error=error[:_LONGEST_ERROR],
+            succeeded=started_run.succeeded if error else now,
+            error=error[:_MAX_ERROR_CHARS],
             failures=previous_failures + 1 if error else 0,
-            figures=figures,
+            figures=stats,
         )
-        self._own[begun.worker] = run
+        self._local_runs[started_run.worker] = run
         if run.leader_only:
-            self._untold.add(run.worker)
-            if before is None or bool(before.error) != bool(error):
-                self._tell(run)
+            self._unpublished.add(run.worker)
+            if previous_run is None or bool(previous_run.error) != bool(error):
+                self._publish_run(run)
 
-    def _tell(self, run: WorkerRun) -> None:
-        self._untold.discard(run.worker)
+    def _publish_run(self, run: WorkerRun) -> None:
+        self._unpublished.discard(run.worker)
         with suppress(Unavailable):  # no longer the leader: its successor records its own runs
             self._shared.put(run.worker, run)
 
 
-def _encode(one: WorkerRun) -> bytes:
-    record = attrs.asdict(one, filter=lambda field, value: field.name not in {"worker", "leader_only"} and bool(value))
-    times = {name: milliseconds(value) for name, value in record.items() if isinstance(value, datetime)}
+def _encode_worker_run(run: WorkerRun) -> bytes:
+    record = attrs.asdict(run, filter=lambda field, value: field.name not in {"worker", "leader_only"} and bool(value))
+    times = {name: to_unix_milliseconds(value) for name, value in record.items() if isinstance(value, datetime)}
     return msgspec.json.encode(record | times)
 
 
-def _decode(worker: str, value: bytes) -> WorkerRun:
+def _decode_worker_run(worker: str, value: bytes) -> WorkerRun:
     record = json.loads(value)
-    times = {name: from_milliseconds(record[name]) for name in ("began", "ended", "succeeded") if name in record}
+    times = {name: from_unix_milliseconds(record[name]) for name in ("began", "ended", "succeeded") if name in record}
     return WorkerRun(**{**record, **times, "worker": worker, "leader_only": True})
 
 
 Loop = Callable[[], Awaitable[None]]
 
 
-async def saved_at_the_end(ring: RingPort, save: Callable[[], Awaitable[object]], saving: Loop) -> None:
+async def run_and_save_on_shutdown(ring: ClusterPort, save: Callable[[], Awaitable[object]], save_loop: Loop) -> None:
     """Run a leader's save loop, and save once more if the node stops. Never returns."""
     try:
-        await saving()
+        await save_loop()
     finally:
-        with trio.move_on_after(_LAST_CHANCE, shield=True):
-            if ring.leads():  # still the leader, so the node is stopping
+        with trio.move_on_after(_SHUTDOWN_SAVE_TIMEOUT_SECONDS, shield=True):
+            if ring.is_leader():  # still the leader, so the node is stopping
                 try:
                     await save()
                 except Unavailable as error:
@@ -246,11 +248,11 @@ async def saved_at_the_end(ring: RingPort, save: Callable[[], Awaitable[object]]
                     )
 
 
-def within(block: Callable[[], AbstractAsyncContextManager[None]], loop: Loop) -> Loop:
+def wrap_loop_in_context(make_context: Callable[[], AbstractAsyncContextManager[None]], loop: Loop) -> Loop:
     """Return a loop that runs `loop` inside the context manager."""
 
     async def run_in_context() -> None:
-        async with block():
+        async with make_context():
             await loop()
 
     return run_in_context
@@ -259,30 +261,38 @@ def within(block: Callable[[], AbstractAsyncContextManager[None]], loop: Loop) -
 class WorkerGroup:
     """A group of background loops that start and stop together."""
 
-    def __init__(self, runs: WorkerRuns, *, leader_only: bool = False) -> None:
+    def __init__(self, runs: WorkerRunTracker, *, leader_only: bool = False) -> None:
         self.loops: list[Loop] = []
         self._runs = runs
         self._leader_only = leader_only
 
-    def run(self, *loops: Loop) -> None:
+    def add_loops(self, *loops: Loop) -> None:
         """Add loops. None of them returns."""
         self.loops += loops
 
-    def every(
-        self, period: float, name: str, work: Callable[[], Awaitable[Figures | None]], sooner: Bell | None = None
+    def add_periodic_worker(
+        self,
+        period: float,
+        name: str,
+        work: Callable[[], Awaitable[WorkerStats | None]],
+        wakeup: WakeupEvent | None = None,
     ) -> None:
         """Add a worker, which pages and metrics show by its name."""
-        self.run(self.worker(period, name, work, sooner))
+        self.add_loops(self.make_periodic_loop(period, name, work, wakeup))
 
-    def worker(
-        self, period: float, name: str, work: Callable[[], Awaitable[Figures | None]], sooner: Bell | None = None
+    def make_periodic_loop(
+        self,
+        period: float,
+        name: str,
+        work: Callable[[], Awaitable[WorkerStats | None]],
+        wakeup: WakeupEvent | None = None,
     ) -> Loop:
         """Return a loop that runs `work` immediately and then every `period` seconds, without adding it to the group.
 
         A slow run delays the next, but none is skipped. A failed run is logged and counted, and the loop continues.
         `wakeup` triggers the next run early. Runs of leader-only workers are visible on every node.
         """
-        trigger = sooner or Bell()
+        trigger = wakeup or WakeupEvent()
         runs = self._runs
 
         async def run_periodically() -> None:
@@ -293,7 +303,7 @@ class WorkerGroup:
                 while True:
                     began = trio.current_time()
                     try:
-                        with runs.noted(name, period, leader_only=self._leader_only) as stats:
+                        with runs.record_run(name, period, leader_only=self._leader_only) as stats:
                             stats.update(await work() or {})
                     except Exception as error:  # noqa: BLE001 whatever it was, the next run may succeed
                         failures.inc()
@@ -304,7 +314,7 @@ class WorkerGroup:
                             worker=name,
                             error=reason,
                             next_in=period,
-                            told="worker",
+                            alerted_as="worker",
                         )
                     else:
                         last_success.set_to_current_time()
@@ -318,59 +328,63 @@ class WorkerGroup:
         return run_periodically
 
 
-class Duties:
+class BackgroundTasks:
     """Holds all background tasks of a node. `loaded` is set once a starting node may use storage."""
 
-    def __init__(self, runs: WorkerRuns, dependencies: Dependencies, loaded: trio.Event) -> None:
+    def __init__(self, runs: WorkerRunTracker, dependencies: DependencyHealthTracker, loaded: trio.Event) -> None:
         self.runs = runs
         self.dependencies = dependencies
         self._loaded = loaded
-        self.always = WorkerGroup(runs)
-        self.leading = WorkerGroup(runs, leader_only=True)
+        self.on_every_node = WorkerGroup(runs)
+        self.on_leader = WorkerGroup(runs, leader_only=True)
         """Tasks that start once a new leader knows which certificates exist."""
-        self.terms: list[Callable[[int], Awaitable[None]]] = []
+        self.term_tasks: list[Callable[[int], Awaitable[None]]] = []
         """Tasks that start with a leadership term, and receive the term number."""
-        self.upkeep: list[Callable[[], Awaitable[None]]] = []
+        self.map_cleanups: list[Callable[[], Awaitable[None]]] = []
         """Functions that remove old entries from the shared map. The leader calls them hourly."""
         self.loaders: list[Callable[[], Awaitable[None]]] = []
         """Functions with which a new leader reads storage before it accepts orders, and again after a rollback."""
         self.kept: list[str] = []
         """Prefixes of shared map entries that survive a restart of the whole cluster (leader/persisted_entries.py)."""
-        self.always.run(self.leading.worker(_UPKEEP_INTERVAL, "map upkeep", self._tidy))
-        self.again: list[Bell] = []
+        self.on_every_node.add_loops(
+            self.on_leader.make_periodic_loop(_MAP_CLEANUP_INTERVAL_SECONDS, "map upkeep", self._run_map_cleanups)
+        )
+        self.recheck_triggers: list[WakeupEvent] = []
         """Wakeups to notify when the configuration has changed, or an operator may have fixed a dependency."""
-        self._follow: list[Callable[[], AbstractContextManager[None]]] = []
+        self._subscriptions: list[Callable[[], AbstractContextManager[None]]] = []
 
-    def follow(self, *following: Callable[[], AbstractContextManager[None]]) -> None:
+    def add_subscriptions(self, *subscriptions: Callable[[], AbstractContextManager[None]]) -> None:
         """Add subscriptions to the shared map. Add each after the subscriptions whose data it reads."""
-        self._follow += following
+        self._subscriptions += subscriptions
 
     @contextmanager
-    def following(self) -> Iterator[None]:
+    def subscribed(self) -> Iterator[None]:
         """Keep all subscriptions active while the block runs."""
         with ExitStack() as stack:
-            for subscribe in self._follow:
+            for subscribe in self._subscriptions:
                 stack.enter_context(subscribe())
             yield
 
-    async def _tidy(self) -> None:
-        for cleanup in self.upkeep:
-            if self.runs.ring.leads():
+    async def _run_map_cleanups(self) -> None:
+        for cleanup in self.map_cleanups:
+            if self.runs.ring.is_leader():
                 await cleanup()
 
-    def watch(self, period: float, name: str, *looks: Look, once_loaded: bool = False) -> None:
+    def add_dependency_monitor(
+        self, period: float, name: str, *probes: HealthProbe, after_state_loaded: bool = False
+    ) -> None:
         """Add a worker that probes dependencies of this node, for `/ready` and a metric."""
 
         async def run_probes() -> None:
-            for probe in looks:
-                await self.dependencies.look(probe)
+            for probe in probes:
+                await self.dependencies.run_probe(probe)
 
-        wakeup = Bell()
-        self.again.append(wakeup)
-        worker = self.always.worker(period, name, run_probes, wakeup)
-        self.always.run(self.once_loaded(worker) if once_loaded else worker)
+        wakeup = WakeupEvent()
+        self.recheck_triggers.append(wakeup)
+        worker = self.on_every_node.make_periodic_loop(period, name, run_probes, wakeup)
+        self.on_every_node.add_loops(self.delay_until_state_loaded(worker) if after_state_loaded else worker)
 
-    def once_loaded(self, loop: Loop) -> Loop:
+    def delay_until_state_loaded(self, loop: Loop) -> Loop:
         """Return a loop that starts once storage may be used. Any earlier, the loop would only report errors."""
 
         async def wait_and_run() -> None:

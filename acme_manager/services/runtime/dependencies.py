@@ -9,26 +9,26 @@ import attrs
 import msgspec
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.load import Sources
+from acme_manager.config.load import ConfigSources
 from acme_manager.config.model import Config, Flags
-from acme_manager.dns.plugin import Descriptions
-from acme_manager.dns.solver import DnsSolvers
-from acme_manager.observability.metrics import new_registry
+from acme_manager.dns.plugin import DnsPluginDescriptionCache
+from acme_manager.dns.solver import DnsSolverFactory
+from acme_manager.observability.metrics import create_metrics_registry
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
-from acme_manager.ports.cluster import RingPort
-from acme_manager.services.issuers.health import IssuerFindings
-from acme_manager.services.issuers.issuers import Issuers
-from acme_manager.services.runtime.background_tasks import Duties
-from acme_manager.services.runtime.jobs import Jobs
+from acme_manager.ports.cluster import ClusterPort
+from acme_manager.services.issuers.health import IssuerHealthRegistry
+from acme_manager.services.issuers.issuers import IssuerRegistry
+from acme_manager.services.runtime.background_tasks import BackgroundTasks
+from acme_manager.services.runtime.jobs import JobRunner
 from acme_manager.services.settings import Settings
-from acme_manager.services.state.dirty_log import ChangeNotes
-from acme_manager.services.state.state import State
+from acme_manager.services.state.dirty_log import DirtyLog
+from acme_manager.services.state.state import ClusterState
 from acme_manager.storage.guarded import GuardedStorage
-from acme_manager.storage.keys import Kind
-from acme_manager.storage.records import Records
+from acme_manager.storage.keys import RecordKind
+from acme_manager.storage.records import RecordStore
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import Bell
-from acme_manager.util.systemd import Systemd
+from acme_manager.util.concurrency import WakeupEvent
+from acme_manager.util.systemd import SystemdNotifier
 
 T = TypeVar("T")
 
@@ -37,25 +37,25 @@ class NodeContext(msgspec.Struct, frozen=True, kw_only=True):
     """The dependencies that exist before a node opens storage or joins the cluster."""
 
     flags: Flags
-    sources: Sources  # where the configuration is reread from
+    sources: ConfigSources  # where the configuration is reread from
     settings: Settings
     registry: CollectorRegistry
     clock: SystemClock
     plugins: PluginRunner
-    descriptions: Descriptions
-    findings: IssuerFindings
-    hangup: Bell  # rung to check the configuration now
-    issuers_changed: Bell  # rung to check the issuers now
-    systemd: Systemd = msgspec.field(default_factory=Systemd)
+    descriptions: DnsPluginDescriptionCache
+    findings: IssuerHealthRegistry
+    hangup: WakeupEvent  # rung to check the configuration now
+    issuers_changed: WakeupEvent  # rung to check the issuers now
+    systemd: SystemdNotifier = msgspec.field(default_factory=SystemdNotifier)
 
     @classmethod
-    def of(cls, config: Config, flags: Flags, sources: Sources, hangup: Bell) -> NodeContext:
+    def from_config(cls, config: Config, flags: Flags, sources: ConfigSources, hangup: WakeupEvent) -> NodeContext:
         """Create the context from the configuration, with its own metrics registry."""
-        registry = new_registry("server")
+        registry = create_metrics_registry("server")
         clock = SystemClock()
         plugins = PluginRunner(PluginMetrics(registry), clock)
-        descriptions = Descriptions(plugins)
-        descriptions.go_by(config)
+        descriptions = DnsPluginDescriptionCache(plugins)
+        descriptions.reconfigure(config)
         return cls(
             flags=flags,
             sources=sources,
@@ -64,34 +64,34 @@ class NodeContext(msgspec.Struct, frozen=True, kw_only=True):
             clock=clock,
             plugins=plugins,
             descriptions=descriptions,
-            findings=IssuerFindings(clock, registry),
+            findings=IssuerHealthRegistry(clock, registry),
             hangup=hangup,
-            issuers_changed=Bell(),
+            issuers_changed=WakeupEvent(),
         )
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class Base:
+class NodeDeps:
     """A node's open adapters, replicated state, jobs and background tasks."""
 
     context: NodeContext
     storage: GuardedStorage
-    dirty_log: ChangeNotes  # `storage` records each change of a certificate here first
-    ring: RingPort
-    issuers: Issuers
-    solvers: DnsSolvers  # everything about DNS, shared by orders and preflight checks
-    state: State
-    jobs: Jobs
-    duties: Duties
+    dirty_log: DirtyLog  # `storage` records each change of a certificate here first
+    ring: ClusterPort
+    issuers: IssuerRegistry
+    solvers: DnsSolverFactory  # everything about DNS, shared by orders and preflight checks
+    state: ClusterState
+    jobs: JobRunner
+    tasks: BackgroundTasks
 
-    def records(
+    def make_record_store(
         self,
-        kind: Kind,
-        read: type[T] | Callable[[Mapping[str, Any]], T],
-        write: Callable[[T], Mapping[str, Any]] = msgspec.to_builtins,
-    ) -> Records[T]:
+        kind: RecordKind,
+        decode: type[T] | Callable[[Mapping[str, Any]], T],
+        encode: Callable[[T], Mapping[str, Any]] = msgspec.to_builtins,
+    ) -> RecordStore[T]:
         """Return the records of a kind in storage."""
-        return Records(self.storage, self.prefix, kind, read, write)
+        return RecordStore(self.storage, self.certificate_prefix, kind, decode, encode)
 
     @property
     def clock(self) -> SystemClock:
@@ -99,7 +99,7 @@ class Base:
         return self.context.clock
 
     @property
-    def prefix(self) -> str:
+    def certificate_prefix(self) -> str:
         """The storage path of certificates. A change requires a restart, like all settings that are read only once."""
         return self.context.settings.vault.certificate_prefix
 

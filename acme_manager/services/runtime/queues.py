@@ -10,139 +10,141 @@ from collections.abc import Awaitable, Callable, Collection, Iterator
 import msgspec
 import trio
 
-_SLACK = 64
-_SOON = 3600.0  # a new leader has a check due for each certificate within hours
+_HEAP_SLACK_ENTRIES = 64
+_HEAP_HORIZON_SECONDS = 3600.0  # a new leader has a check due for each certificate within hours
 
 
-class Agenda:
+class DelayQueue:
     """Keys ordered by due time, in Unix seconds.
 
     Most keys are due far in the future, and enter the heap only when their time approaches.
     """
 
     def __init__(self) -> None:
-        self._at: dict[str, float] = {}
-        self._now = self._until = -math.inf
+        self._due_times: dict[str, float] = {}
+        self._now = self._horizon = -math.inf
         self._heap: list[tuple[float, str]] = []  # keys due before `_horizon`; may contain outdated entries
 
-    def put(self, key: str, at: float) -> None:
+    def schedule(self, key: str, due_at: float) -> None:
         """Schedule a key, replacing its previous due time."""
-        if self._at.get(key) == at:
+        if self._due_times.get(key) == due_at:
             return
-        self._at[key] = at
-        if len(self._heap) > 2 * len(self._at) + _SLACK:
-            self._fill()
-        elif at < self._until:
-            heapq.heappush(self._heap, (at, key))
+        self._due_times[key] = due_at
+        if len(self._heap) > 2 * len(self._due_times) + _HEAP_SLACK_ENTRIES:
+            self._rebuild_heap()
+        elif due_at < self._horizon:
+            heapq.heappush(self._heap, (due_at, key))
 
     def remove(self, key: str) -> None:
         """Forget a key; an unknown one is ignored."""
-        self._at.pop(key, None)
+        self._due_times.pop(key, None)
 
-    def next(self) -> float | None:
+    def next_due_time(self) -> float | None:
         """Return the earliest due time, or None if the queue is empty."""
-        while self._heap and self._at.get(self._heap[0][1]) != self._heap[0][0]:
+        while self._heap and self._due_times.get(self._heap[0][1]) != self._heap[0][0]:
             heapq.heappop(self._heap)
-        if not self._heap and self._at:
-            self._fill()
+        if not self._heap and self._due_times:
+            self._rebuild_heap()
         return self._heap[0][0] if self._heap else None
 
     def pop_due(self, now: float) -> Iterator[str]:
         """Remove and yield the keys whose time has come, earliest first. There may be very many."""
         self._now = now
-        while (at := self.next()) is not None and at <= now:
+        while (at := self.next_due_time()) is not None and at <= now:
             key = heapq.heappop(self._heap)[1]
-            del self._at[key]
+            del self._due_times[key]
             yield key
 
     def __len__(self) -> int:
-        return len(self._at)
+        return len(self._due_times)
 
-    def _fill(self) -> None:
-        self._until = max(min(self._at.values()), self._now) + _SOON
-        self._heap = [(at, key) for key, at in self._at.items() if at < self._until]
+    def _rebuild_heap(self) -> None:
+        self._horizon = max(min(self._due_times.values()), self._now) + _HEAP_HORIZON_SECONDS
+        self._heap = [(at, key) for key, at in self._due_times.items() if at < self._horizon]
         heapq.heapify(self._heap)
 
 
-class Backlog:
+class KeyBacklog:
     """Keys that still have to be processed: single keys, and occasionally those of all certificates.
 
     Adding all keys is fast because they are not deduplicated, so a key may be yielded twice.
     """
 
     def __init__(self, keys: Collection[str] = ()) -> None:
-        self._some: dict[str, None] = {}
-        self._all = iter(tuple(keys))
+        self._single_keys: dict[str, None] = {}
+        self._bulk_keys = iter(tuple(keys))
 
     def add(self, key: str) -> None:
         """Add a single key."""
-        self._some[key] = None
+        self._single_keys[key] = None
 
     def add_all(self, keys: Collection[str]) -> None:
         """Add the keys of all certificates, replacing the keys left from an earlier call."""
-        self._all = iter(tuple(keys))
+        self._bulk_keys = iter(tuple(keys))
 
-    def take(self) -> Iterator[str]:
+    def drain(self) -> Iterator[str]:
         """Remove and yield keys until none is left. Other tasks may add or drain keys meanwhile."""
-        while (key := next(self._all, None)) is not None or self._some:
-            yield self._some.popitem()[0] if key is None else key
+        while (key := next(self._bulk_keys, None)) is not None or self._single_keys:
+            yield self._single_keys.popitem()[0] if key is None else key
 
 
-class AtEachCa:
+class PerIssuerWorkQueue:
     """Runs work for certificates in FIFO order, with a concurrency limit for each CA."""
 
-    def __init__(self, room: Callable[[str], int]) -> None:
-        self._room = room
+    def __init__(self, get_max_concurrency: Callable[[str], int]) -> None:
+        self._get_max_concurrency = get_max_concurrency
         self._waiting: dict[str, deque[str]] = {}
-        self._known: set[str] = set()  # waiting or in progress
-        self._busy = Counter[str]()
+        self._keys: set[str] = set()  # waiting or in progress
+        self._active_counts = Counter[str]()
 
     def add(self, issuer: str, key: str) -> None:
         """Add a certificate, unless it is there already."""
-        if key not in self._known:
-            self._known.add(key)
+        if key not in self._keys:
+            self._keys.add(key)
             self._waiting.setdefault(issuer, deque()).append(key)
 
     def clear(self) -> None:
         """Reset the queue, with nothing waiting or in progress."""
-        for collection in (self._waiting, self._known, self._busy):
+        for collection in (self._waiting, self._keys, self._active_counts):
             collection.clear()
 
-    def start(self, nursery: trio.Nursery, work: Callable[[str], Awaitable[None]]) -> None:
+    def start_workers(self, nursery: trio.Nursery, work: Callable[[str], Awaitable[None]]) -> None:
         """Start `work` for as many keys as the limits allow. Each finished task starts the next."""
         for issuer, keys in tuple(self._waiting.items()):
-            while keys and self._busy[issuer] < self._room(issuer):
-                self._busy[issuer] += 1
-                nursery.start_soon(self._do, nursery, work, issuer, keys.popleft())
+            while keys and self._active_counts[issuer] < self._get_max_concurrency(issuer):
+                self._active_counts[issuer] += 1
+                nursery.start_soon(self._run_and_start_next, nursery, work, issuer, keys.popleft())
             if not keys:
                 del self._waiting[issuer]
 
     def __contains__(self, key: str) -> bool:
-        return key in self._known
+        return key in self._keys
 
     def __len__(self) -> int:
-        return len(self._known)
+        return len(self._keys)
 
-    async def _do(self, nursery: trio.Nursery, work: Callable[[str], Awaitable[None]], issuer: str, key: str) -> None:
+    async def _run_and_start_next(
+        self, nursery: trio.Nursery, work: Callable[[str], Awaitable[None]], issuer: str, key: str
+    ) -> None:
         try:
             await work(key)
         finally:
-            self._known.discard(key)
-            self._busy[issuer] -= 1
-        self.start(nursery, work)
+            self._keys.discard(key)
+            self._active_counts[issuer] -= 1
+        self.start_workers(nursery, work)
 
 
-_OVER = -1.0
+_WAIT_ELAPSED = -1.0
 
 
-class _Room(msgspec.Struct):
+class _RateLimitWaitGroup(msgspec.Struct):
     """Keys that wait for the same limit, most urgent first."""
 
     until: float = 0.0  # 0.0: open; _WAIT_ELAPSED: the wait is over, and no key has been tried since
     heap: list[tuple[float, str]] = []
 
 
-class IssuerQueue:
+class IssuerPriorityQueue:
     """The due keys of one CA, most urgent first. Keys that wait for the same rate limit are held back together.
 
     When that wait is over, only the first of them is tried, so a thousand keys waiting for one limit cost one attempt.
@@ -151,57 +153,57 @@ class IssuerQueue:
 
     def __init__(self) -> None:
         self._keys: set[str] = set()
-        self._rooms: dict[str, _Room] = {}
-        self._waiting = 0
+        self._groups: dict[str, _RateLimitWaitGroup] = {}
+        self._held_back_count = 0
         # Both may have outdated entries.
-        self._firsts: list[tuple[float, str, str]] = []  # urgency, key, and the open group that the key heads
-        self._closed: list[tuple[float, str]] = []  # reopening time and group
+        self._open_heads: list[tuple[float, str, str]] = []  # urgency, key, and the open group that the key heads
+        self._closed_groups: list[tuple[float, str]] = []  # reopening time and group
 
     def add(self, key: str, urgency: float) -> None:
         """Add a due key. One that is already queued stays where it is."""
         if key not in self._keys:
-            self._enter("", key, urgency)
+            self._enqueue("", key, urgency)
 
     def hold_back(self, key: str, urgency: float, limit: str, until: float) -> None:
         """Hold back a popped key until the limit allows it, together with everything else that waits for that limit.
 
         They all wait only as long as the one with the shortest wait.
         """
-        group = self._rooms.setdefault(limit, _Room())
+        group = self._groups.setdefault(limit, _RateLimitWaitGroup())
         if not group.until or until < group.until:
             group.until = until
-            heapq.heappush(self._closed, (until, limit))
-        self._enter(limit, key, urgency)
+            heapq.heappush(self._closed_groups, (until, limit))
+        self._enqueue(limit, key, urgency)
 
     def pop(self, now: float) -> tuple[float, str] | None:
         """Remove and return the most urgent key that need not wait, as (urgency, key)."""
-        while (until := self._next_opening()) is not None and until <= now:
-            _, name = heapq.heappop(self._closed)
-            self._rooms[name].until = _OVER
-            self._offer(name)
-        first = self._first()
+        while (until := self._next_group_reopening_time()) is not None and until <= now:
+            _, name = heapq.heappop(self._closed_groups)
+            self._groups[name].until = _WAIT_ELAPSED
+            self._push_group_head(name)
+        first = self._peek_most_urgent()
         if first is None:
             return None
         urgency, key, name = first
-        group = self._rooms[name]
+        group = self._groups[name]
         group.until = 0.0  # the next key that is held back begins a new wait
         heapq.heappop(group.heap)
         self._keys.remove(key)
         if name:
-            self._waiting -= 1
+            self._held_back_count -= 1
         if group.heap:
-            self._offer(name)
+            self._push_group_head(name)
         else:
-            del self._rooms[name]
+            del self._groups[name]
         return urgency, key
 
-    def next(self) -> float | None:
+    def next_due_time(self) -> float | None:
         """Return the earliest time at which a key may be tried; None if the queue is empty."""
-        return self._next_opening() if self._first() is None else 0.0
+        return self._next_group_reopening_time() if self._peek_most_urgent() is None else 0.0
 
-    def waiting(self) -> int:
+    def count_held_back(self) -> int:
         """Return how many keys are held back by a limit."""
-        return self._waiting
+        return self._held_back_count
 
     def __contains__(self, key: str) -> bool:
         return key in self._keys
@@ -209,31 +211,31 @@ class IssuerQueue:
     def __len__(self) -> int:
         return len(self._keys)
 
-    def _enter(self, limit: str, key: str, urgency: float) -> None:
+    def _enqueue(self, limit: str, key: str, urgency: float) -> None:
         self._keys.add(key)
         if limit:
-            self._waiting += 1
-        group = self._rooms.setdefault(limit, _Room())
+            self._held_back_count += 1
+        group = self._groups.setdefault(limit, _RateLimitWaitGroup())
         heapq.heappush(group.heap, (urgency, key))
         if group.until <= 0 and group.heap[0][1] == key:
-            self._offer(limit)
+            self._push_group_head(limit)
 
-    def _offer(self, name: str) -> None:
-        heapq.heappush(self._firsts, (*self._rooms[name].heap[0], name))
+    def _push_group_head(self, name: str) -> None:
+        heapq.heappush(self._open_heads, (*self._groups[name].heap[0], name))
 
-    def _first(self) -> tuple[float, str, str] | None:
-        while self._firsts:
-            urgency, key, name = self._firsts[0]
-            group = self._rooms.get(name)
+    def _peek_most_urgent(self) -> tuple[float, str, str] | None:
+        while self._open_heads:
+            urgency, key, name = self._open_heads[0]
+            group = self._groups.get(name)
             if group is not None and group.until <= 0 and group.heap[0] == (urgency, key):
-                return self._firsts[0]
-            heapq.heappop(self._firsts)
+                return self._open_heads[0]
+            heapq.heappop(self._open_heads)
         return None
 
-    def _next_opening(self) -> float | None:
-        while self._closed:
-            until, name = self._closed[0]
-            if name in self._rooms and self._rooms[name].until == until:
+    def _next_group_reopening_time(self) -> float | None:
+        while self._closed_groups:
+            until, name = self._closed_groups[0]
+            if name in self._groups and self._groups[name].until == until:
                 return until
-            heapq.heappop(self._closed)
+            heapq.heappop(self._closed_groups)
         return None

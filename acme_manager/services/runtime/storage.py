@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import Config, Flags
-from acme_manager.ports.cluster import RingPort
-from acme_manager.services.state.tables import Fact
+from acme_manager.ports.cluster import ClusterPort
+from acme_manager.services.state.tables import NodeAttribute
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
 from acme_manager.storage.vault import VaultStorage, open_vault
 
 if TYPE_CHECKING:
-    from acme_manager.storage.embedded.supervisor import Supervisor
+    from acme_manager.storage.embedded.supervisor import OpenBaoSupervisor
 
 
 @asynccontextmanager
@@ -27,34 +27,36 @@ async def open_storage(
     See `run_embedded_storage` for `may_create`. Raises ConfigInvalid and EmbeddedStorageFailed.
     """
     async with AsyncExitStack() as stack:
-        if config.embedded is not None and not await _answers(config):
-            await stack.enter_async_context(run_for_command(config, flags, registry, may_create=may_create))
-        yield await stack.enter_async_context(open_vault(config.vault, registry, connections=connections))
+        if config.embedded is not None and not await _is_embedded_storage_running(config):
+            await stack.enter_async_context(
+                run_embedded_storage_for_command(config, flags, registry, may_create=may_create)
+            )
+        yield await stack.enter_async_context(open_vault(config.vault, registry, max_connections=connections))
 
 
 @asynccontextmanager
-async def run_for_command(
+async def run_embedded_storage_for_command(
     config: Config, flags: Flags, registry: CollectorRegistry, *, may_create: bool
 ) -> AsyncIterator[None]:
     """Run embedded storage like `run_embedded_storage`, and enter the block only once storage is usable."""
-    async with run_embedded(config, flags, registry, may_create=may_create) as supervisor:
+    async with run_embedded_storage(config, flags, registry, may_create=may_create) as supervisor:
         if supervisor is not None:
-            await supervisor.serve_command()
+            await supervisor.wait_until_usable_for_command()
         yield
 
 
-async def _answers(config: Config) -> bool:
+async def _is_embedded_storage_running(config: Config) -> bool:
     """Return whether a server runs the embedded storage."""
-    from acme_manager.storage.embedded.admin_client import Keeper  # noqa: PLC0415 few configurations need it
+    from acme_manager.storage.embedded.admin_client import BaoAdminClient  # noqa: PLC0415 few configurations need it
 
-    async with Keeper(config.vault) as admin_client:
-        return await admin_client.answers()
+    async with BaoAdminClient(config.vault) as admin_client:
+        return await admin_client.is_responding()
 
 
 @asynccontextmanager
-async def run_embedded(
+async def run_embedded_storage(
     config: Config, flags: Flags, registry: CollectorRegistry, *, may_create: bool = False
-) -> AsyncIterator[Supervisor | None]:
+) -> AsyncIterator[OpenBaoSupervisor | None]:
     """Run this node's OpenBao until the block ends, if embedded storage is configured.
 
     With `may_create`, missing storage is created without the other nodes, because `ring_members` may have been copied
@@ -64,16 +66,18 @@ async def run_embedded(
     if config.embedded is None:
         yield None
         return
-    from acme_manager.ring.settings import with_members  # noqa: PLC0415 few need these, and they take long
+    from acme_manager.ring.settings import apply_ring_members_to_flags  # noqa: PLC0415 few need these, and they take long
     from acme_manager.services.runtime.storage_node import run_storage_node  # noqa: PLC0415
 
-    flags = with_members(flags, () if may_create and not flags.ring_force_new_cluster else config.common.ring_members)
+    flags = apply_ring_members_to_flags(
+        flags, () if may_create and not flags.ring_force_new_cluster else config.common.ring_members
+    )
     async with run_storage_node(config.embedded, flags, metrics, may_create=may_create) as supervisor:
         yield supervisor
 
 
-def share_room(ring: RingPort, host: str) -> Collection[str]:
+def exchange_hosts_with_free_disk_space(ring: ClusterPort, host: str) -> Collection[str]:
     """Publish this node's `host` (empty if its disk is full), and return the other hosts that have free space."""
-    attribute = Fact(ring, "storage room")
-    attribute.tell(host.encode())
-    return {value.decode(errors="replace") for value in attribute.others().values() if value}
+    attribute = NodeAttribute(ring, "storage room")
+    attribute.publish(host.encode())
+    return {value.decode(errors="replace") for value in attribute.values_of_other_nodes().values() if value}

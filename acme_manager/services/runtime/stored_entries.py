@@ -7,38 +7,40 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.state.tables import Entries, too_late
-from acme_manager.storage.keys import Kind
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.tables import SharedMapRecords, unavailable_as_outcome_unknown
+from acme_manager.storage.keys import RecordKind
 
 T = TypeVar("T")
 
 
-class StoredEntries(Generic[T]):
+class ReplicatedRecordStore(Generic[T]):
     """Stores and replicates records of one type, by the key `<owner>/<id>`.
 
     Only the leader writes, and callers must serialize their writes. Methods that write raise StorageUnavailable,
     StorageDenied and OutcomeUnknown.
     """
 
-    def __init__(self, base: Base, kind: Kind, prefix: str, record_type: type[T], key_of: Callable[[T], str]) -> None:
+    def __init__(
+        self, deps: NodeDeps, kind: RecordKind, prefix: str, record_type: type[T], key_of: Callable[[T], str]
+    ) -> None:
         def decode(secret: Mapping[str, Any]) -> T:
             return msgspec.json.decode(str(secret.get("record")), type=record_type)
 
         def encode(record: T) -> Mapping[str, Any]:
             return {"record": msgspec.json.encode(record).decode()}
 
-        self._ring = base.ring
+        self._ring = deps.ring
         self._key_of = key_of
-        self._records = base.records(kind, decode, encode)
-        self._shared = Entries(base.ring, prefix, record_type)
+        self._records = deps.make_record_store(kind, decode, encode)
+        self._shared = SharedMapRecords(deps.ring, prefix, record_type)
         self._unsaved: set[str] = set()
 
     def get(self, key: str) -> T | None:
         """Return a record, if there is one."""
         return self._shared.get(key)
 
-    def all(self, owner: str = "") -> Iterator[T]:
+    def iter_records(self, owner: str = "") -> Iterator[T]:
         """Yield the records of an owner, or of all owners, in no particular order."""
         for _, record in self._shared.items(f"{owner}/" if owner else ""):
             yield record
@@ -47,10 +49,10 @@ class StoredEntries(Generic[T]):
         """Store a record, then share it."""
         key = self._key_of(record)
         await self._records.put(record, *key.split("/"))
-        with too_late():
+        with unavailable_as_outcome_unknown():
             self._shared.put(key, record)
 
-    def put_soon(self, record: T) -> None:
+    def put_deferred(self, record: T) -> None:
         """Share a record now, and leave it to `flush` to store it. Raises NotLeader, NoQuorum."""
         key = self._key_of(record)
         self._shared.put(key, record)
@@ -68,20 +70,20 @@ class StoredEntries(Generic[T]):
     async def remove(self, record: T) -> None:
         """Remove a record from storage, then from the shared map."""
         key = self._key_of(record)
-        await self._records.forget(*key.split("/"))
-        with too_late():
+        await self._records.delete_record(*key.split("/"))
+        with unavailable_as_outcome_unknown():
             self._shared.remove(key)
 
-    async def load(self, is_unsaved: Callable[[T, T | None], bool] | None = None) -> None:
+    async def load_from_storage(self, is_unsaved: Callable[[T, T | None], bool] | None = None) -> None:
         """As a new leader, make the shared map equal to storage.
 
         A shared record is stored instead if storage was rolled back, or if `is_unsaved(shared, stored)` says that the
         previous leader stopped before it could store the record.
         """
-        stored = {self._key_of(record): record for record in (await self._records.all()).values()}
-        rolled_back = await self._ring.storage.is_behind()
+        stored = {self._key_of(record): record for record in (await self._records.read_all()).values()}
+        rolled_back = await self._ring.storage.is_rolled_back()
         self._unsaved.clear()
-        with too_late():
+        with unavailable_as_outcome_unknown():
             for key, shared in list(self._shared.items()):
                 in_storage = stored.pop(key, None)
                 if shared == in_storage:

@@ -8,22 +8,24 @@ from typing import TypeVar
 import attrs
 import trio
 
-from acme_manager.services.state.state import State
+from acme_manager.services.state.state import ClusterState
 
 T = TypeVar("T")
 
 
-_START = 10.0  # how long a starting node may take to receive its state
-_ASK = 2.0
+_STARTUP_WAIT_SECONDS = 10.0  # how long a starting node may take to receive its state
+_MIN_LEADER_TIMEOUT_SECONDS = 2.0
 
 
 @attrs.frozen(eq=False, repr=False)
-class Start:
+class StartupRequestGate:
     """Holds back requests while a starting node loads its state."""
 
-    _state: State
+    _state: ClusterState
 
-    async def wait(self, reader: str = "", ask: Callable[[], Awaitable[T | None]] | None = None) -> T | None:
+    async def wait_for_state(
+        self, reader_token_id: str = "", forward_to_leader: Callable[[], Awaitable[T | None]] | None = None
+    ) -> T | None:
         """Wait until the tables are complete, but only during the first seconds after this node's start.
 
         `reader_token_id` identifies a token that reads certificates: only its owner's certificates are awaited.
@@ -32,7 +34,7 @@ class Start:
         if self._state.loaded.is_set():
             return None
         response: T | None = None
-        deadline = self._state.began + _START
+        deadline = self._state.load_started_at + _STARTUP_WAIT_SECONDS
 
         async def ask_leader(forward: Callable[[], Awaitable[T | None]]) -> None:
             nonlocal response
@@ -41,19 +43,21 @@ class Start:
                 nursery.cancel_scope.cancel(reason="the leader has answered")
             waiting.deadline = deadline
 
-        with trio.move_on_at(deadline if ask is None else max(deadline, trio.current_time() + _ASK)) as waiting:
+        with trio.move_on_at(
+            deadline if forward_to_leader is None else max(deadline, trio.current_time() + _MIN_LEADER_TIMEOUT_SECONDS)
+        ) as waiting:
             async with trio.open_nursery() as nursery:
-                if reader:
-                    nursery.start_soon(self._wait_for_owner, reader, nursery.cancel_scope)
-                if ask is not None:
-                    nursery.start_soon(ask_leader, ask)
+                if reader_token_id:
+                    nursery.start_soon(self._wait_for_owner_certificates, reader_token_id, nursery.cancel_scope)
+                if forward_to_leader is not None:
+                    nursery.start_soon(ask_leader, forward_to_leader)
                 await self._state.loaded.wait()
                 nursery.cancel_scope.cancel(reason="everything is there")
         return response
 
-    async def _wait_for_owner(self, token_id: str, waiting: trio.CancelScope) -> None:
-        arrival = self._state.arrival
-        await arrival.tokens.wait()
+    async def _wait_for_owner_certificates(self, token_id: str, cancel_scope: trio.CancelScope) -> None:
+        arrival = self._state.load_progress
+        await arrival.tokens_loaded.wait()
         if (token := self._state.tokens.get(token_id)) is not None:
-            await arrival.wait(token.username)
-            waiting.cancel(reason="the owner's certificates are there")
+            await arrival.wait_for_owner(token.username)
+            cancel_scope.cancel(reason="the owner's certificates are there")

@@ -13,32 +13,32 @@ import msgspec
 import structlog
 import trio
 
-from acme_manager.domain.access import Access, compared_name
+from acme_manager.domain.access import CertificateAccessFilter, normalize_primary_name
 from acme_manager.domain.certificate import Certificate
 from acme_manager.errors import OutcomeUnknown, Unavailable
-from acme_manager.ports.cluster import RingPort, SharedMap
-from acme_manager.util.concurrency import Checkpoints, Gently, included, sort_gently
+from acme_manager.ports.cluster import ClusterPort, SharedMap
+from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder, sort_cooperatively, temporarily_append
 
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)
 
 _AFTER_SLASH = chr(ord("/") + 1)
-_UNREADABLE = (ValueError, TypeError, LookupError, AttributeError, OverflowError, OSError)
+_DECODE_ERRORS = (ValueError, TypeError, LookupError, AttributeError, OverflowError, OSError)
 
 
-class _Sorted(Generic[T]):
+class _SortedRecords(Generic[T]):
     """Sorted keys and their records in parallel lists, so that copying a range needs no lookups."""
 
     def __init__(self) -> None:
         self.keys: list[str] = []
         self.records: list[T] = []
 
-    def add(self, key: str, record: T) -> None:
+    def append(self, key: str, record: T) -> None:
         """Append a record whose key sorts after all others."""
         self.keys.append(key)
         self.records.append(record)
 
-    def place(self, key: str, record: T | None) -> None:
+    def set_or_remove(self, key: str, record: T | None) -> None:
         """Add or replace a record; None removes it, if it exists."""
         start = bisect_left(self.keys, key)
         exists = self.keys[start : start + 1] == [key]
@@ -47,31 +47,31 @@ class _Sorted(Generic[T]):
         self.records[position] = [] if record is None else [record]
 
 
-class Table(Generic[T]):
+class ObservableTable(Generic[T]):
     """Records by key, iterated in the order of their keys."""
 
     def __init__(self) -> None:
         self._records: dict[str, T] = {}
-        self._sorted: _Sorted[T] | None = None  # once their order is needed
+        self._sorted: _SortedRecords[T] | None = None  # once their order is needed
         self._listeners: list[Callable[[str], None]] = []
-        self.changes = 0
+        self.change_count = 0
 
-    def tell_always(self, listener: Callable[[str], None]) -> None:
+    def add_listener(self, listener: Callable[[str], None]) -> None:
         """Call `listener` like `watch_changes`, for as long as the table exists."""
         self._listeners.append(listener)
 
     @contextmanager
-    def watched_by(self, listener: Callable[[str], None]) -> Iterator[None]:
+    def watch_changes(self, listener: Callable[[str], None]) -> Iterator[None]:
         """Call `listener` with the key of every change while the block runs. It must neither block nor raise."""
-        with included(listener, self._listeners):
+        with temporarily_append(listener, self._listeners):
             yield
 
     @contextmanager
-    def followed_by(self, listener: Callable[[str], None]) -> Iterator[None]:
+    def replay_and_watch_changes(self, listener: Callable[[str], None]) -> Iterator[None]:
         """Call `listener` with every existing key, and then like `watch_changes`."""
         for key in tuple(self._records):
             listener(key)
-        with self.watched_by(listener):
+        with self.watch_changes(listener):
             yield
 
     def get(self, key: str) -> T | None:
@@ -82,49 +82,49 @@ class Table(Generic[T]):
         """Add or replace a record."""
         self._records[key] = record
         if self._sorted is not None:
-            self._sorted.place(key, record)
-        self._tell(key)
+            self._sorted.set_or_remove(key, record)
+        self._notify_listeners(key)
 
     def remove(self, key: str) -> None:
         """Remove a record, if it exists."""
         if self._records.pop(key, None) is not None:
             if self._sorted is not None:
-                self._sorted.place(key, None)
-            self._tell(key)
+                self._sorted.set_or_remove(key, None)
+            self._notify_listeners(key)
 
     def items(self) -> Iterator[tuple[str, T]]:
         """Return every key with its record. Take a copy before you wait for anything, or change the table."""
-        return zip(self._in_order().keys, self._in_order().records, strict=True)
+        return zip(self._get_sorted().keys, self._get_sorted().records, strict=True)
 
     def records(self) -> list[T]:
         """Return every record, in the order of their keys."""
-        return self._in_order().records[:]
+        return self._get_sorted().records[:]
 
-    def each(self) -> AsyncIterator[T]:
+    def iter_records_cooperatively(self) -> AsyncIterator[T]:
         """Iterate over the records in key order, letting other tasks run in between."""
-        records = map(self._records.get, tuple(self._in_order().keys))
-        return Gently(record for record in records if record is not None)
+        records = map(self._records.get, tuple(self._get_sorted().keys))
+        return CooperativeIterator(record for record in records if record is not None)
 
-    def of(self, owner: str) -> list[T]:
+    def records_of_owner(self, owner: str) -> list[T]:
         """Return the records whose keys begin with an owner and a slash."""
-        return self.page(owner, slice(None))[0]
+        return self.page_of_owner(owner, slice(None))[0]
 
-    def by_key(self, owner: str) -> dict[str, T]:
+    def records_of_owner_by_key(self, owner: str) -> dict[str, T]:
         """Return an owner's records by key."""
-        ordered = self._in_order()
-        indexes = self._places(owner)
+        ordered = self._get_sorted()
+        indexes = self._index_range_of_owner(owner)
         return dict(
             zip(ordered.keys[indexes.start : indexes.stop], ordered.records[indexes.start : indexes.stop], strict=True)
         )
 
-    def page(self, owner: str, part: slice) -> tuple[list[T], int]:
+    def page_of_owner(self, owner: str, window: slice) -> tuple[list[T], int]:
         """Return a slice of an owner's records, in time proportional to its size, and the owner's total count."""
-        indexes = self._places(owner)
-        page_indexes = indexes[part]
-        return self._in_order().records[page_indexes.start : page_indexes.stop], len(indexes)
+        indexes = self._index_range_of_owner(owner)
+        page_indexes = indexes[window]
+        return self._get_sorted().records[page_indexes.start : page_indexes.stop], len(indexes)
 
-    def _places(self, owner: str) -> range:
-        keys = self._in_order().keys
+    def _index_range_of_owner(self, owner: str) -> range:
+        keys = self._get_sorted().keys
         return range(bisect_left(keys, f"{owner}/"), bisect_left(keys, owner + _AFTER_SLASH))
 
     def keys(self) -> KeysView[str]:
@@ -133,7 +133,7 @@ class Table(Generic[T]):
 
     def owners(self) -> frozenset[str]:
         """Return the owners: the distinct key prefixes before the first slash."""
-        keys = self._in_order().keys
+        keys = self._get_sorted().keys
         owners = set[str]()
         index = 0
         while index < len(keys):
@@ -145,145 +145,153 @@ class Table(Generic[T]):
     def __len__(self) -> int:
         return len(self._records)
 
-    async def sort(self) -> None:
+    async def sort_cooperatively(self) -> None:
         """Sort the records in small steps. Otherwise the first caller that needs the order would block other tasks."""
-        ordered = _Sorted[T]()
+        ordered = _SortedRecords[T]()
         keys = list(self._records)
         changed = set[str]()
-        checkpoints = Checkpoints()
-        with self.watched_by(changed.add):
-            await sort_gently(keys)
-            async for key in Gently(keys):
+        checkpoints = PeriodicYielder()
+        with self.watch_changes(changed.add):
+            await sort_cooperatively(keys)
+            async for key in CooperativeIterator(keys):
                 if (record := self._records.get(key)) is not None:
-                    ordered.add(key, record)
+                    ordered.append(key, record)
             while changed:
                 key = changed.pop()
-                ordered.place(key, self._records.get(key))
-                await checkpoints.take()
+                ordered.set_or_remove(key, self._records.get(key))
+                await checkpoints.yield_if_due()
             self._sorted = ordered
 
-    def _in_order(self) -> _Sorted[T]:
+    def _get_sorted(self) -> _SortedRecords[T]:
         if self._sorted is None:
-            self._sorted = _Sorted()
+            self._sorted = _SortedRecords()
             for key in sorted(self._records):
-                self._sorted.add(key, self._records[key])
+                self._sorted.append(key, self._records[key])
         return self._sorted
 
-    def _tell(self, key: str) -> None:
-        self.changes += 1
+    def _notify_listeners(self, key: str) -> None:
+        self.change_count += 1
         for listener in self._listeners:
             listener(key)
 
 
-_MANY = 2000  # certificates to compare with a token's patterns in one step
-_MOST = 32  # cached results, for tokens that match more certificates than that
-_LAST = chr(0x10FFFF)  # sorted after everything that a name can have
-_KEY = attrgetter("key")
+_MAX_MATCHES_PER_STEP = 2000  # certificates to compare with a token's patterns in one step
+_MAX_CACHED_BROAD_ACCESSES = 32  # cached results, for tokens that match more certificates than that
+_MAX_CHAR = chr(0x10FFFF)  # sorted after everything that a name can have
+_GET_KEY = attrgetter("key")
 
 
-class NamedCertificates:
+class CertificateAccessIndex:
     """Finds the certificates that a token can access.
 
     Indexes each owner's names on first use, and caches the results for tokens with broad patterns.
     """
 
-    def __init__(self, certificates: Table[Certificate]) -> None:
+    def __init__(self, certificates: ObservableTable[Certificate]) -> None:
         self._certificates = certificates
-        self._owners: dict[str, _Names] = {}
-        self._broad: dict[Access, list[Certificate]] = {}  # in the order of their keys
+        self._indexes_by_owner: dict[str, _NameSuffixIndex] = {}
+        self._broad_matches: dict[CertificateAccessFilter, list[Certificate]] = {}  # in the order of their keys
         self._preparing = trio.Lock()  # concurrent callers wait instead of repeating the work
-        certificates.tell_always(self._changed)
+        certificates.add_listener(self._on_certificate_changed)
 
-    async def prepare(self, access: Access) -> None:
+    async def prepare_lookup(self, access: CertificateAccessFilter) -> None:
         """Build the index for `find_accessible` in small steps. Otherwise that method builds it without yielding."""
-        if self._is_ready(access):
+        if self._is_lookup_cheap(access):
             return
         owner = access.owner or ""
         async with self._preparing:
-            if "" not in access.endings and owner not in self._owners:
-                await self._index(owner)
-            if not self._is_ready(access):
-                await self._look_through(access)
+            if "" not in access.domain_suffixes and owner not in self._indexes_by_owner:
+                await self._build_owner_index(owner)
+            if not self._is_lookup_cheap(access):
+                await self._cache_broad_matches(access)
 
-    def find(self, access: Access) -> list[Certificate]:
+    def find_accessible(self, access: CertificateAccessFilter) -> list[Certificate]:
         """Return the certificates that a token has access to, in the order of their keys."""
         owner = access.owner or ""
-        endings = access.endings
-        if not access.limited:
-            return self._certificates.of(owner)
+        endings = access.domain_suffixes
+        if not access.is_restricted:
+            return self._certificates.records_of_owner(owner)
         if access.keys:
             return [
                 certificate for key in sorted(access.keys) if (certificate := self._certificates.get(key)) is not None
             ]
-        if access in self._broad:
-            return self._broad[access][:]
+        if access in self._broad_matches:
+            return self._broad_matches[access][:]
         if "" in endings:
-            return [certificate for certificate in self._certificates.of(owner) if access.covers(certificate)]
-        if owner not in self._owners:
-            names = {certificate.key: compared_name(certificate)[::-1] for certificate in self._certificates.of(owner)}
-            self._owners[owner] = _Names(names, sorted(_lines(names)))
-        keys = {key for ending in endings for key in self._owners[owner].ending_with(ending)}
+            return [
+                certificate for certificate in self._certificates.records_of_owner(owner) if access.covers(certificate)
+            ]
+        if owner not in self._indexes_by_owner:
+            names = {
+                certificate.key: normalize_primary_name(certificate)[::-1]
+                for certificate in self._certificates.records_of_owner(owner)
+            }
+            self._indexes_by_owner[owner] = _NameSuffixIndex(names, sorted(_make_suffix_index_entries(names)))
+        keys = {key for ending in endings for key in self._indexes_by_owner[owner].keys_with_suffix(ending)}
         candidates = map(self._certificates.get, sorted(keys))
         return [certificate for certificate in candidates if certificate is not None and access.covers(certificate)]
 
-    def _is_ready(self, access: Access) -> bool:
+    def _is_lookup_cheap(self, access: CertificateAccessFilter) -> bool:
         """Return whether `find_accessible` has little work to do."""
-        if not access.limited or access.keys or access in self._broad:
+        if not access.is_restricted or access.keys or access in self._broad_matches:
             return True
         owner = access.owner or ""
-        endings = access.endings
+        endings = access.domain_suffixes
         if "" in endings:
-            return self._certificates.page(owner, slice(0))[1] <= _MANY
-        return owner in self._owners and self._owners[owner].count(endings) <= _MANY
+            return self._certificates.page_of_owner(owner, slice(0))[1] <= _MAX_MATCHES_PER_STEP
+        return (
+            owner in self._indexes_by_owner
+            and self._indexes_by_owner[owner].count_with_suffixes(endings) <= _MAX_MATCHES_PER_STEP
+        )
 
-    async def _index(self, owner: str) -> None:
+    async def _build_owner_index(self, owner: str) -> None:
         changed = set[str]()
-        with self._certificates.watched_by(changed.add):
+        with self._certificates.watch_changes(changed.add):
             names = {
-                certificate.key: compared_name(certificate)[::-1]
-                async for certificate in Gently(self._certificates.of(owner))
+                certificate.key: normalize_primary_name(certificate)[::-1]
+                async for certificate in CooperativeIterator(self._certificates.records_of_owner(owner))
             }
-            lines = _lines(names)
-            await sort_gently(lines)
-        self._owners[owner] = _Names(names, lines)
+            lines = _make_suffix_index_entries(names)
+            await sort_cooperatively(lines)
+        self._indexes_by_owner[owner] = _NameSuffixIndex(names, lines)
         for key in changed:
-            self._changed(key)
+            self._on_certificate_changed(key)
 
-    async def _look_through(self, access: Access) -> None:
+    async def _cache_broad_matches(self, access: CertificateAccessFilter) -> None:
         changed = set[str]()
-        endings = tuple(access.endings)
-        candidates = Gently(self._certificates.of(access.owner or ""))
-        with self._certificates.watched_by(changed.add):
+        endings = tuple(access.domain_suffixes)
+        candidates = CooperativeIterator(self._certificates.records_of_owner(access.owner or ""))
+        with self._certificates.watch_changes(changed.add):
             matches = [
                 certificate
                 async for certificate in candidates
-                if compared_name(certificate).endswith(endings) and access.covers(certificate)
+                if normalize_primary_name(certificate).endswith(endings) and access.covers(certificate)
             ]
-        if len(self._broad) >= _MOST:
-            del self._broad[next(iter(self._broad))]
-        self._broad[access] = matches
+        if len(self._broad_matches) >= _MAX_CACHED_BROAD_ACCESSES:
+            del self._broad_matches[next(iter(self._broad_matches))]
+        self._broad_matches[access] = matches
         for key in changed:
-            self._changed(key)
+            self._on_certificate_changed(key)
 
-    def _changed(self, key: str) -> None:
+    def _on_certificate_changed(self, key: str) -> None:
         """Update the indexes after a certificate was added, replaced or removed."""
         owner = key.partition("/")[0]
         certificate = self._certificates.get(key)
-        if (names := self._owners.get(owner)) is not None:
-            names.put(key, None if certificate is None else compared_name(certificate))
-        for access, matches in self._broad.items():
+        if (names := self._indexes_by_owner.get(owner)) is not None:
+            names.put(key, None if certificate is None else normalize_primary_name(certificate))
+        for access, matches in self._broad_matches.items():
             if access.owner == owner:
-                index = bisect_left(matches, key, key=_KEY)
+                index = bisect_left(matches, key, key=_GET_KEY)
                 exists = index < len(matches) and matches[index].key == key
                 end = index + 1 if exists else index
                 matches[index:end] = [certificate] if certificate is not None and access.covers(certificate) else []
 
 
-def _lines(names: dict[str, str]) -> list[str]:
+def _make_suffix_index_entries(names: dict[str, str]) -> list[str]:
     return [f"{name}\0{key}" for key, name in names.items()]
 
 
-class _Names:
+class _NameSuffixIndex:
     """Indexes certificate names by suffix: the names are reversed and sorted, so equal suffixes are adjacent."""
 
     def __init__(self, names: dict[str, str], lines: list[str]) -> None:
@@ -302,71 +310,71 @@ class _Names:
             self._names[key] = after
             insort(self._sorted, f"{after}\0{key}")
 
-    def ending_with(self, ending: str) -> Iterator[str]:
+    def keys_with_suffix(self, suffix: str) -> Iterator[str]:
         """Yield the keys of the names that end with a text."""
-        return (self._sorted[index].partition("\0")[2] for index in self._places(ending))
+        return (self._sorted[index].partition("\0")[2] for index in self._index_range_of_suffix(suffix))
 
-    def count(self, endings: Collection[str]) -> int:
+    def count_with_suffixes(self, suffixes: Collection[str]) -> int:
         """Return how many names end with one of these texts, or more if some of them overlap."""
-        return sum(len(self._places(ending)) for ending in endings)
+        return sum(len(self._index_range_of_suffix(ending)) for ending in suffixes)
 
-    def _places(self, ending: str) -> range:
-        start = ending[::-1]
-        return range(bisect_left(self._sorted, start), bisect_left(self._sorted, start + _LAST))
+    def _index_range_of_suffix(self, suffix: str) -> range:
+        start = suffix[::-1]
+        return range(bisect_left(self._sorted, start), bisect_left(self._sorted, start + _MAX_CHAR))
 
 
-class Index:
+class LazyCertificateIndex:
     """Indexes certificates by nearly unique values, such as serial numbers or hashes.
 
     The index is built on first use, and follows the table from then on.
     """
 
     def __init__(
-        self, certificates: Table[Certificate], texts_of: Callable[[Certificate], Sequence[str | int]]
+        self, certificates: ObservableTable[Certificate], get_values: Callable[[Certificate], Sequence[str | int]]
     ) -> None:
         self._certificates = certificates
-        self._texts_of = texts_of
+        self._get_values = get_values
         self._keys: dict[str | int, tuple[str, ...]] = {}  # certificate keys by value
-        self._texts: dict[str, Sequence[str | int]] = {}  # values by certificate key
-        self._follows = self._complete = False
+        self._values: dict[str, Sequence[str | int]] = {}  # values by certificate key
+        self._subscribed = self._complete = False
 
-    async def get(self, text: str | int) -> Certificate | None:
+    async def get_latest(self, value: str | int) -> Certificate | None:
         """Return the certificate with this value; the latest if there are several."""
-        return next(reversed(await self.all(text)), None)
+        return next(reversed(await self.get_all(value)), None)
 
-    async def all(self, text: str | int) -> Sequence[Certificate]:
+    async def get_all(self, value: str | int) -> Sequence[Certificate]:
         """Return the certificates with this value."""
-        await self.prepare()
-        return self.find(text)
+        await self.ensure_built()
+        return self.find_prepared(value)
 
-    def find(self, text: str | int) -> Sequence[Certificate]:
+    def find_prepared(self, value: str | int) -> Sequence[Certificate]:
         """Return the certificates with this value without waiting. Call `ensure_built` first."""
         return [
-            certificate for key in self._keys.get(text, ()) if (certificate := self._certificates.get(key)) is not None
+            certificate for key in self._keys.get(value, ()) if (certificate := self._certificates.get(key)) is not None
         ]
 
-    async def prepare(self) -> None:
+    async def ensure_built(self) -> None:
         """Build the index, unless it exists."""
         if not self._complete:
-            if not self._follows:
-                self._certificates.tell_always(self._changed)
-                self._follows = True
-            async for certificate in self._certificates.each():
-                self._changed(certificate.key)
+            if not self._subscribed:
+                self._certificates.add_listener(self._on_certificate_changed)
+                self._subscribed = True
+            async for certificate in self._certificates.iter_records_cooperatively():
+                self._on_certificate_changed(certificate.key)
             self._complete = True
 
-    def _changed(self, key: str) -> None:
-        for old in dict.fromkeys(self._texts.pop(key, ())):
+    def _on_certificate_changed(self, key: str) -> None:
+        for old in dict.fromkeys(self._values.pop(key, ())):
             self._keys[old] = tuple(other_key for other_key in self._keys[old] if other_key != key)
             if not self._keys[old]:
                 del self._keys[old]
         certificate = self._certificates.get(key)
-        if certificate is not None and (texts := self._texts_of(certificate)):
-            self._texts[key] = texts
+        if certificate is not None and (texts := self._get_values(certificate)):
+            self._values[key] = texts
             self._keys |= {text: (*self._keys.get(text, ()), key) for text in texts}
 
 
-class Entries(Generic[T]):
+class SharedMapRecords(Generic[T]):
     """Typed access to the shared map entries below a prefix, decoded on demand. Only the leader writes.
 
     `decode` is the record type, or a function of key and value. An entry that can't be decoded comes from a node of
@@ -375,50 +383,52 @@ class Entries(Generic[T]):
 
     def __init__(
         self,
-        shared: SharedMap,
+        shared_map: SharedMap,
         prefix: str,
-        read: type[T] | Callable[[str, bytes], T | None],
-        write: Callable[[T], bytes] = msgspec.json.encode,
+        decode: type[T] | Callable[[str, bytes], T | None],
+        encode: Callable[[T], bytes] = msgspec.json.encode,
     ) -> None:
-        self._shared = shared
+        self._shared = shared_map
         self._prefix = prefix
-        self._write = write
-        self._read = (lambda _, value: msgspec.json.decode(value, type=read)) if isinstance(read, type) else read
+        self._encode = encode
+        self._decode = (
+            (lambda _, value: msgspec.json.decode(value, type=decode)) if isinstance(decode, type) else decode
+        )
         self.unreadable: set[str] = set()
 
-    def text(self, key: str) -> bytes | None:
+    def get_raw(self, key: str) -> bytes | None:
         """Return a record's encoded value from the map."""
         return self._shared.get(self._prefix + key)
 
     def get(self, key: str) -> T | None:
         """Return a record, if there is one."""
-        value = self.text(key)
-        return None if value is None else self._decoded(key, value)
+        value = self.get_raw(key)
+        return None if value is None else self._try_decode(key, value)
 
-    def items(self, start: str = "") -> Iterator[tuple[str, T]]:
+    def items(self, key_prefix: str = "") -> Iterator[tuple[str, T]]:
         """Yield the records whose keys have the prefix, in no particular order. The map may change meanwhile."""
-        for map_key, value in self._shared.items(self._prefix + start):
+        for map_key, value in self._shared.items(self._prefix + key_prefix):
             key = map_key.removeprefix(self._prefix)
-            if (record := self._decoded(key, value)) is not None:
+            if (record := self._try_decode(key, value)) is not None:
                 yield key, record
 
     def put(self, key: str, record: T) -> None:
         """Add or replace a record. Raises NotLeader, NoQuorum."""
-        self._shared.put(self._prefix + key, self._write(record))
+        self._shared.put(self._prefix + key, self._encode(record))
 
     def remove(self, key: str) -> None:
         """Remove a record. Raises NotLeader, NoQuorum."""
         self._shared.remove(self._prefix + key)
 
-    async def tidy(self, is_over: Callable[[str, T], bool]) -> None:
+    async def tidy(self, is_expired: Callable[[str, T], bool]) -> None:
         """Remove expired and undecodable records, in small steps. Raises NotLeader, NoQuorum."""
-        async for map_key, value in Gently(self._shared.items(self._prefix)):
+        async for map_key, value in CooperativeIterator(self._shared.items(self._prefix)):
             key = map_key.removeprefix(self._prefix)
-            record = self._decoded(key, value)
-            if record is None or is_over(key, record):
+            record = self._try_decode(key, value)
+            if record is None or is_expired(key, record):
                 self.remove(key)
 
-    def watched_by(self, changed: Callable[[str, T | None], None]) -> AbstractContextManager[None]:
+    def watch_changes(self, listener: Callable[[str, T | None], None]) -> AbstractContextManager[None]:
         """Call `listener` with every existing or new record, and with None for a removal, while the block runs.
 
         Undecodable records are ignored.
@@ -426,18 +436,18 @@ class Entries(Generic[T]):
 
         def on_map_change(map_key: str, value: bytes | None) -> None:
             key = intern(map_key.removeprefix(self._prefix))  # several tables keep the same text
-            record = None if value is None else self._decoded(key, value)
+            record = None if value is None else self._try_decode(key, value)
             if value is None:
                 self.unreadable.discard(key)
             if key not in self.unreadable:
-                changed(key, record)
+                listener(key, record)
 
         return self._shared.watch(self._prefix, on_map_change)
 
-    def _decoded(self, key: str, value: bytes) -> T | None:
+    def _try_decode(self, key: str, value: bytes) -> T | None:
         try:
-            record = self._read(key, value)
-        except _UNREADABLE as error:
+            record = self._decode(key, value)
+        except _DECODE_ERRORS as error:
             if key not in self.unreadable:
                 _log.warning(
                     "ignoring a cluster state entry that can't be decoded. Check that all nodes run the same "
@@ -451,53 +461,53 @@ class Entries(Generic[T]):
         return record
 
 
-class SharedTable(Table[T]):
+class ReplicatedTable(ObservableTable[T]):
     """A table that mirrors shared map entries. Enter `subscribed` before use.
 
     The table may also contain local records that other nodes don't have.
     """
 
-    def __init__(self, entries: Entries[T]) -> None:
+    def __init__(self, entries: SharedMapRecords[T]) -> None:
         super().__init__()
         self.entries = entries
 
-    def following(self) -> AbstractContextManager[None]:
+    def subscribed(self) -> AbstractContextManager[None]:
         """Keep the table up to date while the block runs."""
-        return self.entries.watched_by(
+        return self.entries.watch_changes(
             lambda key, record: self.remove(key) if record is None else self.put(key, record)
         )
 
     def publish(self, key: str, record: T) -> None:
         """As the leader, publish a stored record to every node. Raises OutcomeUnknown."""
-        with too_late():
+        with unavailable_as_outcome_unknown():
             self.entries.put(key, record)
 
-    def withdraw(self, key: str) -> None:
+    def unpublish(self, key: str) -> None:
         """As the leader, remove a deleted record from every node. Raises OutcomeUnknown."""
-        with too_late():
+        with unavailable_as_outcome_unknown():
             self.entries.remove(key)
 
-    def match(self, stored: Mapping[str, T]) -> None:
+    def sync_with_storage(self, stored: Mapping[str, T]) -> None:
         """As a new leader, make every node's table equal to storage. Raises OutcomeUnknown."""
         for key in self.keys() - stored.keys():
-            self.withdraw(key)
+            self.unpublish(key)
         for key, record in stored.items():
             if record != self.get(key):
                 self.publish(key, record)
 
     def is_shared(self, key: str) -> bool:
         """Return whether the other nodes know of a record."""
-        return self.entries.text(key) is not None
+        return self.entries.get_raw(key) is not None
 
     async def drop_unshared(self) -> None:
         """Remove the records that only this node has, in small steps."""
-        async for key in Gently(tuple(self.keys())):
+        async for key in CooperativeIterator(tuple(self.keys())):
             if not self.is_shared(key):
                 self.remove(key)
 
 
 @contextmanager
-def too_late() -> Iterator[None]:
+def unavailable_as_outcome_unknown() -> Iterator[None]:
     """Convert Unavailable to OutcomeUnknown: publishing failed after storage had already been written."""
     try:
         yield
@@ -509,36 +519,42 @@ def too_late() -> Iterator[None]:
         ) from error
 
 
-class Fact:
+class NodeAttribute:
     """A value that every node publishes about itself, at `member/<node>/<name>` in the shared map."""
 
-    def __init__(self, ring: RingPort, name: str) -> None:
+    def __init__(self, ring: ClusterPort, name: str) -> None:
         self._ring = ring
         self._name = name
 
-    def tell(self, value: bytes) -> None:
+    def publish(self, value: bytes) -> None:
         """Publish this node's value. An unchanged value costs nothing."""
-        self._ring.put_fact(self._name, value)
+        self._ring.publish_node_attribute(self._name, value)
 
-    def of(self, node: str) -> bytes | None:
+    def value_of_node(self, node: str) -> bytes | None:
         """Return the value that a node has published, or None."""
         return self._ring.get(f"member/{node}/{self._name}")
 
-    def all(self, *, alive: bool = True) -> Mapping[str, bytes]:
+    def values_by_node(self, *, alive_only: bool = True) -> Mapping[str, bytes]:
         """Return the published values by node name, by default only those of live nodes."""
-        nodes = (member["name"] for member in self._ring.members() if not alive or member.get("state") == "ACTIVE")
-        return {node: value for node in nodes if (value := self.of(node)) is not None}
+        nodes = (
+            member["name"]
+            for member in self._ring.describe_members()
+            if not alive_only or member.get("state") == "ACTIVE"
+        )
+        return {node: value for node in nodes if (value := self.value_of_node(node)) is not None}
 
-    def others(self, *, alive: bool = True) -> Mapping[str, bytes]:
+    def values_of_other_nodes(self, *, alive_only: bool = True) -> Mapping[str, bytes]:
         """Return the published values of all other nodes, by node name."""
-        return {node: value for node, value in self.all(alive=alive).items() if node != self._ring.name}
+        return {
+            node: value for node, value in self.values_by_node(alive_only=alive_only).items() if node != self._ring.name
+        }
 
-    def watched_by(self, heard: Callable[[str, bytes | None], None]) -> AbstractContextManager[None]:
+    def watch_changes(self, listener: Callable[[str, bytes | None], None]) -> AbstractContextManager[None]:
         """Call `listener` with each node's name and value while the block runs; with None once the node has left."""
 
         def on_map_change(map_key: str, value: bytes | None) -> None:
             node, _, name = map_key.removeprefix("member/").rpartition("/")
             if name == self._name:
-                heard(node, value)
+                listener(node, value)
 
         return self._ring.watch("member/", on_map_change)

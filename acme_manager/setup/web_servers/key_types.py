@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from acme_manager.domain.keys import LeafFacts, describe
+from acme_manager.domain.keys import LeafCertificateInfo, parse_leaf_certificate
 
 
 class SiteCertificate(msgspec.Struct, frozen=True, kw_only=True):
@@ -19,10 +19,10 @@ class SiteCertificate(msgspec.Struct, frozen=True, kw_only=True):
     names: tuple[str, ...] = ()
     expired: bool = False
     managed: bool = False  # the agent renews it
-    stays: bool = False
+    is_retained: bool = False
 
 
-class KeyPolicy(msgspec.Struct, frozen=True, kw_only=True):
+class CertificateRetentionPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """Decides which of a site's certificates are retained beside a new certificate.
 
     `algorithm` is the key algorithm of the new certificate, or empty if unknown. `managed_folder` has the agent's
@@ -33,13 +33,15 @@ class KeyPolicy(msgspec.Struct, frozen=True, kw_only=True):
     managed_folder: Path | None = None
     now: datetime | None = None
 
-    def review(self, files: Iterable[Path], new_file: str, names: Sequence[str]) -> Sequence[SiteCertificate]:
+    def mark_retained_certificates(
+        self, files: Iterable[Path], new_file: str, names: Sequence[str]
+    ) -> Sequence[SiteCertificate]:
         """Return a site's certificates, in order, each marked as staying or not. The new file itself does not stay.
 
         A valid certificate of the other algorithm stays if the agent manages it, or if the site already serves both
         algorithms. A site's only certificate is replaced otherwise: nothing would renew it.
         """
-        certificates = [self._read(file) for file in files]
+        certificates = [self._read_site_certificate(file) for file in files]
         serves_both = len({certificate.algorithm for certificate in certificates if certificate.algorithm}) > 1
         covered_algorithms = {"", self.algorithm}
         reviewed = []
@@ -49,17 +51,17 @@ class KeyPolicy(msgspec.Struct, frozen=True, kw_only=True):
                 and certificate.algorithm not in covered_algorithms
                 and certificate.path != Path(new_file)
                 and not certificate.expired
-                and share_a_name(certificate.names, names)
+                and have_common_name(certificate.names, names)
                 and (certificate.managed or serves_both)
             )
             if stays:
                 covered_algorithms.add(certificate.algorithm)
-            reviewed.append(msgspec.structs.replace(certificate, stays=stays))
+            reviewed.append(msgspec.structs.replace(certificate, is_retained=stays))
         return reviewed
 
-    def _read(self, file: Path) -> SiteCertificate:
+    def _read_site_certificate(self, file: Path) -> SiteCertificate:
         managed = self.managed_folder is not None and file.is_relative_to(self.managed_folder)
-        leaf = read_leaf(file)
+        leaf = read_leaf_certificate(file)
         if leaf is None:
             return SiteCertificate(path=file, managed=managed)
         return SiteCertificate(
@@ -71,25 +73,25 @@ class KeyPolicy(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-REPLACE_ALL = KeyPolicy()
+REPLACE_ALL = CertificateRetentionPolicy()
 
 
-def algorithm_of(key_type: str) -> str:
+def get_key_algorithm(key_type: str) -> str:
     """Return `RSA` for `rsa2048`, `ECDSA` for `ec256`, and an empty string for an unknown key type."""
     if key_type.lower().startswith("rsa"):
         return "RSA"
     return "ECDSA" if key_type.lower().startswith("ec") else ""
 
 
-def read_leaf(file: Path) -> LeafFacts | None:
+def read_leaf_certificate(file: Path) -> LeafCertificateInfo | None:
     """Return the first certificate in a PEM file, or None if the file can't be read or has none."""
     try:
-        return describe(file.read_text(errors="replace"))
+        return parse_leaf_certificate(file.read_text(errors="replace"))
     except (OSError, ValueError):
         return None
 
 
-def covers(patterns: Iterable[str], name: str) -> bool:
+def matches_any_name_pattern(patterns: Iterable[str], name: str) -> bool:
     """Return True if a pattern matches the name. Patterns may begin with `*.` or `.`, as in nginx's `server_name`."""
     wildcard = f"*.{name.partition('.')[2]}"
     return any(
@@ -98,24 +100,26 @@ def covers(patterns: Iterable[str], name: str) -> bool:
     )
 
 
-def share_a_name(first: Sequence[str], second: Sequence[str]) -> bool:
+def have_common_name(first: Sequence[str], second: Sequence[str]) -> bool:
     """Return True if two certificates are valid for at least one common name."""
-    return any(covers(first, name) for name in second) or any(covers(second, name) for name in first)
+    return any(matches_any_name_pattern(first, name) for name in second) or any(
+        matches_any_name_pattern(second, name) for name in first
+    )
 
 
-def key_type_notes(previous: Iterable[SiteCertificate], algorithm: str) -> Sequence[str]:
+def format_key_algorithm_notes(previous: Iterable[SiteCertificate], algorithm: str) -> Sequence[str]:
     """Return notes on which certificates stay beside the new one, and which clients lose access to the site."""
     if not algorithm:
         return []
     previous = [certificate for certificate in previous if certificate.algorithm not in {"", algorithm}]
-    remaining = {certificate.algorithm for certificate in previous if certificate.stays}
+    remaining = {certificate.algorithm for certificate in previous if certificate.is_retained}
     notes = []
     for certificate in previous:
         other = certificate.algorithm
         advice = f"request an {other} certificate for the same names, and run its install command, too"
-        if certificate.stays and certificate.managed:
+        if certificate.is_retained and certificate.managed:
             notes.append(f"The {other} certificate {certificate.path} stays beside the new one.")
-        elif certificate.stays:
+        elif certificate.is_retained:
             notes.append(
                 f"The {other} certificate {certificate.path} stays, but the agent does not renew it: {advice}."
             )

@@ -12,8 +12,8 @@ import trio
 from hvac.api.auth_methods import AppRole
 
 from acme_manager.config.model import VaultConfig
-from acme_manager.storage.embedded.timeouts import ANSWER
-from acme_manager.storage.errors import ErrorResponse, NoResponse
+from acme_manager.storage.embedded.timeouts import REQUEST_TIMEOUT_SECONDS
+from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
 from acme_manager.storage.transport import VaultTransport
 
 
@@ -28,11 +28,11 @@ class BaoHealth(msgspec.Struct, frozen=True, kw_only=True):
     server_time_utc: int = 0
 
 
-class Keeper:
+class BaoAdminClient:
     """Sends administrative requests to an OpenBao: the local one by its socket, or another node's over mutual TLS."""
 
     def __init__(self, config: VaultConfig, *, tls: ssl.SSLContext | None = None) -> None:
-        self._transport = VaultTransport(config, io_timeout=ANSWER, connections=2, tls=tls)
+        self._transport = VaultTransport(config, io_timeout=REQUEST_TIMEOUT_SECONDS, max_connections=2, tls=tls)
         method = AppRole(self._transport.adapter)
         self._login = partial(
             method.login, config.role_id, config.secret_id, use_token=False, mount_point=config.mount_path
@@ -43,38 +43,38 @@ class Keeper:
         """The token of the last login."""
         return self._transport.adapter.token or ""
 
-    async def health(self) -> BaoHealth:
+    async def fetch_health(self) -> BaoHealth:
         """Return OpenBao's health report, which needs no login. Raises NoResponse."""
-        report = await self._transport.look("sys/health")
+        report = await self._transport.get_unauthenticated("sys/health")
         try:
             return msgspec.convert(report, BaoHealth)
         except msgspec.ValidationError:  # the response has only errors, for example while a snapshot is restored
-            raise NoResponse(f"does not report its health: {report.get('errors')}") from None
+            raise VaultNoResponseError(f"does not report its health: {report.get('errors')}") from None
 
-    async def answers(self) -> bool:
+    async def is_responding(self) -> bool:
         """Return True if OpenBao responds at all."""
         try:
-            await self.health()
-        except NoResponse:
+            await self.fetch_health()
+        except VaultNoResponseError:
             return False
         return True
 
     async def log_in(self) -> None:
         """Log in. That is a write, so it succeeds only if the whole cluster works. Raises NoResponse, ErrorResponse."""
-        response = await self._transport.run(self._login, abandon=True)
+        response = await self._transport.send_request(self._login, abandon_on_cancel=True)
         self._transport.adapter.token = response["auth"]["client_token"]
 
-    async def call(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    async def send_request(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Send a request below `/v1/`, and log in for it if necessary. Raises NoResponse, ErrorResponse."""
         request = partial(self._transport.adapter.request, method, f"/v1/{path}", json=body)
         if self._transport.adapter.token is not None:
             try:
-                return await self._transport.run(request, abandon=True)
-            except ErrorResponse as refusal:
+                return await self._transport.send_request(request, abandon_on_cancel=True)
+            except VaultResponseError as refusal:
                 if refusal.status != 403:  # otherwise the token may have expired
                     raise
         await self.log_in()
-        return await self._transport.run(request, abandon=True)
+        return await self._transport.send_request(request, abandon_on_cancel=True)
 
     async def __aenter__(self) -> Self:
         return self

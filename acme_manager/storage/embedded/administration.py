@@ -11,22 +11,22 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.errors import Conflict, EmbeddedStorageUnusable, NotFound
-from acme_manager.storage.embedded.admin_client import Keeper
+from acme_manager.storage.embedded.admin_client import BaoAdminClient
 from acme_manager.storage.embedded.decisions import (
-    Holds,
+    PeerDataState,
     RaftServer,
-    listed,
-    minority,
-    risk,
-    why_wait,
+    describe_down_voters,
+    describe_missing_leader,
+    find_reason_to_delay_creation,
+    format_name_list,
 )
-from acme_manager.storage.embedded.node import CAREFUL, StorageNode
-from acme_manager.storage.errors import ErrorResponse, NoResponse
-from acme_manager.util.concurrency import ending_after
+from acme_manager.storage.embedded.node import CRITICAL_PEER_TIMEOUT_SECONDS, StorageNode
+from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
+from acme_manager.util.concurrency import raise_on_timeout
 
 _log = structlog.get_logger(__name__)
 
-_STATE = "sys/storage/raft/autopilot/state"
+_AUTOPILOT_STATE_PATH = "sys/storage/raft/autopilot/state"
 
 
 class RaftState(msgspec.Struct, frozen=True, kw_only=True):
@@ -38,18 +38,18 @@ class RaftState(msgspec.Struct, frozen=True, kw_only=True):
     servers: Mapping[str, RaftServer] = {}
 
 
-async def read_state(keeper: Keeper) -> RaftState:
+async def fetch_raft_state(admin_client: BaoAdminClient) -> RaftState:
     """Return the cluster's state, from any of its nodes. Raises NoResponse, ErrorResponse."""
     try:
-        return msgspec.convert((await keeper.call("GET", _STATE)).get("data"), RaftState)
+        return msgspec.convert((await admin_client.send_request("GET", _AUTOPILOT_STATE_PATH)).get("data"), RaftState)
     except msgspec.ValidationError as error:  # a newly elected leader has no state yet
-        raise NoResponse(f"has not reported the storage cluster's state yet: {error}") from None
+        raise VaultNoResponseError(f"has not reported the storage cluster's state yet: {error}") from None
 
 
-_CREATION = 90.0
+_CREATION_TIMEOUT_SECONDS = 90.0
 
 
-class StorageStatus(msgspec.Struct, frozen=True, kw_only=True):
+class StorageClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The health of the storage cluster. `servers` is empty while the cluster has no leader."""
 
     healthy: bool
@@ -58,23 +58,25 @@ class StorageStatus(msgspec.Struct, frozen=True, kw_only=True):
     servers: Sequence[RaftServer] = ()
 
 
-async def read_status(node: StorageNode, keeper: Keeper) -> StorageStatus:
+async def fetch_cluster_status(node: StorageNode, admin_client: BaoAdminClient) -> StorageClusterStatus:
     """Return the state of all storage nodes, or the reason why the cluster does not report it."""
     try:
-        state = await read_state(keeper)
-    except (NoResponse, ErrorResponse):
-        assert node.place is not None
-        peers = await node.peers().look()
-        place = node.place
-        marker = node.folder.completed
+        state = await fetch_raft_state(admin_client)
+    except (VaultNoResponseError, VaultResponseError):
+        assert node.address is not None
+        peers = await node.make_peer_client().query_peers()
+        place = node.address
+        marker = node.folder.data_marker
         if marker is None:
-            reason = why_wait(place.host, place.members, peers, node.folder.without)
-            return StorageStatus(healthy=False, summary=reason or "the storage is being created")
-        return StorageStatus(healthy=False, summary=minority(place.host, marker.cluster, marker.forced, peers))
+            reason = find_reason_to_delay_creation(place.host, place.members, peers, node.folder.skipped_members)
+            return StorageClusterStatus(healthy=False, summary=reason or "the storage is being created")
+        return StorageClusterStatus(
+            healthy=False, summary=describe_missing_leader(place.host, marker.cluster, marker.forced, peers)
+        )
     tolerance = state.failure_tolerance
     spare = f"{tolerance} of these nodes can fail before writes stop" if tolerance else ""
-    risk_summary = risk(state.servers.values(), tolerance)
-    return StorageStatus(
+    risk_summary = describe_down_voters(state.servers.values(), tolerance)
+    return StorageClusterStatus(
         healthy=state.healthy,
         summary=risk_summary or spare or "No fault tolerance: writes stop if any node fails",
         failure_tolerance=tolerance,
@@ -82,33 +84,34 @@ async def read_status(node: StorageNode, keeper: Keeper) -> StorageStatus:
     )
 
 
-async def create(node: StorageNode) -> Sequence[str]:
+async def create_storage_without_missing_members(node: StorageNode) -> Sequence[str]:
     """Make the server create the storage, wait until it exists, and return the missing members. Raises Conflict."""
-    assert node.place is not None
-    if node.folder.completed is not None:
+    assert node.address is not None
+    if node.folder.data_marker is not None:
         raise Conflict(
             "embedded storage is already initialized on this node. To see its state, run "
             "`acme-manager-server storage status`"
         )
-    place = node.place
-    peers = await node.peers().look()
-    missing = [member for member, peer in peers.items() if peer.holds is Holds.UNKNOWN]
-    if reason := why_wait(place.host, place.members, peers, missing):
+    place = node.address
+    peers = await node.make_peer_client().query_peers()
+    missing = [member for member, peer in peers.items() if peer.data_state is PeerDataState.UNKNOWN]
+    if reason := find_reason_to_delay_creation(place.host, place.members, peers, missing):
         raise Conflict(reason)
-    node.folder.create_without(missing)
-    with ending_after(
-        _CREATION, Conflict("the server has not created the storage yet; see the server log for the reason")
+    node.folder.set_skipped_members(missing)
+    with raise_on_timeout(
+        _CREATION_TIMEOUT_SECONDS,
+        Conflict("the server has not created the storage yet; see the server log for the reason"),
     ):
-        while node.folder.completed is None:  # noqa: ASYNC110 the server does it
+        while node.folder.data_marker is None:  # noqa: ASYNC110 the server does it
             await trio.sleep(0.2)
     return missing
 
 
-async def forget(keeper: Keeper, name: str) -> None:
+async def remove_storage_node(admin_client: BaoAdminClient, name: str) -> None:
     """Remove a permanently lost node, identified by its host or ID. Raises NotFound, Conflict."""
     try:
-        state = await read_state(keeper)
-    except (NoResponse, ErrorResponse) as error:
+        state = await fetch_raft_state(admin_client)
+    except (VaultNoResponseError, VaultResponseError) as error:
         raise Conflict(
             "removing a node requires a majority of the storage nodes to be up; see `acme-manager-server storage "
             "status`"
@@ -116,45 +119,49 @@ async def forget(keeper: Keeper, name: str) -> None:
     target = next((server for server in state.servers.values() if name in {server.host, server.id}), None)
     if target is None:
         raise NotFound(
-            f"there is no storage node {name}; the nodes are {listed(server.host for server in state.servers.values())}"
+            f"there is no storage node {name}; the nodes are "
+            f"{format_name_list(server.host for server in state.servers.values())}"
         )
     if target.healthy:
         raise Conflict(
             f"{name} is healthy and can't be removed: stop its server first, then wait until `acme-manager-server "
             "storage status` shows it as down"
         )
-    await keeper.call("POST", "sys/storage/raft/remove-peer", {"server_id": target.id})
+    await admin_client.send_request("POST", "sys/storage/raft/remove-peer", {"server_id": target.id})
 
 
-async def others_work(node: StorageNode) -> bool:
+async def have_other_nodes_quorum(node: StorageNode) -> bool:
     """Return True if the other nodes' storage accepts writes without this node, so this node could copy all data."""
-    for member in node.place.others if node.place else ():
-        with suppress(NoResponse, ErrorResponse):
-            async with node.peers().keeper(member) as admin_client:
+    for member in node.address.other_members if node.address else ():
+        with suppress(VaultNoResponseError, VaultResponseError):
+            async with node.make_peer_client().make_admin_client(member) as admin_client:
                 await admin_client.log_in()
                 return True
     return False
 
 
-async def force_alone(node: StorageNode) -> None:
+async def force_single_node_cluster(node: StorageNode) -> None:
     """Make this node the only member of the storage cluster, after the other nodes are permanently lost.
 
     Raises EmbeddedStorageUnusable if another node still has storage.
     """
-    if node.place is None:
+    if node.address is None:
         return
-    peers = await node.peers().look(patience=CAREFUL)
-    if alive := [member for member, peer in peers.items() if peer.holds in {Holds.DATA, Holds.HIDDEN}]:
+    peers = await node.make_peer_client().query_peers(timeout=CRITICAL_PEER_TIMEOUT_SECONDS)
+    if alive := [
+        member for member, peer in peers.items() if peer.data_state in {PeerDataState.DATA, PeerDataState.HIDDEN}
+    ]:
         raise EmbeddedStorageUnusable(
-            f"-ring.force-new-cluster is only for a permanent loss of quorum, but the storage of {listed(alive)} is "
-            "still running: start this node without the flag, or stop the other nodes first"
+            "-ring.force-new-cluster is only for a permanent loss of quorum, but the storage of "
+            f"{format_name_list(alive)} is still running: start this node without the flag, or stop the other nodes "
+            "first"
         )
-    marker = node.folder.completed
+    marker = node.folder.data_marker
     if marker is None:
         return
     _log.warning(
         "forcing a new storage cluster from this node's data alone; changes that only the other nodes have are lost",
-        others=listed(node.place.others),
+        others=format_name_list(node.address.other_members),
         remedy=f"on each of the other nodes, move the contents of {node.folder.path} aside before you start it",
     )
-    node.folder.complete(replace(marker, forced=marker.forced + 1, alone=True))
+    node.folder.write_data_marker(replace(marker, forced=marker.forced + 1, alone=True))

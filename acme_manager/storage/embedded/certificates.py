@@ -27,15 +27,15 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from acme_manager.domain.keys import SIGNS_CERTIFICATES, common_name, for_tls
-from acme_manager.storage.embedded.admin_client import Keeper
+from acme_manager.domain.keys import CA_KEY_USAGE, add_tls_extensions, build_x509_name
+from acme_manager.storage.embedded.admin_client import BaoAdminClient
 
 SERVER_NAME = "storage.acme-manager.internal"  # in every node's certificate, so that addresses may change
-BEGIN = datetime(1970, 1, 1, tzinfo=UTC)
-END = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
+NOT_BEFORE = datetime(1970, 1, 1, tzinfo=UTC)
+NOT_AFTER = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 
 
-class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
+class NodeClaims(msgspec.Struct, frozen=True, kw_only=True):
     """The data that a node publishes in its certificate, because the other nodes need it before storage exists."""
 
     members: Sequence[str] = ()  # the cluster members in this node's configuration
@@ -49,21 +49,25 @@ class NodeCertificate(msgspec.Struct, frozen=True, kw_only=True):
     certificate: bytes  # the private key, followed by the certificate
 
 
-def issue(authority: bytes, host: str, facts: NodeFacts | None = None, *, previous: bytes = b"") -> NodeCertificate:
+def issue_node_certificate(
+    ca_key: bytes, host: str, claims: NodeClaims | None = None, *, previous_ca_key: bytes = b""
+) -> NodeCertificate:
     """Issue a certificate for a node. `previous_ca_key` is the old CA's private key during a secret rotation."""
-    signer = Ed25519PrivateKey.from_private_bytes(authority)
+    signer = Ed25519PrivateKey.from_private_bytes(ca_key)
     node_key = Ed25519PrivateKey.generate()
-    issuer = _name_of(signer)
-    trusted = _certify(signer, signer)
+    issuer = _ca_subject_name(signer)
+    trusted = _issue_ca_certificate(signer, signer)
     chain = b""
-    if previous:
-        replaced = Ed25519PrivateKey.from_private_bytes(previous)
-        trusted = trusted + _certify(replaced, replaced)
-        chain = _certify(signer, replaced)
-    subject = common_name(host[:64])
-    names = [x509.DNSName(SERVER_NAME), _name(host), _told(facts or NodeFacts())]
-    builder = x509.CertificateBuilder(issuer, subject, node_key.public_key(), x509.random_serial_number(), BEGIN, END)
-    leaf = for_tls(builder, names, signer.public_key()).sign(signer, None)
+    if previous_ca_key:
+        replaced = Ed25519PrivateKey.from_private_bytes(previous_ca_key)
+        trusted = trusted + _issue_ca_certificate(replaced, replaced)
+        chain = _issue_ca_certificate(signer, replaced)
+    subject = build_x509_name(host[:64])
+    names = [x509.DNSName(SERVER_NAME), _host_to_general_name(host), _claims_to_uri(claims or NodeClaims())]
+    builder = x509.CertificateBuilder(
+        issuer, subject, node_key.public_key(), x509.random_serial_number(), NOT_BEFORE, NOT_AFTER
+    )
+    leaf = add_tls_extensions(builder, names, signer.public_key()).sign(signer, None)
     return NodeCertificate(
         authority=trusted,
         certificate=node_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
@@ -72,43 +76,43 @@ def issue(authority: bytes, host: str, facts: NodeFacts | None = None, *, previo
     )
 
 
-def _name(host: str) -> x509.GeneralName:
+def _host_to_general_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
         return x509.DNSName(host)
 
 
-def read_facts(certificate: Mapping[str, Any]) -> tuple[NodeFacts, str]:
+def parse_node_claims(certificate: Mapping[str, Any]) -> tuple[NodeClaims, str]:
     """Return a node's claims and the name of its CA, from a certificate as `ssl` decodes it."""
     uri = next((value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"), "")
     given = {name: values[0] for name, values in parse_qs(urlsplit(uri).query).items()}
-    claims = NodeFacts(members=tuple(given.get("members", "").split()), forced=int(given.get("forced", 0)))
+    claims = NodeClaims(members=tuple(given.get("members", "").split()), forced=int(given.get("forced", 0)))
     return claims, "".join(value for ((_, value),) in certificate.get("issuer", ()))
 
 
-def _told(facts: NodeFacts) -> x509.UniformResourceIdentifier:
-    query = urlencode({"members": " ".join(facts.members), "forced": facts.forced})
+def _claims_to_uri(claims: NodeClaims) -> x509.UniformResourceIdentifier:
+    query = urlencode({"members": " ".join(claims.members), "forced": claims.forced})
     return x509.UniformResourceIdentifier(f"acme-manager:?{query}")
 
 
-def authority_name(authority: bytes) -> str:
-    """Return the name of the CA with this private key, as `read_facts` does."""
-    public = Ed25519PrivateKey.from_private_bytes(authority).public_key()
+def derive_ca_name(ca_key: bytes) -> str:
+    """Return the name of the CA with this private key, as `parse_node_claims` does."""
+    public = Ed25519PrivateKey.from_private_bytes(ca_key).public_key()
     return f"ACME Manager embedded storage {x509.SubjectKeyIdentifier.from_public_key(public).digest.hex()[:8]}"
 
 
-def _name_of(authority: Ed25519PrivateKey) -> x509.Name:
-    return common_name(authority_name(authority.private_bytes_raw()))
+def _ca_subject_name(ca_key: Ed25519PrivateKey) -> x509.Name:
+    return build_x509_name(derive_ca_name(ca_key.private_bytes_raw()))
 
 
-def _certify(authority: Ed25519PrivateKey, signer: Ed25519PrivateKey) -> bytes:
+def _issue_ca_certificate(ca_key: Ed25519PrivateKey, signer: Ed25519PrivateKey) -> bytes:
     """Return the certificate of one CA by another, or by itself."""
-    public = authority.public_key()
+    public = ca_key.public_key()
     certificate = (
-        x509.CertificateBuilder(_name_of(signer), _name_of(authority), public, 1, BEGIN, END)
+        x509.CertificateBuilder(_ca_subject_name(signer), _ca_subject_name(ca_key), public, 1, NOT_BEFORE, NOT_AFTER)
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-        .add_extension(SIGNS_CERTIFICATES, critical=True)
+        .add_extension(CA_KEY_USAGE, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False)
         .sign(signer, None)
@@ -122,58 +126,58 @@ def _certify(authority: Ed25519PrivateKey, signer: Ed25519PrivateKey) -> bytes:
 # keeps it, because it renews certificates a day after their creation date, which is far in the future here. The
 # certificate is identical in every cluster with this secret, so nodes also connect after a snapshot of another cluster
 # is restored.
-_KEYRING = "sys/raw/core/raft/tls"
-_MARGIN = timedelta(seconds=20)
-_LIFE = timedelta(days=10_000)
-_MADE = datetime(2200, 1, 1, tzinfo=UTC)
+_RAFT_KEYRING_PATH = "sys/raw/core/raft/tls"
+_CLOCK_TOLERANCE = timedelta(seconds=20)
+_MAX_ACTIVE_AGE = timedelta(days=10_000)
+_RAFT_KEY_CREATION_TIME = datetime(2200, 1, 1, tzinfo=UTC)
 
 
-async def replace_raft_certificate(keeper: Keeper, key: bytes, *, alone: bool = False) -> None:
+async def replace_raft_certificate(admin_client: BaoAdminClient, key: bytes, *, alone: bool = False) -> None:
     """Distribute the Raft certificate of this private key to all nodes. Raises NoResponse, ErrorResponse.
 
     OpenBao uses the certificate as soon as all nodes have reached its `applied_index`. With `alone`, there are no other
     nodes yet, and OpenBao uses the certificate from its next start.
     """
-    keyring = json.loads((await keeper.call("GET", _KEYRING))["data"]["value"])
+    keyring = json.loads((await admin_client.send_request("GET", _RAFT_KEYRING_PATH))["data"]["value"])
     private = ec.derive_private_key(int.from_bytes(key, "big"), ec.SECP521R1())
     name = f"raft-{x509.SubjectKeyIdentifier.from_public_key(private.public_key()).digest.hex()}"
     entry = next((key_entry for key_entry in keyring["keys"] if key_entry["id"] == name), None)
     if entry is None and len(keyring["keys"]) == 1:  # otherwise OpenBao is about to switch to another key
-        entry = _entry(private, name)
+        entry = _build_keyring_entry(private, name)
         keyring["keys"].append(entry)
         keyring["term"] += 1
         if alone:
             keyring |= {"keys": [entry], "active_key_id": name}
-        await _write(keeper, keyring)
+        await _write_raft_keyring(admin_client, keyring)
     if entry is not None and not entry["applied_index"]:
-        reached = (await keeper.call("GET", "sys/leader"))["raft_applied_index"]
+        reached = (await admin_client.send_request("GET", "sys/leader"))["raft_applied_index"]
         entry["applied_index"] = keyring["applied_index"] = reached
-        await _write(keeper, keyring)
+        await _write_raft_keyring(admin_client, keyring)
 
 
-async def became_active_at_another_time(keeper: Keeper) -> bool:
+async def has_clock_changed_since_election(admin_client: BaoAdminClient) -> bool:
     """Return True if the active node's clock has jumped since the node became active. Raises NoResponse, ErrorResponse.
 
     The certificate with which the node receives forwarded requests is valid from that moment, for 30 years.
     """
-    since = datetime.fromisoformat((await keeper.call("GET", "sys/leader"))["active_time"])
+    since = datetime.fromisoformat((await admin_client.send_request("GET", "sys/leader"))["active_time"])
     return (
         not timedelta()
-        <= datetime.fromtimestamp((await keeper.health()).server_time_utc, UTC) - since + _MARGIN
-        < _LIFE
+        <= datetime.fromtimestamp((await admin_client.fetch_health()).server_time_utc, UTC) - since + _CLOCK_TOLERANCE
+        < _MAX_ACTIVE_AGE
     )
 
 
-async def _write(keeper: Keeper, keyring: dict[str, Any]) -> None:
-    await keeper.call("POST", _KEYRING, {"value": json.dumps(keyring)})
+async def _write_raft_keyring(admin_client: BaoAdminClient, keyring: dict[str, Any]) -> None:
+    await admin_client.send_request("POST", _RAFT_KEYRING_PATH, {"value": json.dumps(keyring)})
 
 
-def _entry(private: ec.EllipticCurvePrivateKey, name: str) -> dict[str, Any]:
+def _build_keyring_entry(private: ec.EllipticCurvePrivateKey, name: str) -> dict[str, Any]:
     """Return a key with its certificate as OpenBao stores them."""
-    subject = common_name(name)
+    subject = build_x509_name(name)
     purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     certificate = (
-        x509.CertificateBuilder(subject, subject, private.public_key(), 1, BEGIN, END)
+        x509.CertificateBuilder(subject, subject, private.public_key(), 1, NOT_BEFORE, NOT_AFTER)
         .add_extension(x509.SubjectAlternativeName([x509.DNSName(name)]), critical=False)
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
         .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
@@ -187,5 +191,5 @@ def _entry(private: ec.EllipticCurvePrivateKey, name: str) -> dict[str, Any]:
         "applied_index": 0,
         "cluster_cert": base64.b64encode(certificate.public_bytes(Encoding.DER)).decode(),
         "cluster_key_params": {"type": "p521", "x": point.x, "y": point.y, "d": numbers.private_value},
-        "created_time": _MADE.isoformat(),
+        "created_time": _RAFT_KEY_CREATION_TIME.isoformat(),
     }

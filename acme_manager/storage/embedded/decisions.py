@@ -7,10 +7,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec
 
-CLUSTER = "storage cluster"  # the part of `/ready` that is about the other nodes
+CLUSTER_COMPONENT = "storage cluster"  # the part of `/ready` that is about the other nodes
 
 
-class Holds(enum.Enum):
+class PeerDataState(enum.Enum):
     """Whether another member has storage data, as far as this node can determine."""
 
     NOTHING = "is empty"
@@ -21,28 +21,30 @@ class Holds(enum.Enum):
     UNKNOWN = "does not answer"
 
 
-class Peer(msgspec.Struct, frozen=True, kw_only=True):
+class StoragePeer(msgspec.Struct, frozen=True, kw_only=True):
     """The state of another member, from its OpenBao's health report and its certificate.
 
     `forced` counts how often a new cluster was forced. `port` is the port at which the member's storage could not be
     reached, and `ahead` the seconds by which the member's clock is ahead of the local clock.
     """
 
-    holds: Holds = Holds.UNKNOWN
+    data_state: PeerDataState = PeerDataState.UNKNOWN
     cluster: str = ""
     members: frozenset[str] = frozenset()
     forced: int = 0
     port: int = 0
     ahead: float = 0.0
-    authority: str = ""  # identifies the storage secret that the member uses
+    ca_name: str = ""  # identifies the storage secret that the member uses
 
 
-UNREACHABLE = Peer()
-_FORCED = "once with -ring.force-new-cluster (for a service, in FLAGS of /etc/default/acme-manager)"
-_SKEW = 30.0  # OpenBao backdates its own certificates by this much
+UNREACHABLE = StoragePeer()
+_FORCE_NEW_CLUSTER_HINT = "once with -ring.force-new-cluster (for a service, in FLAGS of /etc/default/acme-manager)"
+_MAX_CLOCK_SKEW_SECONDS = 30.0  # OpenBao backdates its own certificates by this much
 
 
-def why_wait(own: str, members: Collection[str], peers: Mapping[str, Peer], without: Collection[str] = ()) -> str:
+def find_reason_to_delay_creation(
+    own_host: str, members: Collection[str], peers: Mapping[str, StoragePeer], skipped_members: Collection[str] = ()
+) -> str:
     """Return why a node without data, which could not join yet, has to wait; empty if the node creates the storage.
 
     The first member of the sorted list creates the storage once all others report that they have none and list the same
@@ -50,70 +52,77 @@ def why_wait(own: str, members: Collection[str], peers: Mapping[str, Peer], with
     for.
     """
     expected = frozenset(members) - {
-        member for member in without if member in peers and peers[member].holds is Holds.UNKNOWN
+        member for member in skipped_members if member in peers and peers[member].data_state is PeerDataState.UNKNOWN
     }
-    others = {member: peers[member] for member in sorted(expected) if member != own}
-    if reason := _obstacle(own, members, others):
+    others = {member: peers[member] for member in sorted(expected) if member != own_host}
+    if reason := _find_creation_blocker(own_host, members, others):
         return reason
-    if missing := [member for member, peer in others.items() if peer.holds is Holds.UNKNOWN]:
+    if missing := [member for member, peer in others.items() if peer.data_state is PeerDataState.UNKNOWN]:
         return (
-            f"waiting for {listed(missing)}: the storage of a new cluster is created when all its members are up. To "
-            "create it without them, run: acme-manager-server storage create"
+            f"waiting for {format_name_list(missing)}: the storage of a new cluster is created when all its members "
+            "are up. To create it without them, run: acme-manager-server storage create"
         )
     creator = min(expected)
-    return "" if creator == own else f"waiting for {creator}, which creates the storage of the new cluster"
+    return "" if creator == own_host else f"waiting for {creator}, which creates the storage of the new cluster"
 
 
-def _obstacle(own: str, members: Collection[str], others: Mapping[str, Peer]) -> str:
+def _find_creation_blocker(own_host: str, members: Collection[str], others: Mapping[str, StoragePeer]) -> str:
     """Return why no node may create the storage, regardless of missing members; otherwise an empty string."""
-    if connection_problem := _hindrance(own, others):
+    if connection_problem := _describe_connection_problem(own_host, others):
         return connection_problem
-    other_secret_members = [member for member, peer in others.items() if peer.holds is Holds.OTHER_SECRET]
-    members_with_data = [member for member, peer in others.items() if peer.holds is Holds.DATA]
+    other_secret_members = [member for member, peer in others.items() if peer.data_state is PeerDataState.OTHER_SECRET]
+    members_with_data = [member for member, peer in others.items() if peer.data_state is PeerDataState.DATA]
     if members_with_data:
-        reason = _clocks(own, others) or "joining requires a majority of the storage nodes to be up"
-        return f"waiting until the storage of {listed(members_with_data)} lets this node join; {reason}"
+        reason = _describe_clock_skew(own_host, others) or "joining requires a majority of the storage nodes to be up"
+        return f"waiting until the storage of {format_name_list(members_with_data)} lets this node join; {reason}"
     if other_secret_members:
         return (
-            f"{own} has a different storage secret than {listed(other_secret_members)}: copy their secret to {own}, "
-            f"and restart {own}"
+            f"{own_host} has a different storage secret than {format_name_list(other_secret_members)}: copy their "
+            f"secret to {own_host}, and restart {own_host}"
         )
     for member, peer in others.items():
-        if peer.holds is Holds.NOTHING and peer.members != frozenset(members):
+        if peer.data_state is PeerDataState.NOTHING and peer.members != frozenset(members):
             return (
-                f"{own} lists {listed(members)} as members of the cluster, but {member} lists {listed(peer.members)}: "
-                "configure the same members on all nodes (storage.embedded.members, -ring.join-members or "
-                "common.ring_members), and restart the nodes that you change"
+                f"{own_host} lists {format_name_list(members)} as members of the cluster, but {member} lists "
+                f"{format_name_list(peer.members)}: configure the same members on all nodes "
+                "(storage.embedded.members, -ring.join-members or common.ring_members), and restart the nodes that "
+                "you change"
             )
     return ""
 
 
-def _hindrance(own: str, peers: Mapping[str, Peer]) -> str:
+def _describe_connection_problem(own_host: str, peers: Mapping[str, StoragePeer]) -> str:
     """Return why a running member can't be queried or joined, and the remedy; otherwise an empty string."""
-    if hidden := {member: peer.port for member, peer in peers.items() if peer.holds is Holds.HIDDEN}:
+    if hidden := {member: peer.port for member, peer in peers.items() if peer.data_state is PeerDataState.HIDDEN}:
         port = min(hidden.values())
         run = "runs" if len(hidden) == 1 else "run"
         return (
-            f"{listed(hidden)} {run}, but the storage there does not answer {own} at port {port}: open TCP ports "
-            f"{port} and {port + 1} between all nodes, and check /ready there"
+            f"{format_name_list(hidden)} {run}, but the storage there does not answer {own_host} at port {port}: open "
+            f"TCP ports {port} and {port + 1} between all nodes, and check /ready there"
         )
-    if invalid_date_members := [member for member, peer in peers.items() if peer.holds is Holds.OTHER_TIME]:
+    if invalid_date_members := [
+        member for member, peer in peers.items() if peer.data_state is PeerDataState.OTHER_TIME
+    ]:
         return (
-            f"a storage TLS certificate is not valid by the clock of {own} or {listed(invalid_date_members)}: correct "
-            "the clock that is wrong, and restart the server on that node"
+            f"a storage TLS certificate is not valid by the clock of {own_host} or "
+            f"{format_name_list(invalid_date_members)}: correct the clock that is wrong, and restart the server on "
+            "that node"
         )
     return ""
 
 
-def _clocks(own: str, peers: Mapping[str, Peer]) -> str:
+def _describe_clock_skew(own_host: str, peers: Mapping[str, StoragePeer]) -> str:
     """Return a message if a clock is so wrong that OpenBao rejects its own certificates; otherwise an empty string."""
     for member, peer in peers.items():
-        if abs(peer.ahead) > _SKEW:
-            return f"the clock of {member} is {_duration(peer.ahead)} that of {own}: synchronize the clocks with NTP"
+        if abs(peer.ahead) > _MAX_CLOCK_SKEW_SECONDS:
+            return (
+                f"the clock of {member} is {_format_clock_offset(peer.ahead)} that of {own_host}: synchronize the "
+                "clocks with NTP"
+            )
     return ""
 
 
-def _duration(ahead: float) -> str:
+def _format_clock_offset(ahead: float) -> str:
     minutes = max(1, round(abs(ahead) / 60))
     hours = round(minutes / 60)
     days = round(minutes / 1440)
@@ -142,20 +151,20 @@ class RaftServer(msgspec.Struct, frozen=True, kw_only=True):
         return self.address.rpartition(":")[0].strip("[]")
 
     @property
-    def votes(self) -> bool:
+    def is_voter(self) -> bool:
         """True if the server counts towards the quorum."""
         return self.status != "non-voter"
 
 
-def adjust_votes(servers: Iterable[RaftServer]) -> Sequence[tuple[str, str]]:
+def plan_voter_changes(servers: Iterable[RaftServer]) -> Sequence[tuple[str, str]]:
     """Return the changes that keep the number of voters odd, each as `promote` or `demote` with a server ID.
 
     With two voters, the loss of either stops writes, so one voter is safer. No server loses its vote while a server
     that could make the number odd is still catching up.
     """
     sorted_servers = sorted(servers, key=lambda server: server.id)
-    voters = [server for server in sorted_servers if server.votes]
-    non_voters = [server for server in sorted_servers if not server.votes]
+    voters = [server for server in sorted_servers if server.is_voter]
+    non_voters = [server for server in sorted_servers if not server.is_voter]
     ready = [server.id for server in non_voters if server.healthy]
     promotions_needed = 1 if len(voters) % 2 == 0 else 2
     if len(ready) >= promotions_needed:
@@ -168,12 +177,12 @@ def adjust_votes(servers: Iterable[RaftServer]) -> Sequence[tuple[str, str]]:
     return []
 
 
-def has_successor(servers: Iterable[RaftServer], roomy: Collection[str]) -> bool:
+def has_voter_with_free_disk(servers: Iterable[RaftServer], hosts_with_free_disk: Collection[str]) -> bool:
     """Return True if another healthy voter has enough free disk space to become the leader."""
-    return any(server.votes and server.healthy and server.host in roomy for server in servers)
+    return any(server.is_voter and server.healthy and server.host in hosts_with_free_disk for server in servers)
 
 
-class RaftStanding(enum.Enum):
+class RaftMembership(enum.Enum):
     """The status of a running node in the storage cluster."""
 
     MEMBER = enum.auto()
@@ -182,74 +191,79 @@ class RaftStanding(enum.Enum):
     MOVED_ALONE = enum.auto()  # there are no others
 
 
-def standing(own: str, address: str, servers: Collection[RaftServer]) -> RaftStanding:
+def determine_membership(node_id: str, address: str, servers: Collection[RaftServer]) -> RaftMembership:
     """Determine this node's status from the server list of the leader of the cluster whose data this node has."""
-    own_entry = next((server for server in servers if server.id == own), None)
+    own_entry = next((server for server in servers if server.id == node_id), None)
     if own_entry is None:
-        return RaftStanding.REMOVED
+        return RaftMembership.REMOVED
     if own_entry.address == address:
-        return RaftStanding.MEMBER
-    return RaftStanding.MOVED if len(servers) > 1 else RaftStanding.MOVED_ALONE
+        return RaftMembership.MEMBER
+    return RaftMembership.MOVED if len(servers) > 1 else RaftMembership.MOVED_ALONE
 
 
-def outdated(cluster: str, forced: int, peers: Mapping[str, Peer]) -> str:
+def find_member_with_newer_forced_cluster(cluster: str, forced: int, peers: Mapping[str, StoragePeer]) -> str:
     """Return a member that continued without this node after a permanent loss of quorum, or an empty string."""
     return next((member for member, peer in peers.items() if peer.cluster == cluster and peer.forced > forced), "")
 
 
-def strangers(own: str, cluster: str, forced: int, peers: Mapping[str, Peer]) -> str:
+def describe_foreign_storage_members(own_host: str, cluster: str, forced: int, peers: Mapping[str, StoragePeer]) -> str:
     """Return a message about members that belong to another storage cluster, or an empty string."""
-    members_with_data = {member: peer for member, peer in peers.items() if peer.holds is Holds.DATA and peer.cluster}
+    members_with_data = {
+        member: peer for member, peer in peers.items() if peer.data_state is PeerDataState.DATA and peer.cluster
+    }
     foreign_members = [
         member for member, peer in members_with_data.items() if (peer.cluster, peer.forced) != (cluster, forced)
     ]
     if not foreign_members:
         return ""
     return (
-        f"{own} belongs to a different storage cluster than {listed(foreign_members)}. Decide which data to keep. On "
-        "the nodes with the other data, stop the server, run `acme-manager-server storage reset`, and start the "
-        "server again"
+        f"{own_host} belongs to a different storage cluster than {format_name_list(foreign_members)}. Decide which "
+        "data to keep. On the nodes with the other data, stop the server, run `acme-manager-server storage reset`, "
+        "and start the server again"
     )
 
 
-def minority(own: str, cluster: str, forced: int, peers: Mapping[str, Peer], since: str = "") -> str:
+def describe_missing_leader(
+    own_host: str, cluster: str, forced: int, peers: Mapping[str, StoragePeer], since: str = ""
+) -> str:
     """Return the message for a storage cluster without a leader: since when, why, and what to do."""
-    if different := strangers(own, cluster, forced, peers):
+    if different := describe_foreign_storage_members(own_host, cluster, forced, peers):
         return different
     when = f" since {since}" if since else ""
-    if connection_problem := _hindrance(own, peers):
+    if connection_problem := _describe_connection_problem(own_host, peers):
         return f"storage can't be written{when}: {connection_problem}"
-    if missing := [member for member, peer in peers.items() if peer.holds is not Holds.DATA]:
+    if missing := [member for member, peer in peers.items() if peer.data_state is not PeerDataState.DATA]:
         return (
-            f"storage can't be written{when} without {listed(missing)} of {listed([own, *peers])}. Start the nodes "
-            f"that are down. If a majority is permanently lost: stop this server and start it {_FORCED}"
+            f"storage can't be written{when} without {format_name_list(missing)} of "
+            f"{format_name_list([own_host, *peers])}. Start the nodes that are down. If a majority is permanently "
+            f"lost: stop this server and start it {_FORCE_NEW_CLUSTER_HINT}"
         )
-    reason = _clocks(own, peers) or (
+    reason = _describe_clock_skew(own_host, peers) or (
         "Check /ready on each node for a full disk. If most nodes have new IP addresses: stop all nodes, start one "
-        f"of them {_FORCED}, then start the others"
+        f"of them {_FORCE_NEW_CLUSTER_HINT}, then start the others"
     )
     return f"the storage cluster has no leader{when}, although all nodes respond. {reason}"
 
 
-def risk(servers: Collection[RaftServer], tolerance: int) -> str:
+def describe_down_voters(servers: Collection[RaftServer], tolerance: int) -> str:
     """Return a message about voters that are down while the cluster still works, or an empty string."""
-    dead = {server.host for server in servers if server.votes and not server.healthy}
+    dead = {server.host for server in servers if server.is_voter and not server.healthy}
     if not dead:
         return ""
     left = f"{tolerance} more failures are" if tolerance > 1 else "1 more failure is"
-    return f"{_away(dead)}: " + (f"{left} tolerated" if tolerance else "1 more failure stops writes")
+    return f"{_format_down_hosts(dead)}: " + (f"{left} tolerated" if tolerance else "1 more failure stops writes")
 
 
-def is_about(said: str, hosts: Collection[str]) -> bool:
+def is_message_about_down_hosts(message: str, hosts: Collection[str]) -> bool:
     """Return True if `describe_down_voters` produced the message for exactly these hosts."""
-    return said.startswith(f"{_away(set(hosts))}: ")
+    return message.startswith(f"{_format_down_hosts(set(hosts))}: ")
 
 
-def _away(hosts: Collection[str]) -> str:
-    return f"{listed(hosts)} {'is' if len(hosts) == 1 else 'are'} down"
+def _format_down_hosts(hosts: Collection[str]) -> str:
+    return f"{format_name_list(hosts)} {'is' if len(hosts) == 1 else 'are'} down"
 
 
-def listed(names: Iterable[str]) -> str:
+def format_name_list(names: Iterable[str]) -> str:
     """Join the sorted names with commas and a final "and"."""
     *leading, last = sorted(names) or ["nobody"]
     return f"{', '.join(leading)} and {last}" if leading else last

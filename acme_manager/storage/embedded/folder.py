@@ -14,32 +14,44 @@ from pathlib import Path
 import msgspec
 import trio
 
-from acme_manager.config.embedded import SOCKET
-from acme_manager.domain.clock_skew import is_ahead
+from acme_manager.config.embedded import SOCKET_NAME
+from acme_manager.domain.clock_skew import is_recorded_in_future
 from acme_manager.errors import EmbeddedStorageFailed, EmbeddedStorageUnusable
-from acme_manager.net.errors import causes
-from acme_manager.util.concurrency import ending_after
-from acme_manager.util.files import Inside, replace_text, replacement, user_name, why_not_written
+from acme_manager.net.errors import iter_error_chain
+from acme_manager.util.concurrency import raise_on_timeout
+from acme_manager.util.files import (
+    ChildPathDescriptor,
+    describe_write_error,
+    get_user_name,
+    open_for_atomic_replace,
+    write_text_atomically,
+)
 
-DATA = "data"
-_LOCK = "lock"
-_NOT_OURS = ("data.old", "lost+found")
-_WITH_KEYS = ("seal.key", "previous-seal.key", "tls.key", "tls.pem", "ca.pem", "openbao.json")
-_RESERVE = 48 << 20  # both of OpenBao's files grow by 16 MB at a time
-_FULL = 1 << 20
-_ENOUGH = 3 * _RESERVE
-_FEW = 10**9
-_LOCK_WAIT = 8.0  # longer than OpenBao takes to exit after its server was killed (parent_watchdog.py)
-_SHORTAGES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
+DATA_FOLDER = "data"
+_LOCK_FILE = "lock"
+_IGNORED_NAME_PREFIXES = ("data.old", "lost+found")
+_LEGACY_KEY_FILES = ("seal.key", "previous-seal.key", "tls.key", "tls.pem", "ca.pem", "openbao.json")
+_RESERVE_BYTES = 48 << 20  # both of OpenBao's files grow by 16 MB at a time
+_DISK_FULL_BYTES = 1 << 20
+_MIN_FREE_BYTES_FOR_RESERVE = 3 * _RESERVE_BYTES
+_LOW_SPACE_BYTES = 10**9
+_LOCK_TIMEOUT_SECONDS = 8.0  # longer than OpenBao takes to exit after its server was killed (parent_watchdog.py)
+_RESOURCE_SHORTAGE_ERRNOS = frozenset(
+    {errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS}
+)
 
 
-def shortage(error: BaseException) -> str:
+def describe_resource_shortage(error: BaseException) -> str:
     """Return the lack of disk space, file descriptors or memory that caused an error, or an empty string."""
-    numbers = (cause.errno for cause in causes(error) if isinstance(cause, OSError) and cause.errno in _SHORTAGES)
+    numbers = (
+        cause.errno
+        for cause in iter_error_chain(error)
+        if isinstance(cause, OSError) and cause.errno in _RESOURCE_SHORTAGE_ERRNOS
+    )
     return next((os.strerror(number) for number in numbers if number), "")
 
 
-def said(error: BaseException) -> str:
+def format_error_with_filename(error: BaseException) -> str:
     """Return an error in words, with the file that it is about."""
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
@@ -69,27 +81,27 @@ class StorageFolder(msgspec.Struct, frozen=True):
     path: Path
     lock: int = -1  # -1 for commands that run beside the server, which holds the lock
 
-    data = Inside(DATA)  # OpenBao's database
-    socket = Inside(SOCKET)  # at which OpenBao answers this host's requests
-    temporary = Inside("tmp")  # OpenBao passes all data of a snapshot through this folder
-    log = Inside("log")  # OpenBao's
-    open_copies = Inside(
-        f"{DATA}/open-copies"
+    data = ChildPathDescriptor(DATA_FOLDER)  # OpenBao's database
+    socket = ChildPathDescriptor(SOCKET_NAME)  # at which OpenBao answers this host's requests
+    temporary = ChildPathDescriptor("tmp")  # OpenBao passes all data of a snapshot through this folder
+    log = ChildPathDescriptor("log")  # OpenBao's
+    exposed_copies_marker = ChildPathDescriptor(
+        f"{DATA_FOLDER}/open-copies"
     )  # exists if copies of the data may have been made while its keys were beside it
 
-    def room(self) -> tuple[int, bool]:
+    def check_free_space(self) -> tuple[int, bool]:
         """Return the free bytes on the disk, and whether space is low. A full disk stops OpenBao."""
         disk = shutil.disk_usage(self.path)
-        return disk.free, disk.free < min(_FEW, disk.total / 10)
+        return disk.free, disk.free < min(_LOW_SPACE_BYTES, disk.total / 10)
 
-    def feel_disk(self) -> None:
+    def write_disk_probe(self) -> None:
         """Write and sync a byte. The call blocks for as long as the disk hangs."""
         with (self.path / "pulse").open("wb", buffering=0) as file:
             file.write(b".")
             os.fsync(file.fileno())
 
     @property
-    def completed(self) -> DataMarker | None:
+    def data_marker(self) -> DataMarker | None:
         """The marker in `data/`; None if there is no complete data."""
         try:
             return msgspec.json.decode((self.data / "complete").read_bytes(), type=DataMarker)
@@ -105,54 +117,54 @@ class StorageFolder(msgspec.Struct, frozen=True):
         """True if the folder has never had complete data."""
         return not (self.data / "complete").exists()
 
-    def complete(self, facts: DataMarker) -> None:
+    def write_data_marker(self, marker: DataMarker) -> None:
         """Mark the data as complete: from here on, it is kept."""
-        replace_text(self.data / "complete", msgspec.json.encode(facts).decode())
+        write_text_atomically(self.data / "complete", msgspec.json.encode(marker).decode())
 
-    def keep_reserve(self, *, full: bool = False) -> None:
+    def maintain_space_reserve(self, *, full: bool = False) -> None:
         """Set space aside while there is enough, and give it to OpenBao once the disk is full, or its quota used up.
 
         Raft writes before OpenBao answers anything, so without space there would be no reads either.
         """
         reserve = self.path / "reserve"
         free = shutil.disk_usage(self.path).free
-        if full or free < _FULL:
+        if full or free < _DISK_FULL_BYTES:
             reserve.unlink(missing_ok=True)
-        elif free > _ENOUGH and not reserve.exists():
-            with replacement(reserve) as file:
-                os.posix_fallocate(file.fileno(), 0, _RESERVE)
+        elif free > _MIN_FREE_BYTES_FOR_RESERVE and not reserve.exists():
+            with open_for_atomic_replace(reserve) as file:
+                os.posix_fallocate(file.fileno(), 0, _RESERVE_BYTES)
 
-    def remove_keys(self) -> None:
+    def remove_legacy_key_files(self) -> None:
         """Remove the keys that earlier releases have left beside the data, and note that copies of it may have them."""
-        key_files = [self.path / name for name in _WITH_KEYS if (self.path / name).exists()]
+        key_files = [self.path / name for name in _LEGACY_KEY_FILES if (self.path / name).exists()]
         if key_files and self.data.exists():
             with suppress(OSError):  # a full disk is no reason to keep the keys
-                self.open_copies.touch(mode=0o600)
+                self.exposed_copies_marker.touch(mode=0o600)
         for file in (*key_files, *self.path.glob(".*.new")):  # the latter are of a node that was killed
             file.unlink(missing_ok=True)
 
     @property
-    def without(self) -> Sequence[str]:
+    def skipped_members(self) -> Sequence[str]:
         """The members that an administrator has chosen not to wait for before new storage is created."""
         file = self.path / "without"
         return file.read_text().split() if file.exists() else ()
 
-    def create_without(self, members: Sequence[str]) -> None:
+    def set_skipped_members(self, members: Sequence[str]) -> None:
         """Record the members that are not waited for before new storage is created."""
-        replace_text(self.path / "without", " ".join(members))
+        write_text_atomically(self.path / "without", " ".join(members))
 
-    def write_only_member(self, node_id: str, address: str) -> None:
+    def write_single_member_peers_file(self, node_id: str, address: str) -> None:
         """Let the next start of OpenBao make this node the only member of its cluster; OpenBao removes the file."""
         member = {"id": node_id, "address": address, "non_voter": False}
-        replace_text(self.data / "raft" / "peers.json", msgspec.json.encode([member]).decode())
+        write_text_atomically(self.data / "raft" / "peers.json", msgspec.json.encode([member]).decode())
 
-    def set_aside(self, known: DataMarker) -> Path:
+    def move_data_aside(self, marker: DataMarker) -> Path:
         """Move the data aside before this node joins again. Only an older copy of the same data is overwritten."""
-        old = self.path / f"data.old-{known.cluster[:8]}-{known.forced}"
+        old = self.path / f"data.old-{marker.cluster[:8]}-{marker.forced}"
         shutil.rmtree(old, ignore_errors=True)
         return self.data.rename(old)
 
-    def start_anew(self) -> None:
+    def reset_data(self) -> None:
         """Remove the data. OpenBao must not be running."""
         (self.data / "complete").unlink(missing_ok=True)  # first: what is half removed must not be used
         shutil.rmtree(self.data, ignore_errors=True)
@@ -162,65 +174,67 @@ class StorageFolder(msgspec.Struct, frozen=True):
 @asynccontextmanager
 async def open_storage_folder(path: Path) -> AsyncIterator[StorageFolder]:
     """Claim the folder; create it if it does not exist. Raises EmbeddedStorageFailed."""
-    _make(path)
-    async with claimed(path) as lock:
+    _prepare_storage_folder(path)
+    async with lock_storage_folder(path) as lock:
         folder = StorageFolder(path, lock)
-        folder.remove_keys()
+        folder.remove_legacy_key_files()
         yield folder
 
 
-def _make(path: Path) -> None:
+def _prepare_storage_folder(path: Path) -> None:
     """Create the folder if it does not exist, and see that it can be used. Raises EmbeddedStorageFailed."""
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         present = {entry.name for entry in path.iterdir()} - {"lost+found"}
-        is_storage_folder = _LOCK in present or (path / "data" / "complete").exists()
+        is_storage_folder = _LOCK_FILE in present or (path / "data" / "complete").exists()
         if present and not is_storage_folder:  # `data/` could be anything, and would be removed
             raise EmbeddedStorageUnusable(f"{path} contains other files; specify a new or empty directory for storage")
         path.chmod(0o700)  # OpenBao lets everybody use its socket
-        _take_back(path)
+        _remove_inaccessible_leftovers(path)
     except PermissionError as error:
         if path.exists():
-            raise _of_others(path, path) from error
+            raise _make_wrong_owner_error(path, path) from error
         raise EmbeddedStorageUnusable(f"{path} can't be created: {error.strerror}") from error
     except OSError as error:
-        if shortage(error):
+        if describe_resource_shortage(error):
             raise EmbeddedStorageFailed(
                 f"{path} can't be used at the moment: {error.strerror}. Free up disk space, memory or file "
                 "descriptors, as the error indicates, then try again"
             ) from error
-        raise EmbeddedStorageUnusable(f"{path} can't be used for storage: {why_not_written(error, path)}") from error
+        raise EmbeddedStorageUnusable(
+            f"{path} can't be used for storage: {describe_write_error(error, path)}"
+        ) from error
 
 
-def _take_back(path: Path) -> None:
+def _remove_inaccessible_leftovers(path: Path) -> None:
     """Remove temporary files that a command run as root has left. Raises EmbeddedStorageUnusable for other files."""
-    for file in (*path.iterdir(), *(path / DATA).rglob("*")):
-        if file.name.startswith(_NOT_OURS) or os.access(file, os.R_OK | os.W_OK):
+    for file in (*path.iterdir(), *(path / DATA_FOLDER).rglob("*")):
+        if file.name.startswith(_IGNORED_NAME_PREFIXES) or os.access(file, os.R_OK | os.W_OK):
             continue
-        if file.parent != path or file.name in {DATA, _LOCK}:
-            raise _of_others(file, path)
+        if file.parent != path or file.name in {DATA_FOLDER, _LOCK_FILE}:
+            raise _make_wrong_owner_error(file, path)
         try:
             file.rmdir() if file.is_dir() else file.unlink()
         except OSError:
-            raise _of_others(file, path) from None
+            raise _make_wrong_owner_error(file, path) from None
 
 
-def _of_others(file: Path, path: Path) -> EmbeddedStorageUnusable:
-    owner = user_name(file.lstat().st_uid)
-    server_user = user_name(os.geteuid())
+def _make_wrong_owner_error(file: Path, path: Path) -> EmbeddedStorageUnusable:
+    owner = get_user_name(file.lstat().st_uid)
+    server_user = get_user_name(os.geteuid())
     return EmbeddedStorageUnusable(
         f"{file} belongs to {owner}, but the server runs as {server_user}. Run as root: chown -R {server_user} {path}"
     )
 
 
 @asynccontextmanager
-async def claimed(path: Path) -> AsyncIterator[int]:
+async def lock_storage_folder(path: Path) -> AsyncIterator[int]:
     """Lock a folder while the block runs; yield the descriptor, with which other processes can inherit the lock.
 
     After a kill -9, the killed server's OpenBao holds the lock for a moment longer. Raises EmbeddedStorageFailed.
     """
     try:
-        lock = os.open(path / _LOCK, os.O_RDWR | os.O_CREAT, 0o600)
+        lock = os.open(path / _LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as error:
         raise EmbeddedStorageFailed(
             f"{path} can't be used: {error.strerror}. Check the directory's permissions and free disk space"
@@ -230,22 +244,22 @@ async def claimed(path: Path) -> AsyncIterator[int]:
             f"{path} is in use by another server process on this host, or by its OpenBao process; "
             "stop that process first"
         )
-        with ending_after(_LOCK_WAIT, in_use_error):
-            while not _locked(lock, path):  # noqa: ASYNC110 we can only poll
+        with raise_on_timeout(_LOCK_TIMEOUT_SECONDS, in_use_error):
+            while not _try_lock(lock, path):  # noqa: ASYNC110 we can only poll
                 await trio.sleep(0.05)
         yield lock
     finally:
         os.close(lock)
 
 
-def in_use(path: Path) -> bool:
+def is_storage_folder_locked(path: Path) -> bool:
     """Return whether a server, or its OpenBao, has claimed the folder."""
-    with suppress(OSError), (path / _LOCK).open("rb") as lock:
-        return not _locked(lock.fileno(), path)
+    with suppress(OSError), (path / _LOCK_FILE).open("rb") as lock:
+        return not _try_lock(lock.fileno(), path)
     return False
 
 
-def _locked(lock: int, path: Path) -> bool:
+def _try_lock(lock: int, path: Path) -> bool:
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
@@ -258,53 +272,55 @@ def _locked(lock: int, path: Path) -> bool:
     return True
 
 
-_ABANDONED = 3600.0
+_ABANDONED_SNAPSHOT_AGE_SECONDS = 3600.0
 
 
-def snapshot_name(at: datetime) -> str:
+def format_snapshot_file_name(at: datetime) -> str:
     """Return the name of a snapshot's file."""
     return f"storage-{at:%Y%m%dT%H%M%SZ}.snapshot"
 
 
-class SnapshotPlan(msgspec.Struct, frozen=True, kw_only=True):
+class SnapshotSchedule(msgspec.Struct, frozen=True, kw_only=True):
     """The folder of scheduled snapshots, the seconds between them, and the number that is kept."""
 
     folder: Path
     interval: float
     keep: int
 
-    def latest(self, now: float) -> float:
+    def find_latest_snapshot_time(self, now: float) -> float:
         """Return the Unix time of the latest snapshot, or 0 if there is none.
 
         A snapshot from the future, saved while the clock was ahead, counts as old.
         """
-        made = (file.stat().st_mtime for file in self._files())
-        return max((at for at in made if not is_ahead(at, now)), default=0.0)
+        made = (file.stat().st_mtime for file in self._list_snapshot_files())
+        return max((at for at in made if not is_recorded_in_future(at, now)), default=0.0)
 
-    def file(self, at: datetime) -> Path:
+    def make_snapshot_path(self, at: datetime) -> Path:
         """Return the path for a snapshot that is saved at this time."""
-        return self.folder / snapshot_name(at)
+        return self.folder / format_snapshot_file_name(at)
 
-    def tidy(self, now: float) -> None:
+    def remove_excess_snapshots(self, now: float) -> None:
         """Remove the oldest snapshots if there are too many."""
-        for file in self._by_age(now)[: -self.keep]:
+        for file in self._list_snapshots_oldest_first(now)[: -self.keep]:
             file.unlink(missing_ok=True)
 
-    def make_room(self, now: float) -> None:
+    def remove_oldest_for_space(self, now: float) -> None:
         """Remove the oldest snapshot, because a new snapshot does not fit on the disk. At least half of them stay."""
-        files = self._by_age(now)
+        files = self._list_snapshots_oldest_first(now)
         if len(files) > (self.keep + 1) // 2:
             files[0].unlink(missing_ok=True)
 
-    def prepare(self, now: float) -> None:
+    def prepare_snapshot_folder(self, now: float) -> None:
         """Create the folder, and remove partial snapshots of killed nodes, which could fill the disk."""
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         for file in self.folder.glob(".storage-*.snapshot.*.new"):
-            if abs(now - file.stat().st_mtime) > _ABANDONED:
+            if abs(now - file.stat().st_mtime) > _ABANDONED_SNAPSHOT_AGE_SECONDS:
                 file.unlink(missing_ok=True)
 
-    def _by_age(self, now: float) -> list[Path]:
-        return sorted(self._files(), key=lambda file: (not is_ahead(file.stat().st_mtime, now), file))
+    def _list_snapshots_oldest_first(self, now: float) -> list[Path]:
+        return sorted(
+            self._list_snapshot_files(), key=lambda file: (not is_recorded_in_future(file.stat().st_mtime, now), file)
+        )
 
-    def _files(self) -> list[Path]:
+    def _list_snapshot_files(self) -> list[Path]:
         return list(self.folder.glob("storage-*.snapshot"))

@@ -9,230 +9,260 @@ import structlog
 import trio
 
 from acme_manager.config.address import join_host_port
-from acme_manager.storage.embedded.admin_client import Keeper
-from acme_manager.storage.embedded.administration import RaftState, read_state
+from acme_manager.storage.embedded.admin_client import BaoAdminClient
+from acme_manager.storage.embedded.administration import RaftState, fetch_raft_state
 from acme_manager.storage.embedded.certificates import (
-    authority_name,
-    became_active_at_another_time,
+    derive_ca_name,
+    has_clock_changed_since_election,
     replace_raft_certificate,
 )
 from acme_manager.storage.embedded.decisions import (
-    CLUSTER,
-    Holds,
+    CLUSTER_COMPONENT,
+    PeerDataState,
+    RaftMembership,
     RaftServer,
-    RaftStanding,
-    adjust_votes,
-    has_successor,
-    listed,
-    minority,
-    risk,
-    standing,
-    strangers,
+    describe_down_voters,
+    describe_foreign_storage_members,
+    describe_missing_leader,
+    determine_membership,
+    format_name_list,
+    has_voter_with_free_disk,
+    plan_voter_changes,
 )
-from acme_manager.storage.embedded.folder import DataMarker, said
+from acme_manager.storage.embedded.folder import DataMarker, format_error_with_filename
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
-from acme_manager.storage.embedded.node import Place, RunningBao, StorageKeys, StorageNode, retire
-from acme_manager.storage.errors import ErrorResponse, NoResponse
+from acme_manager.storage.embedded.node import (
+    RunningBao,
+    StorageKeys,
+    StorageNode,
+    StorageNodeAddress,
+    retire_old_secret,
+)
+from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
 from acme_manager.util.clock import SystemClock
 
 _log = structlog.get_logger(__name__)
 
 
-_LOOK = 2.0
-_LOOK_AT_STRANGERS = 30.0
-_LOOK_AT_KEYS = 10.0
-_STAYS = 600.0  # a node with a full disk that is elected again stays the leader this long
-_PASSING = 10.0  # a shorter problem, such as an election or a restart, is not reported
+_CHECK_INTERVAL_SECONDS = 2.0
+_FOREIGN_MEMBER_CHECK_INTERVAL_SECONDS = 30.0
+_KEY_CHECK_INTERVAL_SECONDS = 10.0
+_DISK_HANDOVER_COOLDOWN_SECONDS = 600.0  # a node with a full disk that is elected again stays the leader this long
+_PROBLEM_GRACE_SECONDS = 10.0  # a shorter problem, such as an election or a restart, is not reported
 
 
-async def look_after(
-    node: StorageNode, bao: RunningBao, completed: DataMarker, metrics: EmbeddedMetrics
-) -> RaftStanding:
+async def maintain_raft_cluster(
+    node: StorageNode, bao: RunningBao, marker: DataMarker, metrics: EmbeddedMetrics
+) -> RaftMembership:
     """Maintain the cluster's membership. Return when this node can't continue with its current data."""
-    if node.place is None:
+    if node.address is None:
         await trio.sleep_forever()
-    return await _Care(node, node.place, bao, completed, metrics).run()
+    return await _RaftMaintenance(node, node.address, bao, marker, metrics).run()
 
 
-class _Care:
+class _RaftMaintenance:
     """The maintenance loop of the storage cluster on one node. `marker` identifies the data that this node has."""
 
     def __init__(
-        self, node: StorageNode, place: Place, bao: RunningBao, completed: DataMarker, metrics: EmbeddedMetrics
+        self,
+        node: StorageNode,
+        place: StorageNodeAddress,
+        bao: RunningBao,
+        marker: DataMarker,
+        metrics: EmbeddedMetrics,
     ) -> None:
         self.node = node
         self._place = place
         self.bao = bao
-        self.completed = completed
+        self.marker = marker
         self.metrics = metrics
         self._hosts: Collection[str] = place.members  # of all members: there may be more than this node lists
-        self._leaderless = ""  # empty while there is a leader
-        self._trouble = ""
-        self._trouble_since = 0.0
-        self._strangers = ""
-        self._ask_strangers_at = 0.0
+        self._leaderless_since = ""  # empty while there is a leader
+        self._problem = ""
+        self._problem_since = 0.0
+        self._foreign_members_message = ""
+        self._next_foreign_member_check = 0.0
         self._old_secret = node.keys.previous  # while it is to be retired
-        self._look_at_keys_at = self._make_way_at = 0.0
+        self._next_key_check = self._next_disk_handover = 0.0
 
-    async def run(self) -> RaftStanding:
+    async def run(self) -> RaftMembership:
         """Run until this node is no longer a member at its address, and return its new status."""
         while True:
-            await trio.sleep(_LOOK)
+            await trio.sleep(_CHECK_INTERVAL_SECONDS)
             try:
-                state = await read_state(self.bao.keeper)
-            except (NoResponse, ErrorResponse):  # there is no leader, or one of which our OpenBao does not know
+                state = await fetch_raft_state(self.bao.admin_client)
+            except (
+                VaultNoResponseError,
+                VaultResponseError,
+            ):  # there is no leader, or one of which our OpenBao does not know
                 state = None
             try:
-                membership = await (self._go_by(state) if state else self._ask_around())
-            except (NoResponse, ErrorResponse) as error:
+                membership = await (
+                    self._maintain_with_leader(state) if state else self._check_membership_without_leader()
+                )
+            except (VaultNoResponseError, VaultResponseError) as error:
                 _log.warning(
                     "storage cluster maintenance failed; retrying. If this persists, run 'acme-manager-server "
                     "storage status'",
                     error=str(error),
-                    told="storage",
+                    alerted_as="storage",
                 )
                 continue
             except OSError as error:  # too many files are open, or the disk is full: OpenBao goes on
-                self._say(f"storage cluster maintenance fails on this node: {said(error)}")
+                self._report_problem(
+                    f"storage cluster maintenance fails on this node: {format_error_with_filename(error)}"
+                )
                 continue
-            if membership is not RaftStanding.MEMBER:
+            if membership is not RaftMembership.MEMBER:
                 return membership
 
-    async def _go_by(self, state: RaftState) -> RaftStanding:
+    async def _maintain_with_leader(self, state: RaftState) -> RaftMembership:
         servers = state.servers.values()
-        membership = await self._find_standing(self.bao.keeper, state)
-        if membership is not RaftStanding.MEMBER:
+        membership = await self._check_own_membership(self.bao.admin_client, state)
+        if membership is not RaftMembership.MEMBER:
             return membership
         self._hosts = {*self._place.members, *(server.host for server in servers)}
-        self._leaderless = ""
-        self._tolerate(state.failure_tolerance)
-        self._say(risk(servers, state.failure_tolerance) or await self._find_strangers(servers))
+        self._leaderless_since = ""
+        self._set_failure_tolerance_metric(state.failure_tolerance)
+        self._report_problem(
+            describe_down_voters(servers, state.failure_tolerance) or await self._check_for_foreign_members(servers)
+        )
         for server in servers:
-            if server.host in self.node.forgotten:
-                await self._change("remove-peer", server.id)
-        self.node.forgotten.clear()
-        if state.leader == self.completed.node_id:
-            for change, id in adjust_votes(servers):
-                await self._change(change, id)
-            if trio.current_time() > self._look_at_keys_at:
-                self._look_at_keys_at = trio.current_time() + _LOOK_AT_KEYS
-                await replace_raft_certificate(self.bao.keeper, self.node.keys.raft)
-                if len(servers) > 1 and await became_active_at_another_time(self.bao.keeper):
+            if server.host in self.node.hosts_to_remove:
+                await self._change_raft_membership("remove-peer", server.id)
+        self.node.hosts_to_remove.clear()
+        if state.leader == self.marker.node_id:
+            for change, id in plan_voter_changes(servers):
+                await self._change_raft_membership(change, id)
+            if trio.current_time() > self._next_key_check:
+                self._next_key_check = trio.current_time() + _KEY_CHECK_INTERVAL_SECONDS
+                await replace_raft_certificate(self.bao.admin_client, self.node.keys.raft)
+                if len(servers) > 1 and await has_clock_changed_since_election(self.bao.admin_client):
                     _log.warning(
                         "the clock was corrected, so other nodes reject this node's storage certificate; handing "
                         "storage leadership to another node. No action is needed"
                     )
-                    await self._hand_over("clock")
+                    await self._step_down_as_leader("clock")
                 if self._old_secret:
-                    await self._retire_secret(self._old_secret, [server.host for server in servers])
-            await self._make_way(servers)
+                    await self._finish_secret_rotation(self._old_secret, [server.host for server in servers])
+            await self._hand_over_if_disk_low(servers)
         return membership
 
-    async def _make_way(self, servers: Collection[RaftServer]) -> None:
+    async def _hand_over_if_disk_low(self, servers: Collection[RaftServer]) -> None:
         """Hand leadership to another node before this node's disk is full.
 
         The new leader may be low on space too, and hand over as well. A cooldown keeps the nodes from alternating.
         """
-        free, is_low = self.node.folder.room()
-        if is_low and has_successor(servers, self.node.roomy) and trio.current_time() > self._make_way_at:
-            self._make_way_at = trio.current_time() + _STAYS
+        free, is_low = self.node.folder.check_free_space()
+        if (
+            is_low
+            and has_voter_with_free_disk(servers, self.node.hosts_with_free_disk)
+            and trio.current_time() > self._next_disk_handover
+        ):
+            self._next_disk_handover = trio.current_time() + _DISK_HANDOVER_COOLDOWN_SECONDS
             _log.warning(
                 "the storage disk is nearly full; handing storage leadership to another node. Free up disk space",
                 free=f"{free >> 20} MB",
             )
-            await self._hand_over("disk")
+            await self._step_down_as_leader("disk")
 
-    async def _hand_over(self, reason: str) -> None:
+    async def _step_down_as_leader(self, reason: str) -> None:
         self.metrics.handovers.labels(str(self.node.folder.path), reason).inc()
-        await self.bao.keeper.call("POST", "sys/step-down")
+        await self.bao.admin_client.send_request("POST", "sys/step-down")
 
-    def _tolerate(self, failures: int) -> None:
+    def _set_failure_tolerance_metric(self, failures: int) -> None:
         self.metrics.tolerance.labels(str(self.node.folder.path)).set(failures)
 
-    async def _change(self, what: str, server: str) -> None:
-        await self.bao.keeper.call("POST", f"sys/storage/raft/{what}", {"server_id": server})
-        _log.info("storage cluster membership changed", change=what, node=server)
+    async def _change_raft_membership(self, change: str, server: str) -> None:
+        await self.bao.admin_client.send_request("POST", f"sys/storage/raft/{change}", {"server_id": server})
+        _log.info("storage cluster membership changed", change=change, node=server)
 
-    async def _retire_secret(self, old: StorageKeys, hosts: Collection[str]) -> None:
+    async def _finish_secret_rotation(self, old: StorageKeys, hosts: Collection[str]) -> None:
         """Finish the rotation of the storage secret once every node has the new secret."""
         others = set(hosts) - {self._place.host}
-        new_ca_name = authority_name(self.node.keys.authority)
-        peers = await self.node.peers().look(others) if others else {}
-        if lacking := [host for host, peer in peers.items() if peer.authority != new_ca_name]:
+        new_ca_name = derive_ca_name(self.node.keys.ca_key)
+        peers = await self.node.make_peer_client().query_peers(others) if others else {}
+        if lacking := [host for host, peer in peers.items() if peer.ca_name != new_ca_name]:
             _log.info(
                 "storage secret rotation is waiting for nodes that still use the old secret. Configure those nodes "
                 "with the same secrets as this node, and restart them one at a time",
-                waiting_for=listed(lacking),
+                waiting_for=format_name_list(lacking),
             )
             return
-        async with self.node.keeper(old) as previous:
-            await retire(old, self.bao.keeper, previous)
+        async with self.node.make_admin_client(old) as previous:
+            await retire_old_secret(old, self.bao.admin_client, previous)
         self._old_secret = None
         _log.info(
             "all nodes use the new storage secret: remove previous_secret_file from the configuration, and restart "
             "the nodes one at a time"
         )
 
-    async def _find_standing(self, keeper: Keeper, state: RaftState) -> RaftStanding:
+    async def _check_own_membership(self, admin_client: BaoAdminClient, state: RaftState) -> RaftMembership:
         """Return this node's status in the cluster that `admin_client` reaches. A node whose address changed leaves."""
-        node_id = self.completed.node_id
-        membership = standing(node_id, self.node.raft_address, state.servers.values())
-        if membership is RaftStanding.MOVED:
+        node_id = self.marker.node_id
+        membership = determine_membership(node_id, self.node.raft_address, state.servers.values())
+        if membership is RaftMembership.MOVED:
             _log.warning(
                 "the address of this node has changed; rejoining the storage cluster with the new address. No action "
                 "is needed",
                 before=state.servers[node_id].address,
             )
-            await keeper.call("POST", "sys/storage/raft/remove-peer", {"server_id": node_id})
-            return RaftStanding.REMOVED
+            await admin_client.send_request("POST", "sys/storage/raft/remove-peer", {"server_id": node_id})
+            return RaftMembership.REMOVED
         return membership
 
-    async def _find_strangers(self, servers: Collection[RaftServer]) -> str:
+    async def _check_for_foreign_members(self, servers: Collection[RaftServer]) -> str:
         """Return a message about members that belong to another storage cluster, or an empty string."""
         place = self._place
         raft_addresses = {server.address for server in servers}
-        if all(join_host_port(member, place.port + 1) in raft_addresses for member in place.others):
-            self._strangers = ""
-        elif trio.current_time() > self._ask_strangers_at:
-            self._ask_strangers_at = trio.current_time() + _LOOK_AT_STRANGERS
-            marker = self.completed
-            self._strangers = strangers(place.host, marker.cluster, marker.forced, await self.node.peers().look())
-        return self._strangers
+        if all(join_host_port(member, place.port + 1) in raft_addresses for member in place.other_members):
+            self._foreign_members_message = ""
+        elif trio.current_time() > self._next_foreign_member_check:
+            self._next_foreign_member_check = trio.current_time() + _FOREIGN_MEMBER_CHECK_INTERVAL_SECONDS
+            marker = self.marker
+            self._foreign_members_message = describe_foreign_storage_members(
+                place.host, marker.cluster, marker.forced, await self.node.make_peer_client().query_peers()
+            )
+        return self._foreign_members_message
 
-    async def _ask_around(self) -> RaftStanding:
+    async def _check_membership_without_leader(self) -> RaftMembership:
         """Query the other members while no leader is known here, because they may have removed this node."""
-        if not await self.bao.keeper.answers():  # the supervisor reports that, and the other nodes are not at fault
-            return RaftStanding.MEMBER
-        peers = await self.node.peers().look(set(self._hosts) - {self._place.host})
+        if (
+            not await self.bao.admin_client.is_responding()
+        ):  # the supervisor reports that, and the other nodes are not at fault
+            return RaftMembership.MEMBER
+        peers = await self.node.make_peer_client().query_peers(set(self._hosts) - {self._place.host})
         for member, peer in peers.items():
-            if peer.holds is Holds.DATA and peer.cluster == self.completed.cluster:
-                with suppress(NoResponse, ErrorResponse):
-                    async with self.node.peers().keeper(member) as admin_client:
+            if peer.data_state is PeerDataState.DATA and peer.cluster == self.marker.cluster:
+                with suppress(VaultNoResponseError, VaultResponseError):
+                    async with self.node.make_peer_client().make_admin_client(member) as admin_client:
                         if (
-                            await self._find_standing(admin_client, await read_state(admin_client))
-                            is RaftStanding.REMOVED
+                            await self._check_own_membership(admin_client, await fetch_raft_state(admin_client))
+                            is RaftMembership.REMOVED
                         ):
-                            return RaftStanding.REMOVED
-        self._tolerate(0)
-        self._leaderless = self._leaderless or f"{SystemClock().now():%H:%M} UTC"
-        marker = self.completed
-        self._say(minority(self._place.host, marker.cluster, marker.forced, peers, self._leaderless))
-        return RaftStanding.MEMBER
+                            return RaftMembership.REMOVED
+        self._set_failure_tolerance_metric(0)
+        self._leaderless_since = self._leaderless_since or f"{SystemClock().now():%H:%M} UTC"
+        marker = self.marker
+        self._report_problem(
+            describe_missing_leader(self._place.host, marker.cluster, marker.forced, peers, self._leaderless_since)
+        )
+        return RaftMembership.MEMBER
 
-    def _say(self, trouble: str) -> None:
+    def _report_problem(self, problem: str) -> None:
         """Log a problem when it changes, and show it in `/ready`, once it has outlasted the grace period."""
-        if trouble != self._trouble:
-            self._trouble, self._trouble_since = trouble, trio.current_time()
-        if trouble and trio.current_time() < self._trouble_since + _PASSING:
+        if problem != self._problem:
+            self._problem, self._problem_since = problem, trio.current_time()
+        if problem and trio.current_time() < self._problem_since + _PROBLEM_GRACE_SECONDS:
             return
-        before = self.node.findings.get(CLUSTER)
-        if trouble and trouble != before:
+        before = self.node.problems.get(CLUSTER_COMPONENT)
+        if problem and problem != before:
             _log.warning(
                 "the storage cluster is degraded. Run 'acme-manager-server storage status' to see which nodes are "
                 "affected",
-                reason=trouble,
-                told="storage",
+                reason=problem,
+                alerted_as="storage",
             )
-        elif before and not trouble:
+        elif before and not problem:
             _log.info("the storage cluster is healthy again")
-        self.node.findings[CLUSTER] = trouble or None
+        self.node.problems[CLUSTER_COMPONENT] = problem or None

@@ -6,7 +6,7 @@ from functools import partial
 
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from acme_manager.observability.metrics import from_zero
+from acme_manager.observability.metrics import initialize_counter_labels
 
 _PREFIX = "acme_manager_embedded_storage"
 
@@ -31,7 +31,7 @@ class EmbeddedMetrics:
         help_text = "Unix time of the latest scheduled snapshot of embedded storage"
         self.snapshot = gauge(f"{_PREFIX}_{name}", help_text, ["path"])
 
-    def begin(self, path: str) -> None:
+    def initialize_counters(self, path: str) -> None:
         """Create the series of the counters with the value 0."""
-        from_zero(self.restarts, [path])
-        from_zero(self.handovers, [path], ("clock", "disk"))
+        initialize_counter_labels(self.restarts, [path])
+        initialize_counter_labels(self.handovers, [path], ("clock", "disk"))

@@ -20,19 +20,25 @@ import msgspec
 import trio
 
 from acme_manager.config.address import join_host_port
-from acme_manager.config.embedded import NO_SECRET, SOCKET, EmbeddedConfig, StorageSecret
+from acme_manager.config.embedded import MISSING_SECRET_MESSAGE, SOCKET_NAME, EmbeddedConfig, StorageSecret
 from acme_manager.config.model import VaultConfig
-from acme_manager.errors import Complaint, ConfigInvalid, EmbeddedStorageFailed, EmbeddedStorageUnusable
-from acme_manager.net.errors import BY_DATE, causes
-from acme_manager.storage.embedded.admin_client import BaoHealth, Keeper
-from acme_manager.storage.embedded.certificates import SERVER_NAME, NodeCertificate, NodeFacts, issue, read_facts
-from acme_manager.storage.embedded.decisions import UNREACHABLE, Holds, Peer
-from acme_manager.storage.embedded.folder import DATA, DataMarker, SnapshotPlan, StorageFolder
-from acme_manager.storage.embedded.program import WRONG_KEY, BaoLog, StorageProgram, started
-from acme_manager.storage.errors import ErrorResponse, NoResponse
-from acme_manager.util.backoff import Pauses
+from acme_manager.errors import ConfigInvalid, EmbeddedStorageFailed, EmbeddedStorageUnusable, ValidationError
+from acme_manager.net.errors import VALIDITY_PERIOD_VERIFY_CODES, iter_error_chain
+from acme_manager.storage.embedded.admin_client import BaoAdminClient, BaoHealth
+from acme_manager.storage.embedded.certificates import (
+    SERVER_NAME,
+    NodeCertificate,
+    NodeClaims,
+    issue_node_certificate,
+    parse_node_claims,
+)
+from acme_manager.storage.embedded.decisions import UNREACHABLE, PeerDataState, StoragePeer
+from acme_manager.storage.embedded.folder import DATA_FOLDER, DataMarker, SnapshotSchedule, StorageFolder
+from acme_manager.storage.embedded.program import WRONG_KEY, BaoLog, OpenBaoProcess, run_openbao_process
+from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
+from acme_manager.util.backoff import Backoff
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import background, together
+from acme_manager.util.concurrency import map_concurrently, run_in_background
 from acme_manager.util.files import MemoryFiles
 
 # `initialize` requests run once, on an empty database, with root privileges but without a root token that somebody
@@ -40,14 +46,14 @@ from acme_manager.util.files import MemoryFiles
 
 ENGINE = "secret"
 APPROLE = "approle"
-MANAGER = "manager"
-KEEPER = "keeper"
-_LONGEST = "1h"  # a large snapshot may be restored over a slow connection
+SERVER_APPROLE = "manager"
+ADMIN_APPROLE = "keeper"
+_MAX_REQUEST_DURATION = "1h"  # a large snapshot may be restored over a slow connection
 MAX_ENTRY_BYTES = 16 * 1024 * 1024  # a CRL is one entry of Raft, with 39 bytes for each revoked certificate
-POLICY_REVISION = 6  # raise it with every change to a policy: `extend_policies` brings it to storage that exists
+POLICY_REVISION = 6  # raise it with every change to a policy: `upgrade_role_policies` brings it to storage that exists
 
 
-_HOUSE_CA = """
+_PRIVATE_CA_POLICY = """
 # The CA of the house (services/private_ca/builtin_ca.py).
 path "sys/mounts/pki" { capabilities = ["create", "update"] }
 path "pki/*" { capabilities = ["create", "read", "update", "list"] }
@@ -71,27 +77,27 @@ class StorageKeys:
 
     seal: bytes = attrs.field(repr=False)
     seal_id: str  # the ID by which OpenBao recognizes the key
-    manager: AppRole
-    keeper: AppRole
-    authority: bytes = attrs.field(default=b"", repr=False)  # private key of the CA of the nodes' certificates
+    server_role: AppRole
+    admin_role: AppRole
+    ca_key: bytes = attrs.field(default=b"", repr=False)  # private key of the CA of the nodes' certificates
     raft: bytes = attrs.field(default=b"", repr=False)  # private key of the certificate of the nodes' Raft
     previous: StorageKeys | None = None  # while the secret is changed
 
     @classmethod
-    def of(cls, secret: StorageSecret, previous: StorageSecret | None = None) -> StorageKeys:
+    def from_secret(cls, secret: StorageSecret, previous: StorageSecret | None = None) -> StorageKeys:
         """Derive everything, so that nodes with the same secret need to exchange nothing."""
         return cls(
-            seal=secret.derive("seal"),
-            seal_id=secret.derive("seal id").hex()[:8],
-            manager=AppRole(MANAGER, secret.secret_id(MANAGER)),
-            keeper=AppRole(KEEPER, secret.secret_id(KEEPER)),
-            authority=secret.derive("ca"),
-            raft=secret.derive("raft"),
-            previous=cls.of(previous) if previous else None,
+            seal=secret.derive_key("seal"),
+            seal_id=secret.derive_key("seal id").hex()[:8],
+            server_role=AppRole(SERVER_APPROLE, secret.secret_id(SERVER_APPROLE)),
+            admin_role=AppRole(ADMIN_APPROLE, secret.secret_id(ADMIN_APPROLE)),
+            ca_key=secret.derive_key("ca"),
+            raft=secret.derive_key("raft"),
+            previous=cls.from_secret(previous) if previous else None,
         )
 
 
-class Place(msgspec.Struct, frozen=True, kw_only=True):
+class StorageNodeAddress(msgspec.Struct, frozen=True, kw_only=True):
     """The address of this node's OpenBao, and the cluster's members. `port` is for requests, `port` + 1 for Raft."""
 
     host: str
@@ -100,33 +106,33 @@ class Place(msgspec.Struct, frozen=True, kw_only=True):
     members: Sequence[str]  # the hosts of all nodes, sorted, this one among them
 
     @property
-    def others(self) -> Sequence[str]:
+    def other_members(self) -> Sequence[str]:
         """The hosts of the other nodes."""
         return [member for member in self.members if member != self.host]
 
-    def api(self, member: str) -> str:
+    def member_api_url(self, member: str) -> str:
         """Return the URL of a member's OpenBao."""
         return f"https://{join_host_port(member, self.port)}"
 
 
-class Additions(msgspec.Struct, frozen=True, kw_only=True):
+class DevModeOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The listeners, initialization requests and policy rules that development mode adds to OpenBao."""
 
     listeners: Sequence[Mapping[str, Any]] = ()
     requests: Sequence[Mapping[str, Any]] = ()
-    keeper_policy: str = ""
+    admin_policy: str = ""
 
 
-def configure(
+def build_openbao_config(
     keys: StorageKeys,
-    place: Place | None,
+    address: StorageNodeAddress | None,
     files: MemoryFiles,
     *,
     certificate: NodeCertificate | None,
     node_id: str,
     create: bool,
     private: bool = False,
-    additions: Additions | None = None,
+    dev_options: DevModeOptions | None = None,
 ) -> dict[str, Any]:
     """Return OpenBao's configuration, and add the files that it names to `files`. Paths are relative to the folder.
 
@@ -135,15 +141,17 @@ def configure(
     `create` adds the initialization of new storage. With `private`, requests of other nodes are not answered, so that
     no node joins meanwhile.
     """
-    additions = additions or Additions()
+    dev_options = dev_options or DevModeOptions()
     # Not the whole path, which may be longer than a socket's address can be.
-    socket = {"address": SOCKET, "tls_disable": True, "max_request_json_strings": 100_000}
-    clustered = _clustered(place, files, certificate, node_id, private) if place and certificate else None
-    network = clustered or {"storage": {"pebbledb": {"path": DATA}}, "disable_clustering": True}
-    listeners = [*network.pop("listener", []), *additions.listeners, {"unix": socket}]
-    seal = {"current_key_id": keys.seal_id, "current_key": f"file://{files.add(keys.seal)}"}
+    socket = {"address": SOCKET_NAME, "tls_disable": True, "max_request_json_strings": 100_000}
+    clustered = (
+        _build_cluster_config(address, files, certificate, node_id, private) if address and certificate else None
+    )
+    network = clustered or {"storage": {"pebbledb": {"path": DATA_FOLDER}}, "disable_clustering": True}
+    listeners = [*network.pop("listener", []), *dev_options.listeners, {"unix": socket}]
+    seal = {"current_key_id": keys.seal_id, "current_key": f"file://{files.create_file(keys.seal)}"}
     if old := keys.previous:
-        seal |= {"previous_key_id": old.seal_id, "previous_key": f"file://{files.add(old.seal)}"}
+        seal |= {"previous_key_id": old.seal_id, "previous_key": f"file://{files.create_file(old.seal)}"}
     return {
         **network,
         "listener": listeners,
@@ -155,78 +163,84 @@ def configure(
         "ui": False,
         "log_level": "warn",
         "log_format": "json",
-        **({"initialize": [{"acme-manager": {"request": _requests(keys, place, additions)}}]} if create else {}),
+        **(
+            {"initialize": [{"acme-manager": {"request": _build_initialize_requests(keys, address, dev_options)}}]}
+            if create
+            else {}
+        ),
     }
 
 
-def _clustered(
-    place: Place, files: MemoryFiles, certificate: NodeCertificate, node_id: str, private: bool
+def _build_cluster_config(
+    address: StorageNodeAddress, files: MemoryFiles, certificate: NodeCertificate, node_id: str, private: bool
 ) -> dict[str, Any]:
-    authority = files.add(certificate.authority)
-    certificate_file = files.add(certificate.certificate)
+    authority = files.create_file(certificate.authority)
+    certificate_file = files.create_file(certificate.certificate)
     raft = {
-        "path": DATA,
+        "path": DATA_FOLDER,
         "node_id": node_id,
         "performance_multiplier": 1,
         "max_entry_size": str(MAX_ENTRY_BYTES),
         "autopilot_reconcile_interval": "2s",
         "autopilot_update_interval": "1s",
     }
-    if place.others and not private:
+    if address.other_members and not private:
         raft["retry_join_as_non_voter"] = True
         raft["retry_join"] = [
             {
-                "leader_api_addr": place.api(member),
+                "leader_api_addr": address.member_api_url(member),
                 "leader_tls_servername": SERVER_NAME,
                 "leader_ca_cert_file": authority,
                 "leader_client_cert_file": certificate_file,
                 "leader_client_key_file": certificate_file,
             }
-            for member in place.others
+            for member in address.other_members
         ]
-    raft_address = join_host_port(place.host, place.port + 1)
+    raft_address = join_host_port(address.host, address.port + 1)
     tcp = {
-        "address": "127.0.0.1:0" if private else join_host_port(place.host, place.port),
+        "address": "127.0.0.1:0" if private else join_host_port(address.host, address.port),
         "cluster_address": raft_address,
         "tls_min_version": "tls13",
         "tls_cert_file": certificate_file,
         "tls_key_file": certificate_file,
         "tls_client_ca_file": authority,
         "tls_require_and_verify_client_cert": True,
-        "http_read_timeout": _LONGEST,
-        "max_request_duration": _LONGEST,
+        "http_read_timeout": _MAX_REQUEST_DURATION,
+        "max_request_duration": _MAX_REQUEST_DURATION,
     }
     return {
         "storage": {"raft": raft},
         "listener": [{"tcp": tcp}],
-        "api_addr": place.api(place.host),
+        "api_addr": address.member_api_url(address.host),
         "cluster_addr": f"https://{raft_address}",
     }
 
 
-def policies(additions: Additions | None = None) -> Mapping[str, str]:
+def build_role_policies(dev_options: DevModeOptions | None = None) -> Mapping[str, str]:
     """Return the policy of each role.
 
     The server's policy extends the policy that is recommended for an external Vault.
     """
     here = resources.files("acme_manager.storage.embedded")
-    admin_policy = here.joinpath("keeper-policy.hcl").read_text() + (additions.keeper_policy if additions else "")
-    server_policy = here.joinpath("vault-policy.hcl").read_text() + _HOUSE_CA
+    admin_policy = here.joinpath("keeper-policy.hcl").read_text() + (dev_options.admin_policy if dev_options else "")
+    server_policy = here.joinpath("vault-policy.hcl").read_text() + _PRIVATE_CA_POLICY
     return {
         role: f"# revision {POLICY_REVISION}\n{text}"
-        for role, text in ((MANAGER, server_policy), (KEEPER, admin_policy))
+        for role, text in ((SERVER_APPROLE, server_policy), (ADMIN_APPROLE, admin_policy))
     }
 
 
-def _requests(keys: StorageKeys, place: Place | None, additions: Additions) -> list[Mapping[str, Any]]:
-    allowed = policies(additions)
+def _build_initialize_requests(
+    keys: StorageKeys, address: StorageNodeAddress | None, dev_options: DevModeOptions
+) -> list[Mapping[str, Any]]:
+    allowed = build_role_policies(dev_options)
     requests = [
-        update(f"sys/mounts/{ENGINE}", {"type": "kv", "options": {"version": "2"}}),
-        update(f"sys/auth/{APPROLE}", {"type": "approle"}),
-        *_role(MANAGER, allowed[MANAGER], keys.manager),
-        *_role(KEEPER, allowed[KEEPER], keys.keeper),
+        make_initialize_request(f"sys/mounts/{ENGINE}", {"type": "kv", "options": {"version": "2"}}),
+        make_initialize_request(f"sys/auth/{APPROLE}", {"type": "approle"}),
+        *_build_approle_requests(SERVER_APPROLE, allowed[SERVER_APPROLE], keys.server_role),
+        *_build_approle_requests(ADMIN_APPROLE, allowed[ADMIN_APPROLE], keys.admin_role),
     ]
-    if place is not None:
+    if address is not None:
         autopilot = {
             "cleanup_dead_servers": True,
             "dead_server_last_contact_threshold": "10m",
@@ -234,21 +248,21 @@ def _requests(keys: StorageKeys, place: Place | None, additions: Additions) -> l
             "server_stabilization_time": "5s",
             "last_contact_threshold": "5s",
         }
-        requests.append(update("sys/storage/raft/autopilot/configuration", autopilot))
-    return [*requests, *additions.requests]
+        requests.append(make_initialize_request("sys/storage/raft/autopilot/configuration", autopilot))
+    return [*requests, *dev_options.requests]
 
 
-def _role(name: str, policy: str, ids: AppRole) -> list[Mapping[str, Any]]:
+def _build_approle_requests(name: str, policy: str, ids: AppRole) -> list[Mapping[str, Any]]:
     role = f"auth/{APPROLE}/role/{name}"
     return [
-        update(f"sys/policies/acl/{name}", {"policy": policy}),
-        update(role, {"token_policies": [name], "token_ttl": "1h", "token_max_ttl": "24h"}),
-        update(f"{role}/role-id", {"role_id": ids.role_id}),
-        update(f"{role}/custom-secret-id", {"secret_id": ids.secret_id}),
+        make_initialize_request(f"sys/policies/acl/{name}", {"policy": policy}),
+        make_initialize_request(role, {"token_policies": [name], "token_ttl": "1h", "token_max_ttl": "24h"}),
+        make_initialize_request(f"{role}/role-id", {"role_id": ids.role_id}),
+        make_initialize_request(f"{role}/custom-secret-id", {"secret_id": ids.secret_id}),
     ]
 
 
-def update(path: str, data: Mapping[str, Any]) -> Mapping[str, Any]:
+def make_initialize_request(path: str, data: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a request of `initialize`."""
     return {path.replace("/", "-"): {"operation": "update", "path": path, "data": data}}
 
@@ -256,45 +270,49 @@ def update(path: str, data: Mapping[str, Any]) -> Mapping[str, Any]:
 _REVISION = re.compile(r"# revision (\d+)\n")
 
 
-async def extend_policies(keeper: Keeper, additions: Additions) -> None:
+async def upgrade_role_policies(admin_client: BaoAdminClient, dev_options: DevModeOptions) -> None:
     """Update the policies of older storage. Nodes of an older release leave them. Raises NoResponse, ErrorResponse."""
-    for role, policy in policies(additions).items():
-        stored = str((await keeper.call("GET", f"sys/policies/acl/{role}"))["data"]["policy"])
+    for role, policy in build_role_policies(dev_options).items():
+        stored = str((await admin_client.send_request("GET", f"sys/policies/acl/{role}"))["data"]["policy"])
         revision = _REVISION.match(stored)
         if revision is None or int(revision[1]) < POLICY_REVISION:
-            await keeper.call("POST", f"sys/policies/acl/{role}", {"policy": policy})
+            await admin_client.send_request("POST", f"sys/policies/acl/{role}", {"policy": policy})
 
 
-async def retire(old: StorageKeys, keeper: Keeper, previous: Keeper) -> None:
+async def retire_old_secret(
+    old: StorageKeys, admin_client: BaoAdminClient, previous_admin_client: BaoAdminClient
+) -> None:
     """Encrypt the root key for the new secret, and refuse the credentials of the old one. Every node must have both.
 
-    Does nothing if that was done before. Raises as `Keeper.call`.
+    Does nothing if that was done before. Raises as `BaoAdminClient.call`.
     """
     try:
-        await previous.log_in()
-    except ErrorResponse as refusal:
+        await previous_admin_client.log_in()
+    except VaultResponseError as refusal:
         if refusal.status == 400:
             return
         raise
-    await keeper.call("POST", "sys/rotate/root")
-    for role in (old.manager, old.keeper):
+    await admin_client.send_request("POST", "sys/rotate/root")
+    for role in (old.server_role, old.admin_role):
         path = f"auth/approle/role/{role.role_id}/secret-id/destroy"
-        await keeper.call("POST", path, {"secret_id": role.secret_id})
+        await admin_client.send_request("POST", path, {"secret_id": role.secret_id})
 
 
-CAREFUL = 6.0  # for responses on which the data depends; only a host that is switched off takes this long
+CRITICAL_PEER_TIMEOUT_SECONDS = (
+    6.0  # for responses on which the data depends; only a host that is switched off takes this long
+)
 # Each attempt adds a line to OpenBao's log.
-_POLL = 0.05
-_LONGEST_POLL = 0.5
+_FIRST_POLL_SECONDS = 0.05
+_MAX_POLL_SECONDS = 0.5
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class RunningBao:
     """An OpenBao that has been started, which does not mean that it answers yet."""
 
-    program: StorageProgram
+    program: OpenBaoProcess
     log: BaoLog
-    keeper: Keeper
+    admin_client: BaoAdminClient
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -303,96 +321,107 @@ class StorageNode:
 
     folder: StorageFolder
     keys: StorageKeys
-    place: Place | None
-    additions: Additions = attrs.field(factory=Additions)
-    snapshots: SnapshotPlan | None = None
-    forgotten: set[str] = attrs.field(factory=set)  # hosts that the ring has forgotten, until the storage has as well
-    saved: list[Path] = attrs.field(factory=list)  # scheduled snapshots that are not in the audit log yet
-    roomy: set[str] = attrs.field(factory=set)  # other nodes only
-    findings: dict[str, str | None] = attrs.field(
+    address: StorageNodeAddress | None
+    dev_options: DevModeOptions = attrs.field(factory=DevModeOptions)
+    snapshots: SnapshotSchedule | None = None
+    hosts_to_remove: set[str] = attrs.field(
+        factory=set
+    )  # hosts that the ring has forgotten, until the storage has as well
+    unaudited_snapshots: list[Path] = attrs.field(factory=list)  # scheduled snapshots that are not in the audit log yet
+    hosts_with_free_disk: set[str] = attrs.field(factory=set)  # other nodes only
+    problems: dict[str, str | None] = attrs.field(
         factory=dict
     )  # by component of `/ready`; None if the component is healthy
 
     @classmethod
-    def of(cls, config: EmbeddedConfig, folder: StorageFolder) -> StorageNode:
+    def from_config(cls, config: EmbeddedConfig, folder: StorageFolder) -> StorageNode:
         """Return the node that the configuration describes, still without an address. Raises ConfigInvalid."""
         if config.secret is None:
-            raise ConfigInvalid("config", [Complaint("storage.embedded.secret_file", NO_SECRET)])
-        keys = StorageKeys.of(config.secret, config.previous_secret)
+            raise ConfigInvalid("config", [ValidationError("storage.embedded.secret_file", MISSING_SECRET_MESSAGE)])
+        keys = StorageKeys.from_secret(config.secret, config.previous_secret)
         plan = None
         if config.snapshot_path:
-            plan = SnapshotPlan(
+            plan = SnapshotSchedule(
                 folder=config.snapshot_path, interval=config.snapshot_interval, keep=config.snapshot_keep
             )
-        return cls(folder=folder, keys=keys, place=None, snapshots=plan)
+        return cls(folder=folder, keys=keys, address=None, snapshots=plan)
 
-    def new_id(self) -> str:
+    def generate_raft_node_id(self) -> str:
         """Return a new name for Raft: a node that lost its data must not keep its vote."""
-        return f"{self.place.host if self.place else 'alone'}-{token_hex(3)}"
+        return f"{self.address.host if self.address else 'alone'}-{token_hex(3)}"
 
-    def complete(self, node_id: str, health: BaoHealth, forced: int) -> DataMarker:
+    def mark_data_complete(self, node_id: str, health: BaoHealth, forced: int) -> DataMarker:
         """Mark the data as complete."""
         marker = DataMarker(node_id=node_id, version=health.version, cluster=health.cluster_id, forced=forced)
-        if marker != self.folder.completed:
-            self.folder.complete(marker)
+        if marker != self.folder.data_marker:
+            self.folder.write_data_marker(marker)
         return marker
 
     @property
     def raft_address(self) -> str:
         """Where the others' Raft reaches this node."""
-        return join_host_port(self.place.host, self.place.port + 1) if self.place else ""
+        return join_host_port(self.address.host, self.address.port + 1) if self.address else ""
 
-    def peers(self) -> Peers:
+    def make_peer_client(self) -> StoragePeerClient:
         """Return a client for the other members, which authenticates with this node's certificate. Needs an address."""
-        assert self.place is not None
-        return Peers(self.place, self.keys.keeper, self._certificate(self.place))
+        assert self.address is not None
+        return StoragePeerClient(self.address, self.keys.admin_role, self._issue_certificate(self.address))
 
-    def _certificate(self, place: Place) -> NodeCertificate:
+    def _issue_certificate(self, address: StorageNodeAddress) -> NodeCertificate:
         """Issue a new certificate for this node."""
-        marker = self.folder.completed
+        marker = self.folder.data_marker
         previous = self.keys.previous
-        claims = NodeFacts(members=place.members, forced=marker.forced if marker else 0)
-        return issue(self.keys.authority, place.host, claims, previous=previous.authority if previous else b"")
+        claims = NodeClaims(members=address.members, forced=marker.forced if marker else 0)
+        return issue_node_certificate(
+            self.keys.ca_key, address.host, claims, previous_ca_key=previous.ca_key if previous else b""
+        )
 
     @asynccontextmanager
-    async def running(self, node_id: str, *, create: bool = False, private: bool = False) -> AsyncIterator[RunningBao]:
-        """Run OpenBao until the block ends; the parameters are those of `configure`.
+    async def run_openbao(
+        self, node_id: str, *, create: bool = False, private: bool = False
+    ) -> AsyncIterator[RunningBao]:
+        """Run OpenBao until the block ends; the parameters are those of `build_openbao_config`.
 
         Raises EmbeddedStorageFailed if OpenBao ends before.
         """
         log = BaoLog(self.folder.log)
         with MemoryFiles() as files:
-            configuration = configure(
+            configuration = build_openbao_config(
                 self.keys,
-                self.place,
+                self.address,
                 files,
-                certificate=self._certificate(self.place) if self.place else None,
+                certificate=self._issue_certificate(self.address) if self.address else None,
                 node_id=node_id,
                 create=create,
                 private=private,
-                additions=self.additions,
+                dev_options=self.dev_options,
             )
-            async with started(self.folder, configuration, files) as program, self.keeper(self.keys) as admin_client:
+            async with (
+                run_openbao_process(self.folder, configuration, files) as program,
+                self.make_admin_client(self.keys) as admin_client,
+            ):
 
                 async def raise_when_exited() -> None:
-                    how = await program.ended()
-                    raise EmbeddedStorageFailed(f"OpenBao exited ({how}). {log.last_words()}")
+                    how = await program.wait_for_exit()
+                    raise EmbeddedStorageFailed(f"OpenBao exited ({how}). {log.format_last_lines()}")
 
-                async with background(raise_when_exited):
-                    yield RunningBao(program=program, log=log, keeper=admin_client)
+                async with run_in_background(raise_when_exited):
+                    yield RunningBao(program=program, log=log, admin_client=admin_client)
 
-    def keeper(self, keys: StorageKeys) -> Keeper:
+    def make_admin_client(self, keys: StorageKeys) -> BaoAdminClient:
         """Return an administrative client for this node's OpenBao."""
-        return Keeper(VaultConfig.embedded(self.folder.socket, keys.keeper.role_id, keys.keeper.secret_id))
+        return BaoAdminClient(
+            VaultConfig.for_embedded_storage(self.folder.socket, keys.admin_role.role_id, keys.admin_role.secret_id)
+        )
 
-    async def introduce(self) -> None:
+    async def register_new_credentials(self) -> None:
         """During a secret rotation, register the new secret's AppRole credentials. Raises NoResponse, ErrorResponse."""
         if self.keys.previous:
-            async with self.keeper(self.keys.previous) as previous:
-                await extend_policies(previous, self.additions)
-                for role in (self.keys.manager, self.keys.keeper):
+            async with self.make_admin_client(self.keys.previous) as previous:
+                await upgrade_role_policies(previous, self.dev_options)
+                for role in (self.keys.server_role, self.keys.admin_role):
                     path = f"auth/approle/role/{role.role_id}/custom-secret-id"
-                    await previous.call("POST", path, {"secret_id": role.secret_id})
+                    await previous.send_request("POST", path, {"secret_id": role.secret_id})
 
 
 async def wait_until_usable(node: StorageNode, bao: RunningBao) -> BaoHealth:
@@ -400,16 +429,16 @@ async def wait_until_usable(node: StorageNode, bao: RunningBao) -> BaoHealth:
 
     Raises EmbeddedStorageUnusable if the storage secret is wrong, because waiting can't help then.
     """
-    delays = iter(Pauses(_POLL, _LONGEST_POLL, growth=1.2))
+    delays = iter(Backoff(_FIRST_POLL_SECONDS, _MAX_POLL_SECONDS, growth_factor=1.2))
     while True:
         try:
-            health = await bao.keeper.health()
-            await bao.keeper.log_in()
+            health = await bao.admin_client.fetch_health()
+            await bao.admin_client.log_in()
             if health.cluster_id:  # a new standby learns it a little later
                 return health
-        except (NoResponse, ErrorResponse) as error:
-            unknown = isinstance(error, ErrorResponse) and error.status == 400
-            if bao.log.says(WRONG_KEY):
+        except (VaultNoResponseError, VaultResponseError) as error:
+            unknown = isinstance(error, VaultResponseError) and error.status == 400
+            if bao.log.contains_phrase(WRONG_KEY):
                 raise EmbeddedStorageUnusable(
                     "the storage secret can't decrypt the data: restart with the secret that the storage was created "
                     "with, or with that of the other nodes. During a rotation, previous_secret_file must contain the "
@@ -418,87 +447,97 @@ async def wait_until_usable(node: StorageNode, bao: RunningBao) -> BaoHealth:
         else:
             unknown = False
         if unknown:
-            with suppress(NoResponse, ErrorResponse):
-                await node.introduce()
+            with suppress(VaultNoResponseError, VaultResponseError):
+                await node.register_new_credentials()
         await trio.sleep(next(delays))
 
 
-_PEER_PATIENCE = 2.0
-_PROBE = 0.5
+_PEER_TIMEOUT_SECONDS = 2.0
+_PORT_PROBE_TIMEOUT_SECONDS = 0.5
 
 
-class Peers:
+class StoragePeerClient:
     """Queries the OpenBao of the other members, and authenticates with this node's certificate."""
 
-    def __init__(self, place: Place, role: AppRole, certificate: NodeCertificate) -> None:
-        self._place = place
+    def __init__(self, address: StorageNodeAddress, role: AppRole, certificate: NodeCertificate) -> None:
+        self._address = address
         self._role = role
         self.tls = ssl.create_default_context(cadata=certificate.authority.decode())
         self.tls.check_hostname = False  # the CA is ours alone
         with MemoryFiles() as files:
-            self.tls.load_cert_chain(files.add(certificate.certificate))
+            self.tls.load_cert_chain(files.create_file(certificate.certificate))
 
-    async def look(self, members: Iterable[str] = (), *, patience: float = _PEER_PATIENCE) -> Mapping[str, Peer]:
+    async def query_peers(
+        self, members: Iterable[str] = (), *, timeout: float = _PEER_TIMEOUT_SECONDS
+    ) -> Mapping[str, StoragePeer]:
         """Return the state of the given members, by default of all other members, within `timeout` seconds."""
-        peers = dict.fromkeys(members or self._place.others, UNREACHABLE)
+        peers = dict.fromkeys(members or self._address.other_members, UNREACHABLE)
 
         async def query_member(member: str) -> None:
-            peers[member] = await self._ask(client, member)
+            peers[member] = await self._query_peer(client, member)
 
-        async with httpx.AsyncClient(verify=self.tls, trust_env=False, timeout=patience) as client:
-            with trio.move_on_after(patience + 4 * _PROBE):
-                await together(query_member, peers)
+        async with httpx.AsyncClient(verify=self.tls, trust_env=False, timeout=timeout) as client:
+            with trio.move_on_after(timeout + 4 * _PORT_PROBE_TIMEOUT_SECONDS):
+                await map_concurrently(query_member, peers)
         return peers
 
-    def keeper(self, member: str) -> Keeper:
+    def make_admin_client(self, member: str) -> BaoAdminClient:
         """Return an administrative client for the OpenBao of another member."""
-        here = VaultConfig.embedded(None, self._role.role_id, self._role.secret_id)
-        return Keeper(attrs.evolve(here, url=self._place.api(member)), tls=self.tls)
+        here = VaultConfig.for_embedded_storage(None, self._role.role_id, self._role.secret_id)
+        return BaoAdminClient(attrs.evolve(here, url=self._address.member_api_url(member)), tls=self.tls)
 
-    async def _ask(self, client: httpx.AsyncClient, member: str) -> Peer:
+    async def _query_peer(self, client: httpx.AsyncClient, member: str) -> StoragePeer:
         try:
-            response = await client.get(f"{self._place.api(member)}/v1/sys/health")
+            response = await client.get(f"{self._address.member_api_url(member)}/v1/sys/health")
             health = msgspec.json.decode(response.content, type=BaoHealth)
             connection = response.extensions["network_stream"].get_extra_info("ssl_object")
-            claims, authority = read_facts(connection.getpeercert())
+            claims, authority = parse_node_claims(connection.getpeercert())
         except (httpx.HTTPError, msgspec.DecodeError) as error:
-            return Peer(holds=_refusal(error) or await self._without_answer(member, error), port=self._place.port)
-        return Peer(
-            holds=Holds.DATA if health.initialized else Holds.NOTHING,
+            return StoragePeer(
+                data_state=_classify_certificate_error(error)
+                or await self._diagnose_unresponsive_member(member, error),
+                port=self._address.port,
+            )
+        return StoragePeer(
+            data_state=PeerDataState.DATA if health.initialized else PeerDataState.NOTHING,
             cluster=health.cluster_id,
             members=frozenset(claims.members),
             forced=claims.forced,
             ahead=health.server_time_utc - SystemClock().now().timestamp(),
-            authority=authority,
+            ca_name=authority,
         )
 
-    async def _without_answer(self, member: str, error: Exception) -> Holds:
+    async def _diagnose_unresponsive_member(self, member: str, error: Exception) -> PeerDataState:
         """Distinguish a member whose storage is unreachable from a member that is down, by probing its other ports."""
         if not isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
-            return await self._refused_by(member) or Holds.HIDDEN
-        for port in filter(None, (self._place.ring_port, self._place.port, self._place.port + 1)):
-            with trio.move_on_after(_PROBE), suppress(OSError):
+            return await self._read_tls_rejection(member) or PeerDataState.HIDDEN
+        for port in filter(None, (self._address.ring_port, self._address.port, self._address.port + 1)):
+            with trio.move_on_after(_PORT_PROBE_TIMEOUT_SECONDS), suppress(OSError):
                 await (await trio.open_tcp_stream(member, port)).aclose()
-                return Holds.HIDDEN
-        return Holds.UNKNOWN
+                return PeerDataState.HIDDEN
+        return PeerDataState.UNKNOWN
 
-    async def _refused_by(self, member: str) -> Holds | None:
+    async def _read_tls_rejection(self, member: str) -> PeerDataState | None:
         """Return why a member closes the connection. TLS 1.3 sends the alert after the handshake, racing a request."""
         try:
-            with trio.move_on_after(_PROBE):
-                stream = await trio.open_ssl_over_tcp_stream(member, self._place.port, ssl_context=self.tls)
+            with trio.move_on_after(_PORT_PROBE_TIMEOUT_SECONDS):
+                stream = await trio.open_ssl_over_tcp_stream(member, self._address.port, ssl_context=self.tls)
                 async with stream:
                     await stream.receive_some(1)
         except (OSError, trio.BrokenResourceError) as error:
-            return _refusal(error)
+            return _classify_certificate_error(error)
         return None
 
 
-def _refusal(error: Exception) -> Holds | None:
+def _classify_certificate_error(error: Exception) -> PeerDataState | None:
     """Return why one of two members rejects the other's certificate, or None for another kind of error."""
-    for cause in causes(error):
+    for cause in iter_error_chain(error):
         if isinstance(cause, ssl.SSLCertVerificationError):
-            return Holds.OTHER_TIME if cause.verify_code in BY_DATE else Holds.OTHER_SECRET
+            return (
+                PeerDataState.OTHER_TIME
+                if cause.verify_code in VALIDITY_PERIOD_VERIFY_CODES
+                else PeerDataState.OTHER_SECRET
+            )
         if isinstance(cause, ssl.SSLError) and "ALERT" in (cause.reason or ""):
-            return Holds.OTHER_TIME if "EXPIRED" in cause.reason else Holds.OTHER_SECRET
+            return PeerDataState.OTHER_TIME if "EXPIRED" in cause.reason else PeerDataState.OTHER_SECRET
     return None

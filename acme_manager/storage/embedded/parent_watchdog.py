@@ -19,33 +19,33 @@ import signal
 import sys
 import time
 
-_PATIENCE = 5.0  # between SIGTERM and SIGKILL
-_LOOK = 0.05
-SILENCE = 20.0
+_KILL_DELAY_SECONDS = 5.0  # between SIGTERM and SIGKILL
+_POLL_INTERVAL_SECONDS = 0.05
+HEARTBEAT_TIMEOUT_SECONDS = 20.0
 
 
-def main(lifeline: int, program: list[str]) -> None:
+def main(pipe_fd: int, program: list[str]) -> None:
     """Become the program, and leave a watcher behind."""
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump would put all keys into the data folder
     program_pid = os.getpid()
     if os.fork() == 0:
-        _watch(lifeline, program_pid)
+        _stop_program_when_parent_exits(pipe_fd, program_pid)
         os._exit(0)
-    os.close(lifeline)
+    os.close(pipe_fd)
     os.execv(program[0], program)  # noqa: S606 this is the purpose
 
 
-def _watch(lifeline: int, program: int) -> None:
+def _stop_program_when_parent_exits(pipe_fd: int, program_pid: int) -> None:
     timeout = None
-    while select.select([lifeline], [], [], timeout)[0] and (heartbeat := os.read(lifeline, 1)):
-        timeout = SILENCE if heartbeat == b"1" else None
+    while select.select([pipe_fd], [], [], timeout)[0] and (heartbeat := os.read(pipe_fd, 1)):
+        timeout = HEARTBEAT_TIMEOUT_SECONDS if heartbeat == b"1" else None
     for number in (signal.SIGTERM, signal.SIGKILL):
         # Once the program has ended, we have another parent, and its process ID may have been reused.
-        if os.getppid() == program:
-            os.kill(program, number)
-        until = time.monotonic() + _PATIENCE
-        while os.getppid() == program and time.monotonic() < until:
-            time.sleep(_LOOK)
+        if os.getppid() == program_pid:
+            os.kill(program_pid, number)
+        until = time.monotonic() + _KILL_DELAY_SECONDS
+        while os.getppid() == program_pid and time.monotonic() < until:
+            time.sleep(_POLL_INTERVAL_SECONDS)
 
 
 if __name__ == "__main__":

@@ -12,35 +12,50 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.build import manual
+from acme_manager.build import locate_manual_page
 from acme_manager.errors import EmbeddedStorageFailed, EmbeddedStorageUnusable
 from acme_manager.storage.embedded.certificates import replace_raft_certificate
-from acme_manager.storage.embedded.decisions import CLUSTER, RaftStanding, outdated, why_wait
-from acme_manager.storage.embedded.folder import DataMarker, said, shortage
-from acme_manager.storage.embedded.maintenance import look_after
+from acme_manager.storage.embedded.decisions import (
+    CLUSTER_COMPONENT,
+    RaftMembership,
+    find_member_with_newer_forced_cluster,
+    find_reason_to_delay_creation,
+)
+from acme_manager.storage.embedded.folder import DataMarker, describe_resource_shortage, format_error_with_filename
+from acme_manager.storage.embedded.maintenance import maintain_raft_cluster
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
-from acme_manager.storage.embedded.node import CAREFUL, RunningBao, StorageNode, extend_policies, wait_until_usable
-from acme_manager.storage.embedded.program import DISK_FULL, BaoLog, require_version
-from acme_manager.storage.embedded.snapshots import keep_snapshots
-from acme_manager.storage.embedded.timeouts import PULSE, SILENCE, WRITE
-from acme_manager.storage.errors import ErrorResponse, NoResponse
-from acme_manager.util.backoff import Pauses
-from acme_manager.util.concurrency import background, leaves
+from acme_manager.storage.embedded.node import (
+    CRITICAL_PEER_TIMEOUT_SECONDS,
+    RunningBao,
+    StorageNode,
+    upgrade_role_policies,
+    wait_until_usable,
+)
+from acme_manager.storage.embedded.program import DISK_FULL, BaoLog, require_compatible_openbao_version
+from acme_manager.storage.embedded.snapshots import run_scheduled_snapshots
+from acme_manager.storage.embedded.timeouts import (
+    DISK_PROBE_INTERVAL_SECONDS,
+    DISK_PROBE_TIMEOUT_SECONDS,
+    UNRESPONSIVE_TIMEOUT_SECONDS,
+)
+from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
+from acme_manager.util.backoff import Backoff
+from acme_manager.util.concurrency import flatten_exception_group, run_in_background
 
 _log = structlog.get_logger(__name__)
 
-PROGRAM = "storage program"  # the part of `/ready` that is about this node's OpenBao
-_PATIENCE = 15.0  # then a starting server serves what it can without storage
-_PAUSES = Pauses(0.1, 30.0)
-_STEADY = 60.0  # a failure after this time is not a consequence of the previous failure
-_LOOK = 2.0
+PROGRAM_COMPONENT = "storage program"  # the part of `/ready` that is about this node's OpenBao
+_STARTUP_TIMEOUT_SECONDS = 15.0  # then a starting server serves what it can without storage
+_RESTART_BACKOFF = Backoff(0.1, 30.0)
+_BACKOFF_RESET_SECONDS = 60.0  # a failure after this time is not a consequence of the previous failure
+_HEALTH_CHECK_INTERVAL_SECONDS = 2.0
 # For commands that start the storage themselves.
-_COMMAND = 60.0
-_MOMENT = 0.1
+_COMMAND_TIMEOUT_SECONDS = 60.0
+_COMMAND_POLL_SECONDS = 0.1
 
 
 @attrs.define(eq=False, repr=False)
-class Supervisor:
+class OpenBaoSupervisor:
     """Runs OpenBao for as long as `run` runs."""
 
     _node: StorageNode
@@ -52,25 +67,25 @@ class Supervisor:
     def _path(self) -> str:
         return str(self._node.folder.path)
 
-    def forget(self, host: str) -> None:
+    def schedule_node_removal(self, host: str) -> None:
         """Remove a permanently lost node from the storage cluster at the next maintenance run."""
-        self._node.forgotten.add(host)
+        self._node.hosts_to_remove.add(host)
 
-    async def serve_command(self) -> None:
+    async def wait_until_usable_for_command(self) -> None:
         """Return once storage is usable. Raises EmbeddedStorageFailed if that requires nodes that are down."""
-        with trio.move_on_after(_COMMAND):
+        with trio.move_on_after(_COMMAND_TIMEOUT_SECONDS):
             while not self.usable.is_set():
-                if reason := self._node.findings.get(CLUSTER):
+                if reason := self._node.problems.get(CLUSTER_COMPONENT):
                     raise EmbeddedStorageFailed(
                         f"{reason}. If you stopped all servers on purpose, repeat this command with "
                         "-ring.force-new-cluster on the node that was stopped last. Changes that only the other nodes "
                         "have are then lost. When the command has finished, start that node before the others"
                     )
-                await trio.sleep(_MOMENT)
+                await trio.sleep(_COMMAND_POLL_SECONDS)
 
-    async def look(
+    async def check_health(
         self,
-        share_room: Callable[[str], Collection[str]] = lambda _host: (),
+        share_disk_status: Callable[[str], Collection[str]] = lambda _host: (),
         snapshot_saved: Callable[[Path], None] = lambda _file: None,
     ) -> Mapping[str, str | None]:
         """Return the components that `/ready` shows beside storage itself, each with its problem or None.
@@ -79,22 +94,24 @@ class Supervisor:
         returns their hosts that have free space. `snapshot_saved` is called with the file of each new scheduled
         snapshot.
         """
-        while self._node.saved:
-            snapshot_saved(self._node.saved.pop(0))
-        free, is_low = self._node.folder.room()
+        while self._node.unaudited_snapshots:
+            snapshot_saved(self._node.unaudited_snapshots.pop(0))
+        free, is_low = self._node.folder.check_free_space()
         copies = {}  # this component appears only if an administrator has to act
-        if (marker_file := self._node.folder.open_copies).exists():
+        if (marker_file := self._node.folder.exposed_copies_marker).exists():
             copies["storage copies"] = (
                 f"an earlier release stored the encryption keys in {self._path}, so a copy of this directory from "
                 "that time, such as a backup, can decrypt current data too. Delete these copies, or recreate the "
-                f"storage (see {manual('installation/embedded-storage.md')}). If no such copies exist, "
+                f"storage (see {locate_manual_page('installation/embedded-storage.md')}). If no such copies exist, "
                 f"remove {marker_file} to clear this alert"
             )
         self._metrics.free.labels(self._path).set(free)
-        self._node.roomy.clear()
-        self._node.roomy.update(share_room(self._node.place.host if self._node.place and not is_low else ""))
+        self._node.hosts_with_free_disk.clear()
+        self._node.hosts_with_free_disk.update(
+            share_disk_status(self._node.address.host if self._node.address and not is_low else "")
+        )
         return {
-            **self._node.findings,
+            **self._node.problems,
             "storage disk": (
                 f"only {free >> 20} MB free at {self._path}: free up space, because storage stops on a full disk. "
                 "Meanwhile, a node with more free space leads the storage, if there is one"
@@ -110,87 +127,89 @@ class Supervisor:
         Raises EmbeddedStorageFailed if OpenBao has never been usable and only an administrator can help. A node that
         has data, or gets data from other nodes, keeps trying, because it can still answer from memory.
         """
-        delays = iter(_PAUSES)
-        self._metrics.begin(self._path)
+        delays = iter(_RESTART_BACKOFF)
+        self._metrics.initialize_counters(self._path)
         while True:
             started_at = trio.current_time()
             try:
-                await self._run_once()
+                await self._run_openbao_until_removed()
             except (EmbeddedStorageFailed, OSError, BaseExceptionGroup) as raised:
-                error = _foreseen(raised)
-                if error is None or (not self.usable.is_set() and self._is_final(error)):
+                error = _select_expected_error(raised)
+                if error is None or (not self.usable.is_set() and self._is_permanent_failure(error)):
                     raise
-                if trio.current_time() - started_at > _STEADY:
-                    delays = iter(_PAUSES)
+                if trio.current_time() - started_at > _BACKOFF_RESET_SECONDS:
+                    delays = iter(_RESTART_BACKOFF)
                 delay = next(delays)
                 _log.warning(
                     "embedded storage (OpenBao) exited and will be restarted. If this recurs, fix the cause shown in "
                     "the error field",
-                    error=said(error),
+                    error=format_error_with_filename(error),
                     retry_in=delay,
                 )
                 self._metrics.restarts.labels(self._path).inc()
-                if delay > _PAUSES.first:
-                    self._node.findings[PROGRAM] = f"OpenBao keeps exiting: {said(error)}"
+                if delay > _RESTART_BACKOFF.initial_delay:
+                    self._node.problems[PROGRAM_COMPONENT] = (
+                        f"OpenBao keeps exiting: {format_error_with_filename(error)}"
+                    )
                 await trio.sleep(delay)
             finally:
                 self._metrics.up.labels(self._path).set(0)
 
-    def _is_final(self, error: EmbeddedStorageFailed | OSError) -> bool:
-        place = self._node.place
+    def _is_permanent_failure(self, error: EmbeddedStorageFailed | OSError) -> bool:
+        place = self._node.address
         if isinstance(error, EmbeddedStorageUnusable) or place is None:
             return True
-        return isinstance(error, EmbeddedStorageFailed) and not place.others and self._node.folder.is_new
+        return isinstance(error, EmbeddedStorageFailed) and not place.other_members and self._node.folder.is_new
 
-    async def _run_once(self) -> None:
+    async def _run_openbao_until_removed(self) -> None:
         """Run OpenBao until this node is no longer a member. Raises EmbeddedStorageFailed if it ends before."""
         folder = self._node.folder
         node = self._node
-        if node.place is not None:
-            folder.keep_reserve()
-        stored_marker = folder.completed
+        if node.address is not None:
+            folder.maintain_space_reserve()
+        stored_marker = folder.data_marker
         if stored_marker is not None:
-            require_version(stored_marker.version)
-            if not await may_go_on(node, stored_marker):
+            require_compatible_openbao_version(stored_marker.version)
+            if not await keep_data_unless_superseded(node, stored_marker):
                 stored_marker = None
-        if stored_marker is None and node.place is not None and node.place.others:
-            await obtain(node)
-            stored_marker = folder.completed
+        if stored_marker is None and node.address is not None and node.address.other_members:
+            await join_or_create_storage(node)
+            stored_marker = folder.data_marker
         if stored_marker is None:
-            folder.start_anew()
+            folder.reset_data()
         elif stored_marker.alone:
-            folder.write_only_member(stored_marker.node_id, node.raft_address)
-        marker = stored_marker or DataMarker(node_id=node.new_id())
-        async with node.running(marker.node_id, create=stored_marker is None) as bao:
+            folder.write_single_member_peers_file(stored_marker.node_id, node.raft_address)
+        marker = stored_marker or DataMarker(node_id=node.generate_raft_node_id())
+        async with node.run_openbao(marker.node_id, create=stored_marker is None) as bao:
             loops = (
-                partial(self._watch, bao),
-                partial(self._vouch, bao),
-                partial(keep_snapshots, node, bao, self._metrics),
+                partial(self._monitor_openbao, bao),
+                partial(self._send_heartbeats, bao),
+                partial(run_scheduled_snapshots, node, bao, self._metrics),
             )
-            async with background(*loops) as nursery:
+            async with run_in_background(*loops) as nursery:
                 if stored_marker is None:
                     marker = await self._wait_until_usable(bao, marker)
                 else:  # which never happens if this node was removed
                     nursery.start_soon(self._wait_until_usable, bao, marker)
-                membership = await look_after(node, bao, marker, self._metrics)
-        if membership is RaftStanding.MOVED_ALONE:
-            folder.complete(replace(marker, alone=True))
+                membership = await maintain_raft_cluster(node, bao, marker, self._metrics)
+        if membership is RaftMembership.MOVED_ALONE:
+            folder.write_data_marker(replace(marker, alone=True))
         else:
-            old_data = str(folder.set_aside(marker))
+            old_data = str(folder.move_data_aside(marker))
             _log.warning(
                 "this node was removed from the storage cluster; moved its old data aside, and joining again. No "
                 "action is needed",
                 old_data=old_data,
             )
 
-    async def _wait_until_usable(self, bao: RunningBao, known: DataMarker) -> DataMarker:
+    async def _wait_until_usable(self, bao: RunningBao, marker: DataMarker) -> DataMarker:
         """Wait until OpenBao is usable, and record its version and cluster ID in the data marker."""
         health = await wait_until_usable(self._node, bao)
-        with suppress(NoResponse, ErrorResponse):  # the next start does it
-            await extend_policies(bao.keeper, self._node.additions)
-        updated_marker = known
+        with suppress(VaultNoResponseError, VaultResponseError):  # the next start does it
+            await upgrade_role_policies(bao.admin_client, self._node.dev_options)
+        updated_marker = marker
         try:
-            updated_marker = self._node.complete(known.node_id, health, known.forced)
+            updated_marker = self._node.mark_data_complete(marker.node_id, health, marker.forced)
         except OSError:
             if self._node.folder.is_new:
                 raise
@@ -204,95 +223,99 @@ class Supervisor:
         self.usable.set()
         return updated_marker
 
-    async def _watch(self, bao: RunningBao) -> None:
+    async def _monitor_openbao(self, bao: RunningBao) -> None:
         """Check OpenBao's health, log and disk space periodically, and kill OpenBao if it stops responding."""
         last_response_at = trio.current_time()
-        while trio.current_time() < last_response_at + SILENCE:
+        while trio.current_time() < last_response_at + UNRESPONSIVE_TIMEOUT_SECONDS:
             is_responding = True
             local_problem = ""
             try:
-                await bao.keeper.health()
-            except NoResponse as error:
+                await bao.admin_client.fetch_health()
+            except VaultNoResponseError as error:
                 # A shortage in this process is no reason to kill an OpenBao that responds to others.
                 is_responding = False
-                local_problem = shortage(error)
+                local_problem = describe_resource_shortage(error)
             try:
-                self._read_log(bao.log)
+                self._forward_log_problems(bao.log)
             except OSError as error:
-                local_problem = said(error)
+                local_problem = format_error_with_filename(error)
             self._metrics.up.labels(self._path).set(is_responding)
             if is_responding or local_problem:
                 last_response_at = trio.current_time()
-                self._node.findings[PROGRAM] = f"can't monitor OpenBao: {local_problem}" if local_problem else None
-            await trio.sleep(_LOOK)
+                self._node.problems[PROGRAM_COMPONENT] = (
+                    f"can't monitor OpenBao: {local_problem}" if local_problem else None
+                )
+            await trio.sleep(_HEALTH_CHECK_INTERVAL_SECONDS)
         _log.error(
             "embedded storage (OpenBao) does not respond; killing and restarting it. If this recurs, check this "
             "host's memory and disk",
-            seconds=SILENCE,
-            told="storage",
+            seconds=UNRESPONSIVE_TIMEOUT_SECONDS,
+            alerted_as="storage",
         )
         await bao.program.kill()  # `StorageNode.running` goes on from here
 
-    async def _vouch(self, bao: RunningBao) -> None:
+    async def _send_heartbeats(self, bao: RunningBao) -> None:
         """Send heartbeats to the watchdog for as long as the disk accepts writes. Never returns.
 
         Raft would keep a leader whose disk hangs, and write nothing. The watchdog stops such a leader, even if this
         process hangs too.
         """
         is_leader = False
-        while self._node.place is not None and self._node.place.others:
-            with suppress(NoResponse):  # then `_watch` ends it
-                is_leader = not (await bao.keeper.health()).standby
-            with trio.move_on_after(WRITE) as waiting, suppress(OSError):
+        while self._node.address is not None and self._node.address.other_members:
+            with suppress(VaultNoResponseError):  # then `_monitor_openbao` ends it
+                is_leader = not (await bao.admin_client.fetch_health()).standby
+            with trio.move_on_after(DISK_PROBE_TIMEOUT_SECONDS) as waiting, suppress(OSError):
                 if is_leader:
-                    await trio.to_thread.run_sync(self._node.folder.feel_disk, abandon_on_cancel=True)
+                    await trio.to_thread.run_sync(self._node.folder.write_disk_probe, abandon_on_cancel=True)
             if waiting.cancelled_caught:
-                self._node.findings[PROGRAM] = (
+                self._node.problems[PROGRAM_COMPONENT] = (
                     f"writes to the disk of {self._path} hang: check the disk. Another node leads the storage meanwhile"
                 )
                 _log.error(
                     "writes to the storage disk hang; handing storage leadership to another node. Check this node's "
                     "disk",
                     path=self._path,
-                    told="storage",
+                    alerted_as="storage",
                 )
                 self._metrics.handovers.labels(self._path, "disk").inc()
                 break
-            bao.program.vouch(leads=is_leader)
-            await trio.sleep(PULSE)
+            bao.program.send_watchdog_heartbeat(is_leader=is_leader)
+            await trio.sleep(DISK_PROBE_INTERVAL_SECONDS)
         await trio.sleep_forever()
 
-    def _read_log(self, log: BaoLog) -> None:
+    def _forward_log_problems(self, log: BaoLog) -> None:
         """Log the problems in OpenBao's log, rotate that log, and maintain the reserve of disk space."""
         full = False
-        for meaning, message in log.troubles():
+        for meaning, message in log.read_new_problems():
             _log.warning(meaning, openbao=message)
             full = full or meaning == DISK_FULL
-        log.trim()
-        if self._node.place is not None:
-            self._node.folder.keep_reserve(full=full)
+        log.rotate_if_large()
+        if self._node.address is not None:
+            self._node.folder.maintain_space_reserve(full=full)
 
 
-def _foreseen(raised: BaseException) -> EmbeddedStorageFailed | OSError | None:
+def _select_expected_error(raised: BaseException) -> EmbeddedStorageFailed | OSError | None:
     """Return the most significant of the raised errors, or None if any of them is unexpected.
 
     An OSError means that the disk is full, too many files are open, or a file belongs to another user.
     """
-    expected_errors = [error for error in leaves(raised) if isinstance(error, EmbeddedStorageFailed | OSError)]
-    if len(expected_errors) < len(leaves(raised)):
+    expected_errors = [
+        error for error in flatten_exception_group(raised) if isinstance(error, EmbeddedStorageFailed | OSError)
+    ]
+    if len(expected_errors) < len(flatten_exception_group(raised)):
         return None
     return max(expected_errors, key=lambda error: isinstance(error, EmbeddedStorageUnusable))
 
 
 @asynccontextmanager
-async def open_embedded(node: StorageNode, metrics: EmbeddedMetrics) -> AsyncIterator[Supervisor]:
+async def open_embedded_storage(node: StorageNode, metrics: EmbeddedMetrics) -> AsyncIterator[OpenBaoSupervisor]:
     """Run embedded storage until the block ends. The block starts once it is usable, or after some seconds.
 
     Raises EmbeddedStorageFailed if it does not start for a reason that lasts.
     """
-    supervisor = Supervisor(node, metrics)
-    async with background(supervisor.run):
-        with trio.move_on_after(_PATIENCE):
+    supervisor = OpenBaoSupervisor(node, metrics)
+    async with run_in_background(supervisor.run):
+        with trio.move_on_after(_STARTUP_TIMEOUT_SECONDS):
             await supervisor.usable.wait()
         if not supervisor.usable.is_set():
             _log.warning(
@@ -302,20 +325,20 @@ async def open_embedded(node: StorageNode, metrics: EmbeddedMetrics) -> AsyncIte
         yield supervisor
 
 
-_NEXT_TRY = 1.0
-_AT_FIRST = 10.0
-_REMINDER = 60.0
-_CREATION = 600.0  # 3 seconds are normal, but creation waits for the disk hundreds of times
+_RETRY_DELAY_SECONDS = 1.0
+_FIRST_WARNING_DELAY_SECONDS = 10.0
+_WARNING_INTERVAL_SECONDS = 60.0
+_CREATION_TIMEOUT_SECONDS = 600.0  # 3 seconds are normal, but creation waits for the disk hundreds of times
 
 
-async def obtain(node: StorageNode) -> None:
+async def join_or_create_storage(node: StorageNode) -> None:
     """Return once the node's data is complete. OpenBao runs neither before nor after.
 
     Raises EmbeddedStorageUnusable if waiting can't help.
     """
     while True:
         try:
-            await _obtain(node)
+            await _join_or_create_once(node)
         except EmbeddedStorageUnusable:
             raise
         except EmbeddedStorageFailed as error:  # its OpenBao has ended
@@ -323,26 +346,28 @@ async def obtain(node: StorageNode) -> None:
                 "can't join or create the storage cluster; retrying. If this persists, fix the cause shown in the "
                 "error field",
                 error=str(error),
-                told="storage",
+                alerted_as="storage",
             )
-            await trio.sleep(_NEXT_TRY)
+            await trio.sleep(_RETRY_DELAY_SECONDS)
         else:
-            node.findings[CLUSTER] = None
-            node.folder.create_without(())
+            node.problems[CLUSTER_COMPONENT] = None
+            node.folder.set_skipped_members(())
             return
 
 
-async def may_go_on(node: StorageNode, completed: DataMarker) -> bool:
+async def keep_data_unless_superseded(node: StorageNode, marker: DataMarker) -> bool:
     """Return True if OpenBao may start on this node's data. Otherwise move the data aside, and return False.
 
     OpenBao must not start if other nodes continued without this node after a permanent loss of quorum: two such nodes
     are a majority of the old cluster, and would revive it.
     """
-    if node.place is None or not node.place.others:
+    if node.address is None or not node.address.other_members:
         return True
-    ahead = outdated(completed.cluster, completed.forced, await node.peers().look(patience=CAREFUL))
+    ahead = find_member_with_newer_forced_cluster(
+        marker.cluster, marker.forced, await node.make_peer_client().query_peers(timeout=CRITICAL_PEER_TIMEOUT_SECONDS)
+    )
     if ahead:
-        old_data = str(node.folder.set_aside(completed))
+        old_data = str(node.folder.move_data_aside(marker))
         _log.warning(
             "the storage cluster was recovered without this node; moved this node's old data aside, and joining "
             "again. No action is needed",
@@ -352,58 +377,60 @@ async def may_go_on(node: StorageNode, completed: DataMarker) -> bool:
     return not ahead
 
 
-async def _obtain(node: StorageNode) -> None:
-    node_id = node.new_id()
-    node.folder.start_anew()
-    async with node.running(node_id) as bao:
-        if await _join(node, bao):
+async def _join_or_create_once(node: StorageNode) -> None:
+    node_id = node.generate_raft_node_id()
+    node.folder.reset_data()
+    async with node.run_openbao(node_id) as bao:
+        if await _wait_to_join(node, bao):
             health = await wait_until_usable(node, bao)
-            peers = (await node.peers().look()).values()
+            peers = (await node.make_peer_client().query_peers()).values()
             forced = max((peer.forced for peer in peers if peer.cluster == health.cluster_id), default=0)
-            node.complete(node_id, health, forced)
+            node.mark_data_complete(node_id, health, forced)
             _log.info("joined the storage cluster", node=node_id)
             return
-    node.folder.start_anew()
-    async with node.running(node_id, create=True, private=True) as bao:
-        with trio.move_on_after(_CREATION):
+    node.folder.reset_data()
+    async with node.run_openbao(node_id, create=True, private=True) as bao:
+        with trio.move_on_after(_CREATION_TIMEOUT_SECONDS):
             health = await wait_until_usable(node, bao)
-            with suppress(NoResponse, ErrorResponse):  # the cluster maintenance retries later
-                await replace_raft_certificate(bao.keeper, node.keys.raft, alone=True)
-            node.complete(node_id, health, forced=0)
+            with suppress(VaultNoResponseError, VaultResponseError):  # the cluster maintenance retries later
+                await replace_raft_certificate(bao.admin_client, node.keys.raft, alone=True)
+            node.mark_data_complete(node_id, health, forced=0)
             _log.info("created the storage cluster", node=node_id)
             return
         raise EmbeddedStorageFailed(
-            f"the newly created storage was not ready within {_CREATION:g} s. Check the OpenBao log for the cause, "
-            f"then start the server again. {bao.log.last_words()}"
+            f"the newly created storage was not ready within {_CREATION_TIMEOUT_SECONDS:g} s. Check the OpenBao log "
+            f"for the cause, then start the server again. {bao.log.format_last_lines()}"
         )
 
 
-async def _join(node: StorageNode, bao: RunningBao) -> bool:
+async def _wait_to_join(node: StorageNode, bao: RunningBao) -> bool:
     """Wait until this node belongs to the cluster: then a login works. Return False if it is to create the storage."""
-    assert node.place is not None
-    peers = node.peers()
+    assert node.address is not None
+    peers = node.make_peer_client()
     since = trio.current_time()
     logged_reason = ""
     while True:
         try:
-            await bao.keeper.log_in()
-        except (NoResponse, ErrorResponse):
+            await bao.admin_client.log_in()
+        except (VaultNoResponseError, VaultResponseError):
             pass
         else:
             return True
-        reason = why_wait(node.place.host, node.place.members, await peers.look(), node.folder.without)
+        reason = find_reason_to_delay_creation(
+            node.address.host, node.address.members, await peers.query_peers(), node.folder.skipped_members
+        )
         if not reason:
             return False
         now = trio.current_time()
-        if reason != node.findings.get(CLUSTER):
-            node.findings[CLUSTER] = reason
+        if reason != node.problems.get(CLUSTER_COMPONENT):
+            node.problems[CLUSTER_COMPONENT] = reason
             since = now
-        if now > since + (_REMINDER if logged_reason == reason else _AT_FIRST):
+        if now > since + (_WARNING_INTERVAL_SECONDS if logged_reason == reason else _FIRST_WARNING_DELAY_SECONDS):
             _log.warning(
                 "this node is still waiting to join or create the storage cluster. See the reason field for what to do",
                 reason=reason,
-                told="storage",
+                alerted_as="storage",
             )
             since = now
             logged_reason = reason
-        await trio.sleep(_NEXT_TRY)
+        await trio.sleep(_RETRY_DELAY_SECONDS)

@@ -13,8 +13,8 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.agent.adopt import find
-from acme_manager.agent.files.install import check_together
+from acme_manager.agent.adopt import scan_for_certificates
+from acme_manager.agent.files.install import validate_key_and_chain
 from acme_manager.agent.run import INVALID
 from tests.integration.client.test_one_line import ADDRESS, WebHost, shown, web_host
 from tests.integration.site import eventually
@@ -73,14 +73,14 @@ async def test_what_certbot_has_is_served_and_can_be_renewed_as_a_trial(tmp_path
         await serve(host, f"server {{ listen {ADDRESS}:80; location / {{ proxy_pass http://{LOOPBACK}:{port}; }} }}")
         folder = await certbot(tmp_path, ca, "--standalone", f"--http-01-port={port}", f"--domain={NAME}")
         live = folder / "live" / NAME
-        finding = find(folder)
-        assert not finding.troubles
-        [found] = finding.found.values()
+        finding = scan_for_certificates(folder)
+        assert not finding.errors
+        [found] = finding.by_names.values()
         assert (found.domain, found.names, found.source) == (NAME, {NAME}, live / "cert.pem")
         assert found.certificate.split() == (live / "cert.pem").read_text().split()
         assert found.chain.split() == (live / "chain.pem").read_text().split()
         assert found.key.split() == (live / "privkey.pem").read_text().split()
-        check_together(found.certificate, found.chain, found.key)
+        validate_key_and_chain(found.certificate, found.chain, found.key)
 
         agent = agent_of(tmp_path, server.url, server.token)
         wanted = {"domain": NAME, "issuer": "ca", "bundle": True, "check": f"{ADDRESS}:443"}

@@ -11,9 +11,14 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 from prometheus_client import CollectorRegistry
 
-from acme_manager.agent.files.backup import Backup
-from acme_manager.agent.files.formats import new_key, read_key, signing_request
-from acme_manager.domain.certificate import Certificate, StoredCertificate, quoted, stored_to_json
+from acme_manager.agent.files.backup import VaultKeyBackup
+from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem, parse_rsa_or_ecdsa_key
+from acme_manager.domain.certificate import (
+    Certificate,
+    StoredCertificate,
+    encode_quoted_text,
+    stored_certificate_to_json,
+)
 from acme_manager.errors import StorageDenied
 from acme_manager.storage.vault import open_vault
 from scripts.manual import blocks
@@ -30,35 +35,40 @@ def policy() -> str:
 def issued(key: str, owner: str) -> StoredCertificate:
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "example.com")])
     begins = datetime(2026, 11, 24, tzinfo=UTC)
-    builder = x509.CertificateBuilder(name, name, read_key(key).public_key(), 1, begins, begins + timedelta(days=90))
-    pem = builder.sign(read_key(key), hashes.SHA256()).public_bytes(Encoding.PEM).decode()
+    builder = x509.CertificateBuilder(
+        name, name, parse_rsa_or_ecdsa_key(key).public_key(), 1, begins, begins + timedelta(days=90)
+    )
+    pem = builder.sign(parse_rsa_or_ecdsa_key(key), hashes.SHA256()).public_bytes(Encoding.PEM).decode()
     told = Certificate(
-        owner=owner, issuer="ca", domain="example.com", quoted_csr=quoted(signing_request(key, "example.com", ""))
+        owner=owner,
+        issuer="ca",
+        domain="example.com",
+        quoted_csr=encode_quoted_text(build_base64_csr(key, "example.com", "")),
     )
     return StoredCertificate(certificate=told, cert=pem)
 
 
 async def test_a_host_keeps_and_finds_its_keys_with_no_right_to_those_of_others(tmp_path: Path) -> None:
-    key = new_key("ec256")
+    key = generate_private_key_pem("ec256")
     stored, foreign = issued(key, "web"), issued(key, "mail")
     secret = f"{CERTIFICATES}/web/ca/example.com"
     async with openbao(tmp_path) as bao:
         await set_policy(bao, "host", policy())
         config = await make_role(bao, "host", token_policies=["host"])
         await bao.write(secret, {"cert": stored.cert, "key": key, "ca_issuer": ""})  # the Go original's backup
-        await bao.write(secret, stored_to_json(stored))  # and what the server has made of it
+        await bao.write(secret, stored_certificate_to_json(stored))  # and what the server has made of it
         async with open_vault(config, CollectorRegistry()) as storage:
-            backup = Backup(storage=storage, prefix=CERTIFICATES)
+            backup = VaultKeyBackup(storage=storage, prefix=CERTIFICATES)
             assert await backup.load(stored.certificate) == key
             await backup.save(stored, key)
             with pytest.raises(StorageDenied):
                 await backup.save(foreign, key)
         registry = CollectorRegistry()
-        async with open_vault(config, registry, stay=False) as storage:
+        async with open_vault(config, registry, stay_logged_in=False) as storage:
             for _ in range(3):  # runs of the agent
-                async with storage.logged_in():
+                async with storage.maintain_login():
                     assert (await storage.get(secret)).value
         assert registry.get_sample_value("acme_manager_vault_login_success_total") == 1
-        assert await bao.read(secret) == stored_to_json(stored)
+        assert await bao.read(secret) == stored_certificate_to_json(stored)
         kept = await bao.read(f"{CERTIFICATES}/web/.acme-manager/keys/by-issuer/ca/example.com")
         assert kept == {"certificate": stored.cert, "chain": "", "key": key}

@@ -34,10 +34,10 @@ async def test_a_command_that_succeeds_in_vain_runs_again_until_the_certificate_
         host.configure(wanted, verify=False, cmd_enabled=True, post_cmd_run=command)
         host.server.renew_by_itself(NAME)
         deaf.touch()
-        monkeypatch.setattr("acme_manager.agent.verification.verifier.RELOAD", 0.0)
+        monkeypatch.setattr("acme_manager.agent.verification.verifier.RELOAD_WAIT_SECONDS", 0.0)
         tries = []
         for _ in range(8):
-            assert (outcome := await host.run()).code == INCOMPLETE
+            assert (outcome := await host.run()).exit_code == INCOMPLETE
             tries.append(told.read_text().count("x"))
             host.clock.at += timedelta(minutes=4)
         assert tries == [1, 2, 2, 3, 3, 3, 3, 4]
@@ -46,8 +46,8 @@ async def test_a_command_that_succeeds_in_vain_runs_again_until_the_certificate_
         assert "its configuration uses the new file" in served["why"]
         assert served["why"].endswith("post_cmd_run is retried after 01:00 UTC")
         deaf.unlink()
-        monkeypatch.setattr("acme_manager.agent.verification.verifier.RELOAD", PATIENCE)
-        assert (await host.run(forced=True)).code == OK
+        monkeypatch.setattr("acme_manager.agent.verification.verifier.RELOAD_WAIT_SECONDS", PATIENCE)
+        assert (await host.run(forced=True)).exit_code == OK
         await host.run()  # a worker of before may still answer
     assert told.read_text().count("x") == 5
     assert host.server.calls == ["create"]
@@ -75,12 +75,12 @@ async def test_a_proxy_that_its_successor_has_not_ended_is_found_out_and_the_com
     restart = f"echo x >> {told}; test $(wc -l < {told}) = 3 && kill $(cat {pids}); {start}"
     try:
         host.configure(wanted, verify=False, cmd_enabled=True, post_cmd_run=f"sh -c '{restart}'")
-        assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == OK
         host.server.renew_by_itself(NAME)
-        assert INCOMPLETE in [(await host.run()).code for _ in range(20)]
+        assert INCOMPLETE in [(await host.run()).exit_code for _ in range(20)]
         assert told.read_text().count("x") == 2
         host.clock.at += timedelta(minutes=4)
-        codes = [(await host.run()).code for _ in range(40)]
+        codes = [(await host.run()).exit_code for _ in range(40)]
         assert (told.read_text().count("x"), codes[-20:]) == (3, [OK] * 20)
     finally:
         end(pids)

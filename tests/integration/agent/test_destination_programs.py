@@ -21,14 +21,14 @@ from moto.server import ThreadedMotoServer
 
 from acme_manager.agent.config.model import Destination
 from acme_manager.agent.destinations import DestinationProgram
-from acme_manager.plugin_runner import plugin_file
+from acme_manager.plugin_runner import locate_shipped_plugin
 from tests.integration.dns.shipped import runner
 from tests.parts.bmc import bmc
 from tests.parts.preloaded import preloaded
 from tests.parts.program import LOOPBACK, PATH, Program, free_port, new_folder
 from tests.parts.tls import authority
 
-PROGRAMS = sorted(path.name for path in plugin_file("destinations/ssh").parent.iterdir())
+PROGRAMS = sorted(path.name for path in locate_shipped_plugin("destinations/ssh").parent.iterdir())
 SHARED = "# --- The same in every shipped program"
 
 
@@ -45,7 +45,7 @@ def certificate(*names: str) -> Mapping[str, Any]:
 async def ask(folder: Path, program: str | Path, action: str, said: Mapping[str, Any], **env: str) -> Mapping[str, Any]:
     """Run a program as the agent does, or what stands for it, and return its answer."""
     done = await trio.run_process(
-        [program if isinstance(program, Path) else plugin_file(f"destinations/{program}"), action],
+        [program if isinstance(program, Path) else locate_shipped_plugin(f"destinations/{program}"), action],
         env={"PATH": f"{Path(sys.executable).parent}:{PATH}", "LANG": "C.UTF-8", **env},
         cwd=new_folder(folder, Path(program).name),
         stdin=json.dumps(said).encode(),
@@ -60,7 +60,7 @@ async def ask(folder: Path, program: str | Path, action: str, said: Mapping[str,
 
 
 def test_what_must_be_the_same_in_all_programs_is() -> None:
-    shared = {plugin_file(f"destinations/{name}").read_text().partition(SHARED)[2] for name in PROGRAMS}
+    shared = {locate_shipped_plugin(f"destinations/{name}").read_text().partition(SHARED)[2] for name in PROGRAMS}
     assert len(shared) == 1
     assert shared != {""}
 
@@ -70,7 +70,7 @@ async def test_the_agent_starts_them_where_the_system_has_no_python_that_fits() 
     started = []
     for name in PROGRAMS:
         here = Destination(name="nas", program=name, env={"PATH": "/nonexistent"})
-        started += [name] if await DestinationProgram(here, runner()).can("deploy") else []
+        started += [name] if await DestinationProgram(here, runner()).supports_action("deploy") else []
     assert started == ["acmesh", "ansible", "kubernetes", "ssh"]
 
 
@@ -173,7 +173,7 @@ async def test_acm_gets_every_version_under_the_same_arn(tmp_path: Path) -> None
     server = ThreadedMotoServer(LOOPBACK, 0, verbose=False)
     server.start()
     loaded = "import boto3; boto3.Session().client('acm', region_name='eu-central-1')"
-    with preloaded(tmp_path, plugin_file("destinations/aws-acm"), loaded) as acm, ExitStack() as stack:
+    with preloaded(tmp_path, locate_shipped_plugin("destinations/aws-acm"), loaded) as acm, ExitStack() as stack:
         stack.callback(server.stop)
         url = "http://{}:{}".format(*server.get_host_and_port())
         env = {"AWS_REGION": "eu-central-1", "AWS_ENDPOINT_URL": url}

@@ -63,11 +63,11 @@ async def test_a_bulk_replacement_is_finished_when_the_device_serves_the_new_cer
         assert await is_at(state="running", done=1, unserved=1)
         fw.become("well")
         runner = agent.runner()
-        assert "next try after" in (await runner.run()).problems[0]
+        assert "next try after" in (await runner.plan_and_apply()).problems[0]
         await press(site.node, "hosts-redeliver")
-        assert (await runner.events("", 0)).redeliver.keys() == {"fw"}
-        assert (await runner.run()).problems == []
-        assert (await runner.events("", 0)).redeliver == {}
+        assert (await runner.wait_for_server_change("", 0)).redeliver.keys() == {"fw"}
+        assert (await runner.plan_and_apply()).problems == []
+        assert (await runner.wait_for_server_change("", 0)).redeliver == {}
         await eventually(partial(is_at, state="done", unserved=None))
         assert (await hosts())["fw"] == ["current"]
 
@@ -108,7 +108,7 @@ async def test_a_management_board_gets_a_certificate_for_a_key_that_never_leaves
             agent.content["destinations"] = [entry]
             own = {"domain": "bmc.example.test", "issuer": "pebble", "destinations": ["bmc"], "device_key": True}
             agent.configure(own)
-            assert (await agent.plan(), (await agent.once()).code) == (
+            assert (await agent.plan(), (await agent.once()).exit_code) == (
                 {"pebble/bmc.example.test": "create"},
                 INCOMPLETE,
             )

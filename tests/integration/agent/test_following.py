@@ -10,11 +10,16 @@ from quart import Response
 from trio.testing import wait_all_tasks_blocked
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.daemon import Intervals, follow
-from acme_manager.agent.run import LastList
-from acme_manager.agent.server.client import Access, ManagerRefused, ManagerUnavailable, open_manager
-from acme_manager.domain.certificate import CertificateId, digest_of
-from acme_manager.util.concurrency import background
+from acme_manager.agent.daemon import LongPollTimings, watch_server_for_changes
+from acme_manager.agent.run import ServerListTracker
+from acme_manager.agent.server.client import (
+    ServerConnectionSettings,
+    ServerRejectedRequest,
+    ServerUnavailable,
+    open_server_client,
+)
+from acme_manager.domain.certificate import CertificateId, compute_certificates_digest
+from acme_manager.util.concurrency import run_in_background
 from tests.integration.site import eventually
 from tests.unit.api.served import SOON, Recorder, Server, open_server, serving
 from tests.unit.services.world import ALICE, wish
@@ -22,48 +27,55 @@ from tests.unit.services.world import ALICE, wish
 NOBODY = "http://127.0.0.1:1/api/v1"
 
 
-def access(server: Server, *before: str) -> Access:
+def access(server: Server, *before: str) -> ServerConnectionSettings:
     bearer = server.api.token()["Authorization"].removeprefix("Bearer ")
-    return Access(urls=(*before, f"{server.url}/api/v1"), token=bearer)
+    return ServerConnectionSettings(urls=(*before, f"{server.url}/api/v1"), token=bearer)
 
 
 async def test_a_change_wakes_the_agent_at_once_though_a_server_is_away() -> None:
-    async with open_server() as server, open_manager(access(server, NOBODY), CommonSection()) as manager:
-        known, woken = LastList(), trio.Event()
+    async with open_server() as server, open_server_client(access(server, NOBODY), CommonSection()) as manager:
+        known, woken = ServerListTracker(), trio.Event()
         await server.api.world.certificates.request(ALICE, wish())
-        known.note(await manager.certificates())
+        known.record_list_read(await manager.list_certificates())
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(follow, manager.events, known, woken.set, Intervals(wait=5 * SOON))
+            nursery.start_soon(
+                watch_server_for_changes,
+                manager.wait_for_certificate_change,
+                known,
+                woken.set,
+                LongPollTimings(poll_timeout=5 * SOON),
+            )
             await wait_all_tasks_blocked(0.1)
             assert not woken.is_set()
             renewed = await server.api.world.certificates.renew(CertificateId("alice", "test", "example.com"), "due")
             with trio.fail_after(SOON):  # long before the wait is over
                 await woken.wait()
-            listed = await manager.certificates()
-            assert digest_of(listed) == server.api.services.changes.digest(ALICE.read_access)
+            listed = await manager.list_certificates()
+            assert compute_certificates_digest(listed) == server.api.services.changes.get_digest(ALICE.read_access)
             assert [one.fingerprint for one in listed] == [renewed.certificate.fingerprint]
             nursery.cancel_scope.cancel(reason="seen")
 
 
 async def test_a_host_is_shown_as_it_reports_itself() -> None:
-    async with open_server() as server, open_manager(access(server, NOBODY), CommonSection()) as manager:
-        await manager.report({"host": "web1", "certificates": [{"name": "front", "fingerprint": "f"}]})
+    async with open_server() as server, open_server_client(access(server, NOBODY), CommonSection()) as manager:
+        await manager.send_host_report({"host": "web1", "certificates": [{"name": "front", "fingerprint": "f"}]})
         assert [
-            host.report.host for host, _ in server.api.services.reports.of(CertificateId("alice", name="front"))
+            host.report.host
+            for host, _ in server.api.services.reports.hosts_with_certificate(CertificateId("alice", name="front"))
         ] == ["web1"]
-        with pytest.raises(ManagerRefused, match="'host' must be a name"):
-            await manager.report({"host": ""})
+        with pytest.raises(ServerRejectedRequest, match="'host' must be a name"):
+            await manager.send_host_report({"host": ""})
 
 
 async def test_who_may_not_ask_or_can_ask_nobody_is_told_so() -> None:
     async with open_server() as server:
         for urls, token, expected, message in (
-            ((f"{server.url}/api/v1",), "x", ManagerRefused, "invalid token format"),
-            ((NOBODY, NOBODY), "x", ManagerUnavailable, "no server answered GET /events .*: http:.*Connection refused"),
+            ((f"{server.url}/api/v1",), "x", ServerRejectedRequest, "invalid token format"),
+            ((NOBODY, NOBODY), "x", ServerUnavailable, "no server answered GET /events .*: http:.*Connection refused"),
         ):
-            async with open_manager(Access(urls=urls, token=token), CommonSection()) as manager:
+            async with open_server_client(ServerConnectionSettings(urls=urls, token=token), CommonSection()) as manager:
                 with pytest.raises(expected, match=message):
-                    await manager.events("", 1)
+                    await manager.wait_for_certificate_change("", 1)
 
 
 async def test_a_server_of_the_go_original_has_no_events_and_the_agent_lets_it_be() -> None:
@@ -76,9 +88,19 @@ async def test_a_server_of_the_go_original_has_no_events_and_the_agent_lets_it_b
         return bool(recorder.scopes)
 
     async with serving(recorder.app) as server:
-        async with open_manager(Access(urls=(f"{server.url}/api/v1",), token="x"), CommonSection()) as manager:
-            intervals = Intervals(first=0.01, most=0.01)
-            async with background(partial(follow, manager.events, LastList(), lambda: None, intervals)):
+        async with open_server_client(
+            ServerConnectionSettings(urls=(f"{server.url}/api/v1",), token="x"), CommonSection()
+        ) as manager:
+            intervals = LongPollTimings(first_retry_delay=0.01, max_retry_delay=0.01)
+            async with run_in_background(
+                partial(
+                    watch_server_for_changes,
+                    manager.wait_for_certificate_change,
+                    ServerListTracker(),
+                    lambda: None,
+                    intervals,
+                )
+            ):
                 await eventually(has_asked)
                 await trio.sleep(0.2)  # after another error, it would have asked again
         assert len(recorder.scopes) == 1

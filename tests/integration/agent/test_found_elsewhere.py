@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from httpx import URL
 
 from acme_manager.agent.verification import services
-from acme_manager.agent.verification.listeners import listeners
+from acme_manager.agent.verification.listeners import find_tcp_listeners
 from acme_manager.domain.keys import key_to_pem
 from tests.integration.agent.test_adopt import SERVER, certbot, serve
 from tests.integration.client.test_one_line import ADDRESS, TLS, Administrator, shown, web_host
@@ -53,11 +53,13 @@ def connections() -> Iterator[set[tuple[str, int]]]:
 async def test_what_certbot_acme_sh_and_people_have_made_is_found_and_taken_over_with_two_clicks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(services, "listeners", lambda: [one for one in listeners() if one.address == ADDRESS])
+    monkeypatch.setattr(
+        services, "find_tcp_listeners", lambda: [one for one in find_tcp_listeners() if one.address == ADDRESS]
+    )
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         host = await enter(web_host(tmp_path))
-        monkeypatch.setattr("acme_manager.agent.verification.service_config._SETTINGS", host.folder)
+        monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder)
         records = {"example.test": [f"{name.partition('.')[0]} A {ADDRESS}" for name in NAMES]}
         dns = await enter(bind(tmp_path, {"example.test": "zonesub TXT"}, records=records))
         ca = await enter(pebble(tmp_path, dns=dns.at, http_port=80))

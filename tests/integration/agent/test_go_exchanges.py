@@ -18,9 +18,9 @@ import attrs
 import pytest
 import trio
 
-from acme_manager.config.model import Common
+from acme_manager.config.model import CommonConfig
 from acme_manager.domain.token import Scope, Token
-from acme_manager.errors import IssuanceFailed, Problem
+from acme_manager.errors import AcmeProblemDocument, IssuanceFailed
 from tests.integration.site import csr_for
 from tests.unit.api.served import SOON, Server, open_server
 
@@ -258,7 +258,9 @@ async def test_it_repeats_a_post_that_failed_and_one_whose_answer_was_lost() -> 
     async def before(_step: str) -> None:
         if failing:
             failing.pop()
-            raise IssuanceFailed("the CA is out of order", Problem("urn:ietf:params:acme:error:serverInternal", "oops"))
+            raise IssuanceFailed(
+                "the CA is out of order", AcmeProblemDocument("urn:ietf:params:acme:error:serverInternal", "oops")
+            )
 
     async with opened(before=before) as (server, go):
         asked = wish()
@@ -272,7 +274,7 @@ async def test_it_repeats_a_post_that_failed_and_one_whose_answer_was_lost() -> 
 
 
 async def test_a_limit_says_when_to_come_back() -> None:
-    common = Common(rate_limit_enabled=True, rate_limit_window=600.0, rate_limit_max_requests=1)
+    common = CommonConfig(rate_limit_enabled=True, rate_limit_window=600.0, rate_limit_max_requests=1)
     async with opened(common=common) as (_, go):
         (await go.send("POST", PATH, wish())).record(201)
         limited = await go.send("PUT", PATH, wish("www.example.com", "example.com"))

@@ -19,11 +19,16 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.agent.config.model import CommonSection, Format
-from acme_manager.agent.files.install import NewFile, install, roll_back, source
-from acme_manager.agent.files.layout import VERSIONS, Paths, paths_of
-from acme_manager.agent.files.permissions import Ownership
-from acme_manager.domain.keys import KeyType, PrivateKey, key_to_pem, make_key
+from acme_manager.agent.config.model import CertificateFileFormat, CommonSection
+from acme_manager.agent.files.install import (
+    FileToInstall,
+    install_certificate_files,
+    resolve_path_to_read,
+    roll_back_to_previous_version,
+)
+from acme_manager.agent.files.layout import VERSIONS_FOLDER_NAME, CertificatePaths, get_certificate_paths
+from acme_manager.agent.files.permissions import FileOwnership
+from acme_manager.domain.keys import KeyType, PrivateKey, generate_private_key, key_to_pem
 from tests.parts.program import PATIENCE
 from tests.parts.tracee import tracee
 from tests.unit.agent.conftest import no_services
@@ -67,7 +72,7 @@ def made(number: int, key: PrivateKey, *, chain: bool = True, combined: bool = F
 @cache
 def version(number: int, *, chain: bool = True, combined: bool = False) -> Files:
     """A version with a key of its own."""
-    return made(number, make_key(KeyType.EC256), chain=chain, combined=combined)
+    return made(number, generate_private_key(KeyType.EC256), chain=chain, combined=combined)
 
 
 @attrs.frozen
@@ -78,19 +83,23 @@ class Place:
     plain: bool = False
 
     @property
-    def paths(self) -> Paths:
-        return paths_of(CommonSection(certificate_dir=self.folder, certificate_plain_files=self.plain), f"ca/{NAME}")
+    def paths(self) -> CertificatePaths:
+        return get_certificate_paths(
+            CommonSection(certificate_dir=self.folder, certificate_plain_files=self.plain), f"ca/{NAME}"
+        )
 
     @property
     def combined(self) -> Path:
-        return self.paths.formats[Format.COMBINED]
+        return self.paths.formats[CertificateFileFormat.COMBINED]
 
     def public(self, end: str) -> Path:
         return self.paths.key.with_name(f"{NAME}.{end}")
 
     def install(self, files: Files) -> None:
-        new = [NewFile(public=self.public(end), content=content, mode=0o600) for end, content in files.items()]
-        install(self.paths, new, Ownership(), folder_mode=0o700)
+        new = [
+            FileToInstall(public_path=self.public(end), content=content, mode=0o600) for end, content in files.items()
+        ]
+        install_certificate_files(self.paths, new, FileOwnership(), folder_mode=0o700)
 
     def write_plain(self, files: Files) -> None:
         """As the Go original does."""
@@ -100,7 +109,10 @@ class Place:
 
     def shown(self) -> Files:
         """What there is to see by the public names; while plain files are written, what the agent knows to be there."""
-        files = {public.name.removeprefix(f"{NAME}."): source(self.paths, public) for public in self.paths.every()}
+        files = {
+            public.name.removeprefix(f"{NAME}."): resolve_path_to_read(self.paths, public)
+            for public in self.paths.list_public_paths()
+        }
         return {end: file.read_bytes() for end, file in files.items() if file.exists()}
 
     def everything(self) -> Mapping[str, object]:
@@ -129,12 +141,12 @@ class Place:
 
     def check_tidy(self) -> None:
         """No more is left than links, a version and the one before."""
-        names = {public.name for public in self.paths.every()}
+        names = {public.name for public in self.paths.list_public_paths()}
         assert {one.name for one in self.paths.key.parent.iterdir()} <= names
         left = {one.name for one in self.paths.versions.iterdir()} - {"current", "copied"}
         assert len(left) <= 2
         assert all(one.isdecimal() for one in left)
-        assert {one.name for one in self.folder.iterdir()} == {"ca", VERSIONS}
+        assert {one.name for one in self.folder.iterdir()} == {"ca", VERSIONS_FOLDER_NAME}
 
 
 def load(certificate: Path, key: Path | None = None) -> None:
@@ -166,7 +178,7 @@ def links_before(place: Place) -> None:
 def given_up(place: Place) -> None:
     links(place)
     place.install(version(3, combined=True))
-    assert roll_back(place.paths)
+    assert roll_back_to_previous_version(place.paths)
 
 
 def two_versions(place: Place) -> None:
@@ -194,7 +206,7 @@ class Case:
 
     def work(self, place: Place) -> None:
         if self.new is None:
-            assert roll_back(place.paths)
+            assert roll_back_to_previous_version(place.paths)
         else:
             place.install(self.new)
 
@@ -276,7 +288,7 @@ def installing(place: Place, versions: Sequence[Files]) -> Iterator[Callable[[],
 
 
 def test_a_server_that_reloads_meanwhile_never_fails_while_the_key_is_kept(tmp_path: Path) -> None:
-    key, place, loads = make_key(KeyType.EC256), Place(tmp_path), 0
+    key, place, loads = generate_private_key(KeyType.EC256), Place(tmp_path), 0
     versions = [made(number, key, combined=True) for number in range(1, INSTALLATIONS + 1)]
     place.write_plain(versions[0])
     while loads <= len(versions):  # a busy machine may have had no time for them
@@ -292,7 +304,9 @@ def test_one_file_is_never_half_of_a_pair_when_each_version_has_a_key_of_its_own
     One file that is read once has no such instant. (OpenSSL's own loading of a combined file opens it twice.)
     """
     place, loads, straddled = Place(tmp_path), 0, 0
-    versions = [made(number, make_key(KeyType.EC256), combined=True) for number in range(1, INSTALLATIONS + 1)]
+    versions = [
+        made(number, generate_private_key(KeyType.EC256), combined=True) for number in range(1, INSTALLATIONS + 1)
+    ]
     whole = {one["combined.pem"] for one in versions}
     place.install(versions[0])
     while loads <= len(versions):

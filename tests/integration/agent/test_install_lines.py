@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.chain import Parts
-from acme_manager.web.guides import ServerEndpoint, guides
+from acme_manager.domain.chain import PemBundle
+from acme_manager.web.guides import ServerEndpoint, build_installation_guides
 from tests.parts.nginx import nginx
 from tests.parts.program import LOOPBACK, free_port
 from tests.parts.tls import authority, client_context
@@ -22,14 +22,18 @@ NAME = "www.example.test"
 async def test_nginx_serves_what_the_lines_name(tmp_path: Path, name: str) -> None:
     certificate = Certificate(owner="web", issuer="ca", domain=NAME, name=name)
     lines = (
-        next(one for one in guides(certificate, ServerEndpoint("https://acme.test")) if one.name == "nginx")
+        next(
+            one
+            for one in build_installation_guides(certificate, ServerEndpoint("https://acme.test"))
+            if one.name == "nginx"
+        )
         .steps[-1]
         .text
     )
     chain, key = re.findall(r"(?m)^ssl_.* (/.*);$", lines)
     leaf, port = authority().issue_cert(NAME), free_port()
     pem = [one.bytes().decode() for one in leaf.cert_chain_pems]
-    parts = Parts(certificate=pem[0], chain="".join(pem[1:]), key=leaf.private_key_pem.bytes().decode())
+    parts = PemBundle(certificate=pem[0], chain="".join(pem[1:]), key=leaf.private_key_pem.bytes().decode())
     for path, content in ((chain, parts.fullchain), (key, parts.key)):
         here = tmp_path / path.lstrip("/")
         here.parent.mkdir(parents=True, exist_ok=True)

@@ -11,7 +11,7 @@ import trio
 
 from acme_manager.setup.web_servers import apache, caddy, haproxy, nginx
 from acme_manager.setup.web_servers.change import WebServerRefused
-from acme_manager.setup.web_servers.key_types import KeyPolicy, key_type_notes
+from acme_manager.setup.web_servers.key_types import CertificateRetentionPolicy, format_key_algorithm_notes
 from acme_manager.util.clock import SystemClock
 from tests.parts.program import Program, find_program, free_port
 from tests.parts.self_signed import write_certificate
@@ -34,10 +34,12 @@ class WebServer:
         if kind == "nginx":
             base = (program, "-e", "stderr", "-p", str(folder), "-c", config)
             self.command = (*base, "-g", "daemon off; master_process off;")
-            monkeypatch.setattr(nginx, "run", lambda command: output_of(*base, *command[1:]))
+            monkeypatch.setattr(nginx, "run_host_command", lambda command: output_of(*base, *command[1:]))
         elif kind == "apache2":
             self.command = (program, "-f", config, "-X")
-            monkeypatch.setattr(apache, "run", lambda command: output_of(program, "-f", config, *command[1:]))
+            monkeypatch.setattr(
+                apache, "run_host_command", lambda command: output_of(program, "-f", config, *command[1:])
+            )
         else:
             monkeypatch.setattr(self.module, "CONFIG", self.config)
             caddy_command = ("env", f"HOME={folder}", program, "run", "--adapter", "caddyfile", "--config", config)
@@ -73,13 +75,15 @@ class WebServer:
 
     def install(self, file, algorithm):
         """Make the changes of the install command, and return its notes."""
-        policy = KeyPolicy(algorithm=algorithm, managed_folder=self.folder / "agent", now=SystemClock().now())
+        policy = CertificateRetentionPolicy(
+            algorithm=algorithm, managed_folder=self.folder / "agent", now=SystemClock().now()
+        )
         paths = [str(file)] if self.kind == "haproxy" else [str(file), str(file)]
         change = self.module.find([NAME], paths, policy)
         for edit in change.edits:
             edit.path.write_text(edit.after)
         assert not self.module.find([NAME], paths, policy).edits, "a second run changes nothing"
-        return "\n".join(key_type_notes(change.previous, algorithm))
+        return "\n".join(format_key_algorithm_notes(change.previous, algorithm))
 
     async def served(self):
         """Start the server, and return what a client with only RSA and a client with only ECDSA get."""

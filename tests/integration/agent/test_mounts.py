@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.agent.config.load import load_client
+from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.files.install import roll_back
-from acme_manager.agent.files.layout import Paths, paths_of
+from acme_manager.agent.files.install import roll_back_to_previous_version
+from acme_manager.agent.files.layout import CertificatePaths, get_certificate_paths
 from tests.parts.mounts import MOUNTS
 from tests.unit.agent.files.test_install import put
 from tests.unit.agent.world import Host, host
@@ -36,7 +36,7 @@ def container(mounts: Mapping[Path, Path]) -> Iterator[Path]:
 
 
 def test_a_mounted_file_and_a_mounted_folder_show_what_is_installed(tmp_path: Path) -> None:
-    at: Paths = paths_of(
+    at: CertificatePaths = get_certificate_paths(
         CommonSection(certificate_dir=tmp_path / "certs", certificate_plain_files=True), "ca/example.com"
     )
     put(at, "a first version that is longer")
@@ -53,7 +53,7 @@ def test_a_mounted_file_and_a_mounted_folder_show_what_is_installed(tmp_path: Pa
         for text in ("two", "a third version"):
             put(at, text)
             assert seen() == {f"{text} .crt"}
-        assert roll_back(at)
+        assert roll_back_to_previous_version(at)
         assert seen() == {"two .crt"}
 
 
@@ -64,17 +64,17 @@ async def test_a_container_that_keeps_an_old_version_is_told(host: Host) -> None
     await host.run()
     first = host.text("ca/example.com.crt")
     with container({host.certificates / "ca/example.com.crt": file}) as root:
-        assert load_client(config, {}).warnings == ()  # a command may restart it after each renewal
+        assert load_agent_config(config, {}).warnings == ()  # a command may restart it after each renewal
         for _ in range(3):  # of which the last ones have removed what is mounted
             host.server.renew_by_itself("ca/example.com")
             await host.run()
             await host.run()
             assert (root / str(file).lstrip("/")).read_text() == first
-            (warning,) = load_client(config, {}).warnings
+            (warning,) = load_agent_config(config, {}).warnings
             assert warning.where == "common.certificate_plain_files"
             assert "a single file of ca/example.com, and still sees an earlier version" in warning.message
             (undone,) = host.server.reports[-1]["undone"]
             assert undone.partition(": ")[2] in warning.message
-    assert load_client(config, {}).warnings == ()
+    assert load_agent_config(config, {}).warnings == ()
     await host.run()
     assert "undone" not in host.server.reports[-1]

@@ -15,9 +15,9 @@ from typing import Any
 
 import attrs
 
-from acme_manager.agent.files.layout import TOKENS
+from acme_manager.agent.files.layout import TOKENS_FILE_NAME
 from acme_manager.agent.run import INCOMPLETE
-from acme_manager.domain.times import format_time, parse_time
+from acme_manager.domain.times import format_go_time, parse_go_time
 from tests.integration.site import case, eventually
 from tests.parts.agent import Agent, agent_of
 from tests.parts.faults import FaultProxy, HangUp, fault_proxy
@@ -54,7 +54,7 @@ class Scene:
         record["updated_at"] -= int(past.total_seconds() * 1000)
         for times, name in ((record, "expires"), (renewal, "until"), (renewal, "earlier_expires")):
             if name in times:
-                times[name] = format_time(parse_time(times[name]) - past)
+                times[name] = format_go_time(parse_go_time(times[name]) - past)
         await self.bao.write(key, record)
         async with self.node.anonymous(**AS_ADMINISTRATOR) as admin:
             (await admin.post("/api/v1/operations/resync")).raise_for_status()
@@ -88,11 +88,11 @@ async def test_a_host_goes_on_for_years_with_the_token_that_it_was_given_once(tm
         first = now.token_file.read_text()
         with case("early"):
             assert await now.run() == 0
-            assert not (now.agent.certificates / TOKENS).exists()
+            assert not (now.agent.certificates / TOKENS_FILE_NAME).exists()
         with case("due"):
             await now.pass_days(50)
             assert await now.run() == 0
-            assert (now.agent.certificates / TOKENS).exists()
+            assert (now.agent.certificates / TOKENS_FILE_NAME).exists()
         with case("the answer is lost, and the node is restarted before the agent asks again"):
             await now.pass_days(50)
             assert not await now.is_valid(first)
@@ -103,7 +103,7 @@ async def test_a_host_goes_on_for_years_with_the_token_that_it_was_given_once(tm
             assert await now.run() == 0
         with case("the disk is full when it is renewed, and the host starts again weeks later"):
             await now.pass_days(50)
-            obstacle = now.agent.certificates / f"{TOKENS}.new"
+            obstacle = now.agent.certificates / f"{TOKENS_FILE_NAME}.new"
             obstacle.mkdir()
             assert await now.run() == INCOMPLETE
             obstacle.rmdir()
@@ -129,7 +129,7 @@ async def test_a_host_goes_on_for_years_with_the_token_that_it_was_given_once(tm
 
 async def test_a_service_that_can_not_write_its_renewed_token_goes_on_and_writes_it_later(tmp_path: Path) -> None:
     async with scene(tmp_path) as now:
-        obstacle = now.agent.certificates / f"{TOKENS}.new"
+        obstacle = now.agent.certificates / f"{TOKENS_FILE_NAME}.new"
         obstacle.mkdir(parents=True)
         flags = (f"-client.token-file={now.token_file}", "-server.listen-address=", "-client.check-config-interval=1h")
         with now.agent.serving(*flags) as service:
@@ -152,7 +152,7 @@ async def test_a_service_that_can_not_write_its_renewed_token_goes_on_and_writes
             service.send(signal.SIGUSR1)
 
             async def has_written() -> bool:
-                return (now.agent.certificates / TOKENS).exists()
+                return (now.agent.certificates / TOKENS_FILE_NAME).exists()
 
             await eventually(has_written)
             await service.stop()

@@ -18,8 +18,8 @@ from schemathesis import GenerationMode, checks
 from schemathesis.core.result import Ok
 from schemathesis.specs.openapi import checks as openapi_checks
 
-from acme_manager.api.server import serve
-from acme_manager.api.tls import Tls
+from acme_manager.api.server import run_http_server
+from acme_manager.api.tls import ServerTlsManager
 from acme_manager.config.model import Flags
 from tests.parts.program import PATIENCE
 from tests.unit.api.served import no_names
@@ -59,7 +59,16 @@ def served() -> Iterator[Served]:
         stop.append(partial(trio.lowlevel.current_trio_token().run_sync_soon, stopping.set))
         async with open_api() as api, trio.open_nursery() as nursery:
             flags = Flags(listen_address="127.0.0.1:0")
-            (url,) = await nursery.start(partial(serve, api.app, flags, stopping, tls=Tls(flags), validation=no_names))
+            (url,) = await nursery.start(
+                partial(
+                    run_http_server,
+                    api.app,
+                    flags,
+                    stopping,
+                    tls=ServerTlsManager(flags),
+                    find_challenge_certificate=no_names,
+                )
+            )
             found.append(Served(url, api.token()))
             ready.set()
 

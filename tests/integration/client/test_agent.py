@@ -11,7 +11,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from acme_manager.agent.files.install import check_together
+from acme_manager.agent.files.install import validate_key_and_chain
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from tests.integration.site import eventually, open_site
 from tests.parts.agent import Agent, agent_of
@@ -23,7 +23,7 @@ WWW: dict[str, Any] = {"domain": "www.example.test", "issuer": "pebble", "san": 
 def serial(agent: Agent, name: str = "pebble/www.example.test") -> int:
     """Of what is installed, which must belong together."""
     text = [(agent.certificates / f"{name}{ending}").read_text() for ending in (".crt", ".ca.crt", ".key")]
-    check_together(*text)
+    validate_key_and_chain(*text)
     return x509.load_pem_x509_certificate(text[0].encode()).serial_number
 
 
@@ -122,12 +122,12 @@ async def test_a_host_gets_keeps_changes_and_gives_up_its_certificates(tmp_path:
         away.content = agent.content
         agent.configure(post_cmd_run="true", http_client_retry_max=1, http_client_retry_wait_min=0.01)
         away.configure()
-        assert (await away.once()).code == UNREACHABLE
+        assert (await away.once()).exit_code == UNREACHABLE
         assert serial(agent) == third
 
         # No longer listed, nor is anything else: kept, until somebody deletes it.
-        assert (await agent.once("-client.max-deletions=0")).code == OK
-        assert (await agent.once()).code == INCOMPLETE
+        assert (await agent.once("-client.max-deletions=0")).exit_code == OK
+        assert (await agent.once()).exit_code == INCOMPLETE
         assert serial(agent) == third
         asked = await agent.run("delete", "www.example.test")
         assert (asked.returncode, b"-yes" in asked.stderr) == (1, True)
@@ -194,6 +194,6 @@ async def test_a_command_that_was_killed_with_its_agent_runs_again(tmp_path: Pat
         assert (await agent.run("-client.once")).returncode == OK
         assert not told.exists()  # the command may still run, as another agent's
         for _ in range(2):
-            assert (await agent.once(forced=True)).code == OK
+            assert (await agent.once(forced=True)).exit_code == OK
         assert told.read_text() == "pebble/www.example.test\n"
         assert serial(agent) == first

@@ -86,7 +86,7 @@ class WebHost:
     async def run_agent(self) -> int:
         """Make a run as the service does, and return its exit code."""
         etc = self.folder / "etc"
-        variables = dotenv.read(etc / "default/acme-manager-client")
+        variables = dotenv.read_dotenv(etc / "default/acme-manager-client")
         files = {"config-path": "client-config.yml", "token-file": "token"}
         flags = [f"-client.{flag}={etc}/acme-manager/{name}" for flag, name in files.items()]
         command = [f"{self.folder}/bin/acme-manager-client", *variables["FLAGS"].split(), *flags, "-client.once"]

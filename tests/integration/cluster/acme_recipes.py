@@ -19,7 +19,7 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.domain.client_guides import ClientGuide, acme_clients
+from acme_manager.domain.client_guides import AcmeClientGuide, load_acme_client_guides
 from acme_manager.domain.service_snippets import SetupStep
 from tests.integration.site import eventually
 from tests.parts.mounts import may_mount
@@ -131,7 +131,7 @@ class Host:
     async def run(self, *words: str, fine: Collection[int] = (0,)) -> None:
         await run_client(self.command("timeout", "300", *words), self.environ, fine=fine)
 
-    async def renew(self, client: ClientGuide) -> None:
+    async def renew(self, client: AcmeClientGuide) -> None:
         """Run the client's cron job, if it has one."""
         for step in client.steps:
             if step.where.startswith("/etc/cron.d/"):
@@ -190,19 +190,19 @@ class Recipes:
             return "a host of its own for each client takes root, and a kernel that allows mounts"
         missing = [program for program in programs.values() if not shutil.which(program, path=PATH)]
         async with trio.open_nursery() as nursery:
-            for client in acme_clients():
+            for client in load_acme_client_guides():
                 if (program := programs.get(client.name)) and program not in missing:
                     nursery.start_soon(self._follow, client, program)
         return "; ".join(str(NotInstalled(program)) for program in missing)
 
-    async def _follow(self, client: ClientGuide, program: str) -> None:
+    async def _follow(self, client: AcmeClientGuide, program: str) -> None:
         name, host = f"{program}.example.test", Host.make(self.folder / program, self.root)
         values = {value: self.key[value] for value in ("directory", "kid", "hmac_key")}
         async with AsyncExitStack() as stack:
             port = 0
             if program == "nginx":
                 port = await stack.enter_async_context(_nginx(host, name))
-            for step in client.filled_in(**values, name=name).steps:
+            for step in client.fill_placeholders(**values, name=name).steps:
                 await host.enter(step)
             if program == "caddy":
                 server = await stack.enter_async_context(_caddy(host))

@@ -19,7 +19,7 @@ from pathlib import Path
 import attrs
 import trio
 
-from acme_manager.util.concurrency import background
+from acme_manager.util.concurrency import run_in_background
 from tests.integration.cluster.clients import (
     OWNER,
     Reader,
@@ -73,8 +73,8 @@ async def run(folder: Path, seconds: float, seed: int, say: Callable[[str], None
         book = OrderBook(cluster.to_ca, cluster.to_bao)
         writers = [Writer(f"w{number}", cluster.nodes, random.Random(rng.random())) for number in range(_WRITERS)]
         readers = [Reader(node) for node in cluster.nodes]
-        async with background(*(reader.run for reader in readers)):
-            async with background(*(writer.run for writer in writers)):
+        async with run_in_background(*(reader.run for reader in readers)):
+            async with run_in_background(*(writer.run for writer in writers)):
                 await Nemesis(cluster, network, readers, say).run(steps)
                 await trio.sleep(3)
                 with trio.move_on_after(_FORMED):  # a busy machine has had less done meanwhile

@@ -13,7 +13,7 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.api.request import HOP
+from acme_manager.api.request import HOP_HEADER
 from tests.integration.cluster.asking import path_of, wish
 from tests.integration.cluster.history import Outcome, Write
 from tests.integration.cluster.observers import key_of, short
@@ -212,7 +212,7 @@ class Reader:
         try:
             async with self.node.client() as client:
                 # As if forwarded: a node that has not read everything yet would ask the leader, which may end.
-                answer = await client.get(_METADATA, timeout=_READ_PATIENCE, headers={HOP: "reader"})
+                answer = await client.get(_METADATA, timeout=_READ_PATIENCE, headers={HOP_HEADER: "reader"})
         except httpx.TransportError as error:
             return repr(error)
         return None if answer.is_success else answer.text

@@ -21,7 +21,7 @@ import pytest
 import trio
 from cryptography import x509
 
-from acme_manager.domain.keys import certificate_id
+from acme_manager.domain.keys import compute_ari_certificate_id
 from tests.integration.cluster.acme_recipes import LARGE, Recipes, run_client
 from tests.integration.site import case, eventually
 from tests.parts.agent import agent_of
@@ -245,7 +245,7 @@ async def test_clients_get_certificates_from_any_node_and_through_the_death_of_t
             assert cluster.to_ca.count(PLACED) == placed + 1
 
         with case("every node says when to renew a certificate whose record was deleted"):
-            asked = f"/acme/renewal-info/{certificate_id(chain)}"
+            asked = f"/acme/renewal-info/{compute_ari_certificate_id(chain)}"
             before = (await client.http.get(asked)).json()
             async with (await cluster.wait_for_leader()).client(house.token) as api:  # others know it a moment later
                 (record,) = (await api.get("/api/v1/certificate/metadata")).json()

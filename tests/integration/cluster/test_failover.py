@@ -189,7 +189,7 @@ async def the_last_of_three_reads_and_does_not_write(cluster: Cluster) -> None:
     async with last.client() as client:
         created = await client.post("/api/v1/certificate", json=asked)
         assert created.status_code == 201, created.text
-        assert await cluster.bao.read(IDENTITY.at("certificates"))  # without it none takes over
+        assert await cluster.bao.read(IDENTITY.build_path("certificates"))  # without it none takes over
         listed = await serials(last)
         for node in gone:
             node.program.kill()

@@ -9,7 +9,7 @@ from pathlib import Path
 import httpx
 import trio
 
-from acme_manager.domain.token import split_bearer
+from acme_manager.domain.token import decode_bearer_token
 from tests.integration.cluster.asking import STAMP, path_of, tokens_shown_by, wish
 from tests.integration.site import case, eventually, names
 from tests.parts.cluster import Cluster, leader_told_by, members_told_by, open_cluster
@@ -155,7 +155,7 @@ async def a_renewal_wakes_who_waits_elsewhere(leader: Node, asked: Node, domain:
 
 async def tokens_end_in_time(cluster: Cluster, asked: Node) -> None:
     token = await asked.new_token("dave", duration="1s")
-    id, _ = split_bearer(token)
+    id, _ = decode_bearer_token(token)
     await eventually(partial(holds_nothing, cluster.bao, "tokens/dave"))
     for node in cluster.nodes:
         await eventually(partial(knows_not, node, id))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from acme_manager.util.concurrency import background
+from acme_manager.util.concurrency import run_in_background
 from tests.parts.hosts import Network, open_hosts
 from tests.parts.place import THIS_MACHINE, Place
 from tests.parts.program import PATIENCE
@@ -77,7 +77,7 @@ async def test_a_whole_megabyte_arrives_unharmed(tmp_path: Path) -> None:
 @asynccontextmanager
 async def echoing(network: Network) -> AsyncIterator[None]:
     """Send back what comes over TCP, at every host."""
-    async with background() as nursery:
+    async with run_in_background() as nursery:
         for host in network.everybody:
             with host.here():
                 listeners = await trio.open_tcp_listeners(PORT, host=host.address)

@@ -18,8 +18,8 @@ import httpx
 import pytest
 import trio
 
-from acme_manager.domain.renewal_plan import spread
-from acme_manager.util.concurrency import background
+from acme_manager.domain.renewal_plan import compute_jitter_fraction
+from acme_manager.util.concurrency import run_in_background
 from tests.integration.cluster.asking import metadata, no_order_is_left, path_of, wish
 from tests.integration.cluster.clients import OWNER, Reader
 from tests.integration.cluster.observers import OrderBook
@@ -75,7 +75,7 @@ async def test_certificates_stay_valid_while_leaders_die_in_the_middle_of_renewi
         book = OrderBook(cluster.to_ca, cluster.to_bao)
         watchers = [Watcher(node, paths=[], pause=life / 25) for node in cluster.nodes]
         domains = list(islice(early_names(), CERTIFICATES))
-        async with background(*(one.run for one in watchers)):
+        async with run_in_background(*(one.run for one in watchers)):
             for number, domain in enumerate(domains):
                 await make(cluster, domain, by_caller=bool(number))
                 for one in watchers:
@@ -101,7 +101,7 @@ def slowness() -> float:
 def early_names() -> Iterator[str]:
     """Names whose renewals are drawn soon after half of their life."""
     names = (f"w{number}.{ZONE}" for number in count())
-    return (name for name in names if spread(f"{OWNER}/pebble/{name}") < EARLY)
+    return (name for name in names if compute_jitter_fraction(f"{OWNER}/pebble/{name}") < EARLY)
 
 
 async def make(cluster: Cluster, domain: str, *, by_caller: bool) -> None:

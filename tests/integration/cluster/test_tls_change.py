@@ -15,7 +15,7 @@ import pytest
 import trio
 import yaml
 
-from acme_manager.agent.server.credentials import pinned_context
+from acme_manager.agent.server.credentials import build_pinned_tls_context
 from acme_manager.domain.server_identity import ServerIdentity
 from tests.integration.site import eventually
 from tests.parts.cluster import Cluster, members_told_by, open_cluster
@@ -48,7 +48,7 @@ class Clients:
     async def call(self, node: Node, *, kept: bool) -> None:
         """With `kept`, use the same connection for as long as the server allows it."""
         while not self.over:
-            tls = pinned_context(self.pins) if self.pins else False
+            tls = build_pinned_tls_context(self.pins) if self.pins else False
             async with httpx.AsyncClient(verify=tls, trust_env=False, timeout=60) as client:
                 url = self.urls[node.name]
                 while url == self.urls[node.name] and not self.over:

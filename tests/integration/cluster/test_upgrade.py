@@ -10,7 +10,7 @@ import pytest
 import trio
 from cryptography import x509
 
-from acme_manager.domain.private_ca import REVOKED
+from acme_manager.domain.private_ca import CRL_PEM_BLOCK
 from tests.fakes import unusual_csr as csrs
 from tests.integration.site import case, eventually, leaf
 from tests.parts.agent import agent_of
@@ -54,7 +54,7 @@ async def run_agent(agent, source):
 
 
 def revoked_serials(agent):
-    crls = REVOKED.findall((agent.certificates / CLIENT_ISSUER / "CA.crl").read_text())
+    crls = CRL_PEM_BLOCK.findall((agent.certificates / CLIENT_ISSUER / "CA.crl").read_text())
     return {entry.serial_number for pem in crls for entry in x509.load_pem_x509_crl(pem.encode())}
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import httpx
 import trio
 
-from acme_manager.ports.issuance import Step
+from acme_manager.ports.issuance import IssuanceStep
 from scripts.manual import pages
 from tests.integration.dev.processes import until_gone
 from tests.integration.dev.server import PATIENCE, READY, SERVER, dev_server
@@ -39,7 +39,7 @@ async def test_a_first_certificate_comes_about_and_the_lines_that_it_and_the_man
         for word in ("HTTP_PROXY", "VAULT_NAMESPACE", "does not work"):
             assert word not in server.said
         steps = re.findall(r"^demo\.example\.test: (.+?) [0-9.]+ s$", server.said, re.MULTILINE)
-        assert steps == [step.value for step in Step if step is not Step.REVOKED]
+        assert steps == [step.value for step in IssuanceStep if step is not IssuanceStep.REVOKED]
         assert "names    demo.example.test" in server.said
         assert "issuer   ACME Manager development root" in server.said
         issue, read = server.curl_lines

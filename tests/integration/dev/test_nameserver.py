@@ -9,7 +9,7 @@ import dns.update
 import pytest
 import trio
 
-from acme_manager.dev.zone import open_nameserver
+from acme_manager.dev.zone import run_dev_nameserver
 from tests.parts.program import PATIENCE
 
 KEY = dns.tsig.Key("dev", "c2VjcmV0LXNlY3JldC1zZWNyZXQtc2VjcmV0", "hmac-sha256")
@@ -19,7 +19,7 @@ QUESTION = dns.message.make_query(NAME, "TXT")
 
 @pytest.mark.parametrize("over", [dns.asyncquery.udp, dns.asyncquery.tcp])
 async def test_updates_show_over_both_protocols(over: object) -> None:
-    async with open_nameserver(KEY) as (host, port):
+    async with run_dev_nameserver(KEY) as (host, port):
         update = dns.update.UpdateMessage("example.test.")
         update.use_tsig(KEY)
         update.add(NAME, 60, "TXT", "one")
@@ -30,7 +30,7 @@ async def test_updates_show_over_both_protocols(over: object) -> None:
 
 
 async def test_garbage_on_either_protocol_disturbs_nobody() -> None:
-    async with open_nameserver(KEY) as (host, port):
+    async with run_dev_nameserver(KEY) as (host, port):
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
             for junk in (b"", b"x", b"\0" * 12, b"\xff" * 2000):
                 udp.sendto(junk, (host, port))
@@ -43,7 +43,7 @@ async def test_garbage_on_either_protocol_disturbs_nobody() -> None:
 
 async def test_one_connection_can_ask_many_times() -> None:
     wire = QUESTION.to_wire()
-    async with open_nameserver(KEY) as (host, port), await trio.open_tcp_stream(host, port) as stream:
+    async with run_dev_nameserver(KEY) as (host, port), await trio.open_tcp_stream(host, port) as stream:
         for _ in range(3):
             await stream.send_all(len(wire).to_bytes(2) + wire)
             size = int.from_bytes(await stream.receive_some(2))
@@ -55,7 +55,7 @@ async def test_one_connection_can_ask_many_times() -> None:
 
 
 async def test_a_wished_port_is_used_when_it_is_free_and_another_when_it_is_not() -> None:
-    async with open_nameserver(KEY) as (_, first), open_nameserver(KEY, first) as (_, other):
+    async with run_dev_nameserver(KEY) as (_, first), run_dev_nameserver(KEY, first) as (_, other):
         assert other != first
-    async with open_nameserver(KEY, first) as (_, again):
+    async with run_dev_nameserver(KEY, first) as (_, again):
         assert again == first

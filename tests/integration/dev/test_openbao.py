@@ -16,8 +16,8 @@ import httpx
 import pytest
 import trio
 
-from acme_manager.dev.folder import DevState, Folder, open_folder
-from acme_manager.dev.run import OpenBao, open_openbao
+from acme_manager.dev.folder import DevDataFolder, PersistedDevState, open_dev_data_folder
+from acme_manager.dev.run import RunningOpenBao, run_dev_openbao
 from acme_manager.errors import EmbeddedStorageFailed
 from tests.integration.dev.processes import alive, children, until_gone
 from tests.parts.program import PATIENCE
@@ -40,16 +40,18 @@ trio.run(main)
 
 
 @asynccontextmanager
-async def running(path: Path, wished: int = 0) -> AsyncIterator[tuple[OpenBao, Folder, DevState]]:
-    async with open_folder(str(path)) as folder:
-        state = attrs.evolve(folder.load(), openbao_port=wished)
-        folder.save(state)
-        async with open_openbao(folder, state, RESOLVER) as openbao:
+async def running(
+    path: Path, wished: int = 0
+) -> AsyncIterator[tuple[RunningOpenBao, DevDataFolder, PersistedDevState]]:
+    async with open_dev_data_folder(str(path)) as folder:
+        state = attrs.evolve(folder.load_state(), openbao_port=wished)
+        folder.save_state(state)
+        async with run_dev_openbao(folder, state, RESOLVER) as openbao:
             yield openbao, folder, state
 
 
 @asynccontextmanager
-async def store_of(openbao: OpenBao, state: DevState) -> AsyncIterator[httpx.AsyncClient]:
+async def store_of(openbao: RunningOpenBao, state: PersistedDevState) -> AsyncIterator[httpx.AsyncClient]:
     async with httpx.AsyncClient(
         base_url=f"{openbao.url}/v1/", verify=False, trust_env=False, timeout=PATIENCE
     ) as client:
@@ -78,7 +80,7 @@ async def test_it_is_a_store_that_our_role_may_use_and_a_ca(tmp_path: Path) -> N
         assert listed.json()["data"]["keys"] == ["me/"]
         assert (await store.post("secret/data/elsewhere", json={"data": {}})).status_code == 403
         assert (await store.post("sys/mounts/elsewhere", json={"type": "kv"})).status_code == 403
-        directory = (await store.get(openbao.ca_directory)).json()
+        directory = (await store.get(openbao.acme_directory_url)).json()
         assert directory["newOrder"].startswith(openbao.url)
         assert folder.root_certificate.read_text().startswith("-----BEGIN CERTIFICATE-----")
 
@@ -93,7 +95,7 @@ async def test_it_starts_again_on_kept_data_at_another_port(tmp_path: Path) -> N
             async with store_of(moved, state) as store:
                 kept = await store.get("secret/data/certificates/me/one")
                 assert kept.json()["data"]["data"] == {"a": "b"}
-                assert (await store.get(moved.ca_directory)).json()["newOrder"].startswith(moved.url)
+                assert (await store.get(moved.acme_directory_url)).json()["newOrder"].startswith(moved.url)
             assert folder.root_certificate.read_text() == root
 
 

@@ -16,10 +16,10 @@ import trio
 from trio.testing import MockClock
 
 from acme_manager.config.model import DnsConfig
-from acme_manager.dns.challenge import ServerAnswer, TxtRecord
-from acme_manager.dns.query import Server
-from acme_manager.dns.responses import UNSEEN
-from acme_manager.util.concurrency import background
+from acme_manager.dns.challenge import TxtQueryResult, TxtRecord
+from acme_manager.dns.query import DnsServer as Server
+from acme_manager.dns.responses import NO_RESPONSE_YET
+from acme_manager.util.concurrency import run_in_background
 from tests.parts.dns_server import DnsServer
 from tests.parts.program import Address
 
@@ -44,14 +44,14 @@ class Impatient:
 
     clock: MockClock
     showing: int
-    answers: dict[Server, ServerAnswer] = attrs.field(factory=dict)
+    answers: dict[Server, TxtQueryResult] = attrs.field(factory=dict)
 
     def written(self, record: TxtRecord) -> None: ...
 
-    def seen(self, name: str, server: Server, answer: ServerAnswer) -> None:
+    def seen(self, name: str, server: Server, answer: TxtQueryResult) -> None:
         self.answers[server] = answer
         latest = self.answers.values()
-        if UNSEEN not in latest and sum(one.complete for one in latest) == self.showing:
+        if NO_RESPONSE_YET not in latest and sum(one.has_all_values for one in latest) == self.showing:
             self.clock.jump(3600)
 
 
@@ -64,7 +64,7 @@ async def scripted(address: Address, script: Script) -> AsyncIterator[None]:
     """A UDP server whose answers a test writes."""
     with trio.socket.socket(type=trio.socket.SOCK_DGRAM) as sock:
         await sock.bind(address)
-        async with background(partial(_serve, sock, script)):
+        async with run_in_background(partial(_serve, sock, script)):
             yield
 
 

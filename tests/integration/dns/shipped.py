@@ -10,7 +10,7 @@ from pathlib import Path
 
 from prometheus_client import CollectorRegistry
 
-from acme_manager.dns.sources.shipped import ShippedSource
+from acme_manager.dns.sources.shipped import ShippedPluginSource
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
 from tests.parts.dns_apis import cloudflare, exec_program, httpreq
 from tests.parts.dns_server import DnsServer
@@ -25,8 +25,8 @@ def runner() -> PluginRunner:
     return PluginRunner(PluginMetrics(CollectorRegistry()), Clock())
 
 
-def shipped_source() -> ShippedSource:
-    return ShippedSource(runner())
+def shipped_source() -> ShippedPluginSource:
+    return ShippedPluginSource(runner())
 
 
 @asynccontextmanager

@@ -8,10 +8,10 @@ from pathlib import Path
 import attrs
 import pytest
 
-from acme_manager.dns.lookup import Lookup
-from acme_manager.domain.caa import CaaRecord, CaaSet
+from acme_manager.dns.lookup import DnsLookup
+from acme_manager.domain.caa import CaaRecord, CaaRecordSet
 from acme_manager.errors import DnsFailed
-from acme_manager.services.preflight.dns import find_caa
+from acme_manager.services.preflight.dns import resolve_caa_sets
 from tests.integration.dns.servers import config
 from tests.parts.bind import bind
 from tests.parts.dns_server import DnsServer
@@ -48,15 +48,15 @@ async def server(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterato
 
 
 async def test_the_nearest_set_on_the_way_up_counts(server: DnsServer) -> None:
-    await check_the_nearest_set(Lookup(config(server)))
+    await check_the_nearest_set(DnsLookup(config(server)))
 
 
 async def test_resolvers_are_asked_where_the_authority_is_not(tmp_path: Path) -> None:
     async with bind(tmp_path, dict.fromkeys(ZONES, ""), records=RECORDS) as server:
-        await check_the_nearest_set(Lookup(attrs.evolve(config(server), ask_authoritative=False)))
+        await check_the_nearest_set(DnsLookup(attrs.evolve(config(server), ask_authoritative=False)))
 
 
-async def check_the_nearest_set(lookup: Lookup) -> None:
+async def check_the_nearest_set(lookup: DnsLookup) -> None:
     names = {
         "example.test": "example.test",
         "a.b.example.test": "example.test",
@@ -66,8 +66,8 @@ async def check_the_nearest_set(lookup: Lookup) -> None:
         "gone.example.test": "example.test",
         "www.free.test": "",
     }
-    found = await find_caa(lookup, [*names, "one.example.test", "www.lame.example.test"])
-    sets = {name: one for name, one in found.items() if isinstance(one, CaaSet)}
+    found = await resolve_caa_sets(lookup, [*names, "one.example.test", "www.lame.example.test"])
+    sets = {name: one for name, one in found.items() if isinstance(one, CaaRecordSet)}
     assert {name: one.at for name, one in sets.items()} == names
     assert set(map(str, sets["a.b.example.test"].records)) == APEX
     assert sets["a.strict.example.test"].records == (CaaRecord(flags=128, tag="issue", value=";"),)
@@ -78,7 +78,7 @@ async def check_the_nearest_set(lookup: Lookup) -> None:
 
 
 async def test_a_look_at_caa_records_teaches_no_wrong_zone(server: DnsServer) -> None:
-    lookup = Lookup(config(server))
-    await find_caa(lookup, ["www.example.test"])
-    assert await lookup.zone_of("_acme-challenge.www.example.test") == "example.test"
-    assert await lookup.zone_of("_acme-challenge.www.free.test") == "free.test"
+    lookup = DnsLookup(config(server))
+    await resolve_caa_sets(lookup, ["www.example.test"])
+    assert await lookup.find_zone("_acme-challenge.www.example.test") == "example.test"
+    assert await lookup.find_zone("_acme-challenge.www.free.test") == "free.test"

@@ -8,9 +8,9 @@ from pathlib import Path
 import attrs
 import pytest
 
-from acme_manager.cli.dns_commands import check_provider, parse_target
+from acme_manager.cli.dns_commands import check_provider, parse_provider_and_domain
 from acme_manager.config import dotenv
-from acme_manager.config.model import Common, Config, DnsZone, Flags, VaultConfig
+from acme_manager.config.model import CommonConfig, Config, DnsZone, Flags, VaultConfig
 from acme_manager.errors import ConfigInvalid, DnsFailed, InvalidRequest
 from scripts.manual import blocks
 from tests.integration.dns.servers import config as dns_config
@@ -30,7 +30,7 @@ VAULT = VaultConfig(
 
 def configured(server: DnsServer, **more: str) -> Config:
     variables = {**environ(server), **more}
-    return Config(common=Common(), issuers={}, vault=VAULT, dns=dns_config(server), environ=variables)
+    return Config(common=CommonConfig(), issuers={}, vault=VAULT, dns=dns_config(server), environ=variables)
 
 
 async def test_it_says_where_the_record_belongs_who_shows_it_and_that_it_is_gone(bind_server: DnsServer) -> None:
@@ -63,9 +63,9 @@ async def test_the_lines_of_the_manual_for_a_name_server_of_ones_own_work(tmp_pa
     key_line, (rights,) = named_conf.splitlines()[0], re.findall(r"grant acme\. (.+?);", named_conf)
     async with bind(tmp_path, {"example.com": rights}) as server:
         (tmp_path / "acme.key").write_text(key_line.replace("...", server.key.secret))
-        shown = dotenv.parse(variables.replace("/etc/acme-manager", str(tmp_path)))
+        shown = dotenv.parse_dotenv(variables.replace("/etc/acme-manager", str(tmp_path)))
         shown["RFC2136_NAMESERVER"] = f"{server.address}:{server.port}"
-        config = Config(common=Common(), issuers={}, vault=VAULT, dns=dns_config(server), environ=shown)
+        config = Config(common=CommonConfig(), issuers={}, vault=VAULT, dns=dns_config(server), environ=shown)
         said: list[str] = []
         await check_provider(config, Flags(), "rfc2136:www.example.com", said.append)
         assert any(line.endswith(" removed") for line in said)
@@ -90,9 +90,9 @@ async def test_it_fails_as_an_order_would(bind_server: DnsServer) -> None:
 @pytest.mark.parametrize("text", ["ovh", ":example.com", "ovh:", ""])
 def test_what_is_to_be_checked_has_two_parts(text: str) -> None:
     with pytest.raises(InvalidRequest, match="PROVIDER:ZONE"):
-        parse_target(text)
+        parse_provider_and_domain(text)
 
 
 def test_a_provider_may_have_a_colon_and_a_wildcard_is_proven_at_its_base() -> None:
-    assert parse_target("ovh:*.example.com") == ("ovh", "example.com")
-    assert parse_target("ovh:https://Example.com:8443/shop") == ("ovh", "example.com")
+    assert parse_provider_and_domain("ovh:*.example.com") == ("ovh", "example.com")
+    assert parse_provider_and_domain("ovh:https://Example.com:8443/shop") == ("ovh", "example.com")

@@ -11,14 +11,14 @@ import pytest
 import trio
 from prometheus_client import CollectorRegistry
 
-from acme_manager.dns.lego_providers import lego_providers
+from acme_manager.dns.lego_providers import load_lego_providers
 from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.providers import Source
-from acme_manager.dns.registry import Registry
-from acme_manager.dns.solver import DnsSolver, DnsSolvers
-from acme_manager.dns.sources.base import VERIFIED
-from acme_manager.dns.sources.lego import LegoSource
-from acme_manager.dns.sources.lexicon import LexiconSource
+from acme_manager.dns.providers import DnsProviderSource
+from acme_manager.dns.registry import DnsProviderRegistry
+from acme_manager.dns.solver import Dns01Solver, DnsSolverFactory
+from acme_manager.dns.sources.base import VERIFIED_LIBRARY_PROVIDERS
+from acme_manager.dns.sources.lego import LegoProviderSource
+from acme_manager.dns.sources.lexicon import LexiconProviderSource
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.issuance.issuer import AcmeIssuer
@@ -46,9 +46,11 @@ class Site:
     issuer: AcmeIssuer
     environ: Mapping[str, str]
 
-    def solver(self, source: Source, name: str, **more: str) -> DnsSolver:
+    def solver(self, source: DnsProviderSource, name: str, **more: str) -> Dns01Solver:
         metrics = DnsMetrics(CollectorRegistry())
-        return DnsSolvers(config(self.dns), {**self.environ, **more}, metrics, Registry([source])).solver(name)
+        return DnsSolverFactory(
+            config(self.dns), {**self.environ, **more}, metrics, DnsProviderRegistry([source])
+        ).create_solver(name)
 
 
 @pytest.fixture
@@ -83,7 +85,7 @@ def challenge(domain: str) -> Challenge:
 
 
 async def test_a_ca_accepts_what_they_wrote_and_nothing_is_left(site: Site) -> None:
-    lego, lexicon = LegoSource(runner()), LexiconSource(runner())
+    lego, lexicon = LegoProviderSource(runner()), LexiconProviderSource(runner())
     seen: dict[str, list[str]] = {"lego": [], "lexicon": []}
     for source, name, more in (
         (lego, "rfc2136", {}),
@@ -101,23 +103,23 @@ async def test_a_ca_accepts_what_they_wrote_and_nothing_is_left(site: Site) -> N
         server = site.power if name == "pdns" else site.dns
         assert await server.txt(f"_acme-challenge.{domain}") == set()
         seen[source.name].append(name)
-    assert set(VERIFIED["lego"]) <= {lego_providers()[name].name for name in seen["lego"]}
-    assert set(VERIFIED["lexicon"]) <= set(seen["lexicon"])
+    assert set(VERIFIED_LIBRARY_PROVIDERS["lego"]) <= {load_lego_providers()[name].name for name in seen["lego"]}
+    assert set(VERIFIED_LIBRARY_PROVIDERS["lexicon"]) <= set(seen["lexicon"])
 
 
 async def test_lego_follows_an_alias_to_where_the_record_belongs(site: Site) -> None:
-    solver = site.solver(LegoSource(runner()), "rfc2136")
-    traces = await solver.plan([challenge("alias.example.test")])
-    async with solver.presented(traces):
+    solver = site.solver(LegoProviderSource(runner()), "rfc2136")
+    traces = await solver.plan_records([challenge("alias.example.test")])
+    async with solver.present(traces):
         assert await site.dns.txt("there.auth.test") == {traces[0]["value"]}
     assert await site.dns.txt("there.auth.test") == set()
 
 
 async def test_a_record_that_only_its_writer_can_remove_goes_when_an_order_is_given_up(site: Site) -> None:
-    solver = site.solver(LegoSource(runner()), "cloudflare")
-    traces = await solver.plan([challenge("given-up.example.test")])
+    solver = site.solver(LegoProviderSource(runner()), "cloudflare")
+    traces = await solver.plan_records([challenge("given-up.example.test")])
     with trio.move_on_after(60) as scope:
-        async with solver.presented(traces):
+        async with solver.present(traces):
             assert await site.dns.txt("_acme-challenge.given-up.example.test") == {traces[0]["value"]}
             scope.cancel()
             await trio.sleep_forever()
@@ -125,33 +127,33 @@ async def test_a_record_that_only_its_writer_can_remove_goes_when_an_order_is_gi
 
 
 async def test_a_later_process_says_why_it_can_not_remove_such_a_record(site: Site) -> None:
-    solver = site.solver(LegoSource(runner()), "cloudflare")
+    solver = site.solver(LegoProviderSource(runner()), "cloudflare")
     with pytest.raises(DnsFailed, match="only in the process that wrote them"):
-        await solver.remove(await solver.plan([challenge("www.example.test")]))
+        await solver.remove_records(await solver.plan_records([challenge("www.example.test")]))
 
 
 async def test_an_error_of_theirs_says_what_is_wrong_and_shows_no_secret(site: Site) -> None:
     for source, name, secret in (
-        (LexiconSource(runner()), "pdns", {"PDNS_API_KEY": "not-the-key"}),
-        (LegoSource(runner()), "rfc2136", {"RFC2136_TSIG_SECRET": "bm90LXRoZS1zZWNyZXQ="}),
-        (LegoSource(runner()), "cloudflare", {"CLOUDFLARE_DNS_API_TOKEN": "not-the-token"}),
+        (LexiconProviderSource(runner()), "pdns", {"PDNS_API_KEY": "not-the-key"}),
+        (LegoProviderSource(runner()), "rfc2136", {"RFC2136_TSIG_SECRET": "bm90LXRoZS1zZWNyZXQ="}),
+        (LegoProviderSource(runner()), "cloudflare", {"CLOUDFLARE_DNS_API_TOKEN": "not-the-token"}),
     ):
         solver = site.solver(source, name, **secret)
         zone = "power" if name == "pdns" else "example"
         with pytest.raises(DnsFailed) as caught:
-            async with solver.presented(await solver.plan([challenge(f"www.{zone}.test")])):
+            async with solver.present(await solver.plan_records([challenge(f"www.{zone}.test")])):
                 pass
         assert caught.value.cause == "credentials", str(caught.value)
         assert next(iter(secret.values())) not in str(caught.value)
 
 
 async def test_acme_dns_says_which_alias_it_needs_and_then_writes(site: Site) -> None:
-    solver = site.solver(LegoSource(runner()), "acme-dns")
-    traces = await solver.plan([challenge("aliased.example.test")])
+    solver = site.solver(LegoProviderSource(runner()), "acme-dns")
+    traces = await solver.plan_records([challenge("aliased.example.test")])
     with pytest.raises(DnsFailed, match=r"_acme-challenge\.aliased\.example\.test\.? CNAME ") as caught:
-        async with solver.presented(traces):
+        async with solver.present(traces):
             pass
     target = str(caught.value).rpartition(" CNAME ")[2].rstrip(".")
     await site.dns.add("example.test", "_acme-challenge.aliased.example.test", "CNAME", f"{target}.")
     request = make_request("aliased.example.test")
-    assert (await issue(site.issuer, request, site.solver(LegoSource(runner()), "acme-dns"))).chain
+    assert (await issue(site.issuer, request, site.solver(LegoProviderSource(runner()), "acme-dns"))).chain

@@ -6,17 +6,17 @@ import attrs
 from dns.rdatatype import A
 from prometheus_client import CollectorRegistry
 
-from acme_manager.dns.lookup import Lookup
+from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.solver import DnsSolvers
+from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.certificate import CertificateParams
-from acme_manager.domain.request import Finding
+from acme_manager.domain.request import PreflightResult
 from acme_manager.domain.token import Token
-from acme_manager.services.issuers.issuers import Issuers
-from acme_manager.services.issuers.solvers import HttpChallenges
-from acme_manager.services.preflight.check import look_at_servers
-from acme_manager.services.preflight.dns import look_at_challenge
-from acme_manager.services.preflight.request import Question
+from acme_manager.services.issuers.issuers import IssuerRegistry
+from acme_manager.services.issuers.solvers import BuiltinHttpSolver
+from acme_manager.services.preflight.check import check_name_servers
+from acme_manager.services.preflight.dns import check_challenge_setup
+from acme_manager.services.preflight.request import PreflightRequest
 from tests.fakes.single_node import SingleNode
 from tests.integration.dns.servers import config, environ
 from tests.parts.dns_server import DnsServer, TsigKey
@@ -24,15 +24,15 @@ from tests.parts.dns_server import DnsServer, TsigKey
 CALLER = Token(id="t", token_hash="h", username="alice")
 
 
-async def look(server: DnsServer, *names: str, challenge: str = "dns-01", **variables: str) -> list[Finding]:
-    dns = DnsSolvers(config(server), {**environ(server), **variables}, DnsMetrics(CollectorRegistry()))
-    http = HttpChallenges(SingleNode(), lambda: True)
-    issuers = Issuers({}, http_solver=lambda _name, _store: http, dns_solver=dns.solver)
+async def look(server: DnsServer, *names: str, challenge: str = "dns-01", **variables: str) -> list[PreflightResult]:
+    dns = DnsSolverFactory(config(server), {**environ(server), **variables}, DnsMetrics(CollectorRegistry()))
+    http = BuiltinHttpSolver(SingleNode(), lambda: True)
+    issuers = IssuerRegistry({}, http_solver=lambda _name, _store: http, dns_solver=dns.create_solver)
     wish = CertificateParams(domain=names[0], san=",".join(names[1:]), issuer="ca")
     by_dns, by_http = attrs.evolve(wish, dns_challenge="rfc2136"), attrs.evolve(wish, http_challenge="kvring")
     params = by_dns if challenge == "dns-01" else by_http
-    question = Question.read(CALLER, params)
-    first, *others = await look_at_challenge(question.wanted, question.names, issuers, dns)
+    question = PreflightRequest.from_params(CALLER, params)
+    first, *others = await check_challenge_setup(question.certificate, question.names, issuers, dns)
     assert first.ok is True
     return others
 
@@ -80,8 +80,8 @@ async def test_name_servers_that_say_nothing_are_named_also_those_of_the_zone_th
     bind_server: DnsServer,
 ) -> None:
     wish = CertificateParams(domain="lag.test", san="away.relay.test,www.example.test", issuer="ca")
-    lookup = Lookup(config(bind_server))
-    found = await look_at_servers(Question.read(CALLER, wish), lookup)
+    lookup = DnsLookup(config(bind_server))
+    found = await check_name_servers(PreflightRequest.from_params(CALLER, wish), lookup)
     told = f"name server ns2.lag.test (127.0.0.2:{bind_server.port}) can't be reached: Connection refused"
     assert [(one.ok, one.detail) for one in found] == [(None, f"lag.test, away.relay.test: {told}")]
 
@@ -106,4 +106,4 @@ async def test_a_challenge_that_would_hide_an_address_from_a_wildcard_is_told(se
     (warning,) = [one for one in found if one.ok is None]
     assert warning.detail.startswith("shop.apps.example.test: the name gets its address from a wildcard DNS record")
     await server.add("example.test", "_acme-challenge.shop.apps.example.test", "TXT", '"v"')
-    assert not (await Lookup(config(server)).records("shop.apps.example.test", A)).data
+    assert not (await DnsLookup(config(server)).fetch_records("shop.apps.example.test", A)).data

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from acme_manager.dns.rfc2136 import Rfc2136, read_settings
+from acme_manager.dns.rfc2136 import Rfc2136DnsProvider, read_rfc2136_settings
 from acme_manager.errors import DnsFailed
 from tests.integration.dns.servers import environ
 from tests.parts.dns_server import DnsServer, TsigKey
@@ -15,8 +15,8 @@ from tests.parts.program import PATIENCE, free_port
 NAME = "_acme-challenge.www.example.test"
 
 
-def rfc2136(variables: Mapping[str, str]) -> Rfc2136:
-    return Rfc2136(read_settings(variables))
+def rfc2136(variables: Mapping[str, str]) -> Rfc2136DnsProvider:
+    return Rfc2136DnsProvider(read_rfc2136_settings(variables))
 
 
 async def test_a_value_is_added_beside_others_and_removed_alone(server: DnsServer) -> None:
@@ -55,7 +55,7 @@ async def test_every_way_to_give_the_key_works(server: DnsServer, tmp_path: Path
     elif form == "dnsupdate":
         name = "dnsupdate"
         variables = {variable.replace("RFC2136", "DNSUPDATE"): value for variable, value in variables.items()}
-    await Rfc2136(read_settings(variables, name)).put_txt(NAME, "value")
+    await Rfc2136DnsProvider(read_rfc2136_settings(variables, name)).put_txt(NAME, "value")
     assert await server.txt(NAME) == {"value"}
 
 

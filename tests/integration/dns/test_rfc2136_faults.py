@@ -14,9 +14,9 @@ import dns.tsig
 import pytest
 import trio
 
-from acme_manager.dns.rfc2136 import Rfc2136, read_settings
+from acme_manager.dns.rfc2136 import Rfc2136DnsProvider, read_rfc2136_settings
 from acme_manager.errors import DnsFailed
-from acme_manager.util.concurrency import background
+from acme_manager.util.concurrency import run_in_background
 from tests.parts.dns_server import TsigKey
 
 NAME = "_acme-challenge.www.example.test"
@@ -50,7 +50,7 @@ async def answering(script: Script, *, signed: bool = True) -> AsyncIterator[dic
     if signed:
         variables |= {"RFC2136_TSIG_KEY": KEY.name, "RFC2136_TSIG_SECRET": KEY.secret}
         variables |= {"RFC2136_TSIG_ALGORITHM": KEY.algorithm}
-    async with background(partial(trio.serve_listeners, serve, listeners)):
+    async with run_in_background(partial(trio.serve_listeners, serve, listeners)):
         yield variables
 
 
@@ -107,7 +107,7 @@ def delegating(query: dns.message.Message) -> dns.message.Message:
 async def test_a_fault_of_the_server_is_put_in_words(script: Script, words: str, cause: str) -> None:
     async with answering(script) as variables:
         with pytest.raises(DnsFailed, match=words) as caught:
-            await Rfc2136(read_settings(variables)).put_txt(NAME, "value")
+            await Rfc2136DnsProvider(read_rfc2136_settings(variables)).put_txt(NAME, "value")
     assert caught.value.cause == cause
     assert KEY.secret not in str(caught.value)
 
@@ -120,7 +120,7 @@ async def test_a_zone_that_was_wrong_is_looked_up_again() -> None:
         return answer_to(query, dns.rcode.NOTZONE if len(asked) == 3 else dns.rcode.NOERROR)
 
     async with answering(script, signed=False) as variables:
-        provider = Rfc2136(read_settings(variables))
+        provider = Rfc2136DnsProvider(read_rfc2136_settings(variables))
         await provider.put_txt(NAME, "value")
         with pytest.raises(DnsFailed):
             await provider.remove_txt(NAME, "value")
@@ -142,6 +142,6 @@ async def test_a_zone_that_is_known_already_is_tried_before_the_server_is_asked(
         return answer_to(query, code if len(asked) == 1 else dns.rcode.NOERROR)
 
     async with answering(script, signed=False) as variables:
-        provider = Rfc2136(read_settings(variables), lambda _name, _server: "example.test")
+        provider = Rfc2136DnsProvider(read_rfc2136_settings(variables), lambda _name, _server: "example.test")
         await provider.put_txt(NAME, "value")
     assert asked == messages

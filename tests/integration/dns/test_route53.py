@@ -8,11 +8,11 @@ import dns.tsig
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import DnsConfig
-from acme_manager.dev.zone import open_nameserver
+from acme_manager.dev.zone import run_dev_nameserver
 from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.registry import Registry
-from acme_manager.dns.solver import DnsSolvers
-from acme_manager.dns.sources.lego import LegoSource
+from acme_manager.dns.registry import DnsProviderRegistry
+from acme_manager.dns.solver import DnsSolverFactory
+from acme_manager.dns.sources.lego import LegoProviderSource
 from acme_manager.domain.names import parse_identifier
 from acme_manager.ports.challenges import Challenge
 from tests.integration.dns.shipped import runner
@@ -30,7 +30,7 @@ async def test_an_order_outlasts_the_limit_for_requests_with_credentials_from_fi
     for name, content in files.items():
         (tmp_path / name).write_text(content)
     async with (
-        open_nameserver(dns.tsig.Key("key", b"key")) as resolver,
+        run_dev_nameserver(dns.tsig.Key("key", b"key")) as resolver,
         route53(tmp_path) as aws,
         fault_proxy(aws.url) as proxy,
     ):
@@ -42,16 +42,16 @@ async def test_an_order_outlasts_the_limit_for_requests_with_credentials_from_fi
             "AWS_MAX_RETRIES": "1",  # lego's own; what comes after them is what we test
         }
         config = DnsConfig(resolvers=(resolver,), ask_authoritative=False, follow_cname=False)
-        registry = Registry([LegoSource(runner())])
-        solver = DnsSolvers(config, environ, DnsMetrics(CollectorRegistry()), registry).solver("route53")
+        registry = DnsProviderRegistry([LegoProviderSource(runner())])
+        solver = DnsSolverFactory(config, environ, DnsMetrics(CollectorRegistry()), registry).create_solver("route53")
         names = [f"www.zone{number}.test" for number in range(3)]
         for name in names:
             await aws.create(name.removeprefix("www."))
-        traces = await solver.plan(
+        traces = await solver.plan_records(
             [Challenge(parse_identifier(name), "dns-01", "token", f"token.{name}") for name in names]
         )
         proxy.plan(Answer(400, ((b"Content-Type", b"text/xml"),), TOO_FAST), on="POST .*rrset", times=4)
-        async with solver.presented(traces):
+        async with solver.present(traces):
             assert [await aws.txt(one["name"]) for one in traces] == [{one["value"]} for one in traces]
         assert [await aws.txt(one["name"]) for one in traces] == [set(), set(), set()]
         assert proxy.count("POST .*rrset") == 4 + 2 * len(names)

@@ -14,9 +14,9 @@ from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
 from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.registry import Registry
-from acme_manager.dns.solver import DnsSolver, DnsSolvers
-from acme_manager.domain.keys import describe
+from acme_manager.dns.registry import DnsProviderRegistry
+from acme_manager.dns.solver import Dns01Solver, DnsSolverFactory
+from acme_manager.domain.keys import parse_leaf_certificate
 from acme_manager.errors import DnsFailed
 from acme_manager.issuance.issuer import AcmeIssuer
 from tests.fakes.order import obtain
@@ -44,10 +44,10 @@ class Site:
     httpreq: HttpReq
     environ: Mapping[str, str]
 
-    def solver(self, name: str, **more: str) -> DnsSolver:
-        registry = Registry([shipped_source()])
+    def solver(self, name: str, **more: str) -> Dns01Solver:
+        registry = DnsProviderRegistry([shipped_source()])
         metrics = DnsMetrics(CollectorRegistry())
-        return DnsSolvers(config(self.dns), {**self.environ, **more}, metrics, registry).solver(name)
+        return DnsSolverFactory(config(self.dns), {**self.environ, **more}, metrics, registry).create_solver(name)
 
 
 @pytest.fixture
@@ -161,7 +161,7 @@ async def test_a_wildcard_and_its_base_are_validated_in_turns_where_a_name_has_o
             issued = await obtain(
                 site.issuer, make_request(*names), solver, placed=record.on_placed, step=record.on_step
             )
-    assert sorted(map(str, describe(issued.chain).names)) == sorted(names)
+    assert sorted(map(str, parse_leaf_certificate(issued.chain).names)) == sorted(names)
     assert await site.power.txt("_acme-challenge.www.power.test") == set()
     changed = [one["value"] for one in endpoint.bodies]
     assert sorted(map(changed.count, {*changed})) == [2, 4]  # the value that was replaced had another turn

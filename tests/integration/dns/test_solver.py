@@ -22,11 +22,12 @@ from trio.testing import MockClock
 
 from acme_manager.config.model import DnsConfig, DnsZone
 from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.query import Server, ask
-from acme_manager.dns.solver import DnsSolver, DnsSolvers
+from acme_manager.dns.query import DnsServer as Server
+from acme_manager.dns.query import send_dns_query
+from acme_manager.dns.solver import Dns01Solver, DnsSolverFactory
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed
-from acme_manager.ports.challenges import Challenge, Trace
+from acme_manager.ports.challenges import Challenge, ChallengeRecord
 from tests.integration.dns.servers import Impatient, config, environ, reply, scripted
 from tests.parts.dns_server import DnsServer
 from tests.parts.program import PATIENCE, free_port
@@ -38,37 +39,37 @@ def challenge(domain: str, token: str = "token") -> Challenge:
     return Challenge(parse_identifier(domain), "dns-01", token, f"{token}.thumbprint")
 
 
-def solvers(server: DnsServer, settings: DnsConfig | None = None, **variables: str) -> DnsSolvers:
+def solvers(server: DnsServer, settings: DnsConfig | None = None, **variables: str) -> DnsSolverFactory:
     metrics = DnsMetrics(CollectorRegistry())
-    return DnsSolvers(settings or config(server), {**environ(server), **variables}, metrics)
+    return DnsSolverFactory(settings or config(server), {**environ(server), **variables}, metrics)
 
 
-def solver(server: DnsServer, settings: DnsConfig | None = None, **variables: str) -> DnsSolver:
-    return solvers(server, settings, **variables).solver("rfc2136")
+def solver(server: DnsServer, settings: DnsConfig | None = None, **variables: str) -> Dns01Solver:
+    return solvers(server, settings, **variables).create_solver("rfc2136")
 
 
-async def shown(server: DnsServer, traces: Sequence[Trace]) -> bool:
+async def shown(server: DnsServer, traces: Sequence[ChallengeRecord]) -> bool:
     return [trace["value"] in await server.txt(trace["name"]) for trace in traces] == [True] * len(traces)
 
 
-async def gone(server: DnsServer, traces: Sequence[Trace]) -> bool:
+async def gone(server: DnsServer, traces: Sequence[ChallengeRecord]) -> bool:
     return [await server.txt(trace["name"]) for trace in traces] == [set()] * len(traces)
 
 
 async def test_a_record_is_visible_inside_and_gone_outside(server: DnsServer) -> None:
     dns01 = solver(server)
-    traces = await dns01.plan([challenge("www.example.test")])
+    traces = await dns01.plan_records([challenge("www.example.test")])
     assert traces[0]["name"] == "_acme-challenge.www.example.test"
-    async with dns01.presented(traces):
+    async with dns01.present(traces):
         assert await shown(server, traces)
     assert await gone(server, traces)
 
 
 async def test_a_wildcard_and_its_base_share_a_name(server: DnsServer) -> None:
     dns01 = solver(server)
-    traces = await dns01.plan([challenge("example.test", "a"), challenge("example.test", "b")])
+    traces = await dns01.plan_records([challenge("example.test", "a"), challenge("example.test", "b")])
     assert traces[0]["name"] == traces[1]["name"]
-    async with dns01.presented(traces):
+    async with dns01.present(traces):
         assert len(await server.txt("_acme-challenge.example.test")) == 2
 
 
@@ -78,9 +79,9 @@ async def test_a_wildcard_and_its_base_share_a_name(server: DnsServer) -> None:
 )
 async def test_cname_delegation_is_followed_into_another_zone(server: DnsServer, domain: str, target: str) -> None:
     dns01 = solver(server)
-    traces = await dns01.plan([challenge(f"{domain}.example.test")])
+    traces = await dns01.plan_records([challenge(f"{domain}.example.test")])
     assert traces[0]["name"] == target
-    async with dns01.presented(traces):
+    async with dns01.present(traces):
         assert await shown(server, traces)
     assert await server.txt(target) == set()
 
@@ -88,9 +89,9 @@ async def test_cname_delegation_is_followed_into_another_zone(server: DnsServer,
 async def test_cname_delegation_is_followed_through_the_resolvers_too(bind_server: DnsServer) -> None:
     settings = attrs.evolve(config(bind_server), ask_authoritative=False, ask_resolvers=True)
     dns01 = solver(bind_server, settings)
-    traces = await dns01.plan([challenge("two.example.test")])
+    traces = await dns01.plan_records([challenge("two.example.test")])
     assert traces[0]["name"] == "two.auth.test"
-    async with dns01.presented(traces):
+    async with dns01.present(traces):
         assert await shown(bind_server, traces)
 
 
@@ -108,17 +109,17 @@ async def test_no_resolver_is_asked_for_a_record_before_it_is_there_if_our_own_s
     )
     dns01 = solver(bind_server, settings, RFC2136_POLLING_INTERVAL="0.1")
     async with scripted(("127.0.0.2", port), resolver):
-        traces = await dns01.plan([challenge("new.auth.test")])
+        traces = await dns01.plan_records([challenge("new.auth.test")])
         assert not [one for one in asked if one.startswith("_acme")]
-        async with dns01.presented(traces):
+        async with dns01.present(traces):
             assert [one for one in asked if one.startswith("_acme")] == ["_acme-challenge.new.auth.test. TXT"]
-        (delegated,) = await dns01.plan([challenge("one.example.test")])
+        (delegated,) = await dns01.plan_records([challenge("one.example.test")])
         assert delegated["name"] == "one.auth.test"
 
 
 async def test_following_can_be_switched_off(bind_server: DnsServer) -> None:
     settings = attrs.evolve(config(bind_server), follow_cname=False)
-    traces = await solver(bind_server, settings).plan([challenge("one.example.test")])
+    traces = await solver(bind_server, settings).plan_records([challenge("one.example.test")])
     assert traces[0]["name"] == "_acme-challenge.one.example.test"
 
 
@@ -126,35 +127,35 @@ async def test_cnames_in_a_circle_are_an_error_that_shows_the_circle(server: Dns
     with pytest.raises(
         DnsFailed, match=r"form a loop: _acme-challenge\.loop\.example\.test -> loop\.relay\.test -> _acme"
     ):
-        await solver(server).plan([challenge("loop.example.test")])
+        await solver(server).plan_records([challenge("loop.example.test")])
 
 
 async def test_a_name_below_an_alias_belongs_to_the_zone_of_the_name_not_of_its_target(server: DnsServer) -> None:
     dns01 = solver(server)
-    traces = await dns01.plan([challenge("www.example.test")])
-    async with dns01.presented(traces):
+    traces = await dns01.plan_records([challenge("www.example.test")])
+    async with dns01.present(traces):
         assert await shown(server, traces)
 
 
 async def test_a_zone_of_its_own_for_the_challenge_is_found(knot_server: DnsServer) -> None:
     dns01 = solver(knot_server)
-    traces = await dns01.plan([challenge("cut.example.test")])
-    async with dns01.presented(traces):
+    traces = await dns01.plan_records([challenge("cut.example.test")])
+    async with dns01.present(traces):
         assert await shown(knot_server, traces)
 
 
 async def test_fifty_records_at_once(server: DnsServer) -> None:
     dns01 = solver(server)
-    traces = await dns01.plan([challenge(f"h{number}.example.test") for number in range(50)])
-    async with dns01.presented(traces):
+    traces = await dns01.plan_records([challenge(f"h{number}.example.test") for number in range(50)])
+    async with dns01.present(traces):
         assert await shown(server, traces)
     assert await gone(server, traces)
 
 
 async def test_a_name_with_more_values_than_fit_a_datagram_is_seen_over_tcp(server: DnsServer) -> None:
     dns01 = solver(server)
-    traces = await dns01.plan([challenge("www.example.test", f"token{number}") for number in range(40)])
-    async with dns01.presented(traces):
+    traces = await dns01.plan_records([challenge("www.example.test", f"token{number}") for number in range(40)])
+    async with dns01.present(traces):
         pass
     assert await server.txt("_acme-challenge.www.example.test") == set()
 
@@ -183,35 +184,35 @@ async def test_a_zone_that_its_parent_does_not_delegate_is_found_after_the_paren
     async with scripted(("127.0.0.4", port), inner), scripted(("127.0.0.5", port), resolver):
         shared = solvers(bind_server, settings)
         for domain in ("example.test", "www.example.test", f"www.{inside}"):
-            await shared.solver("rfc2136").plan([challenge(domain)])
-        servers = await shared.lookup.authoritative(f"_acme-challenge.www.{inside}")
+            await shared.create_solver("rfc2136").plan_records([challenge(domain)])
+        servers = await shared.lookup.find_authoritative_servers(f"_acme-challenge.www.{inside}")
         assert [str(one) for one in servers] == [f"ns.{inside} (127.0.0.4:{port})"]
 
 
 async def test_another_process_removes_by_the_traces_alone(server: DnsServer) -> None:
     first = solver(server)
-    traces = [dict(trace) for trace in await first.plan([challenge("www.example.test")])]
-    provider = solvers(server).provider("rfc2136")
+    traces = [dict(trace) for trace in await first.plan_records([challenge("www.example.test")])]
+    provider = solvers(server).create_provider_from_environment("rfc2136")
     await provider.put_txt(traces[0]["name"], traces[0]["value"])
-    await solver(server).remove(traces)
-    await solver(server).remove(traces)
+    await solver(server).remove_records(traces)
+    await solver(server).remove_records(traces)
     assert await gone(server, traces)
 
 
 async def test_a_failure_inside_leaves_nothing_behind(server: DnsServer) -> None:
     dns01 = solver(server)
-    traces = await dns01.plan([challenge("www.example.test")])
+    traces = await dns01.plan_records([challenge("www.example.test")])
     with pytest.raises(KeyError):
-        async with dns01.presented(traces):
+        async with dns01.present(traces):
             raise KeyError("the validation failed")
     assert await gone(server, traces)
 
 
 async def test_a_cancellation_leaves_nothing_behind(server: DnsServer) -> None:
     dns01 = solver(server)
-    traces = await dns01.plan([challenge(f"h{number}.example.test") for number in range(5)])
+    traces = await dns01.plan_records([challenge(f"h{number}.example.test") for number in range(5)])
     with trio.CancelScope() as scope:
-        async with dns01.presented(traces):
+        async with dns01.present(traces):
             scope.cancel()
             await trio.sleep_forever()
     assert await gone(server, traces)
@@ -219,14 +220,14 @@ async def test_a_cancellation_leaves_nothing_behind(server: DnsServer) -> None:
 
 async def test_a_secondary_that_lags_is_waited_for(bind_server: DnsServer) -> None:
     dns01 = solver(bind_server)
-    traces = await dns01.plan([challenge("lag.test")])
+    traces = await dns01.plan_records([challenge("lag.test")])
     asked: list[int] = []
 
     def script(count: int, query: dns.message.Message) -> dns.message.Message:
         asked.append(count)
         return reply(query, traces[0]["value"]) if count > 3 else reply(query, rcode=dns.rcode.NXDOMAIN)
 
-    async with scripted(("127.0.0.2", bind_server.port), script), dns01.presented(traces):
+    async with scripted(("127.0.0.2", bind_server.port), script), dns01.present(traces):
         assert asked == [1, 2, 3, 4]
 
 
@@ -247,7 +248,7 @@ async def test_a_secondary_that_never_shows_it_is_named_with_what_it_said(
 ) -> None:
     dns01 = solver(bind_server, RFC2136_PROPAGATION_TIMEOUT="900")
     dns01.observer = Impatient(forward_clock, showing=1)
-    traces = await dns01.plan([challenge("lag.test")])
+    traces = await dns01.plan_records([challenge("lag.test")])
 
     def script(_count: int, query: dns.message.Message) -> dns.message.Message:
         return reply(query, *values, rcode=rcode)
@@ -255,7 +256,7 @@ async def test_a_secondary_that_never_shows_it_is_named_with_what_it_said(
     pattern = rf"ns2\.lag\.test \(127\.0\.0\.2:\d+\) does not return the TXT record of {LAGGING}: it {words}"
     async with scripted(("127.0.0.2", bind_server.port), script):
         with pytest.raises(DnsFailed, match=pattern) as caught:
-            async with dns01.presented(traces):
+            async with dns01.present(traces):
                 raise AssertionError("not reached")
     assert "ns.lag.test" not in str(caught.value)
     assert caught.value.server == f"ns2.lag.test (127.0.0.2:{bind_server.port})"
@@ -276,7 +277,7 @@ async def test_a_secondary_that_says_nothing_is_not_waited_for_but_named_in_the_
 ) -> None:
     dns01 = solver(bind_server, RFC2136_PROPAGATION_TIMEOUT="7200")
     dns01.observer = Impatient(forward_clock, showing=1)
-    traces = await dns01.plan([challenge("lag.test")])
+    traces = await dns01.plan_records([challenge("lag.test")])
 
     def script(_count: int, query: dns.message.Message) -> dns.message.Message | None:
         if isinstance(rcode, dns.rcode.Rcode):
@@ -288,7 +289,7 @@ async def test_a_secondary_that_says_nothing_is_not_waited_for_but_named_in_the_
         if rcode != "down":
             await stack.enter_async_context(scripted(("127.0.0.2", bind_server.port), script))
         with capture_logs() as logs:
-            async with dns01.presented(traces):
+            async with dns01.present(traces):
                 assert await shown(bind_server, traces)
     ((told,),) = (one["servers"] for one in logs if one["event"].startswith("some name servers did not confirm"))
     assert re.fullmatch(rf"ns2\.lag\.test \(127\.0\.0\.2:{bind_server.port}\) {words}", told)
@@ -309,9 +310,9 @@ async def test_all_servers_saying_nothing_is_an_error_that_names_each(
         return dns.query.udp(query, bind_server.address, port=port, timeout=PATIENCE)
 
     async with scripted(("127.0.0.2", port), script), scripted(("127.0.0.3", port), script):
-        traces = await dns01.plan([challenge("lag.test")])
+        traces = await dns01.plan_records([challenge("lag.test")])
         with pytest.raises(DnsFailed, match=r"127\.0\.0\.2:\d+ does not .* refuses .*; 127\.0\.0\.3:\d+ does not"):
-            async with dns01.presented(traces):
+            async with dns01.present(traces):
                 raise AssertionError("not reached")
 
 
@@ -341,10 +342,12 @@ async def test_a_cache_that_remembers_that_the_record_was_missing_does_not_end_t
     dns01 = solver(bind_server, settings)
     dns01.observer = Impatient(forward_clock, showing=0)
     async with scripted(("127.0.0.2", port), cache):
-        await ask(Server("127.0.0.2", port), "_acme-challenge.new.auth.test", dns.rdatatype.TXT, patience=PATIENCE)
-        traces = await dns01.plan([challenge("new.auth.test")])
+        await send_dns_query(
+            Server("127.0.0.2", port), "_acme-challenge.new.auth.test", dns.rdatatype.TXT, timeout=PATIENCE
+        )
+        traces = await dns01.plan_records([challenge("new.auth.test")])
         with capture_logs() as logs:
-            async with dns01.presented(traces):
+            async with dns01.present(traces):
                 assert await shown(bind_server, traces)
     (told,) = (one["servers"] for one in logs if one["event"].startswith("some name servers did not confirm"))
     assert ("possibly from its cache" if resolvers_only else "a DNS cache answers in its place") in told[0]
@@ -352,19 +355,19 @@ async def test_a_cache_that_remembers_that_the_record_was_missing_does_not_end_t
 
 async def test_two_orders_for_one_record_do_not_take_it_from_each_other(server: DnsServer) -> None:
     shared = solvers(server)
-    first, second = shared.solver("rfc2136"), shared.solver("rfc2136")
-    traces = await first.plan([challenge("www.example.test")])
-    async with first.presented(traces):
-        async with second.presented(traces):
+    first, second = shared.create_solver("rfc2136"), shared.create_solver("rfc2136")
+    traces = await first.plan_records([challenge("www.example.test")])
+    async with first.present(traces):
+        async with second.present(traces):
             assert await shown(server, traces)
-        await shared.solver("rfc2136").remove(traces)
+        await shared.create_solver("rfc2136").remove_records(traces)
         assert await shown(server, traces)
     assert await gone(server, traces)
 
 
 async def test_a_resolver_that_is_down_is_passed_over(bind_server: DnsServer) -> None:
     resolvers = (("127.0.0.1", free_port()), bind_server.at)
-    traces = await solver(bind_server, attrs.evolve(config(bind_server), resolvers=resolvers)).plan(
+    traces = await solver(bind_server, attrs.evolve(config(bind_server), resolvers=resolvers)).plan_records(
         [challenge("one.example.test")]
     )
     assert traces[0]["name"] == "one.auth.test"
@@ -376,7 +379,7 @@ async def test_no_resolver_answering_is_an_error_that_names_each(bind_server: Dn
     with pytest.raises(
         DnsFailed, match=rf"127\.0\.0\.1:{port} can't be reached: .*; 127\.0\.0\.3:{port} can't be reached"
     ):
-        await solver(bind_server, settings).plan([challenge("example.test")])
+        await solver(bind_server, settings).plan_records([challenge("example.test")])
 
 
 async def test_a_resolver_is_not_asked_before_every_authoritative_server_shows_the_record(
@@ -398,7 +401,7 @@ async def test_a_resolver_is_not_asked_before_every_authoritative_server_shows_t
         return reply(query, *([traces[0]["value"]] if count > 1 else []))
 
     async with scripted(("127.0.0.2", port), secondary), scripted(("127.0.0.5", port), resolver):
-        traces = await dns01.plan([challenge("lag.test")])
+        traces = await dns01.plan_records([challenge("lag.test")])
         events.clear()  # either name server may have been asked for the CNAME record
-        async with dns01.presented(traces):
+        async with dns01.present(traces):
             assert events == ["secondary"] * 3 + ["resolver"] * 2

@@ -10,10 +10,10 @@ from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
 from acme_manager.config.model import DnsZone
-from acme_manager.dns.challenge import ServerAnswer, TxtRecord
+from acme_manager.dns.challenge import TxtQueryResult, TxtRecord
 from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.query import Server
-from acme_manager.dns.solver import DnsSolvers
+from acme_manager.dns.query import DnsServer
+from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge
@@ -28,12 +28,12 @@ WWW = Challenge(parse_identifier("www.corp.test"), "dns-01", "token", "token.thu
 @attrs.define
 class Notes:
     records: list[TxtRecord] = attrs.field(factory=list)
-    answers: dict[Server, list[ServerAnswer]] = attrs.field(factory=dict)
+    answers: dict[DnsServer, list[TxtQueryResult]] = attrs.field(factory=dict)
 
     def written(self, record: TxtRecord) -> None:
         self.records.append(record)
 
-    def seen(self, name: str, server: Server, answer: ServerAnswer) -> None:
+    def seen(self, name: str, server: DnsServer, answer: TxtQueryResult) -> None:
         assert name == NAME
         self.answers.setdefault(server, []).append(answer)
 
@@ -46,20 +46,20 @@ async def test_each_zone_has_servers_of_its_own_to_be_asked(tmp_path: Path, forw
         bind(tmp_path, {"corp.test": "zonesub TXT"}) as inside,
     ):
 
-        def solvers(zone: DnsZone | None) -> DnsSolvers:
+        def solvers(zone: DnsZone | None) -> DnsSolverFactory:
             config = attrs.evolve(
                 dns_config(outside), zones={"corp.test": zone, "test": DnsZone(name="test", wait=1)} if zone else {}
             )
-            return DnsSolvers(config, environ(inside), DnsMetrics(CollectorRegistry()))
+            return DnsSolverFactory(config, environ(inside), DnsMetrics(CollectorRegistry()))
 
-        solver = solvers(None).solver("rfc2136")
-        (trace,) = await solver.plan([WWW])
+        solver = solvers(None).create_solver("rfc2136")
+        (trace,) = await solver.plan_records([WWW])
         assert trace["name"] == "elsewhere.corp.test"
         solver.observer = Impatient(forward_clock, showing=0)
         with pytest.raises(
             DnsFailed, match=rf"not visible in DNS after 60 s: ns\.corp\.test \(127\.0\.0\.1:{outside.port}\)"
         ):
-            async with solver.presented([trace]):
+            async with solver.present([trace]):
                 pytest.fail("the world can't see it")
 
         for zone, recurse in (
@@ -67,19 +67,19 @@ async def test_each_zone_has_servers_of_its_own_to_be_asked(tmp_path: Path, forw
             (DnsZone(name="corp.test", check="resolvers", resolvers=(inside.at,)), True),
         ):
             shared, notes = solvers(zone), Notes()
-            assert await shared.lookup.zone_of(NAME) == "corp.test"
-            solver = shared.solver("rfc2136")
+            assert await shared.lookup.find_zone(NAME) == "corp.test"
+            solver = shared.create_solver("rfc2136")
             solver.observer = notes
-            planned = await solver.plan([WWW])
+            planned = await solver.plan_records([WWW])
             assert planned[0]["name"] == NAME
-            async with solver.presented(planned):
+            async with solver.present(planned):
                 assert await inside.txt(NAME) == {planned[0]["value"]}
-            assert list(notes.answers) == [Server(*inside.at)], recurse
-            assert notes.answers[Server(*inside.at)][-1].complete
+            assert list(notes.answers) == [DnsServer(*inside.at)], recurse
+            assert notes.answers[DnsServer(*inside.at)][-1].has_all_values
             assert [one.name for one in notes.records] == [NAME]
             assert await inside.txt(NAME) == set()
 
-        unchecked = solvers(DnsZone(name="corp.test", check="none", resolvers=(inside.at,))).solver("rfc2136")
+        unchecked = solvers(DnsZone(name="corp.test", check="none", resolvers=(inside.at,))).create_solver("rfc2136")
         unchecked.observer = notes = Notes()
-        async with unchecked.presented(await unchecked.plan([WWW])):
+        async with unchecked.present(await unchecked.plan_records([WWW])):
             assert notes.answers == {}

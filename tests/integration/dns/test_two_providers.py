@@ -13,17 +13,17 @@ from trio.testing import MockClock
 
 from acme_manager.config.model import AUTO, DnsCredentials
 from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.registry import Registry
-from acme_manager.dns.solver import DnsSolver, DnsSolvers
-from acme_manager.dns.sources.builtin import BuiltIn
+from acme_manager.dns.registry import DnsProviderRegistry
+from acme_manager.dns.solver import Dns01Solver, DnsSolverFactory
+from acme_manager.dns.sources.builtin import BuiltInProviderSource
 from acme_manager.domain.certificate import CertificateParams
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge
-from acme_manager.services.issuers.issuers import Issuers
-from acme_manager.services.issuers.solvers import HttpChallenges
-from acme_manager.services.preflight.dns import look_at_challenge
-from acme_manager.services.preflight.request import Question
+from acme_manager.services.issuers.issuers import IssuerRegistry
+from acme_manager.services.issuers.solvers import BuiltinHttpSolver
+from acme_manager.services.preflight.dns import check_challenge_setup
+from acme_manager.services.preflight.request import PreflightRequest
 from tests.fakes.single_node import SingleNode
 from tests.integration.dns.servers import Impatient, config, environ
 from tests.integration.dns.shipped import shipped_source
@@ -43,18 +43,18 @@ class Site:
     bind: DnsServer
     power: PowerDns
 
-    def solvers(self, **power: str) -> DnsSolvers:
+    def solvers(self, **power: str) -> DnsSolverFactory:
         variables = {"PDNS_API_URL": self.power.url, "PDNS_API_KEY": self.power.key, **power}
         sets = (
             DnsCredentials(name="ours", provider="rfc2136", zones=("both.test",), env=environ(self.bind)),
             DnsCredentials(name="theirs", provider="pdns", zones=("both.test",), env=variables),
         )
-        registry = Registry([BuiltIn(), shipped_source()])
+        registry = DnsProviderRegistry([BuiltInProviderSource(), shipped_source()])
         metrics = DnsMetrics(CollectorRegistry())
-        return DnsSolvers(config(self.bind), {}, metrics, registry, {one.name: one for one in sets})
+        return DnsSolverFactory(config(self.bind), {}, metrics, registry, {one.name: one for one in sets})
 
-    def solver(self, **power: str) -> DnsSolver:
-        return self.solvers(**power).solver(AUTO)
+    def solver(self, **power: str) -> Dns01Solver:
+        return self.solvers(**power).create_solver(AUTO)
 
     async def shown(self) -> list[set[str]]:
         return [await self.bind.txt(NAME), await self.power.txt(NAME)]
@@ -71,28 +71,30 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
 
 async def test_each_provider_gets_the_record_and_any_process_removes_both(site: Site) -> None:
     solver = site.solver()
-    traces = await solver.plan([WWW])
+    traces = await solver.plan_records([WWW])
     assert [one["credentials"] for one in traces] == ["ours", "theirs"]
     value = {traces[0]["value"]}
-    async with solver.presented(traces):
+    async with solver.present(traces):
         assert await site.shown() == [value, value]
     assert await site.shown() == [set(), set()]
 
     for one in traces:  # as by a process that died then
-        choice = next(choice for choice in solver.choices(NAME) if choice.credentials == one["credentials"])
-        await (await solver.provider_of(choice, NAME)).put_txt(NAME, one["value"])
+        choice = next(
+            choice for choice in solver.select_provider_bindings(NAME) if choice.credentials == one["credentials"]
+        )
+        await (await solver.get_provider_for_binding(choice, NAME)).put_txt(NAME, one["value"])
     assert await site.shown() == [value, value]
-    await site.solver().remove([dict(one) for one in traces])
+    await site.solver().remove_records([dict(one) for one in traces])
     assert await site.shown() == [set(), set()]
 
 
 async def test_a_look_ahead_has_a_finding_for_each_provider(site: Site) -> None:
     dns = site.solvers()
-    http = HttpChallenges(SingleNode(), lambda: True)
-    issuers = Issuers({}, http_solver=lambda _name, _store: http, dns_solver=dns.solver)
+    http = BuiltinHttpSolver(SingleNode(), lambda: True)
+    issuers = IssuerRegistry({}, http_solver=lambda _name, _store: http, dns_solver=dns.create_solver)
     wish = CertificateParams(domain="www.both.test", issuer="ca", dns_challenge=AUTO)
-    question = Question.read(CALLER, wish)
-    _, *found = await look_at_challenge(question.wanted, question.names, issuers, dns)
+    question = PreflightRequest.from_params(CALLER, wish)
+    _, *found = await check_challenge_setup(question.certificate, question.names, issuers, dns)
     place = "the _acme-challenge record belongs in zone both.test"
     assert [(one.ok, one.detail) for one in found] == [
         (
@@ -116,6 +118,6 @@ async def test_what_a_provider_has_refused_is_told_with_what_its_servers_lack(
     with pytest.raises(
         DnsFailed, match=r"\(127\.0\.0\.2:\d+\) does not return the TXT record .*; plugin 'pdns' failed"
     ):
-        async with solver.presented(await solver.plan([WWW])):
+        async with solver.present(await solver.plan_records([WWW])):
             pytest.fail("half of the world can't see it")
     assert await site.shown() == [set(), set()]

@@ -8,8 +8,8 @@ import trio
 from dns.rdatatype import TXT
 from trio.testing import MockClock
 
-from acme_manager.dns.query import NoReply, Server, ask
-from acme_manager.util.concurrency import background
+from acme_manager.dns.query import DnsServer, NoDnsResponse, send_dns_query
+from acme_manager.util.concurrency import run_in_background
 from tests.integration.dns.servers import reply, scripted
 from tests.parts.program import LOOPBACK, free_port
 
@@ -26,7 +26,7 @@ async def test_a_question_that_got_lost_is_put_again(forward_clock: MockClock) -
         return None
 
     async with scripted((LOOPBACK, port), script):
-        answer = await ask(Server(LOOPBACK, port), NAME, TXT, patience=100.0)
+        answer = await send_dns_query(DnsServer(LOOPBACK, port), NAME, TXT, timeout=100.0)
     assert answer.answer
 
 
@@ -40,8 +40,11 @@ async def test_a_server_that_drops_packets_of_whom_it_limits_is_asked_over_tcp(f
         query = dns.message.from_wire((await stream.receive_some())[2:])
         await stream.send_all(reply(query, "value").to_wire(prepend_length=True))
 
-    async with scripted((LOOPBACK, port), drop), background(partial(trio.serve_tcp, answer, port, host=LOOPBACK)):
-        assert (await ask(Server(LOOPBACK, port), NAME, TXT, patience=100.0)).answer
+    async with (
+        scripted((LOOPBACK, port), drop),
+        run_in_background(partial(trio.serve_tcp, answer, port, host=LOOPBACK)),
+    ):
+        assert (await send_dns_query(DnsServer(LOOPBACK, port), NAME, TXT, timeout=100.0)).answer
 
 
 async def test_an_answer_to_another_question_does_not_count() -> None:
@@ -53,10 +56,10 @@ async def test_an_answer_to_another_question_does_not_count() -> None:
         return answer
 
     async with scripted((LOOPBACK, port), script):
-        with pytest.raises(NoReply, match=r"did not respond within 0\.2 s"):
-            await ask(Server(LOOPBACK, port), NAME, TXT, patience=0.2)
+        with pytest.raises(NoDnsResponse, match=r"did not respond within 0\.2 s"):
+            await send_dns_query(DnsServer(LOOPBACK, port), NAME, TXT, timeout=0.2)
 
 
 async def test_a_name_where_an_address_belongs_says_so() -> None:
-    with pytest.raises(NoReply, match="not an IP address"):
-        await ask(Server("ns.example.test"), NAME, TXT, patience=0.2)
+    with pytest.raises(NoDnsResponse, match="not an IP address"):
+        await send_dns_query(DnsServer("ns.example.test"), NAME, TXT, timeout=0.2)

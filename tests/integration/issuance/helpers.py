@@ -17,14 +17,14 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import Common, IssuerConfig
+from acme_manager.config.model import CommonConfig, IssuerConfig
 from acme_manager.domain import formats
-from acme_manager.domain.keys import KeyType, PrivateKey, make_csr, make_key
+from acme_manager.domain.keys import KeyType, PrivateKey, create_csr, generate_private_key
 from acme_manager.domain.names import parse_identifier
-from acme_manager.issuance.account_store import AccountPlace
-from acme_manager.issuance.issuer import AcmeIssuer, open_issuer
-from acme_manager.ports.challenges import Challenge, Solver, Trace
-from acme_manager.ports.issuance import IssuedChain, OrderRequest, PlacedOrder, Step
+from acme_manager.issuance.account_store import AccountStorageLocation
+from acme_manager.issuance.issuer import AcmeIssuer, open_acme_issuer
+from acme_manager.ports.challenges import Challenge, ChallengeRecord, ChallengeSolver
+from acme_manager.ports.issuance import IssuanceStep, IssuedChain, OrderRequest, PlacedOrder
 from acme_manager.ports.storage import Storage
 from acme_manager.util.clock import SystemClock
 from tests.fakes.order import obtain
@@ -44,7 +44,7 @@ class DnsSolver:
     room: int = 100  # for challenges at once
     type: str = "dns-01"
 
-    async def plan(self, challenges: Sequence[Challenge]) -> Sequence[Trace]:
+    async def plan_records(self, challenges: Sequence[Challenge]) -> Sequence[ChallengeRecord]:
         return [
             {
                 "host": f"_acme-challenge.{one.identifier.base}",
@@ -54,17 +54,17 @@ class DnsSolver:
         ]
 
     @asynccontextmanager
-    async def presented(self, traces: Sequence[Trace]) -> AsyncIterator[Sequence[Trace]]:
+    async def present(self, records: Sequence[ChallengeRecord]) -> AsyncIterator[Sequence[ChallengeRecord]]:
         try:
-            for trace in traces[: self.room]:
+            for trace in records[: self.room]:
                 await self.server.set_txt(trace["host"], trace["value"])
-            yield traces[self.room :]
+            yield records[self.room :]
         finally:
             with trio.move_on_after(PATIENCE, shield=True):
-                await self.remove(traces)
+                await self.remove_records(records)
 
-    async def remove(self, traces: Sequence[Trace]) -> None:
-        for trace in traces:
+    async def remove_records(self, records: Sequence[ChallengeRecord]) -> None:
+        for trace in records:
             await self.server.clear_txt(trace["host"])
 
 
@@ -75,16 +75,16 @@ class HttpSolver:
     server: Challtestsrv
     type: str = "http-01"
 
-    async def plan(self, challenges: Sequence[Challenge]) -> Sequence[Trace]:
+    async def plan_records(self, challenges: Sequence[Challenge]) -> Sequence[ChallengeRecord]:
         return [{"token": one.token, "content": one.key_authorization} for one in challenges]
 
     @asynccontextmanager
-    async def presented(self, traces: Sequence[Trace]) -> AsyncIterator[Sequence[Trace]]:
-        for trace in traces:
+    async def present(self, records: Sequence[ChallengeRecord]) -> AsyncIterator[Sequence[ChallengeRecord]]:
+        for trace in records:
             await self.server.add_http01(trace["token"], trace["content"])
         yield ()
 
-    async def remove(self, traces: Sequence[Trace]) -> None:
+    async def remove_records(self, records: Sequence[ChallengeRecord]) -> None:
         """Tokens are used once; the server has no harm of old ones."""
 
 
@@ -97,12 +97,12 @@ class Record:
     """What an order told on its way."""
 
     placed: list[PlacedOrder] = attrs.field(factory=list)
-    steps: list[Step] = attrs.field(factory=list)
+    steps: list[IssuanceStep] = attrs.field(factory=list)
 
     async def on_placed(self, order: PlacedOrder) -> None:
         self.placed.append(order)
 
-    def on_step(self, step: Step) -> None:
+    def on_step(self, step: IssuanceStep) -> None:
         self.steps.append(step)
 
 
@@ -115,7 +115,7 @@ def make_request(
     replaces: str = "",
 ) -> OrderRequest:
     identifiers = tuple(parse_identifier(name) for name in names)
-    csr = make_csr(key or make_key(key_type), identifiers)
+    csr = create_csr(key or generate_private_key(key_type), identifiers)
     return OrderRequest(identifiers=identifiers, csr=csr, days=days, profile=profile, replaces=replaces)
 
 
@@ -136,7 +136,7 @@ def make_foreign_leaf() -> str:
 async def issue(
     issuer: AcmeIssuer,
     request: OrderRequest,
-    solver: Solver,
+    solver: ChallengeSolver,
     *,
     record: Record | None = None,
     resume: PlacedOrder | None = None,
@@ -158,16 +158,16 @@ def opened(
 ) -> AbstractAsyncContextManager[AcmeIssuer]:
     """An issuer with account files in `folder`, if there is one. Issuers with the same `storage` share an account."""
     settings = {"contact": "ops@example.org", "overall_request_limit": 1000, "ca_bundle": ca} | config
-    common = Common(
+    common = CommonConfig(
         rootpath_account=folder / "accounts" if folder else None,
         http_client_retry_wait_min=0.05,
         http_client_retry_wait_max=0.5,
     )
-    return open_issuer(
+    return open_acme_issuer(
         IssuerConfig(name="ca", ca_dir_url=directory, **settings),  # type: ignore[arg-type]
         common,
         {},
         registry or CollectorRegistry(),
         SystemClock(),
-        AccountPlace(storage or MemoryStorage(SystemClock()), ACCOUNT, format),
+        AccountStorageLocation(storage or MemoryStorage(SystemClock()), ACCOUNT, format),
     )

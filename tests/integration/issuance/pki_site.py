@@ -12,8 +12,8 @@ from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
-from acme_manager.services.private_ca.engine_ca import EngineCa
-from acme_manager.services.private_ca.records import CaRecords
+from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
+from acme_manager.services.private_ca.records import PrivateCaRecords
 from acme_manager.storage.vault import open_vault
 from acme_manager.util.clock import SystemClock
 from tests.fakes.storage import MemoryStorage
@@ -55,13 +55,13 @@ async def open_engines(bao):
     """Yield a function that makes the issuer for an IssuerConfig. Its token may not read roles."""
     await set_policy(bao, "pki", POLICY)
     login = await make_role(bao, token_policies=["shipped", "pki"])
-    clock, metrics = SystemClock(), IssuanceMetrics.on(CollectorRegistry())
-    records = CaRecords(MemoryStorage(clock), "certificates")
+    clock, metrics = SystemClock(), IssuanceMetrics.for_registry(CollectorRegistry())
+    records = PrivateCaRecords(MemoryStorage(clock), "certificates")
     async with open_vault(login, CollectorRegistry()) as vault:
 
         def make_issuer(config, *, built_in=False):
-            engine = vault.pki(config.engine)
-            ca = EngineCa(config.engine, engine, records, clock, storage_format=lambda: 17, built_in=False)
+            engine = vault.get_pki_engine(config.engine)
+            ca = EnginePrivateCa(config.engine, engine, records, clock, storage_format=lambda: 17, built_in=False)
             return PkiIssuer(config, engine, metrics, clock, ca, built_in=built_in)
 
         yield make_issuer
@@ -79,10 +79,10 @@ class PkiSite:
         config = IssuerConfig(name=name, type=VAULT_PKI, **{"role": "open", **settings})
         services = self.api.services
         configs = {**services.settings.issuers, name: config}
-        services.settings.go_by(attrs.evolve(services.settings.config, issuers=configs))
+        services.settings.apply_config(attrs.evolve(services.settings.config, issuers=configs))
         issuers = {other: services.issuers.get(other) for other in services.issuers.names()}
         issuers[name] = self.make_issuer(config)
-        services.issuers.replace({key: ConfiguredIssuer(configs[key], issuer) for key, issuer in issuers.items()})
+        services.issuers.replace_all({key: ConfiguredIssuer(configs[key], issuer) for key, issuer in issuers.items()})
 
     async def call(self, method, path, headers, **body):
         """Send a request to /api/v1/certificate, and return status and JSON."""
@@ -108,5 +108,5 @@ async def open_pki_site(folder):
         api = Api(world=house.world, services=house.world.services, app=house.http.app)
         site = PkiSite(bao=bao, house=house, api=api, make_issuer=make_issuer)
         site.configure("private")
-        with api.services.catalogue.following():
+        with api.services.catalogue.watch_state():
             yield site

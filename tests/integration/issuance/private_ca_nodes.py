@@ -15,8 +15,8 @@ from prometheus_client import CollectorRegistry
 from acme_manager.config.embedded import EmbeddedConfig
 from acme_manager.config.model import VaultConfig
 from acme_manager.domain.crl_bundle import parse_crl_bundle
-from acme_manager.services.private_ca.builtin_ca import HouseCa
-from acme_manager.services.private_ca.engine_ca import EngineCa
+from acme_manager.services.private_ca.builtin_ca import BuiltinCaMaintainer
+from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
 from acme_manager.storage.vault import VaultStorage, open_vault
 from acme_manager.util.clock import SystemClock
 from tests.fakes.pki_engine import add_private_ca
@@ -29,7 +29,7 @@ ISSUER_URL = f"/api/v1/issuers/{CLIENT_ISSUER}"
 
 @attrs.define
 class ShiftedClock:
-    """The real time plus `offset`. `error` makes the clock wrong for a moment; `passed` ignores it."""
+    """The real time plus `offset`. `error` makes the clock wrong for a moment; `certainly_passed_time` ignores it."""
 
     offset: timedelta = timedelta()
     error: timedelta = timedelta()
@@ -37,7 +37,7 @@ class ShiftedClock:
     def now(self) -> datetime:
         return SystemClock().now() + self.offset + self.error
 
-    def passed(self) -> datetime:
+    def certainly_passed_time(self) -> datetime:
         return SystemClock().now() + self.offset - timedelta(days=1)
 
 
@@ -49,10 +49,10 @@ class CaNode:
     url: str
     client: httpx.AsyncClient
     vault: VaultStorage
-    ca: EngineCa
+    ca: EnginePrivateCa
 
     async def set_up_engine(self) -> None:
-        await HouseCa(self.api.world.base, self.vault.pki).run_once()
+        await BuiltinCaMaintainer(self.api.world.base, self.vault.get_pki_engine).run_once()
 
     async def issue(self, name: str, **fields: Any) -> list[x509.Certificate]:
         """Issue a certificate, and return its chain."""
@@ -79,7 +79,7 @@ class CaNode:
         """Return the serial numbers in the CRLs that this node serves."""
         answer = await self.trust()
         assert answer.is_success, answer.text
-        return {serial for crl in parse_crl_bundle(answer.json()["revoked"]) for serial in crl.serials()}
+        return {serial for crl in parse_crl_bundle(answer.json()["revoked"]) for serial in crl.read_revoked_serials()}
 
 
 @asynccontextmanager
@@ -92,7 +92,7 @@ async def open_ca_node(storage: VaultConfig, clock: ShiftedClock, *, built_in: b
         base = server.api.world.base
         if built_in:
             settings = base.context.settings
-            settings.go_by(attrs.evolve(settings.config, embedded=EmbeddedConfig()))
-        ca = add_private_ca(base, CLIENT_ISSUER, vault.pki("pki"), built_in=built_in)
-        server.api.services.private_cas.add_duties(vault.pki)
+            settings.apply_config(attrs.evolve(settings.config, embedded=EmbeddedConfig()))
+        ca = add_private_ca(base, CLIENT_ISSUER, vault.get_pki_engine("pki"), built_in=built_in)
+        server.api.services.private_cas.register_background_tasks(vault.get_pki_engine)
         yield CaNode(api=server.api, url=server.url, client=client, vault=vault, ca=ca)

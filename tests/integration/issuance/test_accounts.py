@@ -15,12 +15,12 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from structlog.testing import capture_logs
 
 from acme_manager.domain import formats
-from acme_manager.domain.keys import describe
+from acme_manager.domain.keys import parse_leaf_certificate
 from acme_manager.errors import AccountRefused, IssuanceFailed, IssuerUnavailable
-from acme_manager.issuance.account_store import new_key
+from acme_manager.issuance.account_store import generate_account_key
 from acme_manager.issuance.issuer import AcmeIssuer
-from acme_manager.ports.challenges import Challenge, Trace
-from acme_manager.ports.issuance import Step
+from acme_manager.ports.challenges import Challenge, ChallengeRecord
+from acme_manager.ports.issuance import IssuanceStep
 from tests.fakes.storage import MemoryStorage
 from tests.integration.issuance.helpers import ACCOUNT, DnsSolver, Record, SystemClock, issue, make_request, opened
 from tests.parts.challtestsrv import challtestsrv
@@ -42,14 +42,14 @@ async def test_an_account_is_made_once_and_found_again(tmp_path: Path) -> None:
     async with pebble(tmp_path, always_valid=True) as ca:
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer, trio.open_nursery() as nursery:
             for _ in range(5):
-                nursery.start_soon(issuer.check)
+                nursery.start_soon(issuer.check_account)
         first, key = _url(tmp_path), (_account(tmp_path) / "private_key.pem").read_bytes()
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer:
-            await issuer.check()
+            await issuer.check_account()
         assert (_url(tmp_path), (_account(tmp_path) / "private_key.pem").read_bytes()) == (first, key)
         (_account(tmp_path) / "account.json").unlink()
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer:
-            await issuer.check()
+            await issuer.check_account()
         assert _url(tmp_path) == first
 
 
@@ -59,8 +59,8 @@ async def test_nodes_that_start_at_once_share_one_account_with_or_without_a_fold
 
         async def node(folder: Path | None) -> None:
             async with opened(ca.directory, folder, ca=ca.ca_pem, storage=storage) as issuer:
-                await issuer.check()
-                used.add((await issuer.facts()).account)
+                await issuer.check_account()
+                used.add((await issuer.fetch_metadata()).account)
 
         async with trio.open_nursery() as nursery:
             for folder in (tmp_path, tmp_path, None, None):
@@ -101,7 +101,7 @@ async def test_a_kind_of_key_that_the_ca_does_not_take_is_named(tmp_path: Path) 
     (_account(tmp_path) / "private_key.pem").write_bytes(pem)
     async with pebble(tmp_path, always_valid=True) as ca, opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer:
         with pytest.raises(IssuanceFailed, match=r"does not accept the key.*ed25519"):
-            await issuer.check()
+            await issuer.check_account()
 
 
 async def test_a_ca_that_has_forgotten_our_account_gets_it_again_in_the_middle_of_an_issuance(tmp_path: Path) -> None:
@@ -131,22 +131,22 @@ async def test_an_order_that_the_ca_forgets_half_way_is_placed_again(tmp_path: P
         record, restarted = Record(), trio.Event()
 
         class Forgetful(DnsSolver):
-            async def plan(self, challenges: Sequence[Challenge]) -> Sequence[Trace]:
+            async def plan_records(self, challenges: Sequence[Challenge]) -> Sequence[ChallengeRecord]:
                 if not restarted.is_set():
                     restarted.set()
                     await ca.restart()
-                return await super().plan(challenges)
+                return await super().plan_records(challenges)
 
         issued = await issue(issuer, make_request("www.example.org"), Forgetful(world), record=record)
-    assert record.steps.count(Step.ORDERED) == 2
-    assert describe(issued.chain).encryption == "ECDSA-256"
+    assert record.steps.count(IssuanceStep.ORDERED) == 2
+    assert parse_leaf_certificate(issued.chain).encryption == "ECDSA-256"
 
 
 async def test_a_changed_contact_is_told_to_the_ca_once(tmp_path: Path) -> None:
     async with pebble(tmp_path, always_valid=True) as ca:
         for contact in ("a@example.org", "b@example.org", ""):
             async with opened(ca.directory, tmp_path, ca=ca.ca_pem, contact=contact) as issuer:
-                await issuer.check()
+                await issuer.check_account()
             saved = json.loads((_account(tmp_path) / "account.json").read_text())
             assert saved["email"] == contact
             assert saved["registration"]["body"].get("contact", []) == ([f"mailto:{contact}"] if contact else [])
@@ -158,7 +158,7 @@ async def test_the_right_binding_is_accepted(tmp_path: Path, hmac: str) -> None:
         pebble(tmp_path, eab={"kid-1": EAB_KEY}) as ca,
         opened(ca.directory, tmp_path, ca=ca.ca_pem, eab=True, kid="kid-1", hmac=hmac) as issuer,
     ):
-        await issuer.check()
+        await issuer.check_account()
 
 
 @pytest.mark.parametrize(
@@ -178,7 +178,7 @@ async def test_a_wrong_binding_is_an_error_that_says_what_to_change(
         opened(ca.directory, tmp_path, ca=ca.ca_pem, **settings) as issuer,
     ):
         with pytest.raises(IssuanceFailed, match=message) as caught:
-            await issuer.check()
+            await issuer.check_account()
     assert EAB_KEY not in str(caught.value)
 
 
@@ -189,10 +189,10 @@ async def test_a_rolled_over_key_is_used_from_then_on_by_other_nodes_too(tmp_pat
             opened(ca.directory, tmp_path, ca=ca.ca_pem, storage=storage) as issuer,
             opened(ca.directory, None, ca=ca.ca_pem, storage=storage) as other,
         ):
-            await issuer.check()
-            await other.check()
+            await issuer.check_account()
+            await other.check_account()
             url, old = _url(tmp_path), (_account(tmp_path) / "private_key.pem").read_bytes()
-            await issuer.accounts.roll_over()
+            await issuer.accounts.rotate_account_key()
             assert (_account(tmp_path) / "private_key.pem").read_bytes() != old
             await issue(issuer, make_request("www.example.org"), DnsSolver(world))
             await issue(other, make_request("www.example.org"), DnsSolver(world))
@@ -206,35 +206,35 @@ async def test_a_roll_over_cut_short_is_sorted_out_by_the_next_who_uses_the_acco
     storage = MemoryStorage(SystemClock())
     async with pebble(tmp_path, always_valid=True) as ca, challtestsrv(tmp_path) as world:
         async with opened(ca.directory, None, ca=ca.ca_pem, storage=storage) as issuer:
-            await issuer.check()
-            url, old = (await issuer.facts()).account, await storage.get(ACCOUNT)
+            await issuer.check_account()
+            url, old = (await issuer.fetch_metadata()).account, await storage.get(ACCOUNT)
             if told:
-                await issuer.accounts.roll_over()
+                await issuer.accounts.rotate_account_key()
             new = await storage.get(ACCOUNT)
             assert old.value is not None
             assert new.value is not None
-            next_key = new.value["private_key"] if told else new_key()
+            next_key = new.value["private_key"] if told else generate_account_key()
             await storage.put(ACCOUNT, {**old.value, "next_private_key": next_key}, expected=new.version)
         async with opened(ca.directory, None, ca=ca.ca_pem, storage=storage) as issuer:
             await issue(issuer, make_request("www.example.org"), DnsSolver(world))
             found = (await storage.get(ACCOUNT)).value
             assert found is not None
             assert ("next_private_key" not in found) is told
-            await issuer.accounts.roll_over()
+            await issuer.accounts.rotate_account_key()
             await issue(issuer, make_request("www.example.org"), DnsSolver(world))
-            assert (await issuer.facts()).account == url
+            assert (await issuer.fetch_metadata()).account == url
 
 
 async def test_unregister_deactivates_and_forgets(tmp_path: Path) -> None:
     storage = MemoryStorage(SystemClock())
     async with pebble(tmp_path, always_valid=True) as ca, challtestsrv(tmp_path) as world:
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem, storage=storage) as issuer:
-            await issuer.check()
+            await issuer.check_account()
         key, account = (_account(tmp_path) / "private_key.pem").read_bytes(), (await storage.get(ACCOUNT)).value
         assert account is not None
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem, storage=storage, unregister=True) as issuer:
-            await issuer.check()
-            await issuer.check()
+            await issuer.check_account()
+            await issuer.check_account()
             with pytest.raises(IssuanceFailed, match="unregister: true"):
                 await issue(issuer, make_request("www.example.org"), DnsSolver(world))
         assert list(_account(tmp_path).iterdir()) == []
@@ -246,11 +246,11 @@ async def test_unregister_deactivates_and_forgets(tmp_path: Path) -> None:
         await storage.put(ACCOUNT, account, expected=0)
         async with opened(ca.directory, None, ca=ca.ca_pem, storage=storage) as issuer:
             with pytest.raises(AccountRefused, match=r"to register a new account.* wait for 'account deactivated'"):
-                await issuer.check()
+                await issuer.check_account()
         # A node that was away when the account was given up, and still has its copy.
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem, storage=storage, unregister=True) as issuer:
             with capture_logs() as logs:
-                await issuer.check()
+                await issuer.check_account()
             assert "account deactivated" in [one["event"] for one in logs]
         assert list(_account(tmp_path).iterdir()) == []
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem, storage=storage) as issuer:
@@ -269,7 +269,7 @@ async def test_a_trial_at_a_test_ca_leaves_the_account_at_the_real_one_as_it_was
                 ca.directory, tmp_path, ca=ca.ca_pem, storage=storage, format=lambda: formats.NEWEST
             ) as issuer:
                 await issue(issuer, make_request("www.example.org"), DnsSolver(world))
-                used.append((await issuer.facts()).account)
+                used.append((await issuer.fetch_metadata()).account)
         assert used[:2] == used[2:]
         assert used[0] != used[1]
 
@@ -289,9 +289,9 @@ async def test_a_certificate_of_the_ca_before_is_revoked_there_as_long_as_that_a
             old = [await issue(issuer, make_request("www.example.org"), DnsSolver(world)) for _ in range(2)]
         async with at(now) as issuer:
             new = await issue(issuer, make_request("www.example.org"), DnsSolver(world))
-            assert await issuer.revoke(old[0].chain, 1)
-            assert await before.status(int(describe(old[0].chain).serial, 16)) == "Revoked"
+            assert await issuer.revoke_certificate(old[0].chain, 1)
+            assert await before.status(int(parse_leaf_certificate(old[0].chain).serial, 16)) == "Revoked"
             before.program.kill()
             with pytest.raises(IssuanceFailed, match="used another CA earlier"):
-                await issuer.revoke(old[1].chain, 1)
-            assert await issuer.revoke(new.chain, 1)
+                await issuer.revoke_certificate(old[1].chain, 1)
+            assert await issuer.revoke_certificate(new.chain, 1)

@@ -9,8 +9,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from acme_manager.domain.keys import belong_together, certificate_id, describe
-from acme_manager.issuance.documents import SHORTEST_PAUSE
+from acme_manager.domain.keys import compute_ari_certificate_id, leaf_matches_csr_key, parse_leaf_certificate
+from acme_manager.issuance.documents import MIN_ARI_POLL_SECONDS
 from tests.fakes.storage import MemoryStorage
 from tests.integration.issuance.helpers import DnsSolver, SystemClock, issue, make_foreign_leaf, make_request, opened
 from tests.parts.acme2certifier import acme2certifier
@@ -28,27 +28,27 @@ async def test_a_bound_account_serves_every_node_and_hears_when_to_renew(tmp_pat
     ):
         async with opened(ca.directory, None, storage=storage, **BINDING) as issuer:
             issued = await issue(issuer, make_request("a.example.test"), DnsSolver(world))
-            facts = await issuer.facts()
+            facts = await issuer.fetch_metadata()
             assert (facts.renewal_info, set(facts.profiles)) == (True, {"short"})
-            info = await issuer.renewal_info(certificate_id(issued.chain))
+            info = await issuer.fetch_renewal_info(compute_ari_certificate_id(issued.chain))
             assert info is not None
-            leaf = describe(issued.chain)
+            leaf = parse_leaf_certificate(issued.chain)
             assert leaf.not_before < info.start < info.end <= leaf.not_after
             assert info.start - leaf.not_before > (leaf.not_after - leaf.not_before) / 2
-            assert info.ask_again == SHORTEST_PAUSE  # it says 5 s, which is more often than anybody should ask
-            assert await issuer.renewal_info(certificate_id(make_foreign_leaf())) is None
+            assert info.ask_again == MIN_ARI_POLL_SECONDS  # it says 5 s, which is more often than anybody should ask
+            assert await issuer.fetch_renewal_info(compute_ari_certificate_id(make_foreign_leaf())) is None
         async with opened(ca.directory, None, storage=storage) as other:  # found, not bound once more
-            assert (await other.facts()).account == facts.account
+            assert (await other.fetch_metadata()).account == facts.account
             request = make_request("a.example.test", replaces=issued.chain)
-            assert belong_together((await issue(other, request, DnsSolver(world))).chain, request.csr)
-            await other.revoke(issued.chain, 1)
+            assert leaf_matches_csr_key((await issue(other, request, DnsSolver(world))).chain, request.csr)
+            await other.revoke_certificate(issued.chain, 1)
 
 
 async def test_a_ca_that_wants_a_certificate_replaced_at_once_gives_a_window_that_has_begun(tmp_path: Path) -> None:
     async with challtestsrv(tmp_path) as world, acme2certifier(tmp_path, dns=world.dns, renew_now=True) as ca:
         async with opened(ca.directory, None) as issuer:
             issued = await issue(issuer, make_request("a.example.test"), DnsSolver(world))
-            info = await issuer.renewal_info(certificate_id(issued.chain))
+            info = await issuer.fetch_renewal_info(compute_ari_certificate_id(issued.chain))
         assert info is not None
         assert info.start < SystemClock().now() + timedelta(seconds=1)
         assert info.start < info.end

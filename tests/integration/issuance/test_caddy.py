@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.domain.keys import describe
+from acme_manager.domain.keys import parse_leaf_certificate
 from acme_manager.errors import IssuanceFailed
 from tests.integration.issuance.helpers import HttpSolver, issue, make_foreign_leaf, make_request, opened
 from tests.parts.caddy import caddy
@@ -25,23 +25,23 @@ async def test_an_address_is_issued_for_renewed_and_revoked(tmp_path: Path) -> N
         caddy(tmp_path) as ca,
         opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer,
     ):
-        await issuer.check()
+        await issuer.check_account()
         issued = [await issue(issuer, make_request(ADDRESS), HttpSolver(world)) for _ in range(2)]
-        await issuer.revoke(issued[0].chain)
+        await issuer.revoke_certificate(issued[0].chain)
         with pytest.raises(IssuanceFailed, match=r"may not know this certificate, .* used another CA earlier"):
-            await issuer.revoke(make_foreign_leaf())
+            await issuer.revoke_certificate(make_foreign_leaf())
         with pytest.raises(IssuanceFailed, match="remove 'days'"):
             await issue(issuer, make_request(ADDRESS, days=4000), HttpSolver(world))
-    leaf = describe(issued[1].chain)
+    leaf = parse_leaf_certificate(issued[1].chain)
     assert [str(one) for one in leaf.names] == [ADDRESS]
     assert leaf.not_after - leaf.not_before < timedelta(days=1)
 
 
 async def test_a_ca_that_has_lost_its_accounts_gets_ours_again_with_the_next_order_or_check(tmp_path: Path) -> None:
     async with caddy(tmp_path) as ca, opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer:
-        await issuer.check()
+        await issuer.check_account()
         for checked in (False, True):
             await ca.forget_accounts()
             if checked:
-                await issuer.check()
-            assert (await issuer.place(make_request("www.example.org"), math.inf)).authorizations
+                await issuer.check_account()
+            assert (await issuer.place_order(make_request("www.example.org"), math.inf)).authorizations

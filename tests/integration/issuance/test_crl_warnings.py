@@ -55,7 +55,7 @@ async def test_forecast_names_the_time_from_which_nginx_refuses_clients(tmp_path
         with case("a running agent ends the outage"):
             await site.bao.api("POST", "pki/config/crl", {"expiry": "336h"})
             await site.revoke(await site.issue("intern"))
-            assert (await site.agent.once()).code == OK
+            assert (await site.agent.once()).exit_code == OK
             assert await site.accepts(worker)
             assert "until" not in (await site.api.get("/api/v1/forecast")).json()
 

@@ -15,7 +15,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from msgspec.structs import replace
 
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.encoding import b64
+from acme_manager.domain.encoding import encode_base64url
 from acme_manager.errors import AcmeManagerError
 from tests.fakes import unusual_csr as csrs
 from tests.integration.issuance.pki_site import open_pki_site
@@ -114,7 +114,7 @@ class Paths:
 
     async def acme(self, name, csr):
         _, order = await self.acme_client.order(name, issuer="private")
-        _, order = await self.acme_client.post(order["finalize"], {"csr": b64(csr)})
+        _, order = await self.acme_client.post(order["finalize"], {"csr": encode_base64url(csr)})
         return order["status"] == "valid"
 
     async def renewal(self, name, csr):

@@ -57,7 +57,7 @@ async def test_published_record_survives_renewals_and_a_mismatch_raises_an_alert
 
         async def renew_and_install():
             (await api.post("/api/v1/certificate/renew", json={"name": "mail"})).raise_for_status()
-            assert (await agent.once("-client.pull-only")).code == 0
+            assert (await agent.once("-client.pull-only")).exit_code == 0
 
         async def alerts_become(*titles):
             async def has_them():

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from acme_manager.config.model import DnsConfig
-from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.persist import PersistRecord, PersistSolver, persist_name
-from acme_manager.domain.keys import belong_together
+from acme_manager.dns.lookup import DnsLookup
+from acme_manager.dns.persist import DnsPersistGrant, DnsPersistSolver, get_persist_record_name
+from acme_manager.domain.keys import leaf_matches_csr_key
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from tests.integration.issuance.helpers import SystemClock, issue, make_request, opened
@@ -22,22 +22,25 @@ async def test_a_record_that_stays_is_enough_for_a_name_and_its_wildcard(tmp_pat
         challtestsrv(tmp_path) as world,
         acme2certifier(tmp_path, dns=world.dns, caa_identity="ca.test", persist=True) as ca,
     ):
-        lookup = Lookup(DnsConfig(resolvers=(world.dns,), ask_authoritative=False))
-        solver = PersistSolver(lambda: lookup, SystemClock())
+        lookup = DnsLookup(DnsConfig(resolvers=(world.dns,), ask_authoritative=False))
+        solver = DnsPersistSolver(lambda: lookup, SystemClock())
         async with opened(ca.directory, None) as issuer:
             name, plain, wide = parse_identifier("a.example.test"), ["a.example.test"], ["*.a.example.test"]
             with pytest.raises(
                 DnsFailed, match=r'create: _validation-persist\.a\.example\.test\. IN TXT "ca\.test; acc'
             ):
                 await issue(issuer, make_request(*plain), solver)
-            account = (await issuer.facts()).account
-            await world.set_txt(persist_name(name), PersistRecord(issuers=("ca.test",), account=account).value())
+            account = (await issuer.fetch_metadata()).account
+            await world.set_txt(
+                get_persist_record_name(name), DnsPersistGrant(issuers=("ca.test",), account=account).format_txt_value()
+            )
             request = make_request(*plain)
-            assert belong_together((await issue(issuer, request, solver)).chain, request.csr)
+            assert leaf_matches_csr_key((await issue(issuer, request, solver)).chain, request.csr)
             with pytest.raises(DnsFailed, match="policy=wildcard"):
                 await issue(issuer, make_request(*wide), solver)
             await world.set_txt(
-                persist_name(name), PersistRecord(issuers=("ca.test",), account=account, wildcard=True).value()
+                get_persist_record_name(name),
+                DnsPersistGrant(issuers=("ca.test",), account=account, wildcard=True).format_txt_value(),
             )
             request = make_request(*wide)
-            assert belong_together((await issue(issuer, request, solver)).chain, request.csr)
+            assert leaf_matches_csr_key((await issue(issuer, request, solver)).chain, request.csr)

@@ -25,15 +25,15 @@ from acme_manager.agent.run import OK
 from acme_manager.config.embedded import EmbeddedConfig
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.certificate import Certificate, StoredCertificate
-from acme_manager.domain.private_ca import REVOKED, with_request
+from acme_manager.domain.private_ca import CRL_PEM_BLOCK, prepare_intermediate_csr
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.vault_pki import PkiIssuer
-from acme_manager.net.tls import any_server
+from acme_manager.net.tls import create_unverified_tls_context
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
-from acme_manager.services.private_ca.builtin_ca import HouseCa
-from acme_manager.services.private_ca.engine_ca import EngineCa
-from acme_manager.services.private_ca.records import CaRecords
+from acme_manager.services.private_ca.builtin_ca import BuiltinCaMaintainer
+from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
+from acme_manager.services.private_ca.records import PrivateCaRecords
 from acme_manager.storage.vault import open_vault
 from acme_manager.util.clock import SystemClock
 from scripts.manual import blocks, pages
@@ -95,7 +95,7 @@ async def test_services_know_each_other_by_the_ca_of_the_house_until_a_certifica
             command = f"sh -c 'echo x >> {told}'"
             wanted[0]["post_cmd_run"] = command
             agent.configure(*wanted, trust=["private-client"], cmd_enabled=True)
-            assert (done := await agent.once()).code == OK, done
+            assert (done := await agent.once()).exit_code == OK, done
             for role, purpose in PURPOSES.items():
                 with case(role):
                     found = x509.load_pem_x509_certificate((agent.certificates / role / f"{NAME}.crt").read_bytes())
@@ -114,7 +114,7 @@ async def test_services_know_each_other_by_the_ca_of_the_house_until_a_certifica
             with case("all programs of a host without certificates trust a server"):
                 caller = agent_of(tmp_path, running.url, token)
                 caller.configure(**CALLER["common"])
-                assert (done := await caller.once()).code == OK, done
+                assert (done := await caller.once()).exit_code == OK, done
                 await trusting_all(caller.folder, caller.certificates)
                 own = agent.certificates / "private-server" / f"{NAME}.crt"
                 verify = ["openssl", "verify", "-CAfile", f"{caller.folder}/ca-certificates.crt", "-untrusted"]
@@ -123,7 +123,7 @@ async def test_services_know_each_other_by_the_ca_of_the_house_until_a_certifica
                 shutil.copytree(agent.certificates / "private-client", agent.certificates / "stolen")
                 agent.configure(wanted[0], trust=["private-client"])
                 (await client.delete(f"/api/v1/certificate/private-client/{NAME}?revoke=true")).raise_for_status()
-                assert (done := await agent.once()).code == OK, done
+                assert (done := await agent.once()).exit_code == OK, done
                 assert told.read_text() == "x\nx\n"
                 assert await status(agent, "stolen") == httpx.codes.BAD_REQUEST
 
@@ -188,7 +188,7 @@ async def for_others(agent: Agent) -> None:
 
 def resumes(address: str) -> bool | None:
     """Whether a server goes on with the session of an earlier connection."""
-    context, session, resumed = any_server(), None, None
+    context, session, resumed = create_unverified_tls_context(), None, None
     context.maximum_version = ssl.TLSVersion.TLSv1_2  # then there is one after the handshake
     for _ in range(2):
         with socket.socket(socket.AF_UNIX) as plain:
@@ -209,26 +209,34 @@ async def test_a_new_intermediate_signs_once_hosts_know_it_and_comes_back_with_s
         await set_policy(bao, "house", rights + rights.replace("pki/*", "sys/mounts/pki"))
         role = await make_role(bao, token_policies=["shipped", "house"])
         settings = world.base.context.settings
-        settings.go_by(attrs.evolve(settings.config, embedded=EmbeddedConfig(), issuers={"house": config}))
+        settings.apply_config(attrs.evolve(settings.config, embedded=EmbeddedConfig(), issuers={"house": config}))
         async with open_vault(role, CollectorRegistry()) as vault:
-            house = HouseCa(world.base, vault.pki)
-            metrics = IssuanceMetrics.on(CollectorRegistry())
-            records = CaRecords(world.base.storage, world.base.prefix)
+            house = BuiltinCaMaintainer(world.base, vault.get_pki_engine)
+            metrics = IssuanceMetrics.for_registry(CollectorRegistry())
+            records = PrivateCaRecords(world.base.storage, world.base.certificate_prefix)
 
-            def new_ca() -> EngineCa:
-                return EngineCa(
-                    "pki", vault.pki("pki"), records, clock, storage_format=world.cluster.format, built_in=True
+            def new_ca() -> EnginePrivateCa:
+                return EnginePrivateCa(
+                    "pki",
+                    vault.get_pki_engine("pki"),
+                    records,
+                    clock,
+                    storage_format=world.cluster.get_data_format,
+                    built_in=True,
                 )
 
             async def signer() -> str:
                 """Who signs after the leader has looked."""
                 await house.run_once()
                 await new_ca().reconcile()
-                issuer = PkiIssuer(config, vault.pki("pki"), metrics, clock, new_ca())
-                await issuer.check()
-                order = await issuer.place(request := make_request("worker"), math.inf)
-                chain = (await issuer.finalize(order, request, math.inf)).certificate
-                trust, files = await issuer.trust(), [tmp_path / name for name in ("roots", "revoked", "chain")]
+                issuer = PkiIssuer(config, vault.get_pki_engine("pki"), metrics, clock, new_ca())
+                await issuer.check_account()
+                order = await issuer.place_order(request := make_request("worker"), math.inf)
+                chain = (await issuer.finalize_order(order, request, math.inf)).certificate
+                trust, files = (
+                    await issuer.fetch_trust_bundle(),
+                    [tmp_path / name for name in ("roots", "revoked", "chain")],
+                )
                 for file, text in zip(files, (trust.roots, trust.revoked, chain), strict=True):
                     file.write_text(text)
                 roots, revoked, own = map(str, files)
@@ -239,7 +247,7 @@ async def test_a_new_intermediate_signs_once_hosts_know_it_and_comes_back_with_s
             first, nowhere = await signer(), attrs.evolve(config, role="none")
             assert (await bao.api("GET", "pki/config/auto-tidy"))["data"]["tidy_cert_store"], "storage grows for ever"
             with pytest.raises(IssuanceFailed, match="unknown role: none"):
-                await PkiIssuer(nowhere, vault.pki("pki"), metrics, clock, new_ca()).check()
+                await PkiIssuer(nowhere, vault.get_pki_engine("pki"), metrics, clock, new_ca()).check_account()
             clock.at += timedelta(days=735)
             assert await signer() == first
             assert (tmp_path / "revoked").read_text().count("BEGIN") == 3
@@ -249,22 +257,26 @@ async def test_a_new_intermediate_signs_once_hosts_know_it_and_comes_back_with_s
             known = (tmp_path / "revoked").read_text()
             clock.at = SystemClock().now() + timedelta(days=10)  # of the 14 that a list lasts
             assert await signer() == second
-            assert not set(REVOKED.findall(known)) & set(REVOKED.findall((tmp_path / "revoked").read_text()))
+            assert not set(CRL_PEM_BLOCK.findall(known)) & set(
+                CRL_PEM_BLOCK.findall((tmp_path / "revoked").read_text())
+            )
             stolen = (tmp_path / "chain").read_text()
-            issuer = PkiIssuer(config, vault.pki("pki"), metrics, clock, new_ca())
-            world.base.issuers.replace({"house": ConfiguredIssuer(config, issuer)})
+            issuer = PkiIssuer(config, vault.get_pki_engine("pki"), metrics, clock, new_ca())
+            world.base.issuers.replace_all({"house": ConfiguredIssuer(config, issuer)})
             one = StoredCertificate(certificate=Certificate(owner="o", issuer="house", domain="worker"), cert=stolen)
             assert await world.removal.revocations.revoker.revoke(one)
             await bao.api("POST", "pki/issuers/import/bundle", {"pem_bundle": without_lists(clock.at)})
             assert await signer() == second, "earlier releases have brought some that may not sign lists"
             await bao.api("DELETE", "sys/mounts/pki")
             assert await signer() == second
-            lists = map(x509.load_pem_x509_crl, map(str.encode, REVOKED.findall((tmp_path / "revoked").read_text())))
+            lists = map(
+                x509.load_pem_x509_crl, map(str.encode, CRL_PEM_BLOCK.findall((tmp_path / "revoked").read_text()))
+            )
             serial = x509.load_pem_x509_certificate(stolen.encode()).serial_number
             assert any(one.get_revoked_certificate_by_serial_number(serial) for one in lists)
 
 
 def without_lists(begin: datetime) -> str:
     """An intermediate with its key and its root, which may not sign lists of what was revoked."""
-    key, request = with_request("")
-    return key + REVOKED.sub("", sign(*new_root(), request, begin, {x509.KeyUsage: None}))
+    key, request = prepare_intermediate_csr("")
+    return key + CRL_PEM_BLOCK.sub("", sign(*new_root(), request, begin, {x509.KeyUsage: None}))

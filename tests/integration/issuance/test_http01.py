@@ -9,8 +9,8 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from acme_manager.config.http_stores import HttpStoreConfig, MemcachedConfig, S3Config, WebrootConfig
-from acme_manager.domain.keys import belong_together
-from acme_manager.services.issuers.solvers import store_solver
+from acme_manager.domain.keys import leaf_matches_csr_key
+from acme_manager.services.issuers.solvers import build_store_solver
 from tests.integration.issuance.helpers import SystemClock, issue, make_request, opened
 from tests.parts.challtestsrv import challtestsrv
 from tests.parts.memcached import memcached
@@ -51,5 +51,5 @@ async def test_pebble_believes_what_nginx_takes_from_a_folder_from_memcached_and
             }
             for host, (name, config) in stores.items():
                 request = make_request(host)
-                solver = store_solver(name, config, bucket.environ, SystemClock())
-                assert belong_together((await issue(issuer, request, solver)).chain, request.csr)
+                solver = build_store_solver(name, config, bucket.environ, SystemClock())
+                assert leaf_matches_csr_key((await issue(issuer, request, solver)).chain, request.csr)

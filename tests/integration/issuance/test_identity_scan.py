@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.runbook import entry_of
+from acme_manager.domain.runbook import get_runbook_entry
 from acme_manager.errors import StorageUnavailable
 from acme_manager.services.certificates import identity_scan
 from acme_manager.services.certificates.identity_scan import IdentityScan
@@ -23,7 +23,7 @@ from tests.unit.web.browser import administrator, owner
 @contextmanager
 def as_earlier_release():
     with without_csr_checks(), pytest.MonkeyPatch.context() as patch:
-        patch.setattr("acme_manager.issuance.pki_signing.validate_certificate", lambda *_, **__: ())
+        patch.setattr("acme_manager.issuance.pki_signing.validate_issued_certificate", lambda *_, **__: ())
         yield
 
 
@@ -79,9 +79,9 @@ async def test_wrongly_issued_certificates_raise_alerts_until_revoked(tmp_path, 
         shown = await alerts(admin)
         assert len(shown) == 3
         for name, issued in wrong.items():
-            detail = shown[entry_of("identities").about(f"alice/private/{name}")]
+            detail = shown[get_runbook_entry("identities").format_title(f"alice/private/{name}")]
             assert f"{issued['serial']} from the issuer private also certifies CN=admin-{name}, DNS:admin" in detail
-            assert entry_of("identities").advice in detail
+            assert get_runbook_entry("identities").advice in detail
         assert await alerts(await owner(site.api)) == {}
 
         with case("the report is limited, and says how many it leaves out"), monkeypatch.context() as patch:

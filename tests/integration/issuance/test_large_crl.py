@@ -16,12 +16,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from acme_manager.config.embedded import StorageSecret
-from acme_manager.domain.ca_hierarchy import to_pem
+from acme_manager.domain.ca_hierarchy import certificate_to_pem
 from acme_manager.domain.crl_bundle import parse_crl_bundle
-from acme_manager.domain.keys import common_name, read_private_key
-from acme_manager.domain.private_ca import signing
+from acme_manager.domain.keys import build_x509_name, read_private_key
+from acme_manager.domain.private_ca import select_signing_intermediate
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import together
+from acme_manager.util.concurrency import map_concurrently
 from tests.integration.issuance.test_revocation_survives_restore import back_up, lose_everything_and_restore, run_agent
 from tests.parts.mutual_tls import CLIENT_ISSUER, MutualTls, mutual_tls
 from tests.parts.node import AS_ADMINISTRATOR
@@ -56,26 +56,26 @@ async def fill_crl(site: MutualTls) -> set[int]:
     now = SystemClock().now()
     async with storage_client(site) as storage:
         record = await storage.get("secret/data/certificates/.acme-manager/house-ca")
-        intermediate = signing(record.json()["data"]["data"]["pem"], now)
+        intermediate = select_signing_intermediate(record.json()["data"]["data"]["pem"], now)
         key = read_private_key(intermediate)
         issuer = x509.load_pem_x509_certificate(intermediate.encode()).subject
 
         async def revoke(serial: int) -> None:
             builder = x509.CertificateBuilder(
-                issuer, common_name("w"), key.public_key(), serial, now, now + timedelta(30)
+                issuer, build_x509_name("w"), key.public_key(), serial, now, now + timedelta(30)
             )
-            pem = to_pem(builder.sign(key, SHA256()))
+            pem = certificate_to_pem(builder.sign(key, SHA256()))
             (await storage.post("pki/revoke", json={"certificate": pem})).raise_for_status()
 
         serials = {x509.random_serial_number() for _ in range(ENTRIES)}
-        await together(revoke, serials, at_once=8)
+        await map_concurrently(revoke, serials, max_concurrency=8)
     return serials
 
 
 async def served_serials(site: MutualTls) -> set[int]:
     while not (answer := await site.api.get(TRUST_URL)).is_success:  # noqa: ASYNC110 it asks a server
         await trio.sleep(1)
-    return {serial for crl in parse_crl_bundle(answer.json()["revoked"]) for serial in crl.serials()}
+    return {serial for crl in parse_crl_bundle(answer.json()["revoked"]) for serial in crl.read_revoked_serials()}
 
 
 async def revoke_in_bulk(site: MutualTls) -> None:
@@ -91,7 +91,9 @@ async def test_crl_holds_100000_entries(tmp_path):
     async with mutual_tls(tmp_path, embedded=True) as site:
         good = await site.issue("good")
         stolen = await site.issue("stolen")
-        bulk = await together(site.issue, [f"{number}.bulk.test" for number in range(BULK_CERTIFICATES)], at_once=4)
+        bulk = await map_concurrently(
+            site.issue, [f"{number}.bulk.test" for number in range(BULK_CERTIFICATES)], max_concurrency=4
+        )
         with step(f"{ENTRIES} revocations in the engine"):
             revoked = await fill_crl(site)
         with step("one more revocation"):

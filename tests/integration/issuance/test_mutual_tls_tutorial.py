@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.config.load import load
+from acme_manager.config.load import load_config
 from acme_manager.domain.server_identity import ServerIdentity
 from scripts.manual import Block, blocks
 from tests.integration.site import eventually
@@ -57,7 +57,7 @@ async def test_tutorial_ends_with_nginx_refusing_the_revoked_certificate(tmp_pat
         await node.start()
         await eventually(lambda: private_ca_is_ready(node))
 
-        config = load(node.folder / "config.yml", {})
+        config = load_config(node.folder / "config.yml", {})
         variables = {
             "URL": node.url.replace("http:", "https:"),
             "API_KEY": API_KEY,

@@ -9,9 +9,9 @@ from cryptography import x509
 
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.chain import describe_chain
-from acme_manager.domain.keys import KeyType, describe, spki
+from acme_manager.domain.keys import KeyType, encode_public_key_info, parse_leaf_certificate
 from acme_manager.errors import IssuanceFailed
-from acme_manager.issuance.crl import fetch_crl, revoked_in
+from acme_manager.issuance.crl import fetch_crl, find_revoked_serials
 from acme_manager.util.clock import SystemClock
 from tests.integration.issuance.helpers import DnsSolver, Record, issue, make_request, opened
 from tests.parts.challtestsrv import challtestsrv
@@ -25,18 +25,25 @@ async def test_names_wildcards_and_both_kinds_of_key_are_issued_for_and_revoked(
             request = make_request("example.org", "*.example.org", "www.example.net")
             issued = await issue(issuer, request, DnsSolver(world), record=record)
             again = await issue(issuer, request, DnsSolver(world), resume=record.placed[-1])
-            await issuer.revoke(issued.chain, 4)
-            await issuer.revoke(issued.chain, 4)
+            await issuer.revoke_certificate(issued.chain, 4)
+            await issuer.revoke_certificate(issued.chain, 4)
             strong = make_request("a.example.org", "*.a.example.org", key_type=KeyType.RSA2048)
-            assert describe((await issue(issuer, strong, DnsSolver(world, room=1))).chain).encryption == "RSA-2048"
+            assert (
+                parse_leaf_certificate((await issue(issuer, strong, DnsSolver(world, room=1))).chain).encryption
+                == "RSA-2048"
+            )
         for trace in record.placed[-1].traces:
             assert await world.txt(trace["host"]) == set()
         (url,) = describe_chain(issued.chain)[0].crl_urls
         leaf, ca = x509.load_pem_x509_certificates(issued.chain.encode())
         crl = await fetch_crl(url, IssuerConfig(name="bao", ca_dir_url=bao.directory), {})
-    revoked = revoked_in(crl, spki(ca), {leaf.serial_number, 1}, SystemClock().now())
+    revoked = find_revoked_serials(crl, encode_public_key_info(ca), {leaf.serial_number, 1}, SystemClock().now())
     assert revoked.keys() == {leaf.serial_number}
-    assert {str(name) for name in describe(issued.chain).names} == {"example.org", "*.example.org", "www.example.net"}
+    assert {str(name) for name in parse_leaf_certificate(issued.chain).names} == {
+        "example.org",
+        "*.example.org",
+        "www.example.net",
+    }
     assert again.url == issued.url
 
 
@@ -44,15 +51,15 @@ async def test_an_account_that_this_ca_still_finds_although_it_was_given_up_can_
     key = tmp_path / "accounts/ca/private_key.pem"
     async with challtestsrv(tmp_path) as world, openbao(tmp_path, pki_acme=True, dns_resolver=world.dns) as bao:
         async with opened(bao.directory, tmp_path) as issuer:
-            await issuer.check()
+            await issuer.check_account()
         used = key.read_bytes()
         for _ in range(2):
             key.write_bytes(used)
             async with opened(bao.directory, tmp_path, unregister=True) as issuer:
-                await issuer.check()
+                await issuer.check_account()
             assert not key.exists()
         async with opened(bao.directory, tmp_path) as issuer:
-            await issuer.check()
+            await issuer.check_account()
     assert key.read_bytes() != used
 
 
@@ -63,7 +70,7 @@ async def test_a_binding_is_needed_where_it_is_required(tmp_path: Path) -> None:
     ):
         async with opened(bao.directory, tmp_path) as issuer:
             with pytest.raises(IssuanceFailed, match="set the issuer's 'eab', 'kid' and 'hmac'"):
-                await issuer.check()
+                await issuer.check_account()
         binding = await bao.new_eab()
         async with opened(bao.directory, tmp_path, eab=True, kid=binding.kid, hmac=binding.hmac) as issuer:
             await issue(issuer, make_request("www.example.org"), DnsSolver(world))

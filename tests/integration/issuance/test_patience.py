@@ -9,7 +9,7 @@ import attrs
 import pytest
 import trio
 
-from acme_manager.domain.keys import belong_together
+from acme_manager.domain.keys import leaf_matches_csr_key
 from acme_manager.errors import IssuerUnavailable
 from tests.integration.issuance.helpers import DnsSolver, Record, issue, make_request, opened
 from tests.parts.challtestsrv import challtestsrv
@@ -58,7 +58,7 @@ async def test_a_ca_that_takes_few_requests_gets_one_order_for_many_names(tmp_pa
         proxy.plan(gate, times=10**6)
         record = Record()
         issued = await issue(issuer, request, DnsSolver(world), record=record)
-    assert belong_together(issued.chain, request.csr)
+    assert leaf_matches_csr_key(issued.chain, request.csr)
     assert gate.refused
     assert len({order.url for order in record.placed}) == proxy.count("POST /order-plz") == 1
 
@@ -77,4 +77,4 @@ async def test_an_order_that_takes_longer_than_its_callers_wait_is_not_placed_ag
         proxy.heal()
         issued = await issue(issuer, request, DnsSolver(world), resume=record.placed[-1])
         assert (proxy.count("POST /order-plz"), proxy.count("POST /finalize-order/")) == (1, 1)
-    assert belong_together(issued.chain, request.csr)
+    assert leaf_matches_csr_key(issued.chain, request.csr)

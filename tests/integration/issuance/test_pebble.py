@@ -11,10 +11,17 @@ from cryptography import x509
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
-from acme_manager.domain.keys import KeyType, belong_together, describe, key_to_pem, make_key, split_chain
-from acme_manager.errors import DirectoryUnavailable, IssuanceFailed, IssuerUnavailable
-from acme_manager.issuance.documents import root_name
-from acme_manager.ports.issuance import PlacedOrder, Step
+from acme_manager.domain.keys import (
+    KeyType,
+    generate_private_key,
+    key_to_pem,
+    leaf_matches_csr_key,
+    parse_leaf_certificate,
+    split_chain,
+)
+from acme_manager.errors import AcmeDirectoryUnavailable, IssuanceFailed, IssuerUnavailable
+from acme_manager.issuance.documents import get_root_common_name
+from acme_manager.ports.issuance import IssuanceStep, PlacedOrder
 from tests.fakes.order import obtain
 from tests.integration.issuance.helpers import DnsSolver, HttpSolver, Record, issue, make_request, opened
 from tests.parts.challtestsrv import challtestsrv
@@ -33,7 +40,7 @@ async def test_every_key_type_is_issued_for(tmp_path: Path, key_type: KeyType) -
         request = await trio.to_thread.run_sync(lambda: make_request("www.example.org", key_type=key_type))
         issued = await issue(issuer, request, DnsSolver(world))
     expected = {"R": f"RSA-{key_type[3:]}", "E": f"ECDSA-{key_type[2:]}"}[key_type[0]]
-    assert describe(issued.chain).encryption == expected
+    assert parse_leaf_certificate(issued.chain).encryption == expected
 
 
 async def test_a_csr_with_the_version_of_an_old_certbot_is_issued_for(tmp_path: Path) -> None:
@@ -44,7 +51,7 @@ async def test_a_csr_with_the_version_of_an_old_certbot_is_issued_for(tmp_path: 
         opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer,
     ):
         issued = await issue(issuer, attrs.evolve(make_request("www.example.org"), csr=csr), DnsSolver(world))
-    assert belong_together(issued.chain, csr)
+    assert leaf_matches_csr_key(issued.chain, csr)
 
 
 async def test_an_order_tells_its_steps_and_its_traces_before_anything_is_visible(tmp_path: Path) -> None:
@@ -64,7 +71,13 @@ async def test_an_order_tells_its_steps_and_its_traces_before_anything_is_visibl
         left = await world.txt("_acme-challenge.www.example.org")
     assert visible == [set()]
     assert left == set()
-    assert record.steps == [Step.ORDERED, Step.PRESENTED, Step.VALIDATED, Step.FINALIZED, Step.ISSUED]
+    assert record.steps == [
+        IssuanceStep.ORDERED,
+        IssuanceStep.PRESENTED,
+        IssuanceStep.VALIDATED,
+        IssuanceStep.FINALIZED,
+        IssuanceStep.ISSUED,
+    ]
     assert [trace["host"] for trace in record.placed[0].traces] == ["_acme-challenge.www.example.org"]
     assert issued.url.startswith("https://localhost:")
     leaf, rest = split_chain(issued.chain)
@@ -79,7 +92,7 @@ async def test_wildcard_and_apex_share_a_certificate(tmp_path: Path) -> None:
         opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer,
     ):
         issued = await issue(issuer, make_request("example.org", "*.example.org"), DnsSolver(world))
-    assert {str(name) for name in describe(issued.chain).names} == {"example.org", "*.example.org"}
+    assert {str(name) for name in parse_leaf_certificate(issued.chain).names} == {"example.org", "*.example.org"}
 
 
 async def test_http_01_proves_names_and_addresses(tmp_path: Path) -> None:
@@ -91,9 +104,9 @@ async def test_http_01_proves_names_and_addresses(tmp_path: Path) -> None:
         named = await issue(issuer, make_request("www.example.org"), HttpSolver(world))
         mixed = await issue(issuer, make_request("www.example.org", "127.0.0.1"), HttpSolver(world))
         alone = await issue(issuer, make_request("127.0.0.1"), HttpSolver(world))
-    assert [str(name) for name in describe(named.chain).names] == ["www.example.org"]
-    assert {str(name) for name in describe(mixed.chain).names} == {"www.example.org", "127.0.0.1"}
-    assert [str(name) for name in describe(alone.chain).names] == ["127.0.0.1"]
+    assert [str(name) for name in parse_leaf_certificate(named.chain).names] == ["www.example.org"]
+    assert {str(name) for name in parse_leaf_certificate(mixed.chain).names} == {"www.example.org", "127.0.0.1"}
+    assert [str(name) for name in parse_leaf_certificate(alone.chain).names] == ["127.0.0.1"]
 
 
 async def test_ten_names_are_proven_at_once(tmp_path: Path) -> None:
@@ -104,7 +117,7 @@ async def test_ten_names_are_proven_at_once(tmp_path: Path) -> None:
         opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer,
     ):
         issued = await issue(issuer, make_request(*names), DnsSolver(world))
-    assert sorted(str(name) for name in describe(issued.chain).names) == names
+    assert sorted(str(name) for name in parse_leaf_certificate(issued.chain).names) == names
 
 
 async def test_a_nonce_refused_every_second_time_does_not_matter(tmp_path: Path) -> None:
@@ -139,12 +152,12 @@ async def test_eight_at_once_and_more_wait_for_their_turn(tmp_path: Path) -> Non
     ):
         seen: list[float | None] = []
 
-        def look(_step: Step) -> None:
+        def look(_step: IssuanceStep) -> None:
             seen.append(registry.get_sample_value("acme_manager_issuer_orders_in_flight", {"issuer": "ca"}))
 
         async def one(number: int) -> None:
             request = make_request(f"n{number}.example.org")
-            async with issuer.slot():
+            async with issuer.acquire_order_slot():
                 await obtain(issuer, request, DnsSolver(world), placed=Record().on_placed, step=look)
 
         with trio.fail_after(PATIENCE):
@@ -192,11 +205,11 @@ async def test_the_preferred_chain_is_chosen_among_the_alternates(tmp_path: Path
         for name in names:
             async with opened(ca.directory, tmp_path, ca=ca.ca_pem, preferred_chain=name) as issuer:
                 issued = await issue(issuer, make_request("www.example.org"), DnsSolver(world))
-                assert root_name(issued.chain) == name
+                assert get_root_common_name(issued.chain) == name
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem, preferred_chain="No Such Root") as issuer:
             with capture_logs() as logs:
                 issued = await issue(issuer, make_request("www.example.org"), DnsSolver(world))
-            assert root_name(issued.chain) == names[0]
+            assert get_root_common_name(issued.chain) == names[0]
             assert [line["offered"] for line in logs if "does not offer the preferred chain" in line["event"]] == [
                 names
             ]
@@ -211,7 +224,7 @@ async def test_days_and_profile_are_passed_on(tmp_path: Path) -> None:
     ):
         # Pebble knows neither profiles nor a way to refuse them; it does honour notAfter.
         request = make_request("www.example.org", days=7, profile="shortlived")
-        facts = describe((await issue(issuer, request, DnsSolver(world))).chain)
+        facts = parse_leaf_certificate((await issue(issuer, request, DnsSolver(world))).chain)
     assert 6 <= (facts.not_after - facts.not_before).days <= 7
 
 
@@ -221,26 +234,26 @@ async def test_revoking_is_done_once_and_twice(tmp_path: Path) -> None:
         pebble(tmp_path, dns=world.dns) as ca,
         opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer,
     ):
-        key = make_key(KeyType.EC256)
+        key = generate_private_key(KeyType.EC256)
         for private_key in ("", key_to_pem(key)):  # by the account's key, and by the certificate's
             issued = await issue(issuer, make_request("www.example.org", key=key), DnsSolver(world))
-            serial = int(describe(issued.chain).serial, 16)
+            serial = int(parse_leaf_certificate(issued.chain).serial, 16)
             assert await ca.status(serial) == "Valid"
-            await issuer.revoke(issued.chain, 4, private_key=private_key)
+            await issuer.revoke_certificate(issued.chain, 4, private_key=private_key)
             assert await ca.status(serial) == "Revoked"
-            await issuer.revoke(issued.chain)
+            await issuer.revoke_certificate(issued.chain)
         with pytest.raises(IssuanceFailed, match="not a certificate"):
-            await issuer.revoke("nonsense")
+            await issuer.revoke_certificate("nonsense")
 
 
 async def test_a_ca_that_is_away_is_reported_in_time_and_healed_from(tmp_path: Path) -> None:
     async with challtestsrv(tmp_path) as world, pebble(tmp_path, dns=world.dns) as ca:
         await ca.stop()
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer:
-            with pytest.raises(DirectoryUnavailable, match="localhost"):
-                await issuer.check()
+            with pytest.raises(AcmeDirectoryUnavailable, match="localhost"):
+                await issuer.check_account()
             await ca.start()
-            await issuer.check()
+            await issuer.check_account()
             await issue(issuer, make_request("www.example.org"), DnsSolver(world))
 
 
@@ -251,7 +264,7 @@ async def test_a_ca_that_nobody_vouches_for_is_refused_at_once(tmp_path: Path) -
         opened(ca.directory, tmp_path) as issuer,
     ):
         with trio.fail_after(PATIENCE), pytest.raises(IssuerUnavailable, match="ca_bundle"):
-            await issuer.check()
+            await issuer.check_account()
 
 
 async def test_a_ca_that_hangs_is_given_up_at_the_deadline_and_leaves_no_record(tmp_path: Path) -> None:
@@ -263,8 +276,8 @@ async def test_a_ca_that_hangs_is_given_up_at_the_deadline_and_leaves_no_record(
         record = Record()
         solver = DnsSolver(world)
 
-        def freeze(step: Step) -> None:
-            if step is Step.PRESENTED:
+        def freeze(step: IssuanceStep) -> None:
+            if step is IssuanceStep.PRESENTED:
                 ca.program.freeze()
 
         with pytest.raises(trio.TooSlowError), trio.fail_after(1):

@@ -13,15 +13,15 @@ from cryptography.x509.oid import NameOID
 from structlog.testing import capture_logs
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.domain.causes import classify
+from acme_manager.domain.causes import classify_issuance_error
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.keys import SIGNS_CERTIFICATES, KeyType, common_name, key_to_pem, make_key
-from acme_manager.domain.runbook import entry_of
+from acme_manager.domain.keys import CA_KEY_USAGE, KeyType, build_x509_name, generate_private_key, key_to_pem
+from acme_manager.domain.runbook import get_runbook_entry
 from acme_manager.errors import CertificateRejected, PrivateCaFault
-from acme_manager.services.alerts.system import troubles
-from acme_manager.services.health.issuers import IssuerHealth
+from acme_manager.services.alerts.system import compute_system_alerts
+from acme_manager.services.health.issuers import IssuerHealthChecker
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import Bell
+from acme_manager.util.concurrency import WakeupEvent
 from tests.integration.issuance.pki_site import OPEN_ROLE, POLICY, READ_ROLES, ROOT, create_engine, open_pki_site
 from tests.integration.site import case, leaf, names
 from tests.integration.storage.roles import set_policy
@@ -34,13 +34,13 @@ SHOP_ID = CertificateId("alice", "private", "shop.example.com")
 
 def expired_root():
     """Return the key and certificate of a root that expired a minute ago."""
-    key, name, now = make_key(KeyType.EC256), common_name("Expired Root"), SystemClock().now()
+    key, name, now = generate_private_key(KeyType.EC256), build_x509_name("Expired Root"), SystemClock().now()
     builder = x509.CertificateBuilder(
         name, name, key.public_key(), 1, now - timedelta(days=9), now - timedelta(minutes=1)
     )
     builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
     builder = builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-    certificate = builder.add_extension(SIGNS_CERTIFICATES, critical=True).sign(key, hashes.SHA256())
+    certificate = builder.add_extension(CA_KEY_USAGE, critical=True).sign(key, hashes.SHA256())
     return key_to_pem(key) + certificate.public_bytes(Encoding.PEM).decode()
 
 
@@ -69,9 +69,13 @@ FAULTS = {
 
 async def alerts_after_health_check(site):
     world = site.house.world
-    await IssuerHealth(world.base.issuers, world.findings, world.issuing.store, Bell()).check_all()
+    await IssuerHealthChecker(
+        world.base.issuers, world.findings, world.issuing.store, WakeupEvent()
+    ).check_all_issuers()
     return [
-        alert for alert in troubles(world.services.surroundings, {}, all=True, admin=True) if "private" in alert.key
+        alert
+        for alert in compute_system_alerts(world.services.surroundings, {}, sees_all=True, is_admin=True)
+        if "private" in alert.key
     ]
 
 
@@ -90,7 +94,7 @@ async def test_fault_of_the_ca_fails_preflight_and_renewal_and_triggers_the_fall
                 (alert,) = await alerts_after_health_check(site)
                 assert alert.title == "Private CA private can't sign"
                 assert explanation in alert.detail
-                assert entry_of("private_ca").advice in alert.detail
+                assert get_runbook_entry("private_ca").advice in alert.detail
                 _, check = await site.call("POST", "/check", headers, **SHOP, name="new")
                 (failed,) = [finding for finding in check["findings"] if finding["ok"] is False]
                 assert (check["ok"], failed["check"]) == (False, "issuer")
@@ -101,7 +105,7 @@ async def test_fault_of_the_ca_fails_preflight_and_renewal_and_triggers_the_fall
                 assert explanation in problem["detail"]
                 with pytest.raises(PrivateCaFault) as fault:
                     await world.certificates.renew(SHOP_ID, "due")
-                assert classify(fault.value).counted
+                assert classify_issuance_error(fault.value).counted
 
                 site.configure("private", fallback=("spare",))
                 assert (await world.certificates.renew(SHOP_ID, "due")).certificate.issued_by == "spare"

@@ -19,11 +19,11 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.embedded import EmbeddedConfig
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.domain.keys import KeyType, make_csr, make_key, read_private_key
+from acme_manager.domain.keys import KeyType, create_csr, generate_private_key, read_private_key
 from acme_manager.domain.names import parse_identifier
-from acme_manager.domain.offline_root import check_signed
-from acme_manager.domain.private_ca import with_request
-from acme_manager.services.private_ca.builtin_ca import HouseCa
+from acme_manager.domain.offline_root import validate_offline_root_import
+from acme_manager.domain.private_ca import prepare_intermediate_csr
+from acme_manager.services.private_ca.builtin_ca import BuiltinCaMaintainer
 from acme_manager.storage.vault import open_vault
 from acme_manager.util.clock import SystemClock
 from scripts.manual import blocks
@@ -56,7 +56,7 @@ def distribution_point(certificate):
 
 async def sign(bao, role, *names, key_type=KeyType.EC256):
     """Have the engine sign a CSR, and return the chain in PEM."""
-    der = make_csr(make_key(key_type), [parse_identifier(name) for name in names])
+    der = create_csr(generate_private_key(key_type), [parse_identifier(name) for name in names])
     csr = x509.load_der_x509_csr(der).public_bytes(Encoding.PEM).decode()
     signed = (await bao.api("POST", f"pki/sign/{role}", {"csr": csr}))["data"]
     return "\n".join([signed["certificate"], *signed["ca_chain"]])
@@ -76,8 +76,8 @@ async def created_by_the_server(bao):
     async with open_world(clock=clock) as world, open_vault(role, CollectorRegistry()) as vault:
         settings = world.base.context.settings
         issuers = {"private": IssuerConfig(name="private", type=VAULT_PKI, role="clients")}
-        settings.go_by(attrs.evolve(settings.config, embedded=EmbeddedConfig(), issuers=issuers))
-        private_ca = HouseCa(world.base, vault.pki)
+        settings.apply_config(attrs.evolve(settings.config, embedded=EmbeddedConfig(), issuers=issuers))
+        private_ca = BuiltinCaMaintainer(world.base, vault.get_pki_engine)
         await private_ca.run_once()
         with case("without an external URL, there is no distribution point"), pytest.raises(x509.ExtensionNotFound):
             distribution_point(x509.load_pem_x509_certificate((await sign(bao, "clients", "a.example.com")).encode()))
@@ -87,7 +87,7 @@ async def created_by_the_server(bao):
         issued = {"after an upgrade": await sign(bao, "clients", "a.example.com")}
 
         ui = attrs.evolve(settings.config.ui, external_url="https://acme.example.com/ca")
-        settings.go_by(attrs.evolve(settings.config, ui=ui))
+        settings.apply_config(attrs.evolve(settings.config, ui=ui))
         for step, days in (("first intermediate", 731), ("second intermediate", 9)):
             clock.at += timedelta(days=days)
             await private_ca.run_once()
@@ -126,11 +126,11 @@ async def created_by_the_vault_recipe(bao, folder):
 
 async def created_by_the_offline_recipe(folder):
     folder = new_folder(folder, "offline")
-    bundle, request = with_request("")
+    bundle, request = prepare_intermediate_csr("")
     (folder / "ca.csr").write_text(request)
     await trio.run_process(["bash", "-euc", OFFLINE_ROOT], cwd=folder, capture_stderr=True)
     signed = (folder / "signed.pem").read_text()
-    assert check_signed(bundle, signed, SystemClock().now()) == []
+    assert validate_offline_root_import(bundle, signed, SystemClock().now()) == []
     return {"offline recipe": signed}
 
 

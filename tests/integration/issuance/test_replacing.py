@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from acme_manager.domain.keys import certificate_id
-from acme_manager.domain.runbook import entry_of
+from acme_manager.domain.keys import compute_ari_certificate_id
+from acme_manager.domain.runbook import get_runbook_entry
 from tests.integration.site import Site, case, eventually, leaf, open_site
 from tests.parts.agent import agent_of
 from tests.parts.ari import ari_front
@@ -109,12 +109,12 @@ async def a_ca_moves_windows_far_from_the_end(fleet: Fleet) -> None:
         await eventually(configured)
         made = [await fleet.get(domains[0], "ari"), *[await fleet.request(one, "ari") for one in domains[1:]]]
         await eventually(known)
-        windows.doomed |= {certificate_id(one["cert"]) for one in made}
+        windows.doomed |= {compute_ari_certificate_id(one["cert"]) for one in made}
         await fleet.replace(issuers=["ari"], ari=True)
         now = {leaf(await fleet.get(one, "ari")).serial_number for one in domains}
         assert not {leaf(one).serial_number for one in made} & now
         home = (await fleet.admin.get("/ui/", headers={"Accept": "application/json"})).json()
-        assert entry_of("windows").about("ari") in [one["title"] for one in home["troubles"]]
+        assert get_runbook_entry("windows").format_title("ari") in [one["title"] for one in home["troubles"]]
 
 
 async def test_all_that_had_to_be_replaced_are_with_the_keys_that_were_wanted(tmp_path: Path) -> None:

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from acme_manager.domain.keys import belong_together
+from acme_manager.domain.keys import leaf_matches_csr_key
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.issuer import AcmeIssuer
-from acme_manager.ports.issuance import OrderRequest, PlacedOrder, Step
+from acme_manager.ports.issuance import IssuanceStep, OrderRequest, PlacedOrder
 from tests.fakes.order import obtain
 from tests.integration.issuance.helpers import DnsSolver, Record, issue, make_request, opened
 from tests.parts.challtestsrv import challtestsrv
@@ -18,12 +18,12 @@ from tests.parts.pebble import pebble
 from tests.parts.program import PATIENCE
 
 
-async def _die_at(step: Step, issuer: AcmeIssuer, request: OrderRequest, solver: DnsSolver) -> PlacedOrder:
+async def _die_at(step: IssuanceStep, issuer: AcmeIssuer, request: OrderRequest, solver: DnsSolver) -> PlacedOrder:
     """Begin an issuance, and be cancelled at a step."""
     record = Record()
     with trio.CancelScope() as scope:
 
-        def on_step(reached: Step) -> None:
+        def on_step(reached: IssuanceStep) -> None:
             if reached is step:
                 scope.cancel()
 
@@ -31,8 +31,8 @@ async def _die_at(step: Step, issuer: AcmeIssuer, request: OrderRequest, solver:
     return record.placed[-1]
 
 
-@pytest.mark.parametrize("step", [Step.PRESENTED, Step.VALIDATED, Step.FINALIZED])
-async def test_an_order_goes_on_where_its_process_died(tmp_path: Path, step: Step) -> None:
+@pytest.mark.parametrize("step", [IssuanceStep.PRESENTED, IssuanceStep.VALIDATED, IssuanceStep.FINALIZED])
+async def test_an_order_goes_on_where_its_process_died(tmp_path: Path, step: IssuanceStep) -> None:
     request = make_request("a.example.org", "b.example.org")
     async with challtestsrv(tmp_path) as world, pebble(tmp_path, dns=world.dns) as ca:
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer:
@@ -45,7 +45,7 @@ async def test_an_order_goes_on_where_its_process_died(tmp_path: Path, step: Ste
         for trace in left.traces:
             assert await world.txt(trace["host"]) == set()
     assert {order.url for order in record.placed} == {left.url}
-    assert belong_together(issued.chain, request.csr)
+    assert leaf_matches_csr_key(issued.chain, request.csr)
 
 
 async def test_a_finished_order_gives_its_certificate_again(tmp_path: Path) -> None:
@@ -71,7 +71,7 @@ async def test_a_finished_order_for_another_key_is_replaced(tmp_path: Path) -> N
         await issue(issuer, make_request("a.example.org"), DnsSolver(world), record=record)
         request = make_request("a.example.org")
         issued = await issue(issuer, request, DnsSolver(world), record=again, resume=record.placed[-1])
-    assert belong_together(issued.chain, request.csr)
+    assert leaf_matches_csr_key(issued.chain, request.csr)
     assert again.placed[-1].url != record.placed[-1].url
 
 
@@ -81,7 +81,7 @@ async def test_an_order_of_no_use_is_cleaned_up_after_and_replaced(tmp_path: Pat
     async with challtestsrv(tmp_path) as world, pebble(tmp_path, dns=world.dns) as ca:
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer:
             placed_for = make_request("b.example.org") if what == "other names" else request
-            left = await _die_at(Step.PRESENTED, issuer, placed_for, DnsSolver(world, lying=what == "failed"))
+            left = await _die_at(IssuanceStep.PRESENTED, issuer, placed_for, DnsSolver(world, lying=what == "failed"))
             if what == "failed":
                 await _fail(issuer, request, DnsSolver(world, lying=True), left)
             if what == "forgotten":
@@ -109,7 +109,7 @@ async def test_an_order_of_another_account_is_replaced_by_one_of_ours(tmp_path: 
         for node in ("one", "two"):
             (tmp_path / node).mkdir()
         async with opened(ca.directory, tmp_path / "one", ca=ca.ca_pem) as issuer:
-            left = await _die_at(Step.PRESENTED, issuer, request, DnsSolver(world))
+            left = await _die_at(IssuanceStep.PRESENTED, issuer, request, DnsSolver(world))
         for trace in left.traces:
             await world.set_txt(trace["host"], trace["value"])
         async with opened(ca.directory, tmp_path / "two", ca=ca.ca_pem) as issuer:
@@ -117,4 +117,4 @@ async def test_an_order_of_another_account_is_replaced_by_one_of_ours(tmp_path: 
         for trace in left.traces:
             assert await world.txt(trace["host"]) == set()
     assert left.url not in {order.url for order in record.placed}
-    assert belong_together(issued.chain, request.csr)
+    assert leaf_matches_csr_key(issued.chain, request.csr)

@@ -10,11 +10,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.domain.ca_hierarchy import to_pem
+from acme_manager.domain.ca_hierarchy import certificate_to_pem
 from acme_manager.domain.crl_bundle import parse_crl_bundle
-from acme_manager.domain.keys import KeyType, common_name, key_to_pem, make_key
+from acme_manager.domain.keys import KeyType, build_x509_name, generate_private_key, key_to_pem
 from acme_manager.domain.token import Scope
-from acme_manager.util.concurrency import together
+from acme_manager.util.concurrency import map_concurrently
 from scripts.manual import blocks
 from tests.fakes.crl_ca import CrlCa
 from tests.integration.issuance.private_ca_nodes import ISSUER_URL, CaNode, ShiftedClock, open_ca_node
@@ -39,10 +39,10 @@ UNKNOWN_SERIAL = 0x0FA0_0003
 
 async def issue_directly(bao: OpenBao, name: str, role: str = "clients", uri: str = "") -> x509.Certificate:
     """Issue a certificate that the server never hears of."""
-    csr = x509.CertificateSigningRequestBuilder(common_name(name))
+    csr = x509.CertificateSigningRequestBuilder(build_x509_name(name))
     if uri:
         csr = csr.add_extension(x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri)]), critical=False)
-    pem = csr.sign(make_key(KeyType.EC256), SHA256()).public_bytes(Encoding.PEM).decode()
+    pem = csr.sign(generate_private_key(KeyType.EC256), SHA256()).public_bytes(Encoding.PEM).decode()
     issued = await bao.api("POST", f"pki/sign/{role}", {"csr": pem})
     return x509.load_pem_x509_certificate(issued["data"]["certificate"].encode())
 
@@ -96,12 +96,12 @@ async def failed_rebuild_is_an_alert(proxy, leader: CaNode) -> None:
         Answer(status=500, body=json.dumps({"errors": [TOO_LARGE]}).encode()), on="GET /v1/pki/crl/rotate", times=2
     )
     assert_refused(await leader.revoke_and_delete("second"), 500, "value being too large")
-    await leader.api.services.dependencies.look(private_cas.crl_problems)
+    await leader.api.services.dependencies.run_probe(private_cas.check_crl_readiness)
     assert leader.api.served("acme_manager_dependency_error", part="crl pki") == 1
     home = await (await administrator(leader.api)).get()
     assert "The CRL of the PKI engine pki needs attention" in home.text
     assert "value being too large" in home.text
-    assert await private_cas.crl_problems() == {}
+    assert await private_cas.check_crl_readiness() == {}
     assert leaf.serial_number in await leader.listed_serials()
     assert (await leader.revoke_and_delete("second")).is_success
 
@@ -112,7 +112,7 @@ async def concurrent_revocations_share_a_rebuild(bao: OpenBao, leader: CaNode) -
 
     leaves = [await issue_directly(bao, f"bulk-{number}") for number in range(20)]
     before = await crl_number()
-    assert all(await together(leader.ca.revoke, leaves))
+    assert all(await map_concurrently(leader.ca.revoke_certificate, leaves))
     assert await crl_number() - before <= 2 * 3  # a rebuild takes two numbers, one of them for the delta CRL
     assert {leaf.serial_number for leaf in leaves} <= await leader.listed_serials()
 
@@ -125,7 +125,7 @@ async def any_certificate_is_revoked(bao: OpenBao, leader: CaNode, other: CaNode
     answer = await leader.as_admin("revocations", serial=f"serial={serial.upper()}")
     assert answer.json() == {"serial": serial, "subject": "CN=stored", "already_revoked": False}
     assert (await leader.as_admin("revocations", serial=serial)).json()["already_revoked"]
-    assert (await leader.as_admin("revocations", certificate=to_pem(unstored))).is_success
+    assert (await leader.as_admin("revocations", certificate=certificate_to_pem(unstored))).is_success
     assert {stored.serial_number, unstored.serial_number} <= await other.listed_serials()
     logged = [entry["detail"] for entry in await entries(leader.api, "?action=issuer.revoke")]
     assert f"serial {serial} CN=stored" in logged
@@ -139,7 +139,7 @@ async def any_certificate_is_revoked(bao: OpenBao, leader: CaNode, other: CaNode
         ({"certificate": "text"}, "certificate in PEM"),
         ({"certificate": CrlCa().root}, "not signed by the CA"),
         ({"certificate": root}, "retire its root"),
-        ({"certificate": to_pem(stored) + key_to_pem(make_key(KeyType.EC256))}, "private key"),
+        ({"certificate": certificate_to_pem(stored) + key_to_pem(generate_private_key(KeyType.EC256))}, "private key"),
     ):
         assert_refused(await leader.as_admin("revocations", **body), 400, words)
     with_token = await leader.client.post(
@@ -157,7 +157,7 @@ async def unknown_serial_is_added_to_the_crl(bao: OpenBao, leader: CaNode, other
     before = await other.listed_serials()
     await set_policy(bao, "pki", SIGN_AND_REVOKE + ROTATE + ADD_TO_CRL)
     with monkeypatch.context() as mixed_versions:
-        mixed_versions.setattr(leader.api.world.cluster, "format", lambda: 16)
+        mixed_versions.setattr(leader.api.world.cluster, "get_data_format", lambda: 16)
         assert_refused(await leader.as_admin("revocations", serial=serial, force=True), 409, "on all nodes")
     assert (await leader.as_admin("revocations", serial=serial, force=True)).is_success
     assert await other.listed_serials() == before | {UNKNOWN_SERIAL}
@@ -191,23 +191,23 @@ async def only_a_signed_crl_restores_revocations(bao: OpenBao, leader: CaNode) -
     earlier_crl = (await bao.api("POST", "pki/issuer/default/sign-revocation-list", request))["data"]["crl"]
     await set_policy(bao, "pki", SIGN_AND_REVOKE + ROTATE + MERGE_CRLS)
     assert (await report(crl=earlier_crl)).status_code == httpx.codes.INTERNAL_SERVER_ERROR
-    assert "lost in a storage restore" in (await leader.api.services.private_cas.crl_problems())["crl pki"]
+    assert "lost in a storage restore" in (await leader.api.services.private_cas.check_crl_readiness())["crl pki"]
     await set_policy(bao, "pki", SIGN_AND_REVOKE + ROTATE + ADD_TO_CRL)
     assert (await report(crl=earlier_crl)).json()["restored"] == 1
     assert await leader.listed_serials() == before | {valid.serial_number, 7}
-    assert await leader.api.services.private_cas.crl_problems() == {}
+    assert await leader.api.services.private_cas.check_crl_readiness() == {}
     assert (await report(crl=earlier_crl)).json() == {"droppable": [], "restored": 0}
 
 
 async def leader_reconciles_engine_and_storage(bao: OpenBao, leader: CaNode) -> None:
     noted = await issue_directly(bao, "noted")
     path = f"certificates/.acme-manager/house-ca-revoked/{noted.serial_number:x}"
-    await bao.write(path, {"owner": ".acme-manager", "pem": to_pem(noted)})
+    await bao.write(path, {"owner": ".acme-manager", "pem": certificate_to_pem(noted)})
     direct = await issue_directly(bao, "direct")
-    await bao.api("POST", "pki/revoke", {"certificate": to_pem(direct)})
+    await bao.api("POST", "pki/revoke", {"certificate": certificate_to_pem(direct)})
     assert await leader.api.services.private_cas.reconcile() == {"revoked again": 1, "copied": 1}
     assert {noted.serial_number, direct.serial_number} <= await leader.listed_serials()
-    assert await leader.ca.records.revoked_certificate(direct.serial_number) == direct
+    assert await leader.ca.records.read_revoked_certificate(direct.serial_number) == direct
 
 
 async def pages_revoke_and_retire(bao: OpenBao, leader: CaNode, monkeypatch) -> None:
@@ -217,7 +217,10 @@ async def pages_revoke_and_retire(bao: OpenBao, leader: CaNode, monkeypatch) -> 
     )  # its PEM has lines like tokens
     page = await admin.get(f"private-ca?issuer={CLIENT_ISSUER}")
     assert "set 'force'" in (await admin.submit(page.form("private-ca"), serial="abcdef")).text
-    assert "said=serial-revoked" in (await admin.submit(page.form("private-ca"), certificate=to_pem(leaf))).goes_to
+    assert (
+        "said=serial-revoked"
+        in (await admin.submit(page.form("private-ca"), certificate=certificate_to_pem(leaf))).goes_to
+    )
     assert leaf.serial_number in await leader.listed_serials()
 
     await leader.issue("in-use")
@@ -229,7 +232,7 @@ async def pages_revoke_and_retire(bao: OpenBao, leader: CaNode, monkeypatch) -> 
     await bao.api("POST", "pki/root/replace", {"default": "next"})
     assert_refused(await leader.as_admin("roots/retire", fingerprint=old["fingerprint"]), 409, "in-use")
     with monkeypatch.context() as mixed_versions:
-        mixed_versions.setattr(leader.api.world.cluster, "format", lambda: 16)
+        mixed_versions.setattr(leader.api.world.cluster, "get_data_format", lambda: 16)
         assert_refused(await leader.as_admin("roots/retire", fingerprint=old["fingerprint"]), 409, "on all nodes")
     page = await admin.get(f"root-retire?issuer={CLIENT_ISSUER}&fingerprint={old['fingerprint']}")
     assert "said=root-retired" in (await admin.submit(page.form("root-retire"), typed="retire", force="on")).goes_to

@@ -20,11 +20,17 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from prometheus_client import CollectorRegistry
 
-from acme_manager.agent.run import OK, RunResult
-from acme_manager.agent.trust_store import expiry_warning, most_urgent_crls
+from acme_manager.agent.run import OK, AgentRunResult
+from acme_manager.agent.trust_store import find_most_urgent_crls, format_crl_expiry_warning
 from acme_manager.config.model import VaultConfig
-from acme_manager.domain.ca_hierarchy import to_pem
-from acme_manager.services.backup.backup import BackupReader, BackupStart, Restoring, Saving, prefixes_of
+from acme_manager.domain.ca_hierarchy import certificate_to_pem
+from acme_manager.services.backup.backup import (
+    BackupCreator,
+    BackupHeader,
+    BackupReader,
+    BackupRestorer,
+    get_backup_prefixes,
+)
 from acme_manager.storage.vault import open_vault
 from tests.integration.issuance.private_ca_nodes import CaNode, ShiftedClock, open_ca_node
 from tests.integration.site import eventually
@@ -95,7 +101,7 @@ class Scenario:
             self.nodes = [first, second]
             assert (await second.trust()).status_code == httpx.codes.SERVICE_UNAVAILABLE
             await first.set_up_engine()
-            copies = await first.ca.records.revoked_serials()
+            copies = await first.ca.records.list_revoked_serials()
             if any(client.leaf.serial_number in copies for client in self.unexpired(self.revoked)):
                 assert (await second.trust()).status_code == httpx.codes.SERVICE_UNAVAILABLE
             await self.maintain()
@@ -117,9 +123,9 @@ class Scenario:
         [root] = [root for root in await self.leader.roots() if root["subject"] == intermediate.issuer.rfc4514_string()]
         assert root["fingerprint"] in self.roots, "a retired root signs"
         client = Client(name=name, leaf=leaf, file=self.folder / f"{name}.pem", root=root["fingerprint"])
-        client.file.write_text(to_pem(leaf))
+        client.file.write_text(certificate_to_pem(leaf))
         with (self.folder / "intermediates.pem").open("a") as file:
-            file.write(to_pem(intermediate))
+            file.write(certificate_to_pem(intermediate))
         self.clients.append(client)
         self.managed.add(client)
 
@@ -134,7 +140,7 @@ class Scenario:
             answer = await self.leader.revoke_and_delete(client.name)
             self.managed.remove(client)
         elif way == "pem":
-            answer = await self.leader.as_admin("revocations", certificate=to_pem(client.leaf))
+            answer = await self.leader.as_admin("revocations", certificate=certificate_to_pem(client.leaf))
         else:
             serial = f"{client.leaf.serial_number:x}"
             answer = await self.leader.as_admin("revocations", serial=serial, force=client not in self.managed)
@@ -160,20 +166,20 @@ class Scenario:
         async def send(piece: bytes) -> None:
             pieces.append(piece)
 
-        saving = Saving(storage=self.leader.vault, prefixes=prefixes_of(self.storage))
-        await saving.run(BackupStart(id=str(len(self.history)), made=self.clock.now().isoformat()), send)
+        saving = BackupCreator(storage=self.leader.vault, prefixes=get_backup_prefixes(self.storage))
+        await saving.stream_backup(BackupHeader(id=str(len(self.history)), made=self.clock.now().isoformat()), send)
         self.backup = Backup(content=b"".join(pieces), roots=tuple(self.roots), managed=frozenset(self.managed))
 
     async def restore(self) -> None:
         """Lose the engine and all records, and restore the last backup. The nodes are off."""
         await self.bao.api("DELETE", "sys/mounts/pki")
         reader = BackupReader()
-        await reader.take(self.backup.content)
+        await reader.feed_chunk(self.backup.content)
         async with open_vault(self.storage, CollectorRegistry()) as vault:
-            restoring = Restoring(storage=vault, prefixes=prefixes_of(self.storage))
-            await restoring.begin(*reader.close(), replacing=True, empty=False)
-            await BackupReader(restoring.write).take(self.backup.content)
-            await restoring.end()
+            restoring = BackupRestorer(storage=vault, prefixes=get_backup_prefixes(self.storage))
+            await restoring.prepare_storage(*reader.finish_and_verify(), replace_existing=True, is_backup_empty=False)
+            await BackupReader(restoring.restore_secrets).feed_chunk(self.backup.content)
+            await restoring.finish_restore()
         self.roots = list(self.backup.roots)
         self.managed = set(self.backup.managed)
         known_roots = await self._roots_in_backup()
@@ -186,7 +192,7 @@ class Scenario:
 
     async def change_leader(self) -> None:
         self.nodes.reverse()
-        await self.leader.api.world.reconciler.take_over()
+        await self.leader.api.world.reconciler.take_over_as_leader()
         await self.maintain()
 
     async def jump_clock(self) -> None:
@@ -208,15 +214,17 @@ class Scenario:
         self.clock.error = timedelta()
         await self.maintain()
 
-    async def run_agent(self, host_name: str) -> RunResult:
+    async def run_agent(self, host_name: str) -> AgentRunResult:
         host = Host(folder=self.folder / host_name, clock=self.clock)
         node = self.chance.choice(self.nodes)
         token = node.api.token()["Authorization"].removeprefix("Bearer ")
-        return await host.runner(manager_url=f"{node.url}/api/v1", manager_token=token).run(forced=False, cleanup=False)
+        return await host.runner(manager_url=f"{node.url}/api/v1", manager_token=token).plan_and_apply(
+            forced=False, cleanup=False
+        )
 
     async def run_offline_agent(self) -> None:
         result = await self.run_agent("offline")
-        assert result.code == OK, result
+        assert result.exit_code == OK, result
         self.known_to_offline_host = set(self.revoked)
 
     async def accepted_by(self, host_name: str) -> set[Client]:
@@ -228,11 +236,13 @@ class Scenario:
         return {client for client in self.clients if f"{client.file}: OK" in done.stdout.decode()}
 
     async def check(self) -> None:
-        additions = len(await self.leader.ca.records.additions())
+        additions = len(await self.leader.ca.records.list_crl_additions())
         result = await self.run_agent("online")
-        assert result.code == OK, result
+        assert result.exit_code == OK, result
         if self.history[-1] != "restore":
-            assert len(await self.leader.ca.records.additions()) == additions, "an expired certificate counts as lost"
+            assert len(await self.leader.ca.records.list_crl_additions()) == additions, (
+                "an expired certificate counts as lost"
+            )
         accepted = await self.accepted_by("online")
         assert not accepted & self.revoked, "a host accepts a revoked certificate"
         valid = {client for client in self.unexpired(set(self.clients) - self.revoked) if client.root in self.roots}
@@ -241,10 +251,10 @@ class Scenario:
         serials = {client.leaf.serial_number for client in self.unexpired(self.revoked)}
         for node in self.nodes:
             assert serials <= await node.listed_serials(), "a node serves a CRL without a revoked certificate"
-        assert await self.leader.api.services.private_cas.crl_problems() == {}
+        assert await self.leader.api.services.private_cas.check_crl_readiness() == {}
         assert not await self.accepted_by("offline") & self.known_to_offline_host
-        for crl in await most_urgent_crls(self.folder / "offline" / "certificates"):
-            assert expiry_warning(crl, crl.expires_at - NOTICE), "a CRL expires without warning"
+        for crl in await find_most_urgent_crls(self.folder / "offline" / "certificates"):
+            assert format_crl_expiry_warning(crl, crl.expires_at - NOTICE), "a CRL expires without warning"
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,7 @@ REVOKE_BY_PEM, FIND_IN_CRL, ROTATE_ROOT, SEND_CRLS = (block.text for block in PA
 
 async def run_agent(site: MutualTls) -> None:
     result = await site.agent.once()
-    assert result.code == OK, result
+    assert result.exit_code == OK, result
 
 
 async def serves_trust_bundle(site: MutualTls) -> bool:

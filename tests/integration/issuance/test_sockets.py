@@ -44,7 +44,7 @@ async def test_an_answer_without_end_is_cut_off(tmp_path: Path) -> None:
 
     async with _server(flood) as url, opened(url, tmp_path) as issuer:
         with trio.fail_after(PATIENCE), pytest.raises(IssuerUnavailable, match="more than 1048576 bytes"):
-            await issuer.check()
+            await issuer.check_account()
 
 
 async def test_a_kept_connection_that_the_ca_closes_is_replaced_without_a_pause(tmp_path: Path) -> None:
@@ -61,8 +61,8 @@ async def test_a_kept_connection_that_the_ca_closes_is_replaced_without_a_pause(
     async with _server(once) as url, opened(url, tmp_path) as issuer:
         client = issuer._client
         with trio.fail_after(PATIENCE):
-            await client.directory()
-            await client.directory(fresh=True)
+            await client.get_directory()
+            await client.get_directory(refresh=True)
     assert served == 2
 
 
@@ -72,7 +72,7 @@ async def test_a_ca_that_never_answers_is_left_at_the_callers_deadline(tmp_path:
 
     async with _server(silent) as url, opened(url, tmp_path) as issuer:
         with pytest.raises(trio.TooSlowError), trio.fail_after(0.2):
-            await issuer.check()
+            await issuer.check_account()
 
 
 @pytest.mark.parametrize("answer", [b"nonsense\r\n\r\n", b"HTTP/1.1 200 OK\r\nContent-Length: 50\r\n\r\n{", b""])
@@ -83,7 +83,7 @@ async def test_what_is_no_http_is_told_after_the_retries(tmp_path: Path, answer:
 
     async with _server(babble) as url, opened(url, tmp_path) as issuer:
         with trio.fail_after(PATIENCE), pytest.raises((IssuerUnavailable, IssuanceFailed), match="GET http://127"):
-            await issuer.check()
+            await issuer.check_account()
 
 
 _DIRECTORY = b'{"newOrder": "http://127.0.0.1:1/o", "newAccount": "http://127.0.0.1:1/a"}'
@@ -103,7 +103,7 @@ async def test_a_connection_is_used_again_until_the_ca_wants_it_closed(tmp_path:
     async with _server(thrice) as url, opened(url, tmp_path) as issuer:
         with trio.fail_after(PATIENCE):
             for _ in range(4):
-                await issuer._client.directory(fresh=True)
+                await issuer._client.get_directory(refresh=True)
     assert served == [3, 1]
 
 
@@ -116,7 +116,7 @@ async def test_a_request_arrives_in_one_piece(tmp_path: Path) -> None:
 
     async with _server(note) as url, opened(url, tmp_path) as issuer:
         with trio.fail_after(PATIENCE):
-            await issuer._client.transport.send("POST", url, b"a body")
+            await issuer._client.transport.send_request("POST", url, b"a body")
     assert pieces[0].endswith(b"\r\n\r\na body")
 
 
@@ -139,5 +139,5 @@ async def test_no_more_than_eight_connections_are_open_at_once(tmp_path: Path) -
         with trio.fail_after(PATIENCE):
             async with trio.open_nursery() as nursery:
                 for _ in range(20):
-                    nursery.start_soon(issuer._client.transport.send, "GET", url)
+                    nursery.start_soon(issuer._client.transport.send_request, "GET", url)
     assert most == 8

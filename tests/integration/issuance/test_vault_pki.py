@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from acme_manager.domain.private_ca import REVOKED
+from acme_manager.domain.private_ca import CRL_PEM_BLOCK
 from acme_manager.util.clock import SystemClock
 from scripts.manual import blocks
 from tests.integration.cluster.acme_recipes import run_client
@@ -72,7 +72,7 @@ async def end_with_ca(client: httpx.AsyncClient) -> None:
 def revoked_in(told: Mapping[str, str]) -> list[int]:
     """The serial numbers in the lists of both roots, and of one elsewhere."""
     assert len(x509.load_pem_x509_certificates(told["roots"].encode())) == 2
-    lists = [x509.load_pem_x509_crl(one.encode()) for one in REVOKED.findall(told["revoked"])]
+    lists = [x509.load_pem_x509_crl(one.encode()) for one in CRL_PEM_BLOCK.findall(told["revoked"])]
     assert len(lists) == 3
     return [one.serial_number for each in lists for one in each]
 

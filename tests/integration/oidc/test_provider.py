@@ -12,10 +12,10 @@ import httpx
 import pytest
 
 from acme_manager.config.ui import OidcConfig
-from acme_manager.domain.session import Identity
-from acme_manager.errors import LoginFailed, ProviderUnavailable
-from acme_manager.oidc.attempt import LoginAttempt, code_in, new_attempt
-from acme_manager.oidc.provider import OpenIdProvider
+from acme_manager.domain.session import OidcIdentity
+from acme_manager.errors import IdentityProviderUnavailable, LoginFailed
+from acme_manager.oidc.attempt import OidcLoginAttempt, extract_authorization_code, generate_login_attempt
+from acme_manager.oidc.provider import OidcClient
 from acme_manager.util.clock import SystemClock
 from tests.parts.oidc import oidc_provider
 from tests.parts.openbao import OpenBao, openbao
@@ -24,31 +24,33 @@ from tests.parts.program import PATIENCE
 REDIRECT_URI = "https://acme.example/ui/login-callback"
 
 
-async def link(provider: OpenIdProvider, attempt: LoginAttempt) -> str:
-    return await provider.authorization_url(attempt.state, attempt.nonce, attempt.challenge, REDIRECT_URI)
+async def link(provider: OidcClient, attempt: OidcLoginAttempt) -> str:
+    return await provider.build_authorization_url(attempt.state, attempt.nonce, attempt.challenge, REDIRECT_URI)
 
 
 async def identify(
-    provider: OpenIdProvider, attempt: LoginAttempt, answer: Mapping[str, str], verifier: str = ""
-) -> Identity:
-    code = code_in(answer, state=attempt.state, issuer=provider.config.issuer_url)
-    return (await provider.exchange(code, verifier or attempt.verifier, REDIRECT_URI, attempt.nonce))[0]
+    provider: OidcClient, attempt: OidcLoginAttempt, answer: Mapping[str, str], verifier: str = ""
+) -> OidcIdentity:
+    code = extract_authorization_code(answer, state=attempt.state, issuer=provider.config.issuer_url)
+    return (await provider.exchange_code_for_identity(code, verifier or attempt.verifier, REDIRECT_URI, attempt.nonce))[
+        0
+    ]
 
 
 async def test_somebody_logs_in_at_a_provider_with_a_page(tmp_path: Path) -> None:
     async with oidc_provider(tmp_path) as part:
         config = OidcConfig(issuer_url=part.issuer, client_id="acme", client_secret="any")
-        provider, attempt = OpenIdProvider(config, {}, SystemClock()), new_attempt()
+        provider, attempt = OidcClient(config, {}, SystemClock()), generate_login_attempt()
         alice = await identify(provider, attempt, await part.log_in(await link(provider, attempt), "id-alice"))
         assert (alice.subject, alice.username) == ("id-alice", "alice")
         assert alice.groups == ("web-team",)
-        assert str(await provider.logout_url("https://acme.example/ui/")).startswith(
+        assert str(await provider.build_logout_url("https://acme.example/ui/")).startswith(
             f"{part.issuer}/oauth2/end_session?"
         )
 
     config = attrs.evolve(config, label="asked anew")
-    with pytest.raises(ProviderUnavailable, match="can't be reached: Connection refused"):
-        await link(OpenIdProvider(config, {}, SystemClock()), attempt)
+    with pytest.raises(IdentityProviderUnavailable, match="can't be reached: Connection refused"):
+        await link(OidcClient(config, {}, SystemClock()), attempt)
 
 
 # --- OpenBao -----------------------------------------------------------------------------------------------------
@@ -94,9 +96,9 @@ async def test_somebody_logs_in_at_openbao(tmp_path: Path) -> None:
         known = await prepare(bao)
         issuer = f"{bao.url}/v1/identity/oidc/provider/people"
         config = OidcConfig(issuer_url=issuer, client_id=known["id"], client_secret=known["secret"])
-        provider = OpenIdProvider(config, {}, SystemClock())
+        provider = OidcClient(config, {}, SystemClock())
 
-        attempt = new_attempt()
+        attempt = generate_login_attempt()
         answer = await authorize(bao, known["token"], await link(provider, attempt))
         alice = await identify(provider, attempt, answer)
         assert (alice.username, alice.groups) == ("alice", ("web-team",))
@@ -104,24 +106,24 @@ async def test_somebody_logs_in_at_openbao(tmp_path: Path) -> None:
         with pytest.raises(LoginFailed, match="its page was loaded twice"):  # a code is good for once
             await identify(provider, attempt, answer)
 
-        other = new_attempt()
+        other = generate_login_attempt()
         answer = await authorize(bao, known["token"], await link(provider, other))
         with pytest.raises(LoginFailed, match="invalid_grant"):  # and for who has asked for it
             await identify(provider, other, answer, verifier=attempt.verifier)
 
         answer = await authorize(bao, known["token"], await link(provider, other))
         with pytest.raises(LoginFailed, match="belongs to a different login"):
-            await provider.exchange(answer["code"], other.verifier, REDIRECT_URI, attempt.nonce)
+            await provider.exchange_code_for_identity(answer["code"], other.verifier, REDIRECT_URI, attempt.nonce)
 
         await bao.api("POST", "identity/oidc/key/default/rotate", {})  # the new key is fetched when it is first seen
         answer = await authorize(bao, known["token"], await link(provider, other))
         assert (await identify(provider, other, answer)).username == "alice"
 
-        stranger = OpenIdProvider(attrs.evolve(config, client_secret="wrong"), {}, SystemClock())
+        stranger = OidcClient(attrs.evolve(config, client_secret="wrong"), {}, SystemClock())
         answer = await authorize(bao, known["token"], await link(stranger, other))
         with pytest.raises(LoginFailed, match=r"check ui\.oidc\.client_id and ui\.oidc\.client_secret"):
             await identify(stranger, other, answer)
 
-        elsewhere = OpenIdProvider(attrs.evolve(config, issuer_url=f"{issuer}/"), {}, SystemClock())
-        with pytest.raises(ProviderUnavailable, match=r"set ui\.oidc\.issuer_url to exactly that URL"):
+        elsewhere = OidcClient(attrs.evolve(config, issuer_url=f"{issuer}/"), {}, SystemClock())
+        with pytest.raises(IdentityProviderUnavailable, match=r"set ui\.oidc\.issuer_url to exactly that URL"):
             await link(elsewhere, other)

@@ -14,11 +14,11 @@ import attrs
 import pytest
 import trio
 
-from acme_manager.domain.encoding import from_base64
+from acme_manager.domain.encoding import decode_base64_or_empty
 from acme_manager.ring.config import RingConfig
 from acme_manager.ring.node import Ring, open_ring
-from acme_manager.ring.protocol.envelope import Envelope, Keyring
-from acme_manager.ring.protocol.messages import Suspect, encode
+from acme_manager.ring.protocol.envelope import GossipEnvelope, Keyring
+from acme_manager.ring.protocol.messages import SuspectMessage, encode_message
 from acme_manager.ring.seeds import Seed, SeedLookup
 from acme_manager.ring.settings import RingAddress, RingSettings
 from acme_manager.ring.transport import UdpTcpTransport
@@ -44,16 +44,16 @@ class Ours:
 
     ring: Ring
     address: Address
-    envelope: Envelope
+    envelope: GossipEnvelope
 
     def status(self, name: str) -> str | None:
-        return next((str(member["status"]) for member in self.ring.members() if member["name"] == name), None)
+        return next((str(member["status"]) for member in self.ring.describe_members() if member["name"] == name), None)
 
     async def shows(self, name: str, status: str) -> None:
         await until(lambda: self.status(name) == status)
 
     def counted(self, what: str) -> int:
-        return int(self.ring.statistics()["membership"][what])
+        return int(self.ring.get_statistics()["membership"][what])
 
 
 async def until(found: Callable[[], bool]) -> None:
@@ -73,7 +73,7 @@ async def unchanged(look: Callable[[], object], seconds: float) -> None:
 
 @asynccontextmanager
 async def ours(*seeds: Address, key: str = "", name: str = "ours") -> AsyncIterator[Ours]:
-    envelope = Envelope(keyring=Keyring(from_base64(key) if key else None))
+    envelope = GossipEnvelope(keyring=Keyring(decode_base64_or_empty(key) if key else None))
     with UdpTcpTransport.bind(LOOPBACK, 0) as transport:
         settings = RingSettings(
             name=name,
@@ -129,7 +129,7 @@ async def test_nobody_is_suspected_for_no_reason_in_20_seconds_of_probes(tmp_pat
             await unchanged(troubles, 20)
             assert node.counted("probes") >= before + 15
             assert node.counted("refused") == node.counted("unreadable") == 0
-            assert node.ring.statistics()["refusals"] == {"unauthenticated": 0, "bad": 0, "unknown": 0}
+            assert node.ring.get_statistics()["refusals"] == {"unauthenticated": 0, "bad": 0, "unknown": 0}
             for agent in (first, second):
                 assert await agent.members() == {"serf0": "alive", "serf1": "alive", "ours": "alive"}
 
@@ -159,7 +159,7 @@ async def test_a_frozen_agent_is_probed_through_us_found_dead_and_alive_again(tm
 async def test_a_suspicion_against_us_is_refuted(tmp_path: Path, key: str) -> None:
     async with agents(tmp_path, key, 1) as (agent,), ours(agent.address, key=key) as node:
         await agent.shows("ours", "alive")
-        lie = encode(Suspect(incarnation=1, node="ours", by="serf0"))
+        lie = encode_message(SuspectMessage(incarnation=1, node="ours", by="serf0"))
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as liar:
             liar.sendto(node.envelope.wrap_packet(lie), agent.address)
         await until(lambda: node.counted("refutations") > 0)
@@ -190,17 +190,17 @@ async def test_an_agents_goodbye_is_understood(tmp_path: Path, key: str) -> None
 async def test_an_agent_is_never_a_voter_and_its_messages_do_no_harm(tmp_path: Path) -> None:
     async with agents(tmp_path, "", 2) as (first, _), ours(first.address) as node:
         await node.shows("serf1", "alive")
-        await until(node.ring.leads)
+        await until(node.ring.is_leader)
         node.ring.put("certificate/a", b"1")
         await trio.run_process(
             ["serf", "event", "-rpc-addr={}:{}".format(*first.rpc), "news", "payload"], capture_stdout=True
         )
         await until(
-            lambda: node.ring.statistics()["refusals"]["unknown"] + node.ring.statistics()["map"]["invalid"] > 0
+            lambda: node.ring.get_statistics()["refusals"]["unknown"] + node.ring.get_statistics()["map"]["invalid"] > 0
         )
-        assert node.ring.statistics()["voters"] == ["ours"]
+        assert node.ring.get_statistics()["voters"] == ["ours"]
         assert node.ring.get("certificate/a") == b"1"
-        assert node.ring.leads()
+        assert node.ring.is_leader()
 
 
 async def test_a_wrong_key_keeps_both_sides_out(tmp_path: Path) -> None:

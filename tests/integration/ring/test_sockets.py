@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 
 from acme_manager.errors import Unavailable
 from acme_manager.ring.node import Ring, open_ring
-from acme_manager.ring.protocol.envelope import Envelope, Keyring
+from acme_manager.ring.protocol.envelope import GossipEnvelope, Keyring
 from acme_manager.ring.seeds import Seed, SeedLookup
 from acme_manager.ring.settings import RingAddress, RingSettings
 from acme_manager.ring.transport import UdpTcpTransport
@@ -36,7 +36,7 @@ class Running:
 
 
 async def _run(
-    number: int, port: int, fences: MemoryFence, envelope: Envelope, *, task_status: trio.TaskStatus[Running]
+    number: int, port: int, fences: MemoryFence, envelope: GossipEnvelope, *, task_status: trio.TaskStatus[Running]
 ) -> None:
     hosts = [f"127.0.0.{other}" for other in (1, 2, 3)]
     host = hosts[number - 1]
@@ -57,7 +57,7 @@ async def _run(
 
 
 @asynccontextmanager
-async def three(envelope: Envelope) -> AsyncIterator[list[Running]]:
+async def three(envelope: GossipEnvelope) -> AsyncIterator[list[Running]]:
     fences, port = MemoryFence(), free_port(EVERYWHERE)
     async with trio.open_nursery() as nursery:
         nodes = [await nursery.start(_run, number, port, fences, envelope) for number in (1, 2, 3)]
@@ -68,8 +68,8 @@ async def three(envelope: Envelope) -> AsyncIterator[list[Running]]:
 async def agreed(nodes: list[Running]) -> Running:
     with trio.fail_after(PATIENCE):
         while True:
-            leaders = [node for node in nodes if node.ring.leads()]
-            if len(leaders) == 1 and {node.ring.leader() for node in nodes} == {leaders[0].ring.name}:
+            leaders = [node for node in nodes if node.ring.is_leader()]
+            if len(leaders) == 1 and {node.ring.get_leader_name() for node in nodes} == {leaders[0].ring.name}:
                 return leaders[0]
             await trio.sleep(0.01)
 
@@ -81,9 +81,9 @@ async def all_have(nodes: list[Running], key: str, value: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    "envelope", [Envelope(), Envelope(label=b"x", keyring=Keyring(bytes(32)))], ids=["open", "sealed"]
+    "envelope", [GossipEnvelope(), GossipEnvelope(label=b"x", keyring=Keyring(bytes(32)))], ids=["open", "sealed"]
 )
-async def test_three_nodes_share_writes_and_survive_their_leader(envelope: Envelope) -> None:
+async def test_three_nodes_share_writes_and_survive_their_leader(envelope: GossipEnvelope) -> None:
     async with three(envelope) as nodes:
         leader = await agreed(nodes)
         for number in range(500):
@@ -93,10 +93,10 @@ async def test_three_nodes_share_writes_and_survive_their_leader(envelope: Envel
         for number in range(20):
             leader.ring.put("certificate/now", bytes([number]))
             with trio.fail_after(PATIENCE):
-                await follower.ring.wait_for(leader.ring.stamp())
+                await follower.ring.wait_for_stamp(leader.ring.get_latest_stamp())
             assert follower.ring.get("certificate/now") == bytes([number])
         with trio.fail_after(PATIENCE):
-            while len(leader.ring.statistics()["voters"]) < 3:  # noqa: ASYNC110 the leader adds one at a time
+            while len(leader.ring.get_statistics()["voters"]) < 3:  # noqa: ASYNC110 the leader adds one at a time
                 await trio.sleep(0.02)
         await trio.sleep(3.2)  # who has just started may not vote for another
         with capture_logs() as logs:

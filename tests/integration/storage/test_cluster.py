@@ -15,7 +15,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import VaultConfig
 from acme_manager.errors import StaleVersion
-from acme_manager.ports.storage import Versioned
+from acme_manager.ports.storage import VersionedValue
 from acme_manager.storage import keys
 from acme_manager.storage.vault import VaultStorage, open_vault
 from tests.contracts.conftest import folder, held
@@ -43,7 +43,7 @@ class Setting:
 async def _setting(folder: Path) -> AsyncIterator[Setting]:
     async with openbao_cluster(folder) as cluster:
         active = await cluster.active()
-        await active.write(keys.FENCE.at(CERTIFICATES), {"as": "in every storage that is in use"})
+        await active.write(keys.FENCE.build_path(CERTIFICATES), {"as": "in every storage that is in use"})
         role = await make_role(active)
         for server in cluster.servers:
             await eventually(partial(knows, server, role))
@@ -97,11 +97,11 @@ async def test_behind_a_balancer_over_all_servers_nothing_is_missing(
         for n in range(4):
             key = f"{folder}/{n}"
             assert await storage.put(key, {"n": n}, expected=0) == 1
-            assert await storage.get(key) == Versioned({"n": n}, 1)
+            assert await storage.get(key) == VersionedValue({"n": n}, 1)
             assert await storage.put(key, {"n": -n}, expected=1) == 2
             assert key in await storage.list(folder)
             await storage.delete(key)
-            assert await storage.get(key) == Versioned(None, 2)
+            assert await storage.get(key) == VersionedValue(None, 2)
             await storage.purge(key)
             assert await storage.list(folder) == []
 
@@ -115,9 +115,9 @@ async def test_what_another_node_has_written_is_found_and_can_be_replaced_throug
             key = f"{folder}/{n}"
             await other.put(key, {"n": n}, expected=0)
             assert await storage.put(key, {"n": -n}, expected=1) == 2
-            assert await other.get_current(key) == Versioned({"n": -n}, 2)
+            assert await other.get_consistent(key) == VersionedValue({"n": -n}, 2)
             await other.put(key, {"n": n}, expected=2)
-            assert await storage.get_current(key) == Versioned({"n": n}, 3)
+            assert await storage.get_consistent(key) == VersionedValue({"n": n}, 3)
             with pytest.raises(StaleVersion):
                 await storage.put(key, {}, expected=2)
 
@@ -127,27 +127,27 @@ async def test_while_the_active_server_hangs_reads_go_on_and_nothing_passes_for_
 ) -> None:
     if not product().standbys_read:
         pytest.skip("its standbys hang, too")
-    monkeypatch.setattr("acme_manager.storage.vault._WRITABLE", 0.0)
+    monkeypatch.setattr("acme_manager.storage.vault._WRITE_CHECK_INTERVAL_SECONDS", 0.0)
     active, standby = await cluster.active(), await cluster.standby()
     [other] = [server for server in cluster.servers if server.url not in {active.url, standby.url}]
     async with open_vault(config, CollectorRegistry(), io_timeout=0.5) as storage:
         await storage.put(f"{folder}/a", {"n": 1}, expected=0)
-        assert await storage.health() is None
+        assert await storage.check_health() is None
         await storage.put(f"{folder}/b", {}, expected=0)
         while await standby.read(f"{folder}/b") is None:  # noqa: ASYNC110 it copies in its own time
             await trio.sleep(0.05)
         other.freeze()  # or the standby and it would choose another active one
         active.freeze()
-        assert await storage.get(f"{folder}/a") == Versioned({"n": 1}, 1)
-        assert "answers reads, but not writes" in (await storage.health() or "")
+        assert await storage.get(f"{folder}/a") == VersionedValue({"n": 1}, 1)
+        assert "answers reads, but not writes" in (await storage.check_health() or "")
         with pytest.raises(trio.TooSlowError), trio.fail_after(0.3):
-            await storage.get_current(f"{folder}/a")
+            await storage.get_consistent(f"{folder}/a")
         other.thaw()
         await cluster.active()
         assert await storage.put(f"{folder}/a", {"n": 2}, expected=1) == 2
         active.thaw()
         await cluster.standby()
-        assert await storage.health() is None
+        assert await storage.check_health() is None
 
 
 @pytest.mark.parametrize("how", ["killed", "sealed"])
@@ -162,7 +162,7 @@ async def test_writes_outlive_the_active_server(
                 active.program.kill()
             elif n == 10:
                 await active.seal()
-            assert await storage.get(f"{folder}/a") == Versioned({"n": n}, n + 1)
+            assert await storage.get(f"{folder}/a") == VersionedValue({"n": n}, n + 1)
 
 
 async def test_a_restored_snapshot_shows_at_once_and_can_be_written(
@@ -178,7 +178,7 @@ async def test_a_restored_snapshot_shows_at_once_and_can_be_written(
         await storage.put(f"{folder}/b", {"n": 2}, expected=0)
         await trio.run_process([*snapshot, "restore", str(tmp_path / "all")], env=environ)
     await cluster.mend()  # one that stops being active meanwhile, as on a busy machine, may have sealed itself
-    assert await storage.get_current(f"{folder}/a") == Versioned({"n": 1}, 1)
-    assert await storage.get(f"{folder}/b") == Versioned(None, 0)
+    assert await storage.get_consistent(f"{folder}/a") == VersionedValue({"n": 1}, 1)
+    assert await storage.get(f"{folder}/b") == VersionedValue(None, 0)
     assert await storage.put(f"{folder}/a", {"n": 3}, expected=1) == 2
-    assert await storage.get(f"{folder}/a") == Versioned({"n": 3}, 2)
+    assert await storage.get(f"{folder}/a") == VersionedValue({"n": 3}, 2)

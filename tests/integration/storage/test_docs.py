@@ -44,8 +44,8 @@ async def test_the_set_up_that_is_documented_works(
     config = attrs.evolve(config, role_id=ids[0], secret_id=ids[1])
     async with open_vault(config, registry) as storage:
         assert await storage.put("certificates/o/le/example.com", {"n": 1}, expected=0) == 1
-        assert await storage.health() is None
+        assert await storage.check_health() is None
     (token,) = re.findall(r"(?:hv)?s\.[\w-]{20,}", done.stdout.decode())
     wrapped = {"secret_id": token, "secret_id_response_wrapping_path": "auth/approle/role/acme-manager/secret-id"}
     async with open_vault(attrs.evolve(config, **wrapped), CollectorRegistry()) as storage:
-        assert await storage.health() is None
+        assert await storage.check_health() is None

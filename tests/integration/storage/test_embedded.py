@@ -19,18 +19,18 @@ import trio
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.embedded import StorageSecret
-from acme_manager.config.model import Common, Config, EmbeddedConfig, Flags, VaultConfig
+from acme_manager.config.model import CommonConfig, Config, EmbeddedConfig, Flags, VaultConfig
 from acme_manager.errors import ConfigInvalid, EmbeddedStorageUnusable, IssuanceFailed
-from acme_manager.services.runtime.storage import open_storage, run_embedded
+from acme_manager.services.runtime.storage import open_storage, run_embedded_storage
 from acme_manager.storage.embedded import certificates
-from acme_manager.storage.embedded.admin_client import Keeper
-from acme_manager.storage.embedded.certificates import NodeCertificate, issue
-from acme_manager.storage.embedded.decisions import Holds
+from acme_manager.storage.embedded.admin_client import BaoAdminClient
+from acme_manager.storage.embedded.certificates import NodeCertificate, issue_node_certificate
+from acme_manager.storage.embedded.decisions import PeerDataState
 from acme_manager.storage.embedded.folder import open_storage_folder
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
-from acme_manager.storage.embedded.node import AppRole, Peers, Place, StorageKeys, StorageNode
-from acme_manager.storage.embedded.supervisor import open_embedded
-from acme_manager.storage.errors import NoResponse, may_pass
+from acme_manager.storage.embedded.node import AppRole, StorageKeys, StorageNode, StorageNodeAddress, StoragePeerClient
+from acme_manager.storage.embedded.supervisor import open_embedded_storage
+from acme_manager.storage.errors import VaultNoResponseError, is_transient_error
 from acme_manager.storage.transport import VaultTransport
 from acme_manager.storage.vault import VaultStorage
 from tests.integration.dev.processes import children
@@ -43,8 +43,8 @@ FLAGS = Flags(ring_instance_addr="127.0.0.1")
 
 def configured(folder: Path, secret: StorageSecret, port: int) -> Config:
     embedded = EmbeddedConfig(path=folder, secret=secret, port=port)
-    vault = VaultConfig.embedded(embedded.socket, "manager", secret.secret_id("manager"))
-    return Config(common=Common(), issuers={}, vault=vault, embedded=embedded)
+    vault = VaultConfig.for_embedded_storage(embedded.socket, "manager", secret.secret_id("manager"))
+    return Config(common=CommonConfig(), issuers={}, vault=vault, embedded=embedded)
 
 
 @asynccontextmanager
@@ -91,7 +91,7 @@ async def test_a_copy_of_the_folder_has_nothing_that_opens_it(tmp_path: Path) ->
     seen += everything_in(tmp_path)
     assert b"raft" in seen
     for secret in (new, old):
-        for key in (secret.value, *map(secret.derive, ("seal", "ca", "secret-id manager", "secret-id keeper"))):
+        for key in (secret.value, *map(secret.derive_key, ("seal", "ca", "secret-id manager", "secret-id keeper"))):
             assert not [form for form in (key, key.hex().encode(), base64.b64encode(key)) if form in seen]
     assert b"PRIVATE KEY" not in seen
     assert re.search(rb"Max core file size +0 +0 ", seen)  # it would lie in the folder
@@ -102,33 +102,42 @@ async def test_an_upgrade_removes_the_keys_from_the_folder_and_warns_of_copies_t
     folder = tmp_path / "storage"
     config = configured(folder, StorageSecret(bytes(32)), free_port())
     for _ in range(2):
-        async with run_embedded(config, FLAGS, CollectorRegistry()) as supervisor, opened(config) as storage:
+        async with run_embedded_storage(config, FLAGS, CollectorRegistry()) as supervisor, opened(config) as storage:
             assert (await storage.get(KEY)).value == {"a": "b"}
             assert supervisor is not None
-            assert f"remove {folder}/data/open-copies" in str((await supervisor.look())["storage copies"])
+            assert f"remove {folder}/data/open-copies" in str((await supervisor.check_health())["storage copies"])
             assert not [*folder.glob("*.key"), *folder.glob("*.pem"), *folder.glob("*.json")]
             assert b"PRIVATE KEY" not in everything_in(folder)
             with suppress(IssuanceFailed):  # the second time, it is there
-                await storage.pki("sys/mounts").ask("POST", "pki", {"type": "pki"})
-            await storage.pki("pki").ask("POST", "config/crl", {"expiry": "72h"})  # for a CA of the house
+                await storage.get_pki_engine("sys/mounts").send_request("POST", "pki", {"type": "pki"})
+            await storage.get_pki_engine("pki").send_request(
+                "POST", "config/crl", {"expiry": "72h"}
+            )  # for a CA of the house
     (folder / "data/open-copies").unlink()
-    async with run_embedded(config, FLAGS, CollectorRegistry()) as supervisor:
+    async with run_embedded_storage(config, FLAGS, CollectorRegistry()) as supervisor:
         assert supervisor is not None
-        assert "storage copies" not in await supervisor.look()
+        assert "storage copies" not in await supervisor.check_health()
 
 
 async def test_a_node_whose_certificate_is_refused_learns_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     secret, port = StorageSecret(bytes(32)), free_port()
-    own, strange = issue(secret.derive("ca"), "127.0.0.9"), issue(bytes(32), "127.0.0.9")
-    monkeypatch.setattr(certificates, "END", datetime(2001, 1, 1, tzinfo=UTC))
-    expired = issue(secret.derive("ca"), "127.0.0.9")
+    own, strange = (
+        issue_node_certificate(secret.derive_key("ca"), "127.0.0.9"),
+        issue_node_certificate(bytes(32), "127.0.0.9"),
+    )
+    monkeypatch.setattr(certificates, "NOT_AFTER", datetime(2001, 1, 1, tzinfo=UTC))
+    expired = issue_node_certificate(secret.derive_key("ca"), "127.0.0.9")
     monkeypatch.undo()
-    place = Place(host="127.0.0.9", port=port, members=("127.0.0.1", "127.0.0.9"))
+    place = StorageNodeAddress(host="127.0.0.9", port=port, members=("127.0.0.1", "127.0.0.9"))
     async with opened(configured(tmp_path, secret, port)):
-        for shown, expected in ((own, Holds.DATA), (strange, Holds.OTHER_SECRET), (expired, Holds.OTHER_TIME)):
+        for shown, expected in (
+            (own, PeerDataState.DATA),
+            (strange, PeerDataState.OTHER_SECRET),
+            (expired, PeerDataState.OTHER_TIME),
+        ):
             certificate = NodeCertificate(authority=own.authority, certificate=shown.certificate)
-            found = await Peers(place, AppRole("keeper", "x"), certificate).look()
-            assert found["127.0.0.1"].holds is expected
+            found = await StoragePeerClient(place, AppRole("keeper", "x"), certificate).query_peers()
+            assert found["127.0.0.1"].data_state is expected
             assert abs(found["127.0.0.1"].ahead) < 5
 
 
@@ -137,8 +146,8 @@ async def test_another_secret_leaves_the_data_as_it_is(tmp_path: Path) -> None:
     async with open_storage_folder(tmp_path) as folder:
 
         async def start(secret: bytes) -> None:
-            node = StorageNode(folder=folder, keys=StorageKeys.of(StorageSecret(secret)), place=None)
-            async with open_embedded(node, metrics) as supervisor:
+            node = StorageNode(folder=folder, keys=StorageKeys.from_secret(StorageSecret(secret)), address=None)
+            async with open_embedded_storage(node, metrics) as supervisor:
                 assert supervisor.usable.is_set()
 
         await start(bytes(32))
@@ -164,12 +173,14 @@ async def test_a_standby_without_a_leader_is_asked_again_instead_of_following_it
     server = trio.socket.socket(trio.socket.AF_UNIX)
     await server.bind(str(tmp_path / "sock"))
     server.listen()
-    transport = VaultTransport(VaultConfig.embedded(tmp_path / "sock", "r", "s"), io_timeout=5, connections=1)
+    transport = VaultTransport(
+        VaultConfig.for_embedded_storage(tmp_path / "sock", "r", "s"), io_timeout=5, max_connections=1
+    )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(trio.serve_listeners, refer, [trio.SocketListener(server)])
-        with pytest.raises(NoResponse, match="has no active node") as refused:
-            await transport.run(partial(transport.adapter.get, "/v1/x"), abandon=True)
-        assert may_pass(refused.value)
+        with pytest.raises(VaultNoResponseError, match="has no active node") as refused:
+            await transport.send_request(partial(transport.adapter.get, "/v1/x"), abandon_on_cancel=True)
+        assert is_transient_error(refused.value)
         nursery.cancel_scope.cancel()
     await transport.close()
 
@@ -187,8 +198,8 @@ async def test_storage_of_an_older_release_gets_its_policies(tmp_path: Path) -> 
     config, path = configured(tmp_path, StorageSecret(bytes(32)), free_port()), "sys/policies/acl/manager"
     secret_id = StorageSecret(bytes(32)).secret_id("keeper")
     for change in ({"policy": "# revision 1\n"}, None):
-        keeper = Keeper(VaultConfig.embedded(tmp_path / "api.sock", "keeper", secret_id))
+        keeper = BaoAdminClient(VaultConfig.for_embedded_storage(tmp_path / "api.sock", "keeper", secret_id))
         async with opened(config), keeper:
-            assert "secret/data/certificates" in (await keeper.call("GET", path))["data"]["policy"]
+            assert "secret/data/certificates" in (await keeper.send_request("GET", path))["data"]["policy"]
             if change:
-                await keeper.call("POST", path, change)
+                await keeper.send_request("POST", path, change)

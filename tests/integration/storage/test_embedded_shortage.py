@@ -17,7 +17,7 @@ import trio
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.embedded import StorageSecret
-from acme_manager.services.runtime.storage import run_embedded
+from acme_manager.services.runtime.storage import run_embedded_storage
 from tests.integration.cluster.asking import until_written
 from tests.integration.site import eventually
 from tests.integration.storage.test_embedded import FLAGS, KEY, configured, openbao, opened
@@ -109,12 +109,12 @@ def no_more_files() -> Iterator[None]:
 
 async def test_too_many_open_files_in_this_process_do_not_end_openbao(tmp_path: Path) -> None:
     config = configured(tmp_path, SECRET, free_port())
-    async with run_embedded(config, FLAGS, CollectorRegistry()) as supervisor:
+    async with run_embedded_storage(config, FLAGS, CollectorRegistry()) as supervisor:
         assert supervisor is not None
         pid = openbao()
 
         async def told(words: str) -> bool:
-            return words in str((await supervisor.look()).get("storage program"))
+            return words in str((await supervisor.check_health()).get("storage program"))
 
         with no_more_files():
             await eventually(partial(told, "Too many open files"))

@@ -9,9 +9,9 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import VaultConfig
 from acme_manager.errors import StorageUnavailable
-from acme_manager.ports.storage import Versioned
+from acme_manager.ports.storage import VersionedValue
 from acme_manager.storage.vault import open_vault
-from acme_manager.util.concurrency import together
+from acme_manager.util.concurrency import map_concurrently
 from tests.integration.site import case, eventually
 from tests.integration.storage.roles import SHIPPED_POLICY, make_role, set_policy
 from tests.parts.openbao import OpenBao, product
@@ -53,7 +53,7 @@ async def test_a_sealed_namespace_is_not_taken_for_a_sealed_server(bao: OpenBao)
 async def test_engines_that_differ_from_the_documentation(bao: OpenBao) -> None:
     with case("version 1 is named, and nothing is written to it"):
         async with open_vault(await mounted(bao, "old", "1"), CollectorRegistry()) as storage:
-            assert "('old') is KV version 1, but must be KV version 2" in (await storage.health() or "")
+            assert "('old') is KV version 1, but must be KV version 2" in (await storage.check_health() or "")
             with pytest.raises(StorageUnavailable, match=r"is KV version 1.*set it to a KV version 2 engine"):
                 await storage.put(KEY, {"n": 1}, expected=0)
         with pytest.raises(httpx.HTTPStatusError, match="404"):
@@ -62,7 +62,7 @@ async def test_engines_that_differ_from_the_documentation(bao: OpenBao) -> None:
     with case("so is an engine of another type"):
         config = attrs.evolve(await make_role(bao), secret_engine="cubbyhole")
         async with open_vault(config, CollectorRegistry()) as storage:
-            assert str(await storage.health()).endswith(
+            assert str(await storage.check_health()).endswith(
                 "is of type 'cubbyhole', but must be KV version 2: "
                 "set it to a KV version 2 engine, and restart the server"
             )
@@ -71,24 +71,24 @@ async def test_engines_that_differ_from_the_documentation(bao: OpenBao) -> None:
         registry = CollectorRegistry()
         config = await mounted(bao, "expiring", "2", delete_version_after="24h")
         async with open_vault(config, registry) as storage:
-            assert await storage.deletions.look() == {}
+            assert await storage.deletions.check_auto_deletion() == {}
             await storage.put(KEY, {"n": 1}, expected=0)
-            assert "delete records that are in use" in str(await storage.deletions.look())
+            assert "delete records that are in use" in str(await storage.deletions.check_auto_deletion())
             await storage.put(KEY, {"n": 2}, expected=1)
-            assert [one.deleted for one in await storage.versions(KEY)] == [False, False]
+            assert [one.deleted for one in await storage.list_versions(KEY)] == [False, False]
             await storage.delete(KEY)
-            assert [one.deleted for one in await storage.versions(KEY)] == [False, True]
+            assert [one.deleted for one in await storage.list_versions(KEY)] == [False, True]
         assert registry.get_sample_value("acme_manager_vault_expiring_records_total") == 2
 
     with case("an engine that requires check-and-set gets it"):
         async with open_vault(await mounted(bao, "strict", "2", cas_required=True), CollectorRegistry()) as storage:
             await storage.put(KEY, {"n": 1}, expected=0)
-            assert await storage.get(KEY) == Versioned({"n": 1}, 1)
+            assert await storage.get(KEY) == VersionedValue({"n": 1}, 1)
             await storage.delete(KEY)
             await storage.put(KEY, {"n": 2}, expected=1)
-            await storage.destroy(KEY, [1])
+            await storage.destroy_versions(KEY, [1])
             await storage.purge(KEY)
-            assert await storage.health() is None
+            assert await storage.check_health() is None
 
     if product().namespaces:
         with case("an engine may be in a namespace below that of the login"):
@@ -96,7 +96,7 @@ async def test_engines_that_differ_from_the_documentation(bao: OpenBao) -> None:
             async with open_vault(await mounted(bao, "below", "2", namespace="team/"), CollectorRegistry()) as storage:
                 await storage.put(KEY, {"n": 1}, expected=0)
                 assert await storage.list("certificates/o/le") == [KEY]
-                assert await storage.health() is None
+                assert await storage.check_health() is None
             assert (await bao.api("GET", f"team/below/data/{KEY}"))["data"]["data"] == {"n": 1}
 
     with case("a quota that always asks for a pause of 0 seconds delays requests, and none fails"):
@@ -105,5 +105,5 @@ async def test_engines_that_differ_from_the_documentation(bao: OpenBao) -> None:
         await bao.api("POST", "sys/quotas/rate-limit/all", {"rate": 8, "interval": "1s", "path": "secret/"})
         registry = CollectorRegistry()
         async with open_vault(config, registry) as storage:
-            await together(storage.get, [f"{KEY}-{number}" for number in range(24)], at_once=24)
+            await map_concurrently(storage.get, [f"{KEY}-{number}" for number in range(24)], max_concurrency=24)
         assert registry.get_sample_value("acme_manager_vault_request_retries_total")

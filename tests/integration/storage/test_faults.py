@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 from acme_manager.config.model import VaultConfig
 from acme_manager.domain import formats
 from acme_manager.errors import RecordTooLarge, StaleVersion, StorageUnavailable
-from acme_manager.ports.storage import Versioned
+from acme_manager.ports.storage import VersionedValue
 from acme_manager.storage.packing import PackingStorage
 from acme_manager.storage.vault import VaultStorage, open_vault
 from tests.integration.site import eventually
@@ -41,11 +41,11 @@ async def test_while_sealed_operations_say_so_quickly_and_recover_by_themselves(
         assert tried == config.retry_max
         with pytest.raises(StorageUnavailable, match="sealed"):
             await storage.put(KEY, {"n": 2}, expected=1)
-        assert "sealed" in (await storage.health() or "")
+        assert "sealed" in (await storage.check_health() or "")
         assert registry.get_sample_value("acme_manager_vault_request_retries_total") == tried
         await bao.unseal()
-        assert await storage.get(KEY) == Versioned({"n": 1}, 1)
-        assert await storage.health() is None
+        assert await storage.get(KEY) == VersionedValue({"n": 1}, 1)
+        assert await storage.check_health() is None
 
 
 async def test_a_probe_that_meets_a_hiccup_does_not_stop_others_from_trying_again(
@@ -54,7 +54,7 @@ async def test_a_probe_that_meets_a_hiccup_does_not_stop_others_from_trying_agai
     async with relay_to(config.url) as relay, open_vault(attrs.evolve(config, url=relay.url), registry) as storage:
         await storage.get(KEY)
         relay.swallow = 2
-        assert "closed the connection" in (await storage.health() or "")
+        assert "closed the connection" in (await storage.check_health() or "")
         assert await storage.put(KEY, {"n": 1}, expected=0) == 1
         assert relay.swallow == 0
 
@@ -73,7 +73,7 @@ async def test_a_record_with_too_many_strings_is_refused_for_good_until_all_node
             assert registry.get_sample_value(f"acme_manager_vault_{others}_total") == 0
         packing = PackingStorage(storage, lambda: formats.NEWEST)
         assert await packing.put(KEY, record, expected=0) == 1
-        assert await storage.get(KEY) == Versioned(record, 1)
+        assert await storage.get(KEY) == VersionedValue(record, 1)
 
 
 async def test_a_server_that_is_killed_and_started_again_loses_no_write(
@@ -97,7 +97,7 @@ async def test_a_server_that_is_killed_and_started_again_loses_no_write(
             await bao.stop(signal.SIGKILL)
             await bao.start()
         assert done == 60
-        assert await storage.get(KEY) == Versioned({"n": 59}, 60)
+        assert await storage.get(KEY) == VersionedValue({"n": 59}, 60)
         assert (registry.get_sample_value("acme_manager_vault_request_retries_total") or 0) > 0
 
 
@@ -108,7 +108,7 @@ async def test_it_starts_while_the_server_is_away_and_works_once_it_is_there(
     async with open_vault(config, registry) as storage:
         with trio.fail_after(PATIENCE), pytest.raises(StorageUnavailable, match="is unavailable"):
             await storage.get(KEY)
-        assert "is unavailable" in (await storage.health() or "")
+        assert "is unavailable" in (await storage.check_health() or "")
         await bao.start()
         assert await storage.put(KEY, {"n": 1}, expected=0) == 1
 
@@ -176,7 +176,7 @@ async def test_a_write_whose_answer_got_lost_is_recognized_as_done(
         relay.swallow = 1
         assert await storage.put(KEY, {"n": 2, "names": ("a", "b")}, expected=1) == 2
         assert relay.swallow == 0
-        assert [one.version for one in await storage.versions(KEY)] == [1, 2]
+        assert [one.version for one in await storage.list_versions(KEY)] == [1, 2]
 
 
 async def test_a_lost_answer_does_not_make_a_conflict_a_success(
@@ -194,6 +194,6 @@ async def test_a_lost_answer_does_not_make_a_conflict_a_success(
 async def reads(storage: VaultStorage) -> bool:
     """Whether it gets the first version, and in time."""
     try:
-        return await storage.get(KEY) == Versioned({"n": 1}, 1)
+        return await storage.get(KEY) == VersionedValue({"n": 1}, 1)
     except StorageUnavailable:
         return False

@@ -15,10 +15,10 @@ from trio.testing import MockClock
 
 from acme_manager.config.model import VaultConfig
 from acme_manager.errors import StorageDenied, StorageUnavailable
-from acme_manager.ports.storage import Versioned
-from acme_manager.storage.login import KnownCredentials, SecretIdLife
+from acme_manager.ports.storage import VersionedValue
+from acme_manager.storage.login import SecretIdValidity, VaultCredentialCache
 from acme_manager.storage.vault import VaultStorage, open_vault
-from acme_manager.util.concurrency import together
+from acme_manager.util.concurrency import map_concurrently
 from tests.integration.storage.roles import make_role
 from tests.parts.openbao import OpenBao
 from tests.parts.program import PATIENCE
@@ -56,7 +56,7 @@ async def test_a_token_is_renewed_before_it_ends(
         with trio.fail_after(PATIENCE):
             while (await look_up(bao, token)).get("last_renewal") is None:  # noqa: ASYNC110  the server's doing
                 await trio.sleep(0.05)
-        assert await storage.health() is None
+        assert await storage.check_health() is None
         assert token_of(storage) == token
         assert logins(registry) == 1
 
@@ -86,7 +86,7 @@ async def test_a_token_that_can_not_be_renewed_is_replaced(
         await storage.get(KEY)
         forward_clock.jump(DUE)
         await until(lambda: (logins(registry) or 0) >= 2)
-        assert await storage.health() is None
+        assert await storage.check_health() is None
 
 
 async def test_a_revoked_token_costs_one_login_for_all_that_notice(
@@ -95,7 +95,7 @@ async def test_a_revoked_token_costs_one_login_for_all_that_notice(
     async with open_vault(config, registry) as storage:
         await storage.put(KEY, {"n": 1}, expected=0)
         await bao.api("POST", "auth/token/revoke", {"token": token_of(storage)})
-        found: list[Versioned] = []
+        found: list[VersionedValue] = []
 
         async def read() -> None:
             found.append(await storage.get(KEY))
@@ -103,7 +103,7 @@ async def test_a_revoked_token_costs_one_login_for_all_that_notice(
         async with trio.open_nursery() as nursery:
             for _ in range(20):
                 nursery.start_soon(read)
-        assert found == [Versioned({"n": 1}, 1)] * 20
+        assert found == [VersionedValue({"n": 1}, 1)] * 20
         assert logins(registry) == 2
 
 
@@ -113,7 +113,7 @@ async def test_a_role_whose_tokens_are_soon_used_up_is_named_and_not_taken_for_o
     with capture_logs() as events:
         async with open_vault(await make_role(bao, token_num_uses=10), registry) as storage:
             await storage.get(KEY)
-            await together(storage.get, [f"{KEY}-{number}" for number in range(24)], at_once=24)
+            await map_concurrently(storage.get, [f"{KEY}-{number}" for number in range(24)], max_concurrency=24)
     (told,) = [one for one in events if "remedy" in one]
     assert told["requests"] == 10
     assert "token_num_uses=0" in told["remedy"]
@@ -150,7 +150,7 @@ async def test_a_wrong_secret_id_is_named_and_not_tried_again_at_once(
             with pytest.raises(StorageDenied, match=r"invalid role or secret ID.*secret_id") as caught:
                 await storage.get(KEY)
             assert "planted-wrong-secret" not in str(caught.value)
-        assert "auth/approle/login" in (await storage.health() or "")
+        assert "auth/approle/login" in (await storage.check_health() or "")
         assert logins(registry, "failed") == 1
 
 
@@ -160,41 +160,41 @@ async def test_while_the_role_id_is_locked_that_is_said_and_correct_credentials_
     wrong = attrs.evolve(config, secret_id="wrong")
     for _ in range(5):  # five nodes at once
         async with open_vault(wrong, CollectorRegistry()) as storage:
-            assert "invalid role or secret ID" in (await storage.health() or "")
+            assert "invalid role or secret ID" in (await storage.check_health() or "")
     async with open_vault(config, registry) as storage:
-        wrong = await storage.health() or ""
+        wrong = await storage.check_health() or ""
         assert "Vault may have locked the role ID" in wrong
         assert "vault write -f sys/locked-users/ACCESSOR/unlock/ROLE_ID" in wrong
         accessor = (await bao.api("GET", "sys/auth"))["data"]["approle/"]["accessor"]
         await bao.api("POST", f"sys/locked-users/{accessor}/unlock/{config.role_id}")
         forward_clock.jump(60)
-        assert await storage.health() is None
+        assert await storage.check_health() is None
 
 
 async def test_a_wrapped_secret_id_is_unwrapped_once_and_used_from_then_on(
     bao: OpenBao, config: VaultConfig, registry: CollectorRegistry
 ) -> None:
-    path, known = "auth/approle/role/test/secret-id", KnownCredentials()
+    path, known = "auth/approle/role/test/secret-id", VaultCredentialCache()
     async with httpx.AsyncClient(timeout=PATIENCE) as administrator:
         headers = {"X-Vault-Token": bao.root_token, "X-Vault-Wrap-TTL": "60s"}
         made = await administrator.post(f"{bao.url}/v1/{path}", headers=headers)
     wrapped = attrs.evolve(config, secret_id=made.json()["wrap_info"]["token"])
     async with open_vault(wrapped, CollectorRegistry()) as storage:
-        assert "set secret_id_response_wrapping_path" in (await storage.health() or "")
+        assert "set secret_id_response_wrapping_path" in (await storage.check_health() or "")
     elsewhere = attrs.evolve(wrapped, secret_id_response_wrapping_path="auth/approle/role/other/secret-id")
     async with open_vault(elsewhere, CollectorRegistry()) as storage:
-        assert f"was created at '{path}', not at" in (await storage.health() or "")
+        assert f"was created at '{path}', not at" in (await storage.check_health() or "")
 
     wrapped = attrs.evolve(wrapped, secret_id_response_wrapping_path=path)
-    async with open_vault(wrapped, registry, known=known) as storage:
-        assert await storage.health() is None
+    async with open_vault(wrapped, registry, credential_cache=known) as storage:
+        assert await storage.check_health() is None
         await bao.api("POST", "auth/token/revoke", {"token": token_of(storage)})
-        assert await storage.get(KEY) == Versioned(None, 0)
+        assert await storage.get(KEY) == VersionedValue(None, 0)
         assert logins(registry) == 2
-    async with open_vault(wrapped, CollectorRegistry(), known=known) as storage:
-        assert await storage.health() is None
+    async with open_vault(wrapped, CollectorRegistry(), credential_cache=known) as storage:
+        assert await storage.check_health() is None
     async with open_vault(wrapped, CollectorRegistry()) as storage:
-        assert "put a new one in secret_id" in (await storage.health() or "")
+        assert "put a new one in secret_id" in (await storage.check_health() or "")
 
 
 async def test_a_wrong_mount_path_is_named(config: VaultConfig, registry: CollectorRegistry) -> None:
@@ -218,20 +218,20 @@ async def test_it_is_known_how_long_the_secret_id_works_if_the_policy_lets_us_as
     config = await make_role(bao, "acme-manager", secret_id_ttl="240h")
     async with open_vault(config, registry) as storage:
         await storage.get(KEY)
-        life = await storage.life_of_secret_id()
+        life = await storage.fetch_secret_id_validity()
         assert life is not None
         assert life.period is not None
         assert life.period[1] - life.period[0] == timedelta(days=10)
         await bao.api("POST", "auth/approle/role/acme-manager/secret-id/destroy", {"secret_id": config.secret_id})
-        assert await storage.life_of_secret_id() == SecretIdLife(life.period, 0)
+        assert await storage.fetch_secret_id_validity() == SecretIdValidity(life.period, 0)
     limited = await make_role(bao, "acme-manager", secret_id_ttl="0", secret_id_num_uses=2)
     unlimited, silent = await make_role(bao, "acme-manager", secret_id_num_uses=0), await make_role(bao, "another")
     for one, known in (
-        (limited, SecretIdLife(logins=1)),
-        (limited, SecretIdLife(logins=0)),
-        (unlimited, SecretIdLife()),
+        (limited, SecretIdValidity(logins_left=1)),
+        (limited, SecretIdValidity(logins_left=0)),
+        (unlimited, SecretIdValidity()),
         (silent, None),
     ):
         async with open_vault(one, CollectorRegistry()) as storage:
             await storage.get(KEY)
-            assert await storage.life_of_secret_id() == known
+            assert await storage.fetch_secret_id_validity() == known

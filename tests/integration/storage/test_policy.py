@@ -33,8 +33,8 @@ async def test_a_policy_that_is_too_small_is_told_what_it_lacks(bao: OpenBao, re
         assert await storage.put(KEY, {"n": 1}, expected=0) == 1
         lacking: dict[str, Awaitable[object]] = {
             "list on secret/metadata/certificates": storage.list("certificates"),
-            f"read on secret/metadata/{KEY}": storage.versions(KEY),
-            f"update on secret/destroy/{KEY}": storage.destroy(KEY, [1]),
+            f"read on secret/metadata/{KEY}": storage.list_versions(KEY),
+            f"update on secret/destroy/{KEY}": storage.destroy_versions(KEY, [1]),
             f"delete on secret/metadata/{KEY}": storage.purge(KEY),
         }
         for need, attempt in lacking.items():
@@ -42,7 +42,7 @@ async def test_a_policy_that_is_too_small_is_told_what_it_lacks(bao: OpenBao, re
                 await attempt
             assert need in str(caught.value)
             assert "token_bound_cidrs" not in str(caught.value)
-        assert "list on secret/metadata/certificates" in (await storage.health() or "")
+        assert "list on secret/metadata/certificates" in (await storage.check_health() or "")
         assert (await storage.get(KEY)).value == {"n": 1}
         # One login at the start and one to make sure that it is the policy, not one per refusal.
         assert registry.get_sample_value("acme_manager_vault_login_success_total") == 2
@@ -59,7 +59,7 @@ async def test_a_role_for_others_is_told_from_a_policy_that_is_too_small(bao: Op
 async def test_a_policy_attached_later_helps_without_a_restart(bao: OpenBao, registry: CollectorRegistry) -> None:
     config = await make_role(bao, "late", token_policies=["default"])
     async with open_vault(config, registry) as storage:
-        await storage._login.token()
+        await storage._login.get_token()
         await make_role(bao, "late", token_policies=["shipped"])
         assert await storage.list("certificates") == []
 
@@ -73,14 +73,14 @@ async def test_the_shipped_policy_suffices_without_vaults_default_policy(
             await storage.put(key, {"n": 1}, expected=0)
             await storage.put(key, {"n": 2}, expected=1)
             assert (await storage.get(key, 1)).value == {"n": 1}
-            assert len(await storage.versions(key)) == 2
+            assert len(await storage.list_versions(key)) == 2
             await storage.delete(key)
             if key == KEY:
                 await storage.undelete(key, 2)
-            await storage.destroy(key, [1])
+            await storage.destroy_versions(key, [1])
             assert await storage.list(key.split("/", maxsplit=1)[0])
             await storage.purge(key)
-        assert await storage.health() is None
+        assert await storage.check_health() is None
 
 
 async def test_an_engine_that_is_not_there_or_too_old_is_named(bao: OpenBao, registry: CollectorRegistry) -> None:

@@ -7,7 +7,7 @@ import httpx
 import pytest
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import Common, Config, VaultConfig
+from acme_manager.config.model import CommonConfig, Config, VaultConfig
 from acme_manager.errors import ConfigInvalid, StorageUnavailable
 from acme_manager.storage.vault import VaultStorage, open_vault
 from tests.integration.storage.test_login import KEY, logins, look_up, token_of
@@ -15,8 +15,8 @@ from tests.parts.openbao import OpenBao
 
 
 async def change(storage: VaultStorage, old: VaultConfig, new: VaultConfig, *, go: bool = True) -> None:
-    before, after = (Config(common=Common(), issuers={}, vault=vault) for vault in (old, new))
-    async with storage.prepared(before, after) as step:
+    before, after = (Config(common=CommonConfig(), issuers={}, vault=vault) for vault in (old, new))
+    async with storage.prepare_reconfiguration(before, after) as step:
         if go:
             step()
 

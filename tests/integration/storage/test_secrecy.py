@@ -44,7 +44,7 @@ async def test_no_secret_and_no_token_is_ever_said(
             await bao.seal()
             said += await failures(storage.get(KEY), storage.put(KEY, value, expected=2), storage.delete(KEY))
             await bao.stop(signal.SIGKILL)
-            said += await failures(storage.get(KEY), storage.put(KEY, value, expected=2), storage.versions(KEY))
+            said += await failures(storage.get(KEY), storage.put(KEY, value, expected=2), storage.list_versions(KEY))
             said.append(repr(config))
     assert len(said) == 10
     assert any(event["event"] == "storage request will be retried" for event in events)

@@ -14,17 +14,27 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import VaultConfig
-from acme_manager.domain.bulk_operation import OperationKind
+from acme_manager.domain.bulk_operation import BulkOperationKind
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.keys import parse_csr
 from acme_manager.domain.request import OperationParams
-from acme_manager.domain.sizes import CSR, LABELS, LIST, LIST_TEXT, NAMES, NAMES_TEXT, SECRET, SELECTION_TEXT, SERIALS
+from acme_manager.domain.sizes import (
+    MAX_CSR_BYTES,
+    MAX_LABELS_BYTES,
+    MAX_LIST_BYTES,
+    MAX_LIST_ELEMENTS,
+    MAX_NAMES_BYTES,
+    MAX_NAMES_PER_CERTIFICATE,
+    MAX_SECRET_BYTES,
+    MAX_SELECTED_SERIALS,
+    MAX_SELECTION_BYTES,
+)
 from acme_manager.ports.issuance import PlacedOrder
 from acme_manager.ring.node import open_ring
 from acme_manager.ring.settings import RingAddress, RingSettings
-from acme_manager.services.orders.records import OrderRecord, OrderRecords
+from acme_manager.services.orders.records import OrderRecord, OrderRecordStore
 from acme_manager.storage.packing import PackingStorage
-from acme_manager.storage.vault import VaultStorage, open_vault, strings_in
+from acme_manager.storage.vault import VaultStorage, count_json_strings, open_vault
 from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork
 from tests.parts.openbao import OpenBao
@@ -42,9 +52,9 @@ async def node(storage: VaultStorage, clock: MovableClock) -> AsyncIterator[Worl
             settings, transport=transport, fences=MemoryFence(), clock=clock, rng=random.Random(1)
         ) as ring:
             with trio.fail_after(30):
-                while not (ring.leads() and ring.format() > 1):  # noqa: ASYNC110
+                while not (ring.is_leader() and ring.get_data_format() > 1):  # noqa: ASYNC110
                     await trio.sleep(0.05)
-            packing = PackingStorage(storage, ring.format)
+            packing = PackingStorage(storage, ring.get_data_format)
             async with open_world(packing, cluster=ring, clock=clock) as world:  # type: ignore[arg-type]
                 yield world
 
@@ -66,7 +76,7 @@ def order_of(certificate: Certificate) -> OrderRecord:
         certificate=certificate,
         csr=parse_csr(certificate.csr).der,
         expected=0,
-        stand_in=replace(certificate, issuer="bare"),
+        fallback_request=replace(certificate, issuer="bare"),
         order=PlacedOrder("https://ca.test/order/2", traces),
     )
 
@@ -74,32 +84,34 @@ def order_of(certificate: Certificate) -> OrderRecord:
 async def test_the_largest_requests_are_stored_shared_and_there_after_a_restart(
     bao: OpenBao, config: VaultConfig
 ) -> None:
-    domain, *san = names(NAMES + 1, NAMES_TEXT)
-    params = wish(domain=domain, san=",".join(san), csr=csr_for(domain, *san), labels=f"note={'ü' * (LABELS // 2 - 3)}")
-    assert len(params.san) > 0.95 * NAMES_TEXT
-    assert len(params.csr) > 0.8 * CSR
-    domains = tuple(names(LIST, LIST_TEXT))
-    serials = tuple(secrets.token_hex(20) for _ in range(SERIALS - 1))
-    assert sum(map(len, serials)) > 0.95 * SELECTION_TEXT
+    domain, *san = names(MAX_NAMES_PER_CERTIFICATE + 1, MAX_NAMES_BYTES)
+    params = wish(
+        domain=domain, san=",".join(san), csr=csr_for(domain, *san), labels=f"note={'ü' * (MAX_LABELS_BYTES // 2 - 3)}"
+    )
+    assert len(params.san) > 0.95 * MAX_NAMES_BYTES
+    assert len(params.csr) > 0.8 * MAX_CSR_BYTES
+    domains = tuple(names(MAX_LIST_ELEMENTS, MAX_LIST_BYTES))
+    serials = tuple(secrets.token_hex(20) for _ in range(MAX_SELECTED_SERIALS - 1))
+    assert sum(map(len, serials)) > 0.95 * MAX_SELECTION_BYTES
     clock = MovableClock()
     async with open_vault(config, CollectorRegistry()) as storage:
         async with node(storage, clock) as world:
             issued = await world.certificates.request(ALICE, params)
-            _, bearer = await world.tokens.create(token_wish(domains=domains))
+            _, bearer = await world.tokens.create_token(token_wish(domains=domains))
             clock.at += timedelta(minutes=1)
             selection = OperationParams(serials=(issued.certificate.serial, *serials))
-            operation = await world.operations.start(OperationKind.RENEW, selection, "")
-        storage_format = world.base.ring.format
-        order_records = OrderRecords(PackingStorage(storage, storage_format), "certificates", storage_format)
+            operation = await world.operations.start_operation(BulkOperationKind.RENEW, selection, "")
+        storage_format = world.base.ring.get_data_format
+        order_records = OrderRecordStore(PackingStorage(storage, storage_format), "certificates", storage_format)
         order = order_of(issued.certificate)
         await order_records.write(order)
         assert await order_records.read_all() == [order]
         for key in [*await storage.list("certificates"), *await storage.list("tokens")]:
             stored = await bao.read(key)
-            assert len(json.dumps(stored, ensure_ascii=False).encode()) < 0.9 * SECRET, key
-            assert strings_in(stored) < 100, key
-        await order_records.forget(order)
+            assert len(json.dumps(stored, ensure_ascii=False).encode()) < 0.9 * MAX_SECRET_BYTES, key
+            assert count_json_strings(stored) < 100, key
+        await order_records.delete(order)
         async with node(storage, clock) as world:
-            assert world.certificates.find(issued.certificate.id).labels == params.labels
+            assert world.certificates.get_metadata(issued.certificate.id).labels == params.labels
             assert world.tokens.authenticate(bearer).domains == domains
-            assert world.operations.get(operation.id).selector == operation.selector
+            assert world.operations.get_operation(operation.id).selector == operation.selector

@@ -16,9 +16,9 @@ from cryptography import x509
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
-from acme_manager.config.model import Common, Config
+from acme_manager.config.model import CommonConfig, Config
 from acme_manager.errors import StorageDenied, StorageUnavailable
-from acme_manager.ports.storage import Versioned
+from acme_manager.ports.storage import VersionedValue
 from acme_manager.storage.vault import VaultStorage, open_vault
 from tests.integration.site import eventually
 from tests.integration.storage.wire import Reply, fake_vault
@@ -41,8 +41,8 @@ async def test_namespace_token_and_check_and_set_are_sent(registry: CollectorReg
 
 
 async def test_tasks_that_are_refused_at_once_share_one_login(registry: CollectorRegistry) -> None:
-    found: list[Versioned] = []
-    async with fake_vault() as fake, open_vault(fake.config(), registry, connections=5) as storage:
+    found: list[VersionedValue] = []
+    async with fake_vault() as fake, open_vault(fake.config(), registry, max_connections=5) as storage:
         await storage.get(KEY)
         fake.logins_open = trio.Event()
         fake.replies += [Reply(403, {"errors": ["permission denied"]})] * 4 + [FOUND] * 4
@@ -57,7 +57,7 @@ async def test_tasks_that_are_refused_at_once_share_one_login(registry: Collecto
                 await trio.sleep(0.005)
             await trio.testing.wait_all_tasks_blocked(0.1)
             fake.logins_open.set()
-        assert found == [Versioned({"n": 1}, 4)] * 4
+        assert found == [VersionedValue({"n": 1}, 4)] * 4
         assert len(fake.asked("/v1/auth/approle/login")) == 2
         assert fake.asked("/v1/secret")[-1].headers["x-vault-token"] == "s.fake-token-2"
 
@@ -126,7 +126,7 @@ async def test_retry_after_is_honoured_but_not_without_bound(
             Reply(500, {"errors": []}, {"Retry-After": "Fri, 31 Dec 1999 23:59:59 GMT"}),
             FOUND,
         ]
-        assert await storage.get(KEY) == Versioned({"n": 1}, 4)
+        assert await storage.get(KEY) == VersionedValue({"n": 1}, 4)
     assert naps == [3.0, 30.0, 0.01]
 
 
@@ -167,7 +167,7 @@ async def test_what_does_not_speak_vaults_language_is_called_that(registry: Coll
 async def test_a_response_that_is_too_large_is_called_that_and_not_asked_for_again(
     registry: CollectorRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("acme_manager.storage.transport._LARGEST", 2**20)
+    monkeypatch.setattr("acme_manager.storage.transport._MAX_RESPONSE_BYTES", 2**20)
     async with fake_vault() as fake, open_vault(fake.config(), registry) as storage:
         fake.replies.append(Reply(200, b" " * (2**20 + 1)))
         with pytest.raises(StorageUnavailable, match="the response is larger than 1 MiB"):
@@ -195,9 +195,9 @@ async def test_https_trusts_the_ca_file_and_never_leaves_tls(registry: Collector
         config = fake.config("https", ca_file=tls.ca_file, retry_max=0)
         async with open_vault(config, registry) as storage:
             fake.replies += [FOUND, Reply(307, None, {"Location": "http://127.0.0.1:1/v1/elsewhere"})]
-            assert await storage.get(KEY) == Versioned({"n": 1}, 4)
+            assert await storage.get(KEY) == VersionedValue({"n": 1}, 4)
             assert (
-                x509.load_pem_x509_certificate(storage.shown()).issuer
+                x509.load_pem_x509_certificate(storage.get_server_certificate()).issuer
                 == x509.load_pem_x509_certificate(tls.ca_file.read_bytes()).subject
             )
             with pytest.raises(StorageUnavailable, match="without TLS"):
@@ -231,7 +231,7 @@ async def test_the_proxy_of_the_environment_is_used_except_for_hosts_that_bypass
         config = proxy.config(url="http://vault.invalid:8200")
         async with open_vault(config, registry) as storage:
             proxy.replies.append(FOUND)
-            assert await storage.get(KEY) == Versioned({"n": 1}, 4)
+            assert await storage.get(KEY) == VersionedValue({"n": 1}, 4)
         assert proxy.requests[1].target.startswith("http://vault.invalid:8200/v1/secret/data/certificates/o/le/")
         assert proxy.requests[1].headers["proxy-authorization"] == "Basic dXNlcjpwYXNz"
         async with fake_vault() as direct, open_vault(direct.config(), CollectorRegistry()) as storage:
@@ -281,7 +281,7 @@ async def test_a_performance_standby_that_is_behind_is_asked_again_until_it_is_n
             FOUND,
         ]
         assert await storage.put(KEY, {"n": 1}, expected=0) == 1
-        assert await storage.get(KEY) == Versioned({"n": 1}, 4)
+        assert await storage.get(KEY) == VersionedValue({"n": 1}, 4)
         asked = fake.asked("/v1/secret/data")[1:]
         assert [one.headers["x-vault-index"] for one in asked] == 4 * [index["X-Vault-Index"]]
         assert ["x-vault-inconsistent" in one.headers for one in asked] == [True, False, False, False]
@@ -290,7 +290,7 @@ async def test_a_performance_standby_that_is_behind_is_asked_again_until_it_is_n
 async def test_a_quota_is_waited_for_longer_than_a_server_that_fails(registry: CollectorRegistry) -> None:
     async with fake_vault() as fake, open_vault(fake.config(retry_max=1), registry) as storage:
         fake.replies += [*(9 * [Reply(429, {"errors": ["rate limit quota exceeded"]})]), FOUND]
-        assert await storage.get(KEY) == Versioned({"n": 1}, 4)
+        assert await storage.get(KEY) == VersionedValue({"n": 1}, 4)
 
 
 async def test_standbys_that_answer_late_and_know_no_index_are_avoided(registry: CollectorRegistry) -> None:
@@ -299,7 +299,7 @@ async def test_standbys_that_answer_late_and_know_no_index_are_avoided(registry:
         standby.replies.append(Reply(200, {"leader_address": f"http://127.0.0.1:{active.port}"}))
         active.replies.append(FOUND)
         async with open_vault(standby.config(), registry) as storage:
-            assert await storage.get(KEY) == Versioned({"n": 1}, 4)
+            assert await storage.get(KEY) == VersionedValue({"n": 1}, 4)
         assert [one.target for one in standby.requests] == ["/v1/sys/leader"]
 
 
@@ -308,7 +308,7 @@ async def test_a_policy_without_destroy_costs_one_login_and_no_read(registry: Co
     async with fake_vault() as fake, open_vault(fake.config(), registry) as storage:
         fake.replies += [denied, denied, FOUND, FOUND]
         for _ in range(2):
-            assert await storage.get_current(KEY) == Versioned({"n": 1}, 4)
+            assert await storage.get_consistent(KEY) == VersionedValue({"n": 1}, 4)
         assert [len(fake.asked(path)) for path in ("/v1/auth/approle/login", "/v1/secret/destroy")] == [2, 2]
 
 
@@ -317,11 +317,11 @@ async def test_a_write_since_then_saves_another_one_that_shows_what_was_the_newe
 ) -> None:
     async with fake_vault() as fake, open_vault(fake.config(), registry) as storage:
         fake.replies += [Reply(204, None), FOUND, Reply(200, {"data": {"version": 5}}), FOUND, Reply(204, None), FOUND]
-        await storage.get_current(KEY, recent=3600.0)
+        await storage.get_consistent(KEY, max_age=3600.0)
         await storage.put(KEY, {}, expected=4)
-        await storage.get_current(KEY, recent=3600.0)
+        await storage.get_consistent(KEY, max_age=3600.0)
         assert len(fake.asked("/v1/secret/destroy")) == 1
-        await storage.get_current(KEY)
+        await storage.get_consistent(KEY)
         assert len(fake.asked("/v1/secret/destroy")) == 2
 
 
@@ -350,11 +350,11 @@ async def test_a_refused_login_says_nothing_about_the_policy(registry: Collector
         fake.login = Reply(400, {"errors": ["invalid role or secret ID"]})
         async with open_vault(fake.config(), registry) as storage:
             with pytest.raises(StorageDenied, match="role_id"):
-                await storage.get_current(KEY)
+                await storage.get_consistent(KEY)
             fake.login = None
-            new = Config(common=Common(), issuers={}, vault=fake.config(secret_id="right"))
-            async with storage.prepared(new, new) as step:
+            new = Config(common=CommonConfig(), issuers={}, vault=fake.config(secret_id="right"))
+            async with storage.prepare_reconfiguration(new, new) as step:
                 step()
             fake.replies += [Reply(204, None), FOUND]
-            assert await storage.get_current(KEY) == Versioned({"n": 1}, 4)
+            assert await storage.get_consistent(KEY) == VersionedValue({"n": 1}, 4)
             assert len(fake.asked("/v1/secret/destroy")) == 1

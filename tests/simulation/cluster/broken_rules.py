@@ -9,73 +9,75 @@ from typing import Any
 from msgspec.structs import replace
 
 from acme_manager.ring.election.candidacy import Candidacy
-from acme_manager.ring.election.fence import Candidate
-from acme_manager.ring.election.leadership import Leadership
-from acme_manager.ring.election.leases import LeaderClaim, LeaseConfig, Voter
-from acme_manager.ring.election.messages import Effect, RenewReply, WriteFence, Written
+from acme_manager.ring.election.fence import ElectionPeer
+from acme_manager.ring.election.leadership import ElectionStateMachine
+from acme_manager.ring.election.leases import LeaderClaim, LeaseConfig, LeaseVoter
+from acme_manager.ring.election.messages import Effect, FenceWriteOutcome, LeaseRenewalReply, WriteFence
 from acme_manager.ring.election.term import LeaderTerm
 from tests.simulation.cluster.node import Node, Work
 
-_voter_init, _voter_renew = Voter.__init__, Voter.renew
-_fence_written, _begin_write = Leadership.fence_written, Candidacy.begin_write
-_next_voters = LeaderTerm.next_voters
+_voter_init, _voter_renew = LeaseVoter.__init__, LeaseVoter.renew_lease
+_fence_written, _begin_write = ElectionStateMachine.on_fence_written, Candidacy.begin_fence_write
+_next_voters = LeaderTerm.propose_next_voter_list
 
 
-def _grant_twice(voter: Voter, claim: LeaderClaim, now: float, *, alone: bool = False) -> bool:
-    return voter._bind(claim, now, voter._lease)
+def _grant_twice(voter: LeaseVoter, claim: LeaderClaim, now: float, *, alone: bool = False) -> bool:
+    return voter._make_promise(claim, now, voter._lease_seconds)
 
 
-def _start_free(voter: Voter, config: LeaseConfig, now: float) -> None:
+def _start_free(voter: LeaseVoter, config: LeaseConfig, now: float) -> None:
     _voter_init(voter, config, now)
-    voter.free_from = now
+    voter.can_vote_from = now
 
 
-def _promise_less(voter: Voter, claim: LeaderClaim, now: float, promise: float) -> bool:
+def _promise_less(voter: LeaseVoter, claim: LeaderClaim, now: float, promise: float) -> bool:
     """Take every leader for one of this release."""
-    return _voter_renew(voter, claim, now, LeaseConfig().renewal)
+    return _voter_renew(voter, claim, now, LeaseConfig().renewal_promise_seconds)
 
 
-def _start_soon(voter: Voter, config: LeaseConfig, now: float) -> None:
+def _start_soon(voter: LeaseVoter, config: LeaseConfig, now: float) -> None:
     """Wait after the start only for promises that leaders of this release have asked for."""
     _voter_init(voter, config, now)
-    voter.free_from = now + config.renewal
+    voter.can_vote_from = now + config.renewal_promise_seconds
 
 
-def _shorten(voter: Voter, claim: LeaderClaim, now: float, promise: float) -> bool:
+def _shorten(voter: LeaseVoter, claim: LeaderClaim, now: float, promise: float) -> bool:
     voter._claim, voter._until = claim, now + promise
     return True
 
 
 def _write_without_end(candidacy: Candidacy, now: float) -> WriteFence:
     write = _begin_write(candidacy, now)
-    candidacy._ends = math.inf
+    candidacy._expires_at = math.inf
     return write
 
 
-def _trust_the_fence(core: Leadership, write: WriteFence, outcome: Written, now: float) -> list[Effect]:
+def _trust_the_fence(
+    core: ElectionStateMachine, write: WriteFence, outcome: FenceWriteOutcome, now: float
+) -> list[Effect]:
     """Count the lease from when the record was written, whether or not the votes still stand."""
     candidacy = core._candidacy
-    if candidacy is not None and candidacy.write is not None and outcome is Written.OK:
-        number = candidacy.lease.ask(now)
+    if candidacy is not None and candidacy.pending_write is not None and outcome is FenceWriteOutcome.OK:
+        number = candidacy.lease.register_request(now)
         for name in candidacy.voters:
-            candidacy.lease.promised(name, number)
+            candidacy.lease.record_promise(name, number)
     return _fence_written(core, write, outcome, now)
 
 
-def _count_from_the_answer(core: Leadership, name: str, reply: RenewReply, now: float) -> None:
+def _count_from_the_answer(core: ElectionStateMachine, name: str, reply: LeaseRenewalReply, now: float) -> None:
     if core._leader_term is not None and reply.granted and reply.term == core._leader_term.claim.term:
-        core._leader_term.lease.promised(name, core._leader_term.lease.ask(now))
+        core._leader_term.lease.record_promise(name, core._leader_term.lease.register_request(now))
 
 
-def _everyone_in_sight(term: LeaderTerm, peers: Mapping[str, Candidate], now: float) -> tuple[str, ...] | None:
+def _everyone_in_sight(term: LeaderTerm, peers: Mapping[str, ElectionPeer], now: float) -> tuple[str, ...] | None:
     """What a ring does that has no fixed list of voters."""
-    sight = tuple(sorted(peer.name for peer in peers.values() if peer.present))
+    sight = tuple(sorted(peer.name for peer in peers.values() if peer.is_present))
     return sight if sight != term.fence.voters and term.claim.name in sight else None
 
 
-def vote_with_any_storage(term: LeaderTerm, peers: Mapping[str, Candidate], now: float) -> tuple[str, ...] | None:
+def vote_with_any_storage(term: LeaderTerm, peers: Mapping[str, ElectionPeer], now: float) -> tuple[str, ...] | None:
     """Take nodes with another storage for voters."""
-    return _next_voters(term, {name: replace(peer, storage=True) for name, peer in peers.items()}, now)
+    return _next_voters(term, {name: replace(peer, has_cluster_storage=True) for name, peer in peers.items()}, now)
 
 
 def _do_nothing(node: Node, term: int) -> Work:

@@ -6,9 +6,9 @@ from collections.abc import Iterable
 
 import attrs
 
-from acme_manager.ring.shared_map.entries import Entry
+from acme_manager.ring.shared_map.entries import SharedMapEntry
 from acme_manager.ring.shared_map.store import ReplicatedMap
-from acme_manager.ring.shared_map.sync import Reply, Request, Sync, answer
+from acme_manager.ring.shared_map.sync import DeltaSyncInitiator, SyncReply, SyncRequest, answer_sync_request
 from tests.simulation.cluster.outside import Storage
 from tests.simulation.cluster.world import Broken
 
@@ -24,7 +24,7 @@ class Copy:
     reconciled: int = 0  # the term in which this node has compared the map with storage
     _shown: dict[str, float] = attrs.field(factory=dict)
     _known: dict[str, int] = attrs.field(factory=dict)  # versions that this node has read or written itself
-    _syncs: dict[int, Sync] = attrs.field(factory=dict)
+    _syncs: dict[int, DeltaSyncInitiator] = attrs.field(factory=dict)
     _asked: int = 0
 
     def knows(self, key: str, version: int, *, deleted: bool) -> bool:
@@ -35,51 +35,51 @@ class Copy:
         value = self.map.get(key)
         return value is None if deleted else value is not None and int(value) >= version
 
-    def write(self, term: int, key: str, version: int, *, deleted: bool, now: float) -> Entry:
+    def write(self, term: int, key: str, version: int, *, deleted: bool, now: float) -> SharedMapEntry:
         """The leader's change. Raises NotLeader when a later leader has written already."""
         self._known[key] = max(version, self._known.get(key, 0))
-        stamp = self.map.next_stamp(term)
+        stamp = self.map.next_leader_stamp(term)
         entry = self.map.put(key, None if deleted else str(version).encode(), stamp, now)
         self._changed([entry])
         return entry
 
-    def merge(self, entries: Iterable[Entry], now: float) -> None:
-        self._changed(self.map.merge(entries, now))
+    def merge(self, entries: Iterable[SharedMapEntry], now: float) -> None:
+        self._changed(self.map.merge_entries(entries, now))
 
     def expire(self, now: float, term: int | None) -> None:
-        self.map.expire(now, leading=term is not None and self.reconciled == term)
+        self.map.purge_expired_tombstones(now, is_reconciled_leader=term is not None and self.reconciled == term)
 
     def shown(self) -> dict[str, int]:
         return {key: int(value) for key, value in self.map.items()}
 
     # --- delta sync: a conversation that may break off anywhere
 
-    def start_sync(self) -> tuple[int, Request]:
+    def start_sync(self) -> tuple[int, SyncRequest]:
         """The first request, and its number: a connection delivers each reply once."""
-        sync = Sync()
+        sync = DeltaSyncInitiator()
         return self._asks(sync, sync.start(self.map))
 
-    def go_on_sync(self, number: int, reply: Reply, now: float) -> tuple[int, Request] | None:
+    def go_on_sync(self, number: int, reply: SyncReply, now: float) -> tuple[int, SyncRequest] | None:
         sync = self._syncs.pop(number, None)
         if sync is None:
             return None
-        request, changes = sync.receive(self.map, reply, now)
+        request, changes = sync.handle_reply(self.map, reply, now)
         self._changed(changes)
         return None if request is None else self._asks(sync, request)
 
-    def _asks(self, sync: Sync, request: Request) -> tuple[int, Request]:
+    def _asks(self, sync: DeltaSyncInitiator, request: SyncRequest) -> tuple[int, SyncRequest]:
         self._asked += 1
         self._syncs = {self._asked: sync}
         return self._asked, request
 
-    def answer_sync(self, request: Request, now: float) -> Reply:
-        reply, changes = answer(self.map, request, now)
+    def answer_sync(self, request: SyncRequest, now: float) -> SyncReply:
+        reply, changes = answer_sync_request(self.map, request, now)
         self._changed(changes)
         return reply
 
     # --- what must hold
 
-    def _changed(self, entries: Iterable[Entry]) -> None:
+    def _changed(self, entries: Iterable[SharedMapEntry]) -> None:
         for entry in entries:
             shown = self._shown.get(entry.key, 0.0)
             if entry.value is None:

@@ -10,24 +10,25 @@ from typing import Any
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.ring.election.fence import Candidate, Fence
-from acme_manager.ring.election.leadership import Leadership
+from acme_manager.ring.election.fence import ElectionPeer, FenceRecord
+from acme_manager.ring.election.leadership import ElectionStateMachine
 from acme_manager.ring.election.leases import LeaseConfig
 from acme_manager.ring.election.messages import (
     BecameLeader,
     Effect,
+    FenceWriteOutcome,
     LeaderChanged,
+    LeaseRenewalRequest,
     LostLeadership,
     ReadFence,
-    Renew,
-    Send,
+    SendElectionMessage,
     WriteFence,
-    Written,
 )
-from acme_manager.ring.shared_map.entries import Entry
-from acme_manager.ring.shared_map.sync import Reply, Request
+from acme_manager.ring.shared_map.entries import SharedMapEntry
+from acme_manager.ring.shared_map.sync import SyncReply as Reply
+from acme_manager.ring.shared_map.sync import SyncRequest as Request
 from acme_manager.ring.types import MemberStatus
-from acme_manager.services.orders.issuing import RECENT
+from acme_manager.services.orders.issuing import MAX_CONFIRMATION_AGE_SECONDS
 from tests.simulation.cluster.copies import Copy
 from tests.simulation.cluster.outside import FENCE, CertificateAuthority, Journal, Record, Storage
 from tests.simulation.cluster.world import Broken, Network, World
@@ -37,11 +38,11 @@ class EarlierLease(LeaseConfig, frozen=True, kw_only=True):
     """As of releases whose leaders ask for as long a promise as candidates, without naming it."""
 
     @property
-    def renewal(self) -> float:
+    def renewal_promise_seconds(self) -> float:
         return self.lease
 
     @property
-    def renew_every(self) -> float:
+    def renew_interval(self) -> float:
         return self.lease / 3
 
 
@@ -72,7 +73,7 @@ class Ask:
 
 @attrs.frozen
 class Gossip:
-    entries: list[Entry]
+    entries: list[SharedMapEntry]
 
 
 @attrs.frozen
@@ -111,13 +112,13 @@ class Node:
     others: list[str]
     check_leases: Callable[[], None]
     earlier: float  # how many of its lives are those of an earlier release
-    core: Leadership | None = None
+    core: ElectionStateMachine | None = None
     life: int = 0
     paused: bool = False
     left: bool = False
     stopping: bool = False
     copy: Copy = attrs.field(init=False)
-    peers: dict[str, Candidate] = attrs.field(factory=dict)
+    peers: dict[str, ElectionPeer] = attrs.field(factory=dict)
     leading_since: float = 0.0
     _config: LeaseConfig = CONFIG
     _queue: list[tuple[Callable[..., None], tuple[Any, ...]]] = attrs.field(factory=list)
@@ -144,8 +145,8 @@ class Node:
         self.copy = Copy(self.storage)
         self.peers, self._works, self._queue, self._led = {}, {}, [], (None, 0)
         self._config = EARLIER if self.world.rng.random() < self.earlier else CONFIG
-        self.core = Leadership(self._config, self.name, random.Random(self.world.rng.random()), self.local())
-        self.core.may_claim = True
+        self.core = ElectionStateMachine(self._config, self.name, random.Random(self.world.rng.random()), self.local())
+        self.core.takeover_enabled = True
         self.world.note(self.name, "starts" + " in an earlier release" * self.is_earlier)
         self._set_timer()
         self.world.after(self.world.rng.random() * SYNC_EVERY, self.mine(self._sync))
@@ -184,14 +185,14 @@ class Node:
 
     def _vacate(self) -> None:
         assert self.core is not None
-        if self.core.leader(self.local()) is None:
+        if self.core.get_leader_name(self.local()) is None:
             self.storage.get(self.name, FENCE, self.mine(self._vacate_if_ours))
 
     def _vacate_if_ours(self, result: tuple[int, Any] | None) -> None:
         assert self.core is not None
-        write = None if result is None else self.core.vacate(result[1], result[0])
+        write = None if result is None else self.core.build_vacancy_write(result[1], result[0])
         if write is not None:
-            self.storage.put(self.name, FENCE, write.fence, write.expected, lambda _: None)
+            self.storage.put(self.name, FENCE, write.fence, write.expected_version, lambda _: None)
 
     def gone(self) -> None:
         self.left = True
@@ -215,7 +216,7 @@ class Node:
 
     def term(self) -> int | None:
         """The term that it leads right now."""
-        return self.core.leads(self.local()) if self.core is not None else None
+        return self.core.get_leader_term(self.local()) if self.core is not None else None
 
     # --- the driver
 
@@ -232,11 +233,11 @@ class Node:
             case Digest() | SyncRequest() | SyncReply():
                 self._synced(source, message)
             case _:
-                self._perform(self.core.receive(source, self._known(message), self.local()))
+                self._perform(self.core.handle_message(source, self._known(message), self.local()))
 
     def _known(self, message: Any) -> Any:
         """What this node's release sends or reads of a message."""
-        earlier = self.is_earlier and isinstance(message, Renew)
+        earlier = self.is_earlier and isinstance(message, LeaseRenewalRequest)
         return replace(message, promise=0, successor="") if earlier else message
 
     def _tick(self, alarm: int) -> None:
@@ -250,19 +251,19 @@ class Node:
         self._timer = 0.0
         self._perform(self.core.tick(self.local()))
 
-    def see(self, peers: dict[str, Candidate]) -> None:
+    def see(self, peers: dict[str, ElectionPeer]) -> None:
         """What the failure detector says."""
         assert self.core is not None
         if self.is_earlier:  # then everybody may vote
-            peers = {name: replace(peer, storage=True) for name, peer in peers.items()}
+            peers = {name: replace(peer, has_cluster_storage=True) for name, peer in peers.items()}
         if peers != self.peers:
             self.peers = peers
-            self._perform(self.core.members_changed(peers.values(), self.local()))
+            self._perform(self.core.update_members(peers.values(), self.local()))
 
     def _perform(self, effects: list[Effect]) -> None:
         for effect in effects:
             match effect:
-                case Send():
+                case SendElectionMessage():
                     self.network.send(self.name, effect.to, self._known(effect.message))
                 case ReadFence() if is_stranger(self.name):
                     self.world.after(0.01, self.mine(self._fence_read), None)
@@ -273,7 +274,7 @@ class Node:
                     since = effect.fence.since or f"{self.world.now:.3f}"
                     stamped = replace(effect, fence=replace(effect.fence, since=since))
                     answer = self.mine(lambda outcome, write=stamped: self._fence_written(write, outcome))
-                    self.storage.put(self.name, FENCE, stamped.fence, stamped.expected, answer)
+                    self.storage.put(self.name, FENCE, stamped.fence, stamped.expected_version, answer)
                 case BecameLeader():
                     self.leading_since = self.world.now
                     self.world.note(self.name, f"LEADS term {effect.term}")
@@ -287,7 +288,7 @@ class Node:
             self.check_leases()
         self._set_timer()
 
-    def _check_added(self, fence: Fence) -> None:
+    def _check_added(self, fence: FenceRecord) -> None:
         """Invariant 9."""
         assert self.core is not None
         added = {*fence.voters} - {*(self.core.fence.voters if self.core.fence else ())}
@@ -301,7 +302,7 @@ class Node:
 
     def _set_timer(self) -> None:
         assert self.core is not None
-        due = self.core.deadline()
+        due = self.core.next_deadline()
         if due != self._timer:
             self._timer = due
             self._alarm += 1
@@ -313,26 +314,26 @@ class Node:
     def _fence_read(self, result: tuple[int, Any] | None) -> None:
         assert self.core is not None
         if result is None:
-            self._perform(self.core.fence_unreadable(self.local()))
+            self._perform(self.core.on_fence_read_failed(self.local()))
         else:
-            self.core.term_written(self.copy.map.highest.term)
-            self._perform(self.core.fence_read(result[1], result[0], self.local()))
+            self.core.record_established_term(self.copy.map.highest_stamp.term)
+            self._perform(self.core.on_fence_read(result[1], result[0], self.local()))
 
-    def _fence_written(self, write: WriteFence, outcome: Written) -> None:
+    def _fence_written(self, write: WriteFence, outcome: FenceWriteOutcome) -> None:
         assert self.core is not None
-        self._perform(self.core.fence_written(write, outcome, self.local()))
+        self._perform(self.core.on_fence_written(write, outcome, self.local()))
 
     # --- the map
 
     def _sync(self) -> None:
         self.copy.expire(self.local(), self.term())
-        self.network.send(self.name, self.world.rng.choice(self.others), Digest(self.copy.map.root()))
+        self.network.send(self.name, self.world.rng.choice(self.others), Digest(self.copy.map.compute_root_hash()))
         self.world.after(SYNC_EVERY * (0.5 + self.world.rng.random()), self.mine(self._sync))
 
     def _synced(self, source: str, message: Digest | SyncRequest | SyncReply) -> None:
         match message:
             case Digest():
-                if message.root != self.copy.map.root():
+                if message.root != self.copy.map.compute_root_hash():
                     self.network.send(self.name, source, SyncRequest(*self.copy.start_sync()))
             case SyncRequest():
                 reply = self.copy.answer_sync(message.request, self.local())
@@ -356,7 +357,7 @@ class Node:
                 self._begin(key, self._serve(term, ask.operation))
             return
         assert self.core is not None
-        leader = self.core.leader(self.local())
+        leader = self.core.get_leader_name(self.local())
         if leader is not None and leader != self.name and ask.hops == 0:
             self.network.send(self.name, leader, Ask(ask.operation, hops=1))
 
@@ -377,7 +378,7 @@ class Node:
     def _get(self, key: str) -> Callable[[Callable[[Any], None]], None]:
         return lambda answer: self.storage.get(self.name, key, answer)
 
-    def _put(self, key: str, value: Fence | Record | Journal, expected: int) -> Any:
+    def _put(self, key: str, value: FenceRecord | Record | Journal, expected: int) -> Any:
         return lambda answer: self.storage.put(self.name, key, value, expected, answer)
 
     def _serve(self, term: int, wanted: Operation) -> Work:
@@ -409,7 +410,7 @@ class Node:
         elif not (yield from self._confirm(term)):
             return None
         outcome = yield self._put(wanted.key, record, version)
-        return record if outcome is Written.OK else None
+        return record if outcome is FenceWriteOutcome.OK else None
 
     def _order(self, term: int, wanted: Operation) -> Generator[Any, Any, int]:
         """The number of the order for it, which an earlier term may have placed; 0 when it must be tried again."""
@@ -422,7 +423,7 @@ class Node:
         version, order_records = found
         if self.knows_order(order_records, wanted):
             return int(order_records.order)
-        if not (yield from self._confirm(term, recent=RECENT)):
+        if not (yield from self._confirm(term, recent=MAX_CONFIRMATION_AGE_SECONDS)):
             return 0
         number = yield lambda answer: self.authority.order(
             self.name, wanted.key, wanted.number, term, self.leading_since, answer
@@ -430,7 +431,7 @@ class Node:
         if not number or self.term() != term:
             return 0
         outcome = yield self._put(place, Journal(wanted.number, term, number), version)
-        return number if outcome is Written.OK and self.term() == term else 0
+        return number if outcome is FenceWriteOutcome.OK and self.term() == term else 0
 
     def _confirm(self, term: int, *, recent: float = 0.0) -> Generator[Any, Any, bool]:
         """Read the fence, unless that was done a moment ago, and ask the core whether this node still leads."""

@@ -7,8 +7,8 @@ from typing import Any
 
 import attrs
 
-from acme_manager.ring.election.fence import Fence
-from acme_manager.ring.election.messages import Written
+from acme_manager.ring.election.fence import FenceRecord
+from acme_manager.ring.election.messages import FenceWriteOutcome
 from tests.simulation.cluster.world import Broken, World
 
 FENCE = "fence"
@@ -35,7 +35,7 @@ class Journal:
     order: int
 
 
-Value = Fence | Record | Journal
+Value = FenceRecord | Record | Journal
 
 
 class Storage:
@@ -61,13 +61,15 @@ class Storage:
         """Answers (version, value), or None when storage could not be read."""
         self._request(node, lambda: self._read(key), answer, None)
 
-    def put(self, node: str, key: str, value: Value, expected: int, answer: Callable[[Written], None]) -> None:
-        self._request(node, lambda: self._land(node, key, value, expected), answer, Written.UNKNOWN)
+    def put(
+        self, node: str, key: str, value: Value, expected: int, answer: Callable[[FenceWriteOutcome], None]
+    ) -> None:
+        self._request(node, lambda: self._land(node, key, value, expected), answer, FenceWriteOutcome.UNKNOWN)
 
     def restore(self, seconds: float) -> None:
         """Set the fence record back to what it was so long ago."""
         version, value = self._fence_at(self._world.now - seconds)
-        if isinstance(value, Fence) and value.voters:
+        if isinstance(value, FenceRecord) and value.voters:
             self._world.note("storage", f"restored: {FENCE} v{version} = {value}")
             self._keep(FENCE, version, value)
             self.restored = True
@@ -115,16 +117,16 @@ class Storage:
     def _reaches(self, node: str) -> bool:
         return self._world.now >= max(self.away_until, self.unreachable.get(node, 0.0))
 
-    def _land(self, node: str, key: str, value: Value, expected: int) -> Written:
+    def _land(self, node: str, key: str, value: Value, expected: int) -> FenceWriteOutcome:
         version, current = self.data.get(key, (0, None))
         if not self.fits(version, expected):
-            return Written.STALE
+            return FenceWriteOutcome.STALE
         self._check(key, current, value)
         self._keep(key, version + 1, value)
         self._world.note(node, f"storage: {key} v{version + 1} = {value}")
         if isinstance(value, Record | Journal) and value.order:
             self.traces.setdefault(value.order, self._world.now)
-        return Written.OK
+        return FenceWriteOutcome.OK
 
     def fits(self, version: int, expected: int) -> bool:
         """Check-and-set."""
@@ -135,7 +137,7 @@ class Storage:
             return
         if value.term < current.term and not self.restored:
             raise Broken(f"2: term {value.term} wrote {key} over what term {current.term} had written")
-        if isinstance(value, Fence) and isinstance(current, Fence):
+        if isinstance(value, FenceRecord) and isinstance(current, FenceRecord):
             if value.term == current.term and value.holder != current.holder:
                 raise Broken(f"2: {value.holder} and {current.holder} both wrote term {value.term} into the fence")
             founded = value.voters == (current.claimant,) or not current.voters or not value.voters

@@ -11,8 +11,8 @@ from unittest import mock
 
 import attrs
 
-from acme_manager.ring.election.fence import Candidate, Fence
-from acme_manager.ring.election.leases import majority
+from acme_manager.ring.election.fence import ElectionPeer, FenceRecord
+from acme_manager.ring.election.leases import majority_size
 from acme_manager.ring.protocol.meta import ClusterOrigin
 from acme_manager.ring.shared_map import store
 from acme_manager.ring.types import MemberStatus
@@ -203,7 +203,7 @@ class Cluster:
     def _meets(self, node: Node, other: Node) -> bool:
         return other.core is not None and self.network.talk(node.name, other.name)
 
-    def _peer(self, node: Node, other: Node, now: float) -> Candidate:
+    def _peer(self, node: Node, other: Node, now: float) -> ElectionPeer:
         link = (node.name, other.name)
         before, since = self._detected.get(link, (MemberStatus.ALIVE, now))
         status = self._verdict(node, other, before)
@@ -211,7 +211,9 @@ class Cluster:
             since = now
         self._detected[link] = (status, since)
         storage = not is_stranger(other.name) or (None if self.world.rng.random() < 0.1 else False)
-        return Candidate(name=other.name, status=status, since=since, joined=float(other.life), storage=storage)
+        return ElectionPeer(
+            name=other.name, status=status, since=since, joined_at=float(other.life), has_cluster_storage=storage
+        )
 
     def _verdict(self, node: Node, other: Node, before: MemberStatus) -> MemberStatus:
         rng = self.world.rng
@@ -271,7 +273,7 @@ class Cluster:
         """Invariant 9, second half. Whoever has another storage is gone at once, and the leader leads on."""
         strangers, leader = [node for node in self.nodes if is_stranger(node.name)], self.leader()
         fence = self.storage.data[FENCE][1]
-        if leader is None or not isinstance(fence, Fence) or any(map(is_stranger, fence.voters)):
+        if leader is None or not isinstance(fence, FenceRecord) or any(map(is_stranger, fence.voters)):
             return  # a leader of an earlier release has put them on the list, and not all could be taken off yet
         term = leader.term()
         for node in strangers:
@@ -290,7 +292,7 @@ class Cluster:
         for node in self.nodes:
             if node.copy.shown() != truth:
                 raise Broken(f"5: {node.name} has {node.copy.shown()}, storage has {truth}")
-        if len({node.copy.map.root() for node in self.nodes}) > 1:
+        if len({node.copy.map.compute_root_hash() for node in self.nodes}) > 1:
             raise Broken("5: the copies of the map have different digests")
         for client in self.clients:
             _, record = self.storage.data.get(client.key, (0, None))
@@ -299,14 +301,14 @@ class Cluster:
         fence, leader = self.storage.data[FENCE][1], self.leader()
         everybody = leader is not None and leader.is_earlier
         voters = sorted(node.name for node in self.nodes if everybody or not is_stranger(node.name))
-        if not isinstance(fence, Fence) or [*fence.voters] != voters:
+        if not isinstance(fence, FenceRecord) or [*fence.voters] != voters:
             raise Broken(f"5: everybody has been here for {EQUAL_WITHIN:g} s, and the list of voters is {fence}")
 
     def talking_majority(self, aside: set[str]) -> bool:
         """Whether those who are not set aside are more than half of the voters."""
         _, fence = self.storage.data.get(FENCE, (0, None))
-        voters = fence.voters if isinstance(fence, Fence) else ()
-        return len({*voters} - aside) >= majority(len(voters))
+        voters = fence.voters if isinstance(fence, FenceRecord) else ()
+        return len({*voters} - aside) >= majority_size(len(voters))
 
     def _result(self) -> Result:
         orders = self.authority.orders
@@ -314,7 +316,7 @@ class Cluster:
         return Result(
             seed=self.seed,
             steps=self.world.steps,
-            terms=fence.term if isinstance(fence, Fence) else 0,
+            terms=fence.term if isinstance(fence, FenceRecord) else 0,
             acknowledged=sum(client.acknowledged for client in self.clients),
             orders=len(orders),
             doubled_orders=len(orders) - len({(order.key, order.op) for order in orders}),
@@ -339,8 +341,8 @@ def simulate(
     `strangers`: so many more nodes have another storage.
     `meets`: another cluster, with another storage, has nodes with the same names and addresses.
     """
-    life = SHORT_LIFE if expire else store.TOMBSTONE_LIFE
-    with mock.patch.object(store, "TOMBSTONE_LIFE", life):
+    life = SHORT_LIFE if expire else store.TOMBSTONE_TTL_SECONDS
+    with mock.patch.object(store, "TOMBSTONE_TTL_SECONDS", life):
         others = Cluster(seed, nodes=nodes, lines=lines) if meets else None
         how = {"expire": expire, "lasting": lasting, "strangers": strangers, "meets": others, "lines": lines}
         return Cluster(seed, nodes=nodes, **how).run()

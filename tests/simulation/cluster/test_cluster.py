@@ -96,7 +96,10 @@ def test_the_simulation_notices_when_a_node_with_another_storage_gets_a_vote() -
 
 
 def test_the_simulation_notices_when_another_cluster_is_listened_to() -> None:
-    with mock.patch.object(ClusterOrigin, "excludes", return_value=False), pytest.raises((Broken, NotLeader)):
+    with (
+        mock.patch.object(ClusterOrigin, "is_different_cluster", return_value=False),
+        pytest.raises((Broken, NotLeader)),
+    ):
         simulate(0, meets=True)
 
 
@@ -118,7 +121,7 @@ def test_the_command_runs_seeds_and_says_what_happened_in_them(capsys: pytest.Ca
 
 
 def test_the_command_names_a_broken_seed_and_how_to_replay_it(capsys: pytest.CaptureFixture[str]) -> None:
-    with mock.patch("acme_manager.ring.election.term.LeaderTerm.until", return_value=float("inf")):
+    with mock.patch("acme_manager.ring.election.term.LeaderTerm.get_leadership_expiry", return_value=float("inf")):
         assert main(["--seeds", "5", "--nodes", "5"]) == 1
     said = capsys.readouterr().out
     assert "hold a lease at the same time" in said

@@ -9,7 +9,7 @@ from typing import Any
 
 import attrs
 
-from acme_manager.ring.protocol.meta import UNKNOWN, ClusterOrigin
+from acme_manager.ring.protocol.meta import UNKNOWN_ORIGIN, ClusterOrigin
 
 Handler = Callable[[str, Any], None]
 _MISDIRECTED = 0.1  # how many packets another cluster gets, too
@@ -62,7 +62,7 @@ class Network:
     doubled: float = 0.01
     slowness: float = 0.002  # mean of what comes on top of the shortest delay, in seconds
     stray: float = 0.002  # how many packets come seconds late
-    origin: ClusterOrigin = UNKNOWN  # of what nodes send here
+    origin: ClusterOrigin = UNKNOWN_ORIGIN  # of what nodes send here
     others: Network | None = None  # of a cluster whose nodes have the same names
 
     def send(self, source: str, to: str, message: Any) -> None:
@@ -80,7 +80,7 @@ class Network:
 
     def meet(self, origin: ClusterOrigin, source: str, to: str, message: Any) -> None:
         """Receive what a node of another cluster sends to an address that one of ours has."""
-        if source.startswith("node") and to.startswith("node") and not self.origin.excludes(origin):
+        if source.startswith("node") and to.startswith("node") and not self.origin.is_different_cluster(origin):
             self._arrive(source, to, message)
 
     def _arrive(self, source: str, to: str, message: Any) -> None:

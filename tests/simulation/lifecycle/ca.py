@@ -13,13 +13,13 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
-from acme_manager.domain.keys import certificate_id, fingerprint, split_chain
+from acme_manager.domain.keys import compute_ari_certificate_id, hash_pem_text, split_chain
 from acme_manager.domain.names import Identifier
 from acme_manager.domain.order import AcmeStatus, CaOrder
-from acme_manager.errors import IssuanceFailed, IssuerUnavailable, Problem
+from acme_manager.errors import AcmeProblemDocument, IssuanceFailed, IssuerUnavailable
 from acme_manager.ports.challenges import Challenge
 from acme_manager.ports.clock import Clock
-from acme_manager.ports.issuance import IssuedChain, IssuerFacts, OrderRequest, RenewalInfo
+from acme_manager.ports.issuance import IssuedChain, IssuerMetadata, OrderRequest, RenewalInfo
 from tests.fakes.ca import MemoryCa
 from tests.fakes.limits import LetsEncrypt
 from tests.simulation.lifecycle.book import Book, Leaf
@@ -51,7 +51,7 @@ class SimulatedCa(MemoryCa):
         self.away: list[Period] = []
         self.slow: list[Period] = []
         self.questions = 0
-        self.said = IssuerFacts(renewal_info=ari, profiles=dict.fromkeys(LIFETIMES, ""), account=f"https://{name}/1")
+        self.said = IssuerMetadata(renewal_info=ari, profiles=dict.fromkeys(LIFETIMES, ""), account=f"https://{name}/1")
         self.now = clock.now
         self._rng, self._orders = rng, set[str]()
         self._leaves: dict[str, Leaf] = {}  # by the identifiers for questions about renewal
@@ -61,12 +61,12 @@ class SimulatedCa(MemoryCa):
             x509.CertificateBuilder().subject_name(self.name), self._signer.public_key(), 900 * DAY
         )
 
-    async def place(self, request: OrderRequest, until: float) -> CaOrder:
+    async def place_order(self, request: OrderRequest, deadline: float) -> CaOrder:
         """See ports.Issuer."""
         names = _names(request.identifiers)
         self.book.attempt(names, self.now())
         await self._work(0.5, 2)
-        replaced = self.book.leaf(fingerprint(request.replaces)) if request.replaces else None
+        replaced = self.book.leaf(hash_pem_text(request.replaces)) if request.replaces else None
         if replaced is not None and replaced.names != names:
             raise AssertionError("an order says that it replaces a certificate for other names")
         # A CA without ARI gets orders without that, and one that has replaced it already says so: the client obeys.
@@ -77,15 +77,17 @@ class SimulatedCa(MemoryCa):
         self.book.ordered(names)
         return CaOrder(url=url, status=AcmeStatus.PENDING)
 
-    async def find(self, url: str, request: OrderRequest, until: float) -> CaOrder | None:
+    async def find_order(self, url: str, request: OrderRequest, deadline: float) -> CaOrder | None:
         """See ports.Issuer."""
-        return await super().find(url, request, until) if url in self._orders else None
+        return await super().find_order(url, request, deadline) if url in self._orders else None
 
-    async def challenges(self, order: CaOrder, request: OrderRequest, type: str, until: float) -> Sequence[Challenge]:
+    async def get_pending_challenges(
+        self, order: CaOrder, request: OrderRequest, challenge_type: str, deadline: float
+    ) -> Sequence[Challenge]:
         """See ports.Issuer."""
-        return [Challenge(one, type, f"{order.url[8:]}-{one.base}", "proof") for one in request.identifiers]
+        return [Challenge(one, challenge_type, f"{order.url[8:]}-{one.base}", "proof") for one in request.identifiers]
 
-    async def answer(self, order: CaOrder, challenges: Sequence[Challenge], until: float) -> CaOrder:
+    async def answer_challenges(self, order: CaOrder, challenges: Sequence[Challenge], deadline: float) -> CaOrder:
         """See ports.Issuer."""
         await self._work(2, 15)
         names, at = frozenset(str(one.identifier) for one in challenges), self.now()
@@ -96,10 +98,10 @@ class SimulatedCa(MemoryCa):
         name = min(names)
         self.limits.failed(name, at)
         self.book.refused(names)
-        problem = Problem(f"urn:ietf:params:acme:error:{trouble.code}", "not there", 400, name)
+        problem = AcmeProblemDocument(f"urn:ietf:params:acme:error:{trouble.code}", "not there", 400, name)
         raise IssuanceFailed(f"{trouble.code}: {name} could not be validated", problem)
 
-    async def finalize(self, order: CaOrder, request: OrderRequest, until: float) -> CaOrder:
+    async def finalize_order(self, order: CaOrder, request: OrderRequest, deadline: float) -> CaOrder:
         """See ports.Issuer."""
         await self._work(0.1, 1)
         lifetime, at = LIFETIMES[request.profile], self.now().replace(microsecond=0)
@@ -114,24 +116,24 @@ class SimulatedCa(MemoryCa):
             end=at + lifetime,
             ari=(ideal - margin, ideal + margin) if self.said.renewal_info else None,
         )
-        self.book.made(fingerprint(split_chain(issued.chain)[0]), leaf)
-        self._leaves[certificate_id(issued.chain)] = leaf
+        self.book.made(hash_pem_text(split_chain(issued.chain)[0]), leaf)
+        self._leaves[compute_ari_certificate_id(issued.chain)] = leaf
         return self._valid(order.url)
 
-    async def download(self, order: CaOrder, request: OrderRequest, until: float) -> IssuedChain:
+    async def download_certificate(self, order: CaOrder, request: OrderRequest, deadline: float) -> IssuedChain:
         """See ports.Issuer."""
         await self._work(1, 4)
         issued = self.issued[order.url]
-        leaf = self.book.leaf(fingerprint(split_chain(issued.chain)[0]))
+        leaf = self.book.leaf(hash_pem_text(split_chain(issued.chain)[0]))
         assert leaf is not None
         self.book.fetched(leaf, self.now())
         return issued
 
-    async def revoke(self, certificate: str, reason: int | None = None, **_: object) -> bool:
+    async def revoke_certificate(self, certificate: str, reason: int | None = None, **_: object) -> bool:
         """Nobody revokes anything in this year but CAs."""
         raise AssertionError("a renewal has revoked a certificate")
 
-    async def renewal_info(self, certificate_id: str, until: float) -> RenewalInfo | None:
+    async def fetch_renewal_info(self, certificate_id: str, deadline: float) -> RenewalInfo | None:
         """Let's Encrypt's windows: a hundredth of the life around its last third, its last half where it is short."""
         self.questions += 1
         self._be_there()

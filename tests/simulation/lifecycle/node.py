@@ -8,13 +8,13 @@ from contextlib import asynccontextmanager
 import attrs
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import Common
+from acme_manager.config.model import CommonConfig
 from acme_manager.ports.clock import Clock
-from acme_manager.services.renewal.ari import AriPolling
-from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.renewal.renewals import RenewalMetrics, Renewals
-from acme_manager.services.runtime.background_tasks import WorkerGroup, within
-from acme_manager.workers.leader import LeaderTasks
+from acme_manager.services.renewal.ari import AriPoller
+from acme_manager.services.renewal.plans import RenewalPlanner
+from acme_manager.services.renewal.renewals import RenewalMetrics, RenewalScheduler
+from acme_manager.services.runtime.background_tasks import WorkerGroup, wrap_loop_in_context
+from acme_manager.workers.leader import LeaderTermRunner
 from tests.fakes.single_node import Seat, SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.simulation.lifecycle.ca import SimulatedCa
@@ -33,7 +33,7 @@ class Node:
 
     seat: Seat
     world: World
-    reign: LeaderTasks
+    reign: LeaderTermRunner
     registry: CollectorRegistry
 
     @property
@@ -48,7 +48,7 @@ async def open_node(
 ) -> AsyncIterator[Node]:
     """It does not lead yet."""
     seat, registry = Seat(name, shared), CollectorRegistry()
-    common = Common(rate_limit_enabled=True, rate_limit_max_requests=20)
+    common = CommonConfig(rate_limit_enabled=True, rate_limit_max_requests=20)
     async with open_world(
         storage,
         cluster=seat,
@@ -62,10 +62,10 @@ async def open_node(
         settings, state = world.base.context.settings, world.state
         for issuer in cas:
             with_limits(settings, "letsencrypt", issuer)
-        renewals = Renewals(
+        renewals = RenewalScheduler(
             state=state,
-            plans=Plans(state, settings, clock),
-            ari=AriPolling(state, world.issuing.store, world.base.issuers, clock, lambda _issuer: None),
+            plans=RenewalPlanner(state, settings, clock),
+            ari=AriPoller(state, world.issuing.store, world.base.issuers, clock, lambda _issuer: None),
             certificates=world.certificates,
             budgets=world.budgets,
             settings=settings,
@@ -73,21 +73,21 @@ async def open_node(
             metrics=RenewalMetrics(registry),
             interval=_INTERVAL,
         )
-        picture, leading = world.reconciler.picture, WorkerGroup(worker_metrics(registry), leader_only=True)
-        renew = leading.worker(_INTERVAL, "renewal", renewals.run_once, renewals.bell)
-        reign = LeaderTasks(
+        picture, leading = world.reconciler.snapshot, WorkerGroup(worker_metrics(registry), leader_only=True)
+        renew = leading.make_periodic_loop(_INTERVAL, "renewal", renewals.run_once, renewals.wakeup)
+        reign = LeaderTermRunner(
             cluster=seat,
             state=state,
             jobs=world.jobs,
             reconciler=world.reconciler,
             worker_runs=worker_runs(),
-            reconciled=lambda _term: None,
-            interval=_LOOK_THROUGH_STORAGE,
-            beside=(
-                within(renewals.open, renew),
-                world.issuing.attempts.run,
-                picture.notes.run,
-                leading.worker(_INTERVAL, "storage picture", picture.update),
+            on_reconciled=lambda _term: None,
+            reconcile_interval=_LOOK_THROUGH_STORAGE,
+            background_loops=(
+                wrap_loop_in_context(renewals.leadership_term, renew),
+                world.issuing.attempts.publish_slow_steps_forever,
+                picture.dirty_log.flush_continuously,
+                leading.make_periodic_loop(_INTERVAL, "storage picture", picture.update_if_worthwhile),
             ),
         )
         yield Node(seat=seat, world=world, reign=reign, registry=registry)

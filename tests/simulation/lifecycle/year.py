@@ -21,8 +21,8 @@ from trio._core import _run as scheduler
 
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.forecast import Forecast, Kept
-from acme_manager.domain.keys import PrivateKey, fingerprint
+from acme_manager.domain.forecast import ForecastCertificate, OutageForecast
+from acme_manager.domain.keys import PrivateKey, hash_pem_text
 from acme_manager.errors import AcmeManagerError, BudgetSpent, CertificateExists, Unavailable
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from acme_manager.services.wiring import Services
@@ -97,11 +97,13 @@ def simulate(plan: Plan) -> Outcome:
     # Trio starts tasks in a random order of its own; hypothesis pins it down by the same two names.
     pinned = mock.patch.object(scheduler, "_ALLOW_DETERMINISTIC_SCHEDULING", new=True)
     fast = mock.patch(
-        "acme_manager.util.concurrency._TURN", math.inf
+        "acme_manager.util.concurrency._TIME_SLICE_SECONDS", math.inf
     )  # or turns would depend on how fast this machine is
-    few = mock.patch("acme_manager.services.state.index_snapshot._FEW", 5)  # so that many pictures are made
+    few = mock.patch(
+        "acme_manager.services.state.index_snapshot._MIN_CHANGES_WHEN_IDLE", 5
+    )  # so that many pictures are made
     here = mock.patch.object(trio.to_thread, "run_sync", _run_here)
-    with pinned, fast, few, here, mock.patch("acme_manager.services.orders.key_reuse.make_key", make_key):
+    with pinned, fast, few, here, mock.patch("acme_manager.services.orders.key_reuse.generate_private_key", make_key):
         scheduler._r.seed(plan.seed)
         outcome = trio.run(_Year(plan, rng).run, clock=virtual_clock())
     outcome.cpu = time.process_time() - began
@@ -190,7 +192,7 @@ class _Year:
                     await attempted.wait()
                 await trio.sleep(self._rng.uniform(0, 12))
                 self._outcome.kills += 1
-                self._outcome.killed_orders += len(node.world.jobs.running())
+                self._outcome.killed_orders += len(node.world.jobs.running_keys())
             self._outcome.handovers += 1
             node.seat.leading, self._leader = False, None
             nursery.cancel_scope.cancel()
@@ -203,15 +205,17 @@ class _Year:
                 continue
             known, at = self._leader.world.services, self._clock.now()
 
-            async def note(kept: Iterable[Kept], known: Services = known, at: datetime = at) -> Forecast:
-                forecast = await known.forecasts.make(kept)
+            async def note(
+                kept: Iterable[ForecastCertificate], known: Services = known, at: datetime = at
+            ) -> OutageForecast:
+                forecast = await known.forecasts.forecast_certificates(kept)
                 until = datetime.max.replace(tzinfo=UTC)
                 if forecast.first is not None:
                     until = datetime.fromtimestamp(forecast.first.at, UTC)
                 self._outcome.promises.append((at, until))
                 return forecast
 
-            await known.certificate_metrics.render(openmetrics=False, due=True, forecast=note)
+            await known.certificate_metrics.render_metrics(openmetrics=False, due_only=True, forecast=note)
 
     async def _customer(self, member: Member, rng: Random) -> None:
         """Asks for a certificate until there is one."""
@@ -245,7 +249,7 @@ class _Year:
     async def _calm_down(self) -> None:
         """Wait for a moment in which nothing is under way."""
         with trio.fail_after(2 * DAY.total_seconds()):
-            while self._leader is None or self._leader.world.jobs.running():  # noqa: ASYNC110 two conditions, of others
+            while self._leader is None or self._leader.world.jobs.running_keys():  # noqa: ASYNC110 two conditions, of others
                 await trio.sleep(5)
 
     async def _take_stock(self) -> None:
@@ -257,7 +261,7 @@ class _Year:
             stored, version = await world.issuing.store.read_version(id)
             if life.leaf is None:
                 lost += [f"{id}: never issued"] * (not life.member.for_good)
-            elif stored is None or self._book.leaf(fingerprint(stored.cert)) is not life.leaf:
+            elif stored is None or self._book.leaf(hash_pem_text(stored.cert)) is not life.leaf:
                 lost.append(f"{id}: the newest certificate is not the one in storage")
             elif version != life.issued:
                 lost.append(f"{id}: {life.issued} issued, {version} stored")
@@ -273,12 +277,12 @@ class _Year:
 
     async def _wrong_in_picture(self, world: World) -> AsyncIterator[str]:
         """Yield what a first node would miss after all others were stopped."""
-        if (found := await world.reconciler.picture.read()) is None:
+        if (found := await world.reconciler.snapshot.read()) is None:
             yield "there is no picture of the certificates"
             return
-        unread = {path.removeprefix("certificates/") for path in found.unread}
+        unread = {path.removeprefix("certificates/") for path in found.unread_paths}
         for key in found.entries.keys() | set(world.state.certificates.keys()) - unread:
-            if found.entries.get(key) != world.state.certificates.entries.text(key):
+            if found.entries.get(key) != world.state.certificates.entries.get_raw(key):
                 yield f"{key}: changed since the picture was made, and not noted"
 
 

@@ -76,13 +76,13 @@ def settled(network: Network, size: int, config: RingConfig | None = None) -> Ri
         Member(name=name(number), address=address(number), vsn=ring.config.vsn, incarnation=1) for number in ring.nodes
     ]
     for node in ring.nodes.values():
-        common = node.core._common
+        common = node.core._state
         for member in everybody:
             if member.name != node.name:
-                common.roster.put(member)
-        common.broadcasts.members = BroadcastQueue(common.broadcasts.members._limit)
-        every = ring.config.push_pull_every(size)
-        common.timers.set("push/pull", network.rng.uniform(0, every), node.core._visits._push_pull)
+                common.roster.add_or_replace(member)
+        common.broadcasts.members = BroadcastQueue(common.broadcasts.members._max_items)
+        every = ring.config.scaled_push_pull_interval(size)
+        common.timers.schedule("push/pull", network.rng.uniform(0, every), node.core._scheduler._start_random_push_pull)
         network.poke(node.address)
     return ring
 

@@ -6,18 +6,18 @@ import random
 from collections.abc import Callable, Iterable
 
 from acme_manager.ring.config import RingConfig
-from acme_manager.ring.members.membership import Incompatible, Membership
-from acme_manager.ring.protocol.messages import PushNode, parse_untrusted
+from acme_manager.ring.members.membership import IncompatibleProtocol, SwimMembership
+from acme_manager.ring.protocol.messages import PushPullNodeState, parse_packet_untrusted
 from acme_manager.ring.types import (
     Address,
-    Delivered,
     Effect,
+    MemberClaimRejected,
     MemberStatus,
-    PingStream,
-    Refused,
+    MemberStatusChanged,
     SendPacket,
+    SendTcpPing,
     StartPushPull,
-    StatusChanged,
+    UserMessageReceived,
 )
 from tests.simulation.network import Host, Network
 
@@ -41,26 +41,26 @@ class Node:
     ) -> None:
         self.network, self.name, self.address = network, name, address
         rng = random.Random(network.rng.random())
-        self.core = Membership(config, name, address, meta, rng, network.now * drift)
-        self.seen: list[tuple[float, StatusChanged]] = []
+        self.core = SwimMembership(config, name, address, meta, rng, network.now * drift)
+        self.seen: list[tuple[float, MemberStatusChanged]] = []
         self.heard: list[bytes] = []
-        self.refused: list[Refused] = []
+        self.refused: list[MemberClaimRejected] = []
         self.packets_in = 0
         network.add(address, self, drift=drift)
 
-    def receive(self, payload: bytes, source: Address, now: float) -> None:
+    def handle_message(self, payload: bytes, source: Address, now: float) -> None:
         """See Host."""
         self.packets_in += 1
-        for message in parse_untrusted(payload):
-            self.carry_out(self.core.receive(message, source, now))
+        for message in parse_packet_untrusted(payload):
+            self.carry_out(self.core.handle_message(message, source, now))
 
     def tick(self, now: float) -> None:
         """See Host."""
         self.carry_out(self.core.tick(now))
 
-    def deadline(self) -> float:
+    def next_deadline(self) -> float:
         """See Host."""
-        return self.core.deadline()
+        return self.core.next_deadline()
 
     def carry_out(self, effects: Iterable[Effect]) -> None:
         """What the driver would do."""
@@ -68,17 +68,17 @@ class Node:
             match effect:
                 case SendPacket():
                     self.network.send(self.address, effect.to, effect.payload, len(effect.payload))
-                case PingStream():
+                case SendTcpPing():
                     self.network.exchange(self.address, effect.to, 60, self._pinged(effect))
                 case StartPushPull():
-                    state = self.core.local_state()
+                    state = self.core.list_push_pull_members()
                     size = _NODE_BYTES * len(state)
                     self.network.exchange(self.address, effect.to, size, self._visited(state, effect.join))
-                case StatusChanged():
+                case MemberStatusChanged():
                     self.seen.append((self.network.now, effect))
-                case Delivered():
+                case UserMessageReceived():
                     self.heard.append(effect.payload)
-                case Refused():
+                case MemberClaimRejected():
                     self.refused.append(effect)
 
     def join(self, *seeds: Address) -> None:
@@ -90,7 +90,7 @@ class Node:
         """Say goodbye, and stop when that is done."""
         self.carry_out(self.core.leave(self._clock()))
         self.network.poke(self.address)
-        self.network.run_until(self.core.left, 20)
+        self.network.run_until(self.core.has_left, 20)
         self.network.remove(self.address)
 
     def tell(self, key: str, payload: bytes) -> None:
@@ -100,7 +100,7 @@ class Node:
 
     def status(self, name: str) -> MemberStatus | None:
         """What this node holds of another."""
-        member = self.core.member(name)
+        member = self.core.get_member(name)
         return member.status if member else None
 
     def deaths(self) -> list[tuple[float, str]]:
@@ -110,34 +110,34 @@ class Node:
     def _clock(self) -> float:
         return self.network.clock(self.address)
 
-    def _pinged(self, effect: PingStream) -> Callable[[Host], Callable[[], None]]:
+    def _pinged(self, effect: SendTcpPing) -> Callable[[Host], Callable[[], None]]:
         def ask(host: Host) -> Callable[[], None]:
             right = isinstance(host, Node) and host.name == effect.name and host.answers_tcp_pings
 
             def answer() -> None:
                 if right and self._clock() <= effect.deadline:
-                    self.carry_out(self.core.stream_pong(effect.sequence, self._clock()))
+                    self.carry_out(self.core.handle_tcp_ack(effect.sequence, self._clock()))
 
             return answer
 
         return ask
 
-    def _visited(self, state: list[PushNode], join: bool) -> Callable[[Host], Callable[[], None]]:
+    def _visited(self, state: list[PushPullNodeState], join: bool) -> Callable[[Host], Callable[[], None]]:
         def ask(host: Host) -> Callable[[], None]:
             assert isinstance(host, Node)
-            reply = host.core.local_state()
+            reply = host.core.list_push_pull_members()
             self.network.traffic.stream_bytes += _NODE_BYTES * len(reply)
             host.merge(state, join)
             return lambda: self.merge(reply, join)
 
         return ask
 
-    def merge(self, state: list[PushNode], join: bool) -> None:
+    def merge(self, state: list[PushPullNodeState], join: bool) -> None:
         """Take in a peer's state."""
         try:
-            self.carry_out(self.core.merge(state, self._clock(), join=join))
-        except Incompatible as error:
-            self.refused.append(Refused("", str(error), None))
+            self.carry_out(self.core.merge_remote_state(state, self._clock(), join=join))
+        except IncompatibleProtocol as error:
+            self.refused.append(MemberClaimRejected("", str(error), None))
         self.network.poke(self.address)
 
 

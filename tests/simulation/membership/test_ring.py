@@ -192,7 +192,7 @@ def test_a_name_may_come_back_at_another_address(gone_for: float) -> None:
 
     def found() -> bool:
         return ring.complete() and all(
-            (member := node.core.member(name(2))) is not None and member.address == address(77)
+            (member := node.core.get_member(name(2))) is not None and member.address == address(77)
             for node in ring.nodes.values()
         )
 
@@ -207,7 +207,7 @@ def test_a_second_node_of_the_same_name_is_refused_by_all_and_starts_no_storm() 
     ring.network.run(60)
     assert ring.network.traffic.packets - before < 60 * 2 * 6 * 1.5
     for node in ring.nodes.values():
-        member = node.core.member(name(2))
+        member = node.core.get_member(name(2))
         assert member is not None
         assert (member.address, member.incarnation) == (address(2), 1)
     assert any("conflicting address" in refused.reason for refused in ring.nodes[1].refused)
@@ -220,7 +220,7 @@ def test_rings_of_two_kinds_do_not_mix_and_say_why() -> None:
     stranger.join(address(1))
     network.run(30)
     assert ring.complete()
-    assert [member.name for member in stranger.core.members()] == ["stranger"]
+    assert [member.name for member in stranger.core.list_members()] == ["stranger"]
     assert "delegate-version" in stranger.refused[0].reason
 
 

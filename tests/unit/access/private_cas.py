@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from acme_manager.domain.ca_hierarchy import Authority
-from acme_manager.ports.issuance import Trust
+from acme_manager.domain.ca_hierarchy import PrivateCaAuthority
+from acme_manager.ports.issuance import TrustBundle
 from acme_manager.services.private_ca.administration import Revoked
-from acme_manager.services.private_ca.publication import Published
+from acme_manager.services.private_ca.publication import PublishedCaState
 from tests.unit.domain.test_pem_files import made, pem
 
-ROOT = Authority(issuer_id="root", certificate=made("Root", by="Root"), is_default=True)
-_PUBLISHED = Published(authorities=[ROOT], trust=Trust(roots=pem(ROOT.certificate), revoked=""))
+ROOT = PrivateCaAuthority(issuer_id="root", certificate=made("Root", by="Root"), is_default=True)
+_PUBLISHED = PublishedCaState(authorities=[ROOT], trust=TrustBundle(roots=pem(ROOT.certificate), revoked=""))
 
 
 class RecordingPrivateCas:

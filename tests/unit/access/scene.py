@@ -18,23 +18,23 @@ from urllib.parse import urlencode
 import attrs
 import trio.testing
 
-from acme_manager.config.model import ApiKey, Flags, Receiver, SecretSource
+from acme_manager.config.model import ApiKey, Flags, NotificationReceiver, SecretSource
 from acme_manager.config.ui import OidcConfig, UiConfig
-from acme_manager.domain.bulk_operation import OperationKind
+from acme_manager.domain.bulk_operation import BulkOperationKind
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.crl_bundle import parse_crl_bundle
-from acme_manager.domain.discovery import Findings, Found, facts_of
-from acme_manager.domain.host_report import Installed, Report
-from acme_manager.domain.keys import certificate_id
+from acme_manager.domain.discovery import DiscoveryReport, DiscoveryReportItem, extract_discovery_fields
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.keys import compute_ari_certificate_id
 from acme_manager.domain.request import OperationParams, RenewParams, TokenParams
-from acme_manager.domain.session import Identity
+from acme_manager.domain.session import OidcIdentity
 from acme_manager.domain.team import Team
-from acme_manager.domain.token import EVERY_SCOPE, Scope, Token, bearer_value, hash_secret
+from acme_manager.domain.token import FULL_ACCESS_SCOPES, Scope, Token, encode_bearer_token, hash_secret
 from acme_manager.errors import IssuanceFailed
-from acme_manager.ports.issuance import Trust
-from acme_manager.services.access.tokens import mark
-from acme_manager.services.activity.host_reports import HOSTS
-from acme_manager.web.viewer import COOKIE
+from acme_manager.ports.issuance import TrustBundle
+from acme_manager.services.access.tokens import compute_secret_version
+from acme_manager.services.activity.host_reports import HOSTS_WORKER
+from acme_manager.web.viewer import SESSION_COOKIE
 from tests.fakes.ca import MemoryCa
 from tests.fakes.crl_ca import CrlCa
 from tests.fakes.dns import MemoryLookup
@@ -72,13 +72,13 @@ class ClusterWithDeadNode(SingleNode):
 
     def __init__(self) -> None:
         super().__init__()
-        self.storage.accept = self._accept_storage
+        self.storage.adopt_storage = self._accept_storage
 
-    def members(self):
+    def describe_members(self):
         dead = {"name": _DEAD_NODE, "state": "Unhealthy", "status": "dead", "address": "127.0.0.2:7946"}
-        return [*super().members(), dead]
+        return [*super().describe_members(), dead]
 
-    def forget(self, name):
+    def forget_member(self, name):
         self.put(f"forgotten/{name}", b"1")
 
     async def _accept_storage(self):
@@ -131,7 +131,7 @@ class Scene:
         return self._acme_clients[principal]
 
     async def _eab(self, principal: Principal) -> dict[str, str]:
-        key = await self.house.acme.master.key_of(self.tokens[principal])
+        key = await self.house.acme.master_secret.get_eab_credentials(self.tokens[principal])
         return {"kid": key.kid, "hmac_key": key.hmac_key}
 
     async def log_in(self, principal: Principal) -> tuple[str, str]:
@@ -146,11 +146,11 @@ class Scene:
     def _new_session(self, principal: Principal):
         sessions = self.services.sessions
         if principal in OVERSEERS:
-            return sessions.with_api_key(_API_KEYS[principal])
+            return sessions.log_in_with_api_key(_API_KEYS[principal])
         if principal in MEMBERS:
             group = "shop-staff" if principal is Principal.MEMBER else "blog-staff"
-            person = Identity(subject=group, username=f"person-of-{group}", groups=(group,))
-            return sessions.with_identity(person.username, self.services.teams.rights_of(person, _OIDC))
+            person = OidcIdentity(subject=group, username=f"person-of-{group}", groups=(group,))
+            return sessions.log_in_with_oidc(person.username, self.services.teams.get_login_rights(person, _OIDC))
         if principal in self.bearers and principal is not Principal.REPORT_TOKEN:
             return sessions.with_token(self.bearers[principal])
         return None
@@ -159,14 +159,14 @@ class Scene:
         """Return the headers with the best credentials that a principal has for a path."""
         cookie, _ = await self.log_in(principal)
         if cookie and (path.startswith("/ui") or principal in MEMBERS):
-            return {"Cookie": f"{COOKIE}={cookie}"}
+            return {"Cookie": f"{SESSION_COOKIE}={cookie}"}
         if principal in OVERSEERS:
             return {"X-API-Key": _API_KEYS[principal]}
         if principal in self.bearers:
             return {"Authorization": f"Bearer {self.bearers[principal]}"}
         if principal in ACME_ACCOUNTS:  # EAB credentials are the only secret of the server that an ACME client has
             eab = await self._eab(principal)
-            return {"Authorization": f"Bearer {bearer_value(self.tokens[principal].id, eab['hmac_key'])}"}
+            return {"Authorization": f"Bearer {encode_bearer_token(self.tokens[principal].id, eab['hmac_key'])}"}
         return {}
 
     async def send(self, principal: Principal, method: str, path: str, kind: str, body: Any) -> Reply:
@@ -181,7 +181,7 @@ class Scene:
         elif kind == "acme":
             client = await self.acme_client(principal)
             payload = b"" if body is None else json.dumps(body).encode()
-            content = client.key.sign(URL + path, payload, nonce=await client.nonce(), kid=client.account)
+            content = client.key.sign_jws(URL + path, payload, nonce=await client.nonce(), kid=client.account)
             headers["Content-Type"] = "application/jose+json"
         http = self.house.http.app.test_client(use_cookies=False)
         response = await http.open(path, method=method, headers=headers, data=content)
@@ -201,11 +201,11 @@ async def open_scene(packages_folder, given=None) -> AsyncIterator[Scene]:
     ) as house:
         services, scene = house.world.services, Scene(house=house)
         with (
-            services.changes.following(),
-            services.reports.following(),
-            services.sightings.following(),
-            services.signals.following(),
-            services.catalogue.following(),
+            services.changes.subscribed(),
+            services.reports.subscribed(),
+            services.discovery.watch_shared_map(),
+            services.signals.subscribed(),
+            services.catalogue.watch_state(),
         ):
             _configure(services.settings)
             await _populate(scene)
@@ -217,7 +217,9 @@ async def open_scene(packages_folder, given=None) -> AsyncIterator[Scene]:
 def _configure(settings) -> None:
     config = settings.config
     auditor = ApiKey(hash=hash_secret(_API_KEYS[Principal.AUDITOR]), purpose="auditor", read_only=True)
-    receiver = Receiver(name="chat", to=SecretSource("notifications", "chat"))  # not in storage, so nothing is sent
+    receiver = NotificationReceiver(
+        name="chat", to=SecretSource("notifications", "chat")
+    )  # not in storage, so nothing is sent
     settings.go_by(
         attrs.evolve(
             config,
@@ -243,7 +245,7 @@ async def _populate(scene: Scene) -> None:
     await services.teams.put("blog", Team(groups=("blog-staff",), names=("*.blog.example", PROTECTED_DOMAIN)))
     for principal, fields in _TOKENS.items():
         token, bearer = await services.tokens.create(
-            TokenParams(**{"username": "shop", "scope": EVERY_SCOPE, **fields})
+            TokenParams(**{"username": "shop", "scope": FULL_ACCESS_SCOPES, **fields})
         )
         scene.tokens[principal] = token
         if principal not in ACME_ACCOUNTS:
@@ -257,20 +259,22 @@ async def _populate(scene: Scene) -> None:
     scene.tokens[Principal.HOST_TOKEN], scene.bearers[Principal.HOST_TOKEN] = host_token, bearer
     _report(scene, sender=host_token.id)
 
-    managed = TokenParams(username="shop", scope=EVERY_SCOPE, domains=(DOMAIN,), duration="90d", purpose=PURPOSE)
+    managed = TokenParams(username="shop", scope=FULL_ACCESS_SCOPES, domains=(DOMAIN,), duration="90d", purpose=PURPOSE)
     token, _ = await services.tokens.create(managed)
     scene.values |= {
         "token": token.id,
         "host_token": host_token.id,
-        "host_token_mark": mark(host_token),
+        "host_token_mark": compute_secret_version(host_token),
         "serial": scene.certificate.serial,
         "dead_node": _DEAD_NODE,
     }
 
 
 def _report(scene: Scene, sender: str) -> None:
-    installed = Installed(issuer="test", domain=DOMAIN, fingerprint=scene.certificate.fingerprint)
-    scene.services.reports.take("shop", Report(host=HOST, redelivers=True, certificates=(installed,)), sender=sender)
+    installed = InstalledCertificate(issuer="test", domain=DOMAIN, fingerprint=scene.certificate.fingerprint)
+    scene.services.reports.take(
+        "shop", AgentHostReport(host=HOST, redelivers=True, certificates=(installed,)), sender=sender
+    )
 
 
 async def given_named_certificate(scene: Scene) -> None:
@@ -279,7 +283,7 @@ async def given_named_certificate(scene: Scene) -> None:
 
 
 async def given_renewal(scene: Scene) -> None:
-    await scene.services.certificates.renew_for(scene.plain_token, RenewParams(issuer="test", domain=DOMAIN))
+    await scene.services.certificates.renew_for_caller(scene.plain_token, RenewParams(issuer="test", domain=DOMAIN))
 
 
 async def given_deletion(scene: Scene) -> None:
@@ -323,14 +327,14 @@ async def given_crl(scene: Scene) -> None:
     crl = CrlCa().crl(NOW)
 
     async def trust():
-        return Trust(roots="", revoked=crl)
+        return TrustBundle(roots="", revoked=crl)
 
     scene.world.ca.trust = trust
     scene.values["key_id"] = parse_crl_bundle(crl)[0].signer.key_id
 
 
 async def given_loaded_reports(scene: Scene) -> None:
-    with scene.services.worker_runs.noted(HOSTS, 60):
+    with scene.services.worker_runs.noted(HOSTS_WORKER, 60):
         pass
 
 
@@ -351,9 +355,11 @@ async def given_node_invitation(scene: Scene) -> None:
 
 async def given_discovered_certificate(scene: Scene) -> None:
     discovered = made(DOMAIN, DOMAIN, by="Another CA")
-    found = Findings(by="scanner", found=(Found(certificate=pem(discovered), place=f"{HOST}:443"),))
-    await scene.services.sightings.take("shop", found, reporter=scene.plain_token.id)
-    scene.values["discovered"] = str(facts_of(discovered)["certificate"])
+    found = DiscoveryReport(
+        by="scanner", found=(DiscoveryReportItem(certificate=pem(discovered), place=f"{HOST}:443"),)
+    )
+    await scene.services.discovery.take("shop", found, reporter=scene.plain_token.id)
+    scene.values["discovered"] = str(extract_discovery_fields(discovered)["certificate"])
 
 
 async def given_audit_entry(scene: Scene) -> None:
@@ -373,7 +379,9 @@ async def given_approval_request(scene: Scene) -> None:
 
 async def given_operation(scene: Scene) -> None:
     selection = OperationParams(owners=("shop",))
-    scene.values["operation"] = (await scene.services.operations.start(OperationKind.RENEW, selection, "API key")).id
+    scene.values["operation"] = (
+        await scene.services.operations.start(BulkOperationKind.RENEW, selection, "API key")
+    ).id
 
 
 async def given_paused_operation(scene: Scene) -> None:
@@ -401,7 +409,11 @@ async def given_acme_order(scene: Scene) -> None:
 async def given_acme_certificate(scene: Scene) -> None:
     await given_acme_accounts(scene)
     order, chain = await (await scene.acme_client(Principal.ACME_ACCOUNT)).certificate(ACME_DOMAIN)
-    scene.values |= {"order": order["finalize"].split("/")[-2], "der": der(chain), "ari_id": certificate_id(chain)}
+    scene.values |= {
+        "order": order["finalize"].split("/")[-2],
+        "der": der(chain),
+        "ari_id": compute_ari_certificate_id(chain),
+    }
 
 
 async def given_key_change(scene: Scene) -> None:
@@ -413,5 +425,5 @@ async def given_key_change(scene: Scene) -> None:
 
 async def given_heir(scene: Scene) -> None:
     """An owner without limits, and no host that would keep the certificate from being transferred to it."""
-    await scene.services.tokens.create(TokenParams(username="heir", scope=EVERY_SCOPE))
+    await scene.services.tokens.create(TokenParams(username="heir", scope=FULL_ACCESS_SCOPES))
     await given_no_host(scene)

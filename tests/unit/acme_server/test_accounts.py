@@ -8,8 +8,8 @@ import attrs
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
-from acme_manager.acme_server.accounts import AcmeAccounts
-from acme_manager.domain.keys import KeyType, make_key
+from acme_manager.acme_server.accounts import AcmeClientAccountStore
+from acme_manager.domain.keys import KeyType, generate_private_key
 from acme_manager.errors import StorageUnavailable
 from acme_manager.issuance.jws import AccountKey
 from acme_manager.storage import keys
@@ -32,7 +32,7 @@ from tests.unit.services.world import FixedClock, MovableClock
 )
 async def test_clients_have_keys_of_all_kinds(key: Any) -> None:
     async with open_house() as house:
-        client = Client(http=house.http, key=AccountKey.of(key))
+        client = Client(http=house.http, key=AccountKey.from_private_key(key))
         eab = await house.eab(await house.token())
         answer, account = await client.register(eab)
         assert (answer.status_code, account["status"]) == (201, "valid")
@@ -46,37 +46,42 @@ async def test_accounts_outlive_a_restart_of_all_nodes() -> None:
     async with open_house() as house:
         client = await house.registered()
         id = client.account.rpartition("/")[2]
-        account, nothing_stored = await house.acme.accounts.find(id), MemoryStorage(FixedClock())
+        account, nothing_stored = await house.acme.accounts.find_by_id(id), MemoryStorage(FixedClock())
         assert account is not None
 
-        def accounts(storage: MemoryStorage, cluster: SingleNode) -> AcmeAccounts:
-            return AcmeAccounts(storage, cluster, house.world.state, FixedClock(), "certificates")
+        def accounts(storage: MemoryStorage, cluster: SingleNode) -> AcmeClientAccountStore:
+            return AcmeClientAccountStore(storage, cluster, house.world.state, FixedClock(), "certificates")
 
-        await house.world.storage.purge(keys.ACME_ACCOUNT.at("certificates", id))  # by a snapshot from before
-        await house.acme.tidy()
-        for learn in (lambda one: one.find(id), AcmeAccounts.tidy):  # when it is used, or soon after the start
+        await house.world.storage.purge(keys.ACME_ACCOUNT.build_path("certificates", id))  # by a snapshot from before
+        await house.acme.clean_up_expired_records()
+        for learn in (
+            lambda one: one.find(id),
+            AcmeClientAccountStore.clean_up_accounts,
+        ):  # when it is used, or soon after the start
             cluster = SingleNode()
             await learn(accounts(house.world.storage, cluster))
-            assert await accounts(nothing_stored, cluster).find(id) == account
+            assert await accounts(nothing_stored, cluster).find_by_id(id) == account
 
 
 async def test_an_account_is_forgotten_a_year_after_its_end() -> None:
     clock = MovableClock()
     async with open_house(clock=clock) as house:
         gone, moved = await house.registered(), await house.registered()
-        await gone.post("key-change", key_change(gone, AccountKey.of(make_key(KeyType.EC256))))
-        for token in house.world.tokens.list():
-            await house.world.tokens.revoke(token.id)
-        await house.acme.tidy()
+        await gone.post(
+            "key-change", key_change(gone, AccountKey.from_private_key(generate_private_key(KeyType.EC256)))
+        )
+        for token in house.world.tokens.list_tokens():
+            await house.world.tokens.revoke_token(token.id)
+        await house.acme.clean_up_expired_records()
         assert kind((await gone.order("www.example.com"))[1]) in {"unauthorized", "malformed"}
         clock.at += timedelta(days=364)
         await moved.register(await house.eab(await house.token()))
         clock.at += timedelta(days=2)
         for _ in range(2):
-            await house.acme.tidy()
+            await house.acme.clean_up_expired_records()
         assert (await moved.order("www.example.com"))[0].status_code == 201
         assert kind((await gone.order("www.example.com"))[1]) == "accountDoesNotExist"
-        assert len(await house.world.storage.list(keys.ACME_ACCOUNT.at("certificates"))) == 1
+        assert len(await house.world.storage.list(keys.ACME_ACCOUNT.build_path("certificates"))) == 1
 
 
 async def test_an_account_without_a_certificate_is_kept() -> None:
@@ -85,12 +90,12 @@ async def test_an_account_without_a_certificate_is_kept() -> None:
         unused = await house.registered()
         for _ in range(3):
             clock.at += timedelta(days=366)
-            await house.acme.tidy()
+            await house.acme.clean_up_expired_records()
         assert (await unused.order("www.example.com"))[0].status_code == 201
 
 
 async def test_a_client_that_registers_at_each_start_leaves_only_some_accounts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("acme_manager.acme_server.accounts._MOST_IDLE", 2)
+    monkeypatch.setattr("acme_manager.acme_server.accounts._MAX_UNUSED_ACCOUNTS_PER_TOKEN", 2)
     clock = MovableClock()
     async with open_house(clock=clock) as house:
         eab = await house.eab(await house.token())
@@ -120,7 +125,7 @@ async def test_an_account_is_changed_and_deactivated() -> None:
             (client.account, None),
             (client.account, {"contact": []}),
             (f"{client.account}/orders", None),
-            ("key-change", key_change(client, AccountKey.of(make_key(KeyType.EC256)))),
+            ("key-change", key_change(client, AccountKey.from_private_key(generate_private_key(KeyType.EC256)))),
         ):
             answer, problem = await client.post(url, payload)
             assert (answer.status_code, kind(problem)) == (401, "unauthorized"), url
@@ -140,7 +145,7 @@ async def test_whoever_registers_again_with_the_key_of_another_owner_is_told() -
 
 async def test_after_a_key_change_only_the_new_key_works() -> None:
     async with open_house() as house:
-        client, new = await house.registered(), AccountKey.of(make_key(KeyType.EC384))
+        client, new = await house.registered(), AccountKey.from_private_key(generate_private_key(KeyType.EC384))
         answer, _ = await client.post("key-change", key_change(client, new))
         assert answer.status_code == 200
         assert (await client.order("www.example.com"))[0].status_code == 400
@@ -177,7 +182,7 @@ class Interrupted(MemoryStorage):
 async def test_an_interrupted_key_change_leaves_one_key_and_can_be_repeated(write: int, done: bool) -> None:
     storage = Interrupted(FixedClock())
     async with open_house(storage=storage) as house:
-        client, new = await house.registered(), AccountKey.of(make_key(KeyType.EC256))
+        client, new = await house.registered(), AccountKey.from_private_key(generate_private_key(KeyType.EC256))
         storage.writes, storage.done = write, done
         assert (await client.post("key-change", key_change(client, new)))[0].status_code == 503
         other = attrs.evolve(client, key=new)
@@ -190,25 +195,25 @@ async def test_an_interrupted_key_change_leaves_one_key_and_can_be_repeated(writ
 
 async def test_an_account_moves_to_the_successor_of_its_token() -> None:
     async with open_house() as house:
-        client, old = await house.registered(), house.world.tokens.list()[0]
+        client, old = await house.registered(), house.world.tokens.list_tokens()[0]
         new = await house.token(domains=("*.example.org",))
         await client.register(await house.eab(new))
-        await house.world.tokens.revoke(old.id)
+        await house.world.tokens.revoke_token(old.id)
         assert (await client.order("www.example.org"))[0].status_code == 201
 
 
 @pytest.mark.parametrize("change", ["key", "token"])
 async def test_a_node_that_has_not_heard_of_a_change_goes_by_storage(change: str) -> None:
     async with open_house() as house:
-        client, old = await house.registered(), house.world.tokens.list()[0]
+        client, old = await house.registered(), house.world.tokens.list_tokens()[0]
         (place, before), *_ = house.world.cluster.items("acme-account/")
         if change == "key":
-            new = AccountKey.of(make_key(KeyType.EC256))
+            new = AccountKey.from_private_key(generate_private_key(KeyType.EC256))
             assert (await client.post("key-change", key_change(client, new)))[0].status_code == 200
             client.key = new
         else:
             await client.register(await house.eab(await house.token()))
-            await house.world.tokens.revoke(old.id)
+            await house.world.tokens.revoke_token(old.id)
         house.world.cluster.put(place, before)
         answer, record = await client.post(client.account)
         assert (answer.status_code, record["status"]) == (200, "valid")
@@ -219,10 +224,10 @@ async def test_accounts_go_on_at_another_url_of_the_server(url: str) -> None:
     async with open_house() as house:
         client, settings = await house.registered(), house.world.services.settings
         moved = attrs.evolve(settings.config.acme_server, url=url)
-        settings.go_by(attrs.evolve(settings.config, acme_server=moved))
+        settings.apply_config(attrs.evolve(settings.config, acme_server=moved))
         client.url = url  # from the directory; clients keep the address of their account
         assert (await client.order("www.example.com"))[0].status_code == 201
-        change = key_change(client, AccountKey.of(make_key(KeyType.EC256)))
+        change = key_change(client, AccountKey.from_private_key(generate_private_key(KeyType.EC256)))
         assert (await client.post("key-change", change))[0].status_code == 200
 
 
@@ -232,6 +237,6 @@ async def test_what_only_newer_nodes_can_read_stays() -> None:
         id, shared = client.account.rpartition("/")[2], house.world.cluster
         written = {f"acme-account/{id}": b'{"key":7}', "acme-order/x": b'{"names":7}'}
         shared.put_all(written)
-        assert await house.acme.accounts.find(id) is None
-        await house.acme.tidy()
+        assert await house.acme.accounts.find_by_id(id) is None
+        await house.acme.clean_up_expired_records()
         assert {key: shared.get(key) for key in written} == written

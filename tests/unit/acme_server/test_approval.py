@@ -9,10 +9,10 @@ import pytest
 from msgspec.json import encode
 from quart import Response
 
-from acme_manager.acme_server.accounts import PendingAccount, gives_way
+from acme_manager.acme_server.accounts import PendingAccount, choose_account_to_evict
 from acme_manager.acme_server.problems import AcmeProblem
-from acme_manager.api.problem_kinds import kind_of
-from acme_manager.domain.keys import KeyType, make_key
+from acme_manager.api.problem_kinds import get_problem_kind
+from acme_manager.domain.keys import KeyType, generate_private_key
 from acme_manager.errors import StorageUnavailable
 from acme_manager.issuance.jws import AccountKey
 from tests.unit.acme_server.test_audit import ADMIN, entries, open_audited
@@ -66,7 +66,7 @@ async def test_a_client_without_a_key_orders_once_an_administrator_has_approved_
         assert id_of(client) in problem["detail"]
         assert (await client.post(client.account, {"contact": []}))[0].status_code == 403
         clock.at += timedelta(days=4)  # a long weekend
-        await house.acme.tidy()
+        await house.acme.clean_up_expired_records()
         token = await house.token()
         stranger = await house.http.post("/api/v1/acme-account/approve", json={"account": id_of(client)})
         assert stranger.status_code == 401
@@ -121,7 +121,7 @@ async def test_a_token_for_all_names_is_refused_with_the_reason() -> None:
 
 @pytest.mark.parametrize("type", ["unauthorized", "rateLimited", "serverInternal"])
 def test_no_refusal_of_the_acme_server_looks_like_a_failure_elsewhere(type: str) -> None:
-    assert kind_of(AcmeProblem(type, "why")).status == 400
+    assert get_problem_kind(AcmeProblem(type, "why")).status == 400
 
 
 async def test_a_refused_client_is_told_and_can_still_be_approved() -> None:
@@ -194,7 +194,7 @@ def client_at(address: str, forwarded_for: str = "", at: int = 0) -> PendingAcco
 def test_the_largest_share_gives_way(
     waiting: list[tuple[str, str, int]], new: tuple[str, str, int], expected: int
 ) -> None:
-    assert gives_way([client_at(*one) for one in waiting], client_at(*new)).created_at == expected
+    assert choose_account_to_evict([client_at(*one) for one in waiting], client_at(*new)).created_at == expected
 
 
 async def test_administrators_decide_on_a_page() -> None:
@@ -220,13 +220,13 @@ async def test_administrators_decide_on_a_page() -> None:
 async def test_a_client_of_the_last_release_that_waits_can_be_approved() -> None:
     """Its record has no address. As a leader, that release also reads what this one writes, and refuses all clients."""
     async with open_audited(approval=True) as house:
-        key = AccountKey.of(make_key(KeyType.EC256))
+        key = AccountKey.from_private_key(generate_private_key(KeyType.EC256))
         client = Client(http=house.http, key=key)
         await client.post("new-account", {}, kid="")
         ((place, _),) = house.world.cluster.items("acme-pending/")
         id = place.removeprefix("acme-pending/")
         record = b'{"id":"%s","key":%s,"contact":["mailto:a@example.com"],"client":"acmetool/0.2","created_at":%d}'
-        pending = house.acme.accounts.pending.find(id)
+        pending = house.acme.accounts.pending.require_account(id)
         house.world.cluster.put(place, record % (id.encode(), encode(pending.key), pending.created_at))
         ((one,), token) = await waiting(house), await house.token()
         assert (one["client"], one["address"]) == ("acmetool/0.2", "")

@@ -7,39 +7,39 @@ import ssl
 import trio
 from cryptography import x509
 
-from acme_manager.acme_server.server import Endpoint
-from acme_manager.api.tls import shake_hands
-from acme_manager.config.model import Common
-from acme_manager.domain.certificate import OWNER
+from acme_manager.acme_server.server import AcmeTlsEndpoint
+from acme_manager.api.tls import perform_in_memory_handshake
+from acme_manager.config.model import CommonConfig
+from acme_manager.domain.certificate import SERVER_OWNER
 from tests.parts.program import PATIENCE
 from tests.unit.acme_server.world import open_house
 
 
-async def shown(endpoint: Endpoint) -> str:
+async def shown(endpoint: AcmeTlsEndpoint) -> str:
     """The serial number of what a client sees."""
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
-    context = await endpoint.context()
+    context = await endpoint.wait_for_tls_context()
     assert context is not None
-    return f"{x509.load_der_x509_certificate(shake_hands(context, client)).serial_number:x}"
+    return f"{x509.load_der_x509_certificate(perform_in_memory_handshake(context, client)).serial_number:x}"
 
 
-async def suites(endpoint: Endpoint) -> list[str]:
-    context = await endpoint.context()
+async def suites(endpoint: AcmeTlsEndpoint) -> list[str]:
+    context = await endpoint.wait_for_tls_context()
     assert context is not None
     return [one["name"] for one in context.get_ciphers()]
 
 
 async def test_a_renewed_certificate_is_used_without_a_restart() -> None:
-    async with open_house(common=Common(server_managed_keys=False)) as house, trio.open_nursery() as nursery:
+    async with open_house(common=CommonConfig(server_managed_keys=False)) as house, trio.open_nursery() as nursery:
         state, certificates = house.world.state, house.world.certificates
-        endpoint = Endpoint(house.acme, state, certificates)
-        nursery.start_soon(endpoint.certificate.follow)
-        nursery.start_soon(endpoint.certificate.order)
+        endpoint = AcmeTlsEndpoint(house.acme, state, certificates)
+        nursery.start_soon(endpoint.certificate.run_load_loop)
+        nursery.start_soon(endpoint.certificate.run_order_loop)
         first = await shown(endpoint)
         assert [one for one in await suites(endpoint) if "GCM" not in one and "POLY1305" not in one] == []
         (own,) = [one for _, one in state.certificates.items()]
-        assert (own.id.key, own.domain, own.serial) == (f"{OWNER}/acme.house.test", "acme.house.test", first)
+        assert (own.id.key, own.domain, own.serial) == (f"{SERVER_OWNER}/acme.house.test", "acme.house.test", first)
         renewed = await certificates.renew(own.id, "due")
         with trio.fail_after(PATIENCE):
             while await shown(endpoint) == first:  # noqa: ASYNC110 it sets no event

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from acme_manager.domain.keys import KeyType, make_key
+from acme_manager.domain.keys import KeyType, generate_private_key
 from tests.unit.acme_server.test_revocation import revoke, valid
 from tests.unit.acme_server.world import House, csr_for, open_house
 from tests.unit.services.world import MovableClock
@@ -16,7 +16,7 @@ WWW, SHOP = "www.example.com", "shop.example.com"
 
 async def late(house: House) -> dict[str, str]:
     """What the metric says of each certificate, by its names."""
-    text = b"".join(await house.world.services.certificate_metrics.render(openmetrics=False)).decode()
+    text = b"".join(await house.world.services.certificate_metrics.render_metrics(openmetrics=False)).decode()
     lines = [line for line in text.splitlines() if line.startswith("acme_manager_certificate_client_late{")]
     names = {one.name: f"{one.domain} {one.san}".strip() for _, one in house.world.state.certificates.items()}
     return {names[line.partition('name="')[2].partition('"')[0]]: line.rpartition(" ")[2] for line in lines}
@@ -29,11 +29,11 @@ async def test_a_certificate_whose_client_has_one_with_more_names_is_forgotten_a
         _, old = await client.certificate(WWW)
         clock.at += timedelta(days=40)
         _, new = await client.certificate(WWW, SHOP)
-        await house.world.services.fetches.look()
-        await house.acme.tidy()
+        await house.world.services.fetches.flush()
+        await house.acme.clean_up_expired_records()
         assert await late(house) == {WWW: "0", f"{WWW} {SHOP}": "0"}  # perhaps another host has it
         clock.at += timedelta(days=30, hours=12)
-        await house.acme.tidy()
+        await house.acme.clean_up_expired_records()
         clock.at += timedelta(days=2)
         assert await late(house) == {f"{WWW} {SHOP}": "0"}
         assert await revoke(client, old) == (200, "")
@@ -48,7 +48,7 @@ async def test_a_certificate_that_may_be_in_use_is_reported_as_late(new: str) ->
             await house.registered(duration="1y"),
             [SHOP if new == "with other names" else WWW, "example.com"],
         )
-        csr = csr_for(*names, key=make_key(KeyType.RSA2048)) if new == "with another kind of key" else ""
+        csr = csr_for(*names, key=generate_private_key(KeyType.RSA2048)) if new == "with another kind of key" else ""
         if new == "renewed before":
             await client.certificate(*names)
         await client.certificate(WWW)
@@ -58,10 +58,10 @@ async def test_a_certificate_that_may_be_in_use_is_reported_as_late(new: str) ->
         if new == "on another host":
             (id,) = [one.id for _, one in house.world.state.certificates.items() if one.san]
             account = client.account.rpartition("/")[2]
-            services.fetches.note(id, by=f"ACME account {account}", address="192.0.2.1", user_agent="certbot/5")
-        await services.fetches.look()
+            services.fetches.record_fetch(id, by=f"ACME account {account}", address="192.0.2.1", user_agent="certbot/5")
+        await services.fetches.flush()
         clock.at += timedelta(days=32)
-        await house.acme.tidy()
+        await house.acme.clean_up_expired_records()
         assert (await late(house))[WWW] == "1"
 
 
@@ -75,8 +75,8 @@ async def test_certificates_follow_their_token_to_another_owner_as_clients_renew
         assert (await house.http.put("/api/v1/token", json=params, headers={"X-API-Key": "admin"})).status_code == 200
         clock.at += timedelta(days=65)
         await client.certificate(WWW)
-        await house.world.services.fetches.look()
+        await house.world.services.fetches.flush()
         clock.at += timedelta(days=10)
-        await house.acme.tidy()
+        await house.acme.clean_up_expired_records()
         await client.certificate(WWW)
         assert [one.owner for _, one in house.world.state.certificates.items()] == ["web"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from acme_manager.errors import IssuanceFailed, Problem
+from acme_manager.errors import AcmeProblemDocument, IssuanceFailed
 from tests.unit.acme_server.test_refusals import kind
 from tests.unit.acme_server.test_visibility import CADDY, Program
 from tests.unit.acme_server.world import csr_for, open_house
@@ -15,7 +15,7 @@ from tests.unit.acme_server.world import csr_for, open_house
 async def test_a_refusal_of_the_ca_answers_the_csr_and_is_in_the_order(code: str, status: int) -> None:
     async def refuse(step: str) -> None:
         if step == "order":
-            said = Problem(f"urn:ietf:params:acme:error:{code}", "the CA's words")
+            said = AcmeProblemDocument(f"urn:ietf:params:acme:error:{code}", "the CA's words")
             raise IssuanceFailed("issuer 'test': the CA's words, and ours", said)
 
     async with open_house(before=refuse) as house:

@@ -18,10 +18,10 @@ NOT_AFTER = NOW + timedelta(days=6, hours=20)
 @pytest.mark.parametrize(("version", "exact"), [(formats.EXACT_EXPIRY - 1, None), (formats.EXACT_EXPIRY, NOT_AFTER)])
 async def test_exact_expiry_is_stored_only_once_all_nodes_know_the_field(version, exact, monkeypatch):
     async with open_house() as house:
-        monkeypatch.setattr(house.world.cluster, "format", lambda: version)
+        monkeypatch.setattr(house.world.cluster, "get_data_format", lambda: version)
         settings = house.world.services.settings
         limited = attrs.evolve(settings.issuers["test"], max_days=30)
-        settings.go_by(attrs.evolve(settings.config, issuers={"test": limited}))
+        settings.apply_config(attrs.evolve(settings.config, issuers={"test": limited}))
 
         await (await house.registered()).certificate("a.example.com", notAfter=NOT_AFTER.isoformat())
 

@@ -7,8 +7,8 @@ from datetime import datetime, timedelta
 import attrs
 import pytest
 
-from acme_manager.domain.bulk_operation import OperationKind
-from acme_manager.domain.keys import KeyType, certificate_id, make_key
+from acme_manager.domain.bulk_operation import BulkOperationKind
+from acme_manager.domain.keys import KeyType, compute_ari_certificate_id, generate_private_key
 from acme_manager.domain.request import OperationParams
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from tests.unit.acme_server.test_revocation import bearer, leaf, name_of, replace_all, revoke, valid
@@ -24,7 +24,7 @@ def inventory(house: House) -> list[tuple[str, str]]:
 
 
 async def window_ends(house: House, chain: str) -> datetime:
-    answer = await house.http.get(f"/acme/renewal-info/{certificate_id(chain)}")
+    answer = await house.http.get(f"/acme/renewal-info/{compute_ari_certificate_id(chain)}")
     assert answer.status_code == 200, await answer.get_json()
     return datetime.fromisoformat((await answer.get_json())["suggestedWindow"]["end"])
 
@@ -34,13 +34,13 @@ async def test_one_certificate_for_each_kind_of_key_is_renewed_by_itself() -> No
         client = await house.registered()
         made = {}
         for kind in (KeyType.RSA2048, KeyType.EC256):
-            _, made[kind] = await client.certificate(WWW, csr=csr_for(WWW, key=make_key(kind)))
+            _, made[kind] = await client.certificate(WWW, csr=csr_for(WWW, key=generate_private_key(kind)))
         assert inventory(house) == [(WWW, "")] * 2
         clock.at += timedelta(minutes=1)
         id = await replace_all(house, "superseded")
         _, new = await client.certificate(WWW, csr=csr_for(WWW), replaces=name_of(made[KeyType.EC256]))
         assert valid(house, *made.values(), new) == [True, False, True]
-        found = await house.world.operations.progress(house.world.operations.get(id))
+        found = await house.world.operations.get_progress(house.world.operations.get_operation(id))
         assert (found.done, found.waiting_for_host) == (1, 1)
         assert await window_ends(house, made[KeyType.RSA2048]) <= clock.at
         assert await window_ends(house, new) > clock.at
@@ -49,7 +49,7 @@ async def test_one_certificate_for_each_kind_of_key_is_renewed_by_itself() -> No
 async def test_a_client_that_changes_to_another_kind_of_key_leaves_nothing_behind() -> None:
     async with open_house() as house:
         client = await house.registered()
-        _, old = await client.certificate(WWW, csr=csr_for(WWW, key=make_key(KeyType.RSA2048)))
+        _, old = await client.certificate(WWW, csr=csr_for(WWW, key=generate_private_key(KeyType.RSA2048)))
         _, new = await client.certificate(WWW, replaces=name_of(old))
         ((_, one),) = house.world.state.certificates.items()
         assert (one.encryption, int(one.serial, 16)) == ("ECDSA-256", leaf(new).serial_number)
@@ -74,11 +74,11 @@ async def test_a_client_goes_on_at_another_issuer_when_that_of_its_certificate_i
         settings, kept = services.settings, house.world.state.certificates
         there = attrs.evolve(settings.issuers["test"], name="new")
         acme = attrs.evolve(settings.config.acme_server, issuer="new")
-        settings.go_by(attrs.evolve(settings.config, issuers={"new": there}, acme_server=acme))
+        settings.apply_config(attrs.evolve(settings.config, issuers={"new": there}, acme_server=acme))
         by_dns = attrs.evolve(there, dns_challenge="memory", http_challenge="")
-        services.issuers.replace({"new": ConfiguredIssuer(by_dns, house.world.ca)})
+        services.issuers.replace_all({"new": ConfiguredIssuer(by_dns, house.world.ca)})
         ((_, old),) = kept.items()
-        assert services.plans.describe(old)["code"] != "no_issuer"
+        assert services.plans.describe_renewal(old)["code"] != "no_issuer"
         await client.certificate(WWW)
         assert [(one.name, one.issuer) for _, one in kept.items()] == [(old.name, "new")]
 
@@ -125,7 +125,7 @@ async def test_an_installed_certificate_is_known_although_a_later_one_was_ordere
         await client.certificate(WWW, **({"replaces": name_of(installed)} if how == "a lost answer" else {}))
         assert await window_ends(house, installed) > clock.at + timedelta(days=50)
         clock.at += timedelta(minutes=1)
-        await house.world.operations.start(OperationKind.REPLACE, OperationParams(all=True), "a test")
+        await house.world.operations.start_operation(BulkOperationKind.REPLACE, OperationParams(all=True), "a test")
         assert await window_ends(house, installed) <= clock.at
 
 

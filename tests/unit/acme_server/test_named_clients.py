@@ -6,14 +6,14 @@ from typing import Any
 
 import attrs
 
-from acme_manager.domain.keys import KeyType, make_key
+from acme_manager.domain.keys import KeyType, generate_private_key
 from acme_manager.issuance.jws import AccountKey
 from tests.unit.acme_server.world import csr_for, der, open_house
 
 
 async def test_proxmox_ve_orders_renews_and_revokes() -> None:
     async with open_house() as house:
-        key = AccountKey.of(make_key(KeyType.RSA2048))
+        key = AccountKey.from_private_key(generate_private_key(KeyType.RSA2048))
         client = attrs.evolve(house.client(), key=attrs.evolve(key, jwk={**key.jwk, "use": "sig"}))
         assert "Replay-Nonce" in (await house.http.get("/acme/new-nonce")).headers
 

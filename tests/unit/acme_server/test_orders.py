@@ -8,13 +8,13 @@ import trio
 from cryptography import x509
 from quart import Response
 
-from acme_manager.acme_server.jws import decoded
-from acme_manager.api.forward import EXTENSION as FORWARDER
+from acme_manager.acme_server.jws import decode_base64url
+from acme_manager.api.forward import FORWARDER_EXTENSION as FORWARDER
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.encoding import b64
-from acme_manager.domain.keys import KeyType, belong_together, der_integer, make_key, parse_csr
+from acme_manager.domain.encoding import encode_base64url
+from acme_manager.domain.keys import KeyType, encode_der_integer, generate_private_key, leaf_matches_csr_key, parse_csr
 from acme_manager.errors import StorageUnavailable
-from acme_manager.ports.issuance import IssuerFacts
+from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from acme_manager.services.orders.records import OrderRecord
 from tests.fakes.ca import MemoryCa
@@ -100,7 +100,7 @@ async def test_a_node_that_has_not_heard_of_an_orders_end_waits_for_it(autojump_
 
             async def end() -> None:
                 await trio.sleep(1)
-                await house.acme.fulfilment()
+                await house.acme.order_processor()
 
             nursery.start_soon(end)
             answer, chain = await client.post(order["finalize"].replace("finalize", "certificate"))
@@ -125,7 +125,7 @@ async def test_a_certificate_can_be_had_before_its_node_knows_of_the_csr() -> No
 
 async def test_the_same_csr_again_gets_the_same_certificate() -> None:
     async with open_house() as house:
-        client, csr = await house.registered(), csr_for("www.example.com", key=make_key(KeyType.EC256))
+        client, csr = await house.registered(), csr_for("www.example.com", key=generate_private_key(KeyType.EC256))
         order, chain = await client.certificate("www.example.com", csr=csr)
         again, repeated = await client.post(order["finalize"], {"csr": csr})
         assert (again.status_code, repeated["status"]) == (200, "valid")
@@ -150,7 +150,7 @@ async def test_a_certificate_of_minutes_is_renewed_for_a_client_that_keeps_its_k
 @pytest.mark.parametrize(("identity", "days"), [("pki.goog", 30), ("letsencrypt.org", 0), ("unknown.test", 0)])
 async def test_a_client_chooses_the_lifetime_where_the_ca_lets_it(identity: str, days: int) -> None:
     async with open_house() as house:
-        house.world.ca.said = IssuerFacts(caa_identities=(identity,))
+        house.world.ca.said = IssuerMetadata(caa_identities=(identity,))
         client = await house.registered()
         await client.certificate("a.example.com", notAfter=(NOW + timedelta(days=30, seconds=-2)).isoformat())
         await client.certificate("b.example.com", notAfter="0001-01-01T00:00:00Z")  # as Go writes nothing
@@ -165,12 +165,12 @@ async def test_an_order_lasts_for_as_long_as_its_time_may_not_have_passed() -> N
         clock.ahead = timedelta(days=365)
         place = answer.headers["Location"]
         assert (await client.post(place))[1]["status"] == "ready"
-        await house.acme.tidy()
+        await house.acme.clean_up_expired_records()
         assert (await client.post(order["finalize"], {"csr": csr}))[1]["status"] == "valid"
         house.world.cluster.remove(f"acme-order/{place.rpartition('/')[2]}")  # as after a restart of all nodes
         assert (await client.post(place))[1]["status"] == "valid"
         clock.ahead, clock.at = timedelta(), clock.at + timedelta(days=2)
-        await house.acme.tidy()
+        await house.acme.clean_up_expired_records()
         assert (await client.post(unused.headers["Location"]))[0].status_code == 404
 
 
@@ -187,7 +187,7 @@ async def test_an_address_is_a_name_where_the_issuer_can_prove_it() -> None:
         client, services = await house.registered(domains=("192.0.2.*",)), house.world.services
         answer, problem = await client.order("192.0.2.1")
         assert (answer.status_code, "not configured to validate these names" in problem["detail"]) == (403, True)
-        services.issuers.replace({"test": ConfiguredIssuer(services.settings.issuers["test"], house.world.ca)})
+        services.issuers.replace_all({"test": ConfiguredIssuer(services.settings.issuers["test"], house.world.ca)})
         order, chain = await client.certificate("192.0.2.1")
         assert names_in(chain) == {"192.0.2.1"}
         _, address = await client.post(order["authorizations"][0])
@@ -242,11 +242,11 @@ async def test_an_order_whose_leader_has_died_is_continued_by_the_next() -> None
         assert (order["status"], answer.headers["Retry-After"]) == ("processing", "5")
         place = answer.headers["Location"]
         # The certificate is stored, but the node dies before it can say so.
-        (open_order,) = house.acme.orders.of_account(client.account.rpartition("/")[2])
-        await house.acme.fulfilment._issued(open_order)
+        (open_order,) = house.acme.orders.list_account_orders(client.account.rpartition("/")[2])
+        await house.acme.order_processor._issue_with_retries(open_order)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(house.acme.fulfilment)
-            await house.acme.orders.ended(open_order, 5)
+            nursery.start_soon(house.acme.order_processor)
+            await house.acme.orders.wait_until_processed(open_order, 5)
             nursery.cancel_scope.cancel()
         assert (await client.post(place))[1]["status"] == "valid"
         assert len(house.world.ca.placed) == 1
@@ -267,7 +267,7 @@ async def test_the_next_leader_repeats_what_only_a_dead_one_knew(autojump_clock:
 
             async def serve(self, *_: object) -> Response:
                 extensions[FORWARDER] = forwarder
-                cluster.leader = lambda: f"after {self.response.status_code}"
+                cluster.get_leader_name = lambda: f"after {self.response.status_code}"
                 return self.response
 
         extensions[FORWARDER] = Dying(201, f"{URL}/acme/order/lost")
@@ -282,7 +282,7 @@ async def test_a_request_waits_for_a_leader_while_storage_is_unavailable(autojum
     async with open_house() as house:
         client, cluster = await house.registered(), house.world.cluster
         cluster.leading = False
-        cluster.why_not = lambda: StorageUnavailable("there is no leader, and storage did not answer")
+        cluster.explain_why_not_writable = lambda: StorageUnavailable("there is no leader, and storage did not answer")
         async with trio.open_nursery() as nursery:
 
             async def recover() -> None:
@@ -307,8 +307,8 @@ async def test_orders_with_a_csr_outlive_a_restart_of_all_nodes() -> None:
         client, csr = await house.registered(), csr_for("b.example.com")
         _, order = await client.order("a.example.com")
         await client.post(order["finalize"], {"csr": csr_for("a.example.com")})
-        (first,) = house.acme.orders.of_account(client.account.rpartition("/")[2])
-        await house.acme.orders.ended(first, 10)
+        (first,) = house.acme.orders.list_account_orders(client.account.rpartition("/")[2])
+        await house.acme.orders.wait_until_processed(first, 10)
         _, second = await client.order("b.example.com")
         await client.post(second["finalize"], {"csr": csr})
         await reached.wait()
@@ -358,7 +358,7 @@ async def test_the_ca_gets_no_csr_until_the_client_of_a_dead_leader(autojump_clo
         else:
             _, done = await client.post(place)
             _, chain = await client.post(done["certificate"])
-        assert belong_together(chain, decoded(csr, "the CSR"))
+        assert leaf_matches_csr_key(chain, decode_base64url(csr, "the CSR"))
         assert (len(ca.issued), ca.placed) == (1, [])
 
 
@@ -376,7 +376,9 @@ async def test_hosts_with_one_account_get_a_certificate_each_at_the_same_time(au
         async with trio.open_nursery() as nursery:
             for host in range(3):
                 nursery.start_soon(renew, host)
-        assert [belong_together(chains[host], decoded(csr, "it")) for host, csr in enumerate(csrs)] == [True] * 3
+        assert [leaf_matches_csr_key(chains[host], decode_base64url(csr, "it")) for host, csr in enumerate(csrs)] == [
+            True
+        ] * 3
         assert len(house.world.ca.placed) == 3
 
 
@@ -405,10 +407,10 @@ async def test_a_client_that_comes_back_with_a_new_key_takes_over_the_order(auto
             house.world.services.clock.at += timedelta(seconds=30)
         going_on.set()
         old, new = [place.rpartition("/")[2] for place in places]
-        assert (await house.acme.orders.ended(house.acme.orders.get(new), 10)).serial
+        assert (await house.acme.orders.wait_until_processed(house.acme.orders.get(new), 10)).serial
         await trio.sleep(60)  # nobody asks for the old one
         assert house.acme.orders.get(old).error is not None
-        assert [one and one.csr for one in noted] == [decoded(csr, "the CSR")]
+        assert [one and one.csr for one in noted] == [decode_base64url(csr, "the CSR")]
         assert len(house.world.ca.placed) == 1
         _, done = await client.post(places[1])
         assert names_in((await client.post(done["certificate"]))[1]) == {"www.example.com"}
@@ -429,15 +431,15 @@ async def test_an_order_with_other_names_leaves_the_one_under_way_its_csr() -> N
             answer, _ = await client.post(order["finalize"], {"csr": csr_for(*names)})
             latest = house.acme.orders.get(answer.headers["Location"].rpartition("/")[2])
             if not replaces:
-                await house.acme.orders.ended(latest, 10)
+                await house.acme.orders.wait_until_processed(latest, 10)
                 (first,) = ca.issued.values()
                 serial = x509.load_pem_x509_certificate(first.chain.encode()).serial_number
-                replaces["replaces"] = f"{b64(b'the CA')}.{b64(der_integer(serial))}"
+                replaces["replaces"] = f"{encode_base64url(b'the CA')}.{encode_base64url(encode_der_integer(serial))}"
             else:
                 await reached.wait()
         await trio.testing.wait_all_tasks_blocked()
         going_on.set()
-        await house.acme.orders.ended(latest, 10)
+        await house.acme.orders.wait_until_processed(latest, 10)
         assert [len(names_in(one.chain)) for one in ca.issued.values()] == [1, 1, 2]
 
 
@@ -453,14 +455,14 @@ async def test_an_order_of_a_dead_leader_is_finalized_with_the_key_of_the_next_a
         client = await house.registered()
         _, order = await client.order("www.example.com")
         await client.post(order["finalize"], {"csr": csr_for("www.example.com")})
-        (lost,) = house.acme.orders.of_account(client.account.rpartition("/")[2])
+        (lost,) = house.acme.orders.list_account_orders(client.account.rpartition("/")[2])
         with pytest.raises(StorageUnavailable):
-            await house.acme.fulfilment._attempt(lost)
+            await house.acme.order_processor._request_certificate(lost)
         house.acme.orders._ring.remove(f"acme-order/{lost.id}")
 
         _, order = await client.order("www.example.com")
         await client.post(order["finalize"], {"csr": csr_for("www.example.com")})
-        (again,) = house.acme.orders.of_account(client.account.rpartition("/")[2])
-        stored = await house.acme.fulfilment._issued(again)
-        assert belong_together(stored.cert, parse_csr(again.csr).der)
+        (again,) = house.acme.orders.list_account_orders(client.account.rpartition("/")[2])
+        stored = await house.acme.order_processor._issue_with_retries(again)
+        assert leaf_matches_csr_key(stored.cert, parse_csr(again.csr).der)
         assert len(house.world.ca.placed) == 1

@@ -17,24 +17,24 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from acme_manager.acme_server.jws import NONCE_LIFE, Nonces
+from acme_manager.acme_server.jws import NONCE_LIFETIME_SECONDS, ReplayNonceManager
 from acme_manager.acme_server.problems import AcmeProblem
-from acme_manager.api.capacity import Capacity
-from acme_manager.config.model import AcmeServerConfig, Common
+from acme_manager.api.capacity import ConnectionLimits
+from acme_manager.config.model import AcmeServerConfig, CommonConfig
 from acme_manager.domain import formats
-from acme_manager.domain.approval import Participant
-from acme_manager.domain.budget import WantedOrder
-from acme_manager.domain.bulk_operation import OperationKind
-from acme_manager.domain.encoding import b64
-from acme_manager.domain.keys import KeyType, make_key, parse_csr
+from acme_manager.domain.approval import ApprovalParticipant
+from acme_manager.domain.budget import PlannedOrder
+from acme_manager.domain.bulk_operation import BulkOperationKind
+from acme_manager.domain.encoding import encode_base64url
+from acme_manager.domain.keys import KeyType, generate_private_key, parse_csr
 from acme_manager.domain.names import parse_identifier
-from acme_manager.domain.renewal_plan import RenewalState, Suggestion
+from acme_manager.domain.renewal_plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.request import OperationParams
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import Scope
-from acme_manager.errors import BudgetSpent, DirectoryUnavailable, IssuerRateLimited, Problem
+from acme_manager.errors import AcmeDirectoryUnavailable, AcmeProblemDocument, BudgetSpent, IssuerRateLimited
 from acme_manager.issuance.jws import AccountKey
-from acme_manager.ports.issuance import IssuerFacts
+from acme_manager.ports.issuance import IssuerMetadata
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.parts.old_csr import old_csr
@@ -60,16 +60,16 @@ async def test_a_name_that_the_token_may_not_have_is_named() -> None:
 async def test_order_for_a_protected_name_succeeds_after_approval() -> None:
     async with open_house() as house:
         client, teams = await house.registered(), house.world.services.teams
-        await teams.put("security", Team(guards=("pay.example.com",), contact="security@example.com"))
+        await teams.save_team("security", Team(guards=("pay.example.com",), contact="security@example.com"))
         answer, problem = await client.order("pay.example.com")
         assert (answer.status_code, kind(problem)) == (403, "rejectedIdentifier")
         assert "pending approval: pay.example.com is protected by the team 'security' (security@" in problem["detail"]
         approvals = house.world.services.approvals
-        (request,) = approvals.all()
-        await approvals.approve(request.id, Participant(name="sam", is_admin=True))
+        (request,) = approvals.list_requests()
+        await approvals.approve(request.id, ApprovalParticipant(name="sam", is_admin=True))
         order, _ = await client.certificate("pay.example.com")
         assert order["status"] == "valid"
-        await teams.put("alice", Team(names=("*.shop.example",), most_certificates=1))  # what it has stays
+        await teams.save_team("alice", Team(names=("*.shop.example",), most_certificates=1))  # what it has stays
         again = await house.registered()  # it has lost its account
         assert (await again.order("pay.example.com"))[0].status_code == 201
         assert (await again.order("www.example.com"))[0].status_code == 403
@@ -78,7 +78,7 @@ async def test_order_for_a_protected_name_succeeds_after_approval() -> None:
 async def test_a_team_that_may_order_no_more_this_week_still_has_its_clients_renew() -> None:
     async with open_house() as house:
         client = await house.registered()
-        await house.world.services.teams.put("alice", Team(orders_a_week=1))
+        await house.world.services.teams.save_team("alice", Team(orders_a_week=1))
         await client.certificate("www.example.com")
         await client.certificate("www.example.com")
         answer, problem = await client.order("mail.example.com")
@@ -86,12 +86,12 @@ async def test_a_team_that_may_order_no_more_this_week_still_has_its_clients_ren
 
 
 async def test_a_csr_of_an_old_certbot_is_accepted_once_all_nodes_can_read_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    csr = b64(old_csr("www.example.com"))
+    csr = encode_base64url(old_csr("www.example.com"))
     async with open_house() as house:
         client = await house.registered()
         _, order = await client.order("www.example.com")
         with monkeypatch.context() as patch:
-            patch.setattr(type(house.world.cluster), "format", lambda _: formats.ANY_CSR - 1)
+            patch.setattr(type(house.world.cluster), "get_data_format", lambda _: formats.ANY_CSR - 1)
             answer, problem = await client.post(order["finalize"], {"csr": csr})
             assert (answer.status_code, kind(problem)) == (400, "badCSR")
             assert "nodes of an older release" in problem["detail"]
@@ -103,15 +103,15 @@ async def test_a_revoked_token_ends_its_accounts_at_once() -> None:
     async with open_house() as house:
         client = await house.registered()
         order, _ = await client.certificate("www.example.com")
-        (token,) = house.world.tokens.list()
-        await house.world.tokens.revoke(token.id)
+        (token,) = house.world.tokens.list_tokens()
+        await house.world.tokens.revoke_token(token.id)
         before = dict(house.world.cluster.items("acme-account/"))
         for url, payload in (
             ("new-order", {"identifiers": [{"type": "dns", "value": "a.example.com"}]}),
             (order["certificate"], None),
             (client.account, {"contact": ["mailto:b@example.com"]}),
             (client.account, {"status": "deactivated"}),
-            ("key-change", key_change(client, AccountKey.of(make_key(KeyType.EC256)))),
+            ("key-change", key_change(client, AccountKey.from_private_key(generate_private_key(KeyType.EC256)))),
         ):
             answer, problem = await client.post(url, payload)
             assert (answer.status_code, kind(problem)) == (403, "unauthorized")
@@ -122,7 +122,7 @@ async def test_a_revoked_token_ends_its_accounts_at_once() -> None:
 async def test_a_certificate_is_not_handed_out_if_its_token_is_revoked_meanwhile() -> None:
     async def revoke(step: str) -> None:
         if step == "validate":
-            await house.world.tokens.revoke(house.world.tokens.list()[0].id)
+            await house.world.tokens.revoke_token(house.world.tokens.list_tokens()[0].id)
 
     async with open_house(before=revoke) as house:
         client = await house.registered()
@@ -135,12 +135,12 @@ async def test_a_certificate_is_not_handed_out_if_its_token_is_revoked_meanwhile
 
 async def test_a_ca_that_is_away_is_named_unless_another_one_stands_in() -> None:
     async def away(_step: str) -> None:
-        raise DirectoryUnavailable("the CA does not answer")
+        raise AcmeDirectoryUnavailable("the CA does not answer")
 
     for fallback in ({}, {"second": MemoryCa()}):
         async with open_house(before=away, fallback=fallback) as house:
             client = await house.registered()
-            house.world.findings.note("test", DirectoryUnavailable("the CA does not answer"))
+            house.world.findings.record_check("test", AcmeDirectoryUnavailable("the CA does not answer"))
             if fallback:
                 await client.certificate("www.example.com")
             else:
@@ -158,18 +158,20 @@ async def test_a_client_of_a_closed_ca_gets_its_certificate_where_that_was_moved
 
     async def away(_step: str) -> None:
         if closed:
-            raise DirectoryUnavailable("the CA does not answer")
+            raise AcmeDirectoryUnavailable("the CA does not answer")
 
     second = MemoryCa()
     async with open_house(before=away, fallback={"second": second}) as house:
         client, settings = await house.registered(issuers=("test",)), house.world.services.settings
         alone = attrs.evolve(settings.issuers["test"], fallback=())
         issuers, acme = {**settings.issuers, "test": alone}, AcmeServerConfig(url=URL)
-        settings.go_by(attrs.evolve(settings.config, issuers=issuers, acme_server=acme))
+        settings.apply_config(attrs.evolve(settings.config, issuers=issuers, acme_server=acme))
         await client.certificate("www.example.com")
         closed = True
-        house.world.findings.note("test", DirectoryUnavailable("the CA does not answer"))
-        await house.world.operations.start(OperationKind.MOVE, OperationParams(all=True, to="second"), "a test")
+        house.world.findings.record_check("test", AcmeDirectoryUnavailable("the CA does not answer"))
+        await house.world.operations.start_operation(
+            BulkOperationKind.MOVE, OperationParams(all=True, to="second"), "a test"
+        )
         for _ in range(2):
             await client.certificate("www.example.com")
         assert len(second.placed) == 2
@@ -181,7 +183,7 @@ async def test_a_client_stays_with_its_ca_though_another_one_is_the_first_by_now
         client, settings = await house.registered(), house.world.services.settings
         for names in (("test", "second"), ("second", "test")):
             issuers, acme = {name: settings.issuers[name] for name in names}, AcmeServerConfig(url=URL)
-            settings.go_by(attrs.evolve(settings.config, issuers=issuers, acme_server=acme))
+            settings.apply_config(attrs.evolve(settings.config, issuers=issuers, acme_server=acme))
             await client.certificate("www.example.com")
         assert (len(house.world.ca.placed), len(second.placed)) == (2, 0)
         _, order = await client.order("new.example.com")
@@ -191,8 +193,8 @@ async def test_a_client_stays_with_its_ca_though_another_one_is_the_first_by_now
 async def test_a_limit_of_the_ca_is_told_before_the_order() -> None:
     async with open_house() as house:
         client, names = await house.registered(), [parse_identifier("www.example.com")]
-        said = Problem("urn:ietf:params:acme:error:rateLimited", "too many certificates")
-        house.world.budgets.refused("test", names, IssuerRateLimited("too many", said, retry_after=7200))
+        said = AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", "too many certificates")
+        house.world.budgets.record_failure("test", names, IssuerRateLimited("too many", said, retry_after=7200))
         answer, problem = await client.order("www.example.com")
         assert (answer.status_code, kind(problem), answer.headers["Retry-After"]) == (429, "rateLimited", "7200")
         assert "would exceed a rate limit of the CA 'test'" in problem["detail"]
@@ -204,14 +206,14 @@ async def test_the_limits_spare_what_the_ca_wants_renewed_now() -> None:
         with_limits(house.world.base.context.settings, "letsencrypt")
         client = await house.registered()
         await client.certificate("www.example.com")
-        www = WantedOrder(identifiers=(parse_identifier("www.example.com"),))
-        while not budgets.wait("test", www)[0]:
+        www = PlannedOrder(identifiers=(parse_identifier("www.example.com"),))
+        while not budgets.delay_for_order("test", www)[0]:
             budgets.spend("test", www)
         assert (await client.order("www.example.com"))[0].status_code == 429
         ((key, present),) = state.certificates.items()
         now = budgets.now()
-        window = Suggestion(start=now, end=now + timedelta(days=1))
-        state.publish_renewal(key, RenewalState(leaf=present.fingerprint, ari=window))
+        window = AriRenewalWindow(start=now, end=now + timedelta(days=1))
+        state.publish_renewal_state(key, RenewalState(leaf=present.fingerprint, ari=window))
         assert (await client.order("www.example.com"))[0].status_code == 201
 
 
@@ -261,7 +263,11 @@ async def test_a_holder_reads_the_key_of_its_own_token_only() -> None:
 
 
 async def test_clients_have_the_share_of_their_owner(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Capacity, "here", lambda: Capacity(connections=1, spare=0, requests=1, of_one=0))
+    monkeypatch.setattr(
+        ConnectionLimits,
+        "for_current_process",
+        lambda: ConnectionLimits(max_connections=1, spare_connections=0, max_requests=1, max_requests_per_owner=0),
+    )
     async with open_house() as house:
         client = await house.registered()
         answer, problem = await client.order("www.example.com")
@@ -278,7 +284,7 @@ async def test_without_a_binding_there_is_no_account() -> None:
         answer, problem = await client.post("new-account", {"onlyReturnExisting": True}, kid="")
         assert (answer.status_code, kind(problem)) == (400, "accountDoesNotExist")
         eab = await house.eab(await house.token())
-        answer, problem = await client.register({**eab, "hmac_key": b64(bytes(32))})
+        answer, problem = await client.register({**eab, "hmac_key": encode_base64url(bytes(32))})
         assert (answer.status_code, kind(problem)) == (403, "unauthorized")
 
 
@@ -299,12 +305,12 @@ async def test_misdirected_requests_are_refused(changes: dict[str, str], status:
         assert (answer.status_code, kind(problem)) == (status, type)
         if type == "badNonce":  # acme.sh looks for these words
             assert "JWS has an invalid anti-replay nonce" in problem["detail"]
-        assert house.acme.orders.of_account(client.account.rpartition("/")[2]) == []
+        assert house.acme.orders.list_account_orders(client.account.rpartition("/")[2]) == []
 
 
 async def repeated(house: House) -> tuple[Client, bytes]:
     client = await house.registered()
-    body = client.key.sign(f"{URL}/acme/new-order", b"{}", nonce=await client.nonce(), kid=client.account)
+    body = client.key.sign_jws(f"{URL}/acme/new-order", b"{}", nonce=await client.nonce(), kid=client.account)
     return client, body
 
 
@@ -320,7 +326,11 @@ async def test_a_signature_must_be_one(alg: object) -> None:
     async with open_house() as house:
         client = await house.registered()
         header = {"alg": alg, "kid": client.account, "nonce": await client.nonce(), "url": f"{URL}/acme/new-order"}
-        said = {"protected": b64(json.dumps(header).encode()), "payload": b64(b"{}"), "signature": ""}
+        said = {
+            "protected": encode_base64url(json.dumps(header).encode()),
+            "payload": encode_base64url(b"{}"),
+            "signature": "",
+        }
         answer, problem = await client.send("/acme/new-order", json.dumps(said).encode())
         assert (answer.status_code, kind(problem)) == (400, "malformed" if alg == "RS256" else "badSignatureAlgorithm")
 
@@ -356,7 +366,7 @@ async def test_a_csr_must_have_the_names_of_its_order() -> None:
 
 async def test_a_key_that_the_ca_is_known_to_refuse_is_refused_with_its_csr() -> None:
     async with open_house() as house:
-        house.world.ca.said = IssuerFacts(caa_identities=("letsencrypt.org",))
+        house.world.ca.said = IssuerMetadata(caa_identities=("letsencrypt.org",))
         client = await house.registered()
         _, order = await client.order("www.example.com")
         wrong = csr_for("www.example.com", key=ec.generate_private_key(ec.SECP521R1()))
@@ -373,20 +383,20 @@ async def test_an_address_as_common_name_is_refused_before_the_ca_does_so(ca: st
     address = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("192.0.2.1"))])
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "192.0.2.1")])
     request = x509.CertificateSigningRequestBuilder(subject).add_extension(address, critical=False)
-    pem = request.sign(make_key(KeyType.EC256), hashes.SHA256()).public_bytes(Encoding.PEM)
+    pem = request.sign(generate_private_key(KeyType.EC256), hashes.SHA256()).public_bytes(Encoding.PEM)
     csr = base64.b64encode(pem).decode()
     async with open_house() as house:
-        house.world.ca.said = IssuerFacts(caa_identities=(ca,))
+        house.world.ca.said = IssuerMetadata(caa_identities=(ca,))
         with pytest.raises(AcmeProblem, match="an IP address as the common name") if refused else nullcontext():
-            await house.acme.ordering.check_csr("test", parse_csr(csr))
-        found = await preflight(house.world).check(ALICE, wish(domain="192.0.2.1", csr=csr))
+            await house.acme.order_service.check_ca_accepts_csr("test", parse_csr(csr))
+        found = await preflight(house.world).check_request(ALICE, wish(domain="192.0.2.1", csr=csr))
         assert any(one.ok is False and "common name" in one.detail for one in found if one.check == "key") is refused
 
 
 async def test_what_caa_records_forbid_is_refused_before_the_order() -> None:
     records = {"example.com CAA": ['0 issue "other.test"'], "free.example.com CAA": ['0 issue "ca.test"']}
     ca = MemoryCa()
-    ca.said = IssuerFacts(caa_identities=("ca.test",))
+    ca.said = IssuerMetadata(caa_identities=("ca.test",))
     async with open_house(ca=ca, lookup=MemoryLookup(records)) as house:
         client = await house.registered()
         answer, problem = await client.order("free.example.com", "www.example.com")
@@ -396,12 +406,12 @@ async def test_what_caa_records_forbid_is_refused_before_the_order() -> None:
 
 
 async def test_our_own_limit_is_told_before_the_order_unless_the_answer_was_missed() -> None:
-    async with open_house(common=Common(rate_limit_enabled=True)) as house:
+    async with open_house(common=CommonConfig(rate_limit_enabled=True)) as house:
         client = await house.registered()
         await client.certificate("www.example.com")
         await client.certificate("other.example.com")
         assert (await client.order("www.example.com"))[0].status_code == 201  # nobody is known to have the certificate
-        await house.world.services.fetches.look()
+        await house.world.services.fetches.flush()
         answer, problem = await client.order("www.example.com")
         assert (answer.status_code, kind(problem), answer.headers["Retry-After"]) == (429, "rateLimited", "3600")
         assert "this server's own order limit" in problem["detail"]
@@ -421,35 +431,37 @@ async def test_a_limit_that_is_soon_free_again_only_takes_time(autojump_clock: o
 async def test_when_it_is_off_a_client_is_told() -> None:
     async with open_house() as house:
         token, settings = await house.token(), house.world.services.settings
-        settings.go_by(attrs.evolve(settings.config, acme_server=AcmeServerConfig()))
+        settings.apply_config(attrs.evolve(settings.config, acme_server=AcmeServerConfig()))
         key = await house.http.post(f"/api/v1/token/{token.id}/acme-key", headers={"X-API-Key": "admin"})
         for answer in (await house.http.get("/acme/directory"), key):
             assert (answer.status_code, "acme_server.url" in (await answer.get_json())["detail"]) == (404, True)
 
 
 def test_nonces_are_good_on_every_node_for_an_hour() -> None:
-    here, there = Nonces(b"k" * 32), Nonces(b"k" * 32)
-    nonce = here.make(1000)
-    assert there.accept(nonce, 1000)
-    assert not there.accept(nonce, 1001)
-    assert here.accept(nonce, 1000 + NONCE_LIFE - 1)
-    assert not here.accept(here.make(1000), 1001 + NONCE_LIFE)
-    assert not Nonces(b"x" * 32).accept(here.make(1000), 1000)
-    assert not here.accept("", 1000)
+    here, there = ReplayNonceManager(b"k" * 32), ReplayNonceManager(b"k" * 32)
+    nonce = here.issue_nonce(1000)
+    assert there.consume_nonce(nonce, 1000)
+    assert not there.consume_nonce(nonce, 1001)
+    assert here.consume_nonce(nonce, 1000 + NONCE_LIFETIME_SECONDS - 1)
+    assert not here.consume_nonce(here.issue_nonce(1000), 1001 + NONCE_LIFETIME_SECONDS)
+    assert not ReplayNonceManager(b"x" * 32).consume_nonce(here.issue_nonce(1000), 1000)
+    assert not here.consume_nonce("", 1000)
 
 
 def test_a_used_nonce_is_remembered_as_long_as_it_is_fresh() -> None:
-    nonces = Nonces(b"k" * 32)
-    nonces.accept(nonces.make(10_000), 10_000)  # the first turn
-    late = nonces.make(10_000 + NONCE_LIFE)
-    assert nonces.accept(late, 10_000 + NONCE_LIFE)
-    assert nonces.accept(nonces.make(10_001 + NONCE_LIFE), 10_001 + NONCE_LIFE)  # the second
-    assert not nonces.accept(late, 10_002 + NONCE_LIFE)
+    nonces = ReplayNonceManager(b"k" * 32)
+    nonces.consume_nonce(nonces.issue_nonce(10_000), 10_000)  # the first turn
+    late = nonces.issue_nonce(10_000 + NONCE_LIFETIME_SECONDS)
+    assert nonces.consume_nonce(late, 10_000 + NONCE_LIFETIME_SECONDS)
+    assert nonces.consume_nonce(
+        nonces.issue_nonce(10_001 + NONCE_LIFETIME_SECONDS), 10_001 + NONCE_LIFETIME_SECONDS
+    )  # the second
+    assert not nonces.consume_nonce(late, 10_002 + NONCE_LIFETIME_SECONDS)
 
 
 async def test_a_short_rsa_key_is_refused() -> None:
     async with open_house() as house:
-        client = Client(http=house.http, key=AccountKey.of(rsa.generate_private_key(65537, 1024)))
+        client = Client(http=house.http, key=AccountKey.from_private_key(rsa.generate_private_key(65537, 1024)))
         answer, problem = await client.register(await house.eab(await house.token()))
         assert (answer.status_code, kind(problem)) == (400, "badPublicKey")
 
@@ -459,15 +471,15 @@ async def test_it_waits_until_no_node_of_an_older_release_can_lead(
 ) -> None:
     async with open_house() as house:
         client = await house.registered()
-        monkeypatch.setattr(house.world.cluster, "format", lambda: formats.ACME_CLIENTS - 1)
+        monkeypatch.setattr(house.world.cluster, "get_data_format", lambda: formats.ACME_CLIENTS - 1)
         answer, problem = await client.order("www.example.com")
         assert (answer.status_code, kind(problem), answer.headers["Retry-After"]) == (503, "serverInternal", "60")
 
 
 async def test_the_key_of_an_account_is_none_for_a_certificate() -> None:
     async with open_house() as house:
-        keys = [make_key(KeyType.EC256), make_key(KeyType.RSA2048)]
-        clients = [Client(http=house.http, key=AccountKey.of(key)) for key in keys]
+        keys = [generate_private_key(KeyType.EC256), generate_private_key(KeyType.RSA2048)]
+        clients = [Client(http=house.http, key=AccountKey.from_private_key(key)) for key in keys]
         for client in clients:
             await client.register(await house.eab(await house.token()))
         for key in keys:
@@ -480,7 +492,7 @@ async def test_the_key_of_an_account_is_none_for_a_certificate() -> None:
 
 async def test_a_key_that_others_know_gets_no_certificate_whichever_version_had_it() -> None:
     async with open_house() as house:
-        client, key = await house.registered(), make_key(KeyType.EC256)
+        client, key = await house.registered(), generate_private_key(KeyType.EC256)
         _, first = await client.certificate("www.example.com", csr=csr_for("www.example.com", key=key))
         await client.certificate("www.example.com")
         answer, _ = await client.post("revoke-cert", {"certificate": der(first), "reason": 1})

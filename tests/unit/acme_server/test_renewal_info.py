@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from acme_manager.acme_server.lineage import serial_in
-from acme_manager.domain.bulk_operation import OperationKind
-from acme_manager.domain.encoding import b64
-from acme_manager.domain.keys import KeyType, certificate_id, make_key
+from acme_manager.acme_server.lineage import extract_serial_from_ari_id
+from acme_manager.domain.bulk_operation import BulkOperationKind
+from acme_manager.domain.encoding import encode_base64url
+from acme_manager.domain.keys import KeyType, compute_ari_certificate_id, generate_private_key
 from acme_manager.domain.request import OperationParams
 from tests.fakes.ca import MemoryCa
 from tests.unit.acme_server.world import House, der, open_house
@@ -17,7 +17,7 @@ from tests.unit.services.world import MovableClock
 
 async def window(house: House, chain: str) -> tuple[int, Any]:
     """When to renew, as a client asks for it."""
-    answer = await house.http.get(f"/acme/renewal-info/{certificate_id(chain)}")
+    answer = await house.http.get(f"/acme/renewal-info/{compute_ari_certificate_id(chain)}")
     return answer.status_code, await answer.get_json()
 
 
@@ -31,7 +31,7 @@ async def test_the_window_is_that_of_the_plan_and_has_begun_once_an_operation_wa
         assert start > now + timedelta(days=50)
 
         clock.at = now = now + timedelta(hours=1)
-        await house.world.operations.start(OperationKind.REPLACE, OperationParams(all=True), "admin")
+        await house.world.operations.start_operation(BulkOperationKind.REPLACE, OperationParams(all=True), "admin")
         _, record = await window(house, chain)
         assert datetime.fromisoformat(record["suggestedWindow"]["end"]) <= now
 
@@ -43,7 +43,7 @@ async def test_whoever_still_has_a_revoked_certificate_is_told_to_renew_at_once(
         _, other = await client.certificate("other.example.com")
         _, chain = await client.certificate("www.example.com")
         clock.at += timedelta(days=20)
-        house.acme.orders.forget_old()
+        house.acme.orders.remove_expired_orders()
         if how == "by its client":
             await client.post("revoke-cert", {"certificate": der(chain)})
         else:
@@ -53,7 +53,7 @@ async def test_whoever_still_has_a_revoked_certificate_is_told_to_renew_at_once(
         assert (status, datetime.fromisoformat(record["suggestedWindow"]["end"]) <= clock.at) == (200, True)
         assert datetime.fromisoformat((await window(house, other))[1]["suggestedWindow"]["start"]) > clock.at
         clock.at += timedelta(days=70)
-        await house.acme.tidy()
+        await house.acme.clean_up_expired_records()
         assert (await window(house, chain))[0] == 404
 
 
@@ -79,15 +79,15 @@ async def test_certificates_of_two_cas_that_number_them_alike_have_each_its_own_
         client = await house.registered()
         _, first = await client.certificate("www.example.com")
         before = await window(house, first)
-        foreign = f"{b64(b'another key')}.{certificate_id(first).partition('.')[2]}"
+        foreign = f"{encode_base64url(b'another key')}.{compute_ari_certificate_id(first).partition('.')[2]}"
         assert (await house.http.get(f"/acme/renewal-info/{foreign}")).status_code == 404
         _, second = await client.certificate("mail.example.com", issuer="other")
         assert await window(house, first) == before != await window(house, second)
 
 
 def test_clients_that_leave_the_sign_of_a_serial_number_out_mean_the_same_certificate() -> None:
-    signed, unsigned = (f"AAAA.{b64(sign + bytes.fromhex('8f01'))}" for sign in (b"\0", b""))
-    assert serial_in(signed) == serial_in(unsigned) == "8f01"
+    signed, unsigned = (f"AAAA.{encode_base64url(sign + bytes.fromhex('8f01'))}" for sign in (b"\0", b""))
+    assert extract_serial_from_ari_id(signed) == extract_serial_from_ari_id(unsigned) == "8f01"
 
 
 async def test_an_unknown_certificate_has_none() -> None:
@@ -103,11 +103,11 @@ async def test_known_serial_number_of_another_ca_gets_no_renewal_information(sta
         _, chain = await client.certificate("www.example.com")
         (record,) = house.world.state.certificates.records()
         if state == "replaced":
-            house.world.ca._key = make_key(KeyType.EC256)  # the CA has rotated its intermediate
+            house.world.ca._key = generate_private_key(KeyType.EC256)  # the CA has rotated its intermediate
             await client.certificate("www.example.com")
         elif state != "current":
             await house.world.removal.delete(record.id, revoke=state == "revoked")
 
-        serial = certificate_id(chain).partition(".")[2]
+        serial = compute_ari_certificate_id(chain).partition(".")[2]
         assert (await house.http.get(f"/acme/renewal-info/AAAAAAAAAAAAAAAAAAAAAAAAAAA.{serial}")).status_code == 404
         assert (await window(house, chain))[0] == 200

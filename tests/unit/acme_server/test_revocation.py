@@ -18,17 +18,17 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from structlog.testing import capture_logs
 
-from acme_manager.acme_server.jws import decoded
-from acme_manager.domain.access import Access
-from acme_manager.domain.bulk_operation import OperationKind
+from acme_manager.acme_server.jws import decode_base64url
+from acme_manager.domain.access import CertificateAccessFilter
+from acme_manager.domain.bulk_operation import BulkOperationKind
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.condition import Code
-from acme_manager.domain.encoding import b64
-from acme_manager.domain.keys import KeyType, certificate_id, der_integer, make_key
+from acme_manager.domain.condition import ConditionCode
+from acme_manager.domain.encoding import encode_base64url
+from acme_manager.domain.keys import KeyType, compute_ari_certificate_id, encode_der_integer, generate_private_key
 from acme_manager.domain.request import OperationParams
 from acme_manager.domain.token import Scope
 from acme_manager.issuance.jws import AccountKey
-from acme_manager.util.concurrency import background
+from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
 from tests.unit.acme_server.world import Client, House, csr_for, der, open_house
 from tests.unit.services.world import MovableClock
@@ -43,14 +43,14 @@ def leaf(chain: str) -> x509.Certificate:
 
 def name_of(chain: str) -> str:
     """How a client names a certificate in `replaces` and in questions about its renewal."""
-    return f"{b64(b'issuer')}.{b64(der_integer(leaf(chain).serial_number))}"
+    return f"{encode_base64url(b'issuer')}.{encode_base64url(encode_der_integer(leaf(chain).serial_number))}"
 
 
 async def revoke(client: Client, chain: str, *, key: Any = None, **more: Any) -> tuple[int, str]:
     """Revoke for an account, or with the certificate's own key: the status, and the kind of the problem."""
     wanted = {"certificate": der(chain), **more}
     if key is not None:
-        client, more = Client(http=client.http, key=AccountKey.of(key)), {"kid": ""}
+        client, more = Client(http=client.http, key=AccountKey.from_private_key(key)), {"kid": ""}
     answer, problem = await client.post("revoke-cert", wanted, **({"kid": ""} if key is not None else {}))
     return answer.status_code, str(problem["type"]).rpartition(":")[2] if answer.status_code >= 400 else ""
 
@@ -62,7 +62,7 @@ def valid(house: House, *chains: str) -> list[bool]:
 
 def for_api(csr: str) -> str:
     """A CSR as our API takes it."""
-    return base64.b64encode(x509.load_der_x509_csr(decoded(csr, "it")).public_bytes(Encoding.PEM)).decode()
+    return base64.b64encode(x509.load_der_x509_csr(decode_base64url(csr, "it")).public_bytes(Encoding.PEM)).decode()
 
 
 async def bearer(house: House, **more: Any) -> dict[str, str]:
@@ -81,7 +81,7 @@ async def test_only_the_certificate_that_was_named_is_revoked(named: int, by_key
     async with open_house() as house:
         client, keys = (
             await house.registered(),
-            [make_key(kind) for kind in (KeyType.EC256, KeyType.EC384, KeyType.EC256)],
+            [generate_private_key(kind) for kind in (KeyType.EC256, KeyType.EC384, KeyType.EC256)],
         )
         made = [(await client.certificate(WWW, csr=csr_for(WWW, key=key)))[1] for key in keys]
         assert await revoke(client, made[named], key=keys[named] if by_key else None) == (200, "")
@@ -110,7 +110,7 @@ async def test_once_a_host_has_revoked_its_certificate_that_of_another_host_is_t
         assert await revoke(client, there, reason=5) == (200, "")
         (left,) = await listed(house, headers)
         assert int(left["serial"], 16) == leaf(here).serial_number
-        assert (await house.http.get(f"/acme/renewal-info/{certificate_id(here)}")).status_code == 200
+        assert (await house.http.get(f"/acme/renewal-info/{compute_ari_certificate_id(here)}")).status_code == 200
         assert await revoke(client, here, reason=5) == (200, "")
         assert await listed(house, headers) == []
 
@@ -126,7 +126,7 @@ async def test_what_a_client_has_replaced_does_not_come_back(says_so: bool) -> N
         assert await revoke(client, new) == (200, "")
         assert (await listed(house, headers), valid(house, old, new)) == ([], [True, False])
         clock.at += timedelta(days=8)
-        house.acme.orders.forget_old()
+        house.acme.orders.remove_expired_orders()
         assert await revoke(client, old) == (200, "")
 
 
@@ -135,7 +135,10 @@ async def test_others_revoke_only_what_they_may_delete() -> None:
         _, chain = await (await house.registered()).certificate(WWW)
         assert await revoke(await house.registered(username="bob"), chain) == (403, "unauthorized")
         assert await revoke(await house.registered(scope=(Scope.CREATE,)), chain) == (403, "unauthorized")
-        assert await revoke(Client(http=house.http), chain, key=make_key(KeyType.EC256)) == (403, "unauthorized")
+        assert await revoke(Client(http=house.http), chain, key=generate_private_key(KeyType.EC256)) == (
+            403,
+            "unauthorized",
+        )
         assert valid(house, chain) == [True]
         assert await revoke(await house.registered(), chain) == (200, "")
 
@@ -147,7 +150,11 @@ async def test_a_valid_certificate_can_be_revoked_whatever_became_of_its_record(
     gone: str, by_key: bool, later: timedelta
 ) -> None:
     async with open_house(clock=(clock := MovableClock())) as house:
-        client, headers, key = await house.registered(), await bearer(house, duration="90d"), make_key(KeyType.EC256)
+        client, headers, key = (
+            await house.registered(),
+            await bearer(house, duration="90d"),
+            generate_private_key(KeyType.EC256),
+        )
         _, chain = await client.certificate(WWW, csr=csr_for(WWW, key=key))
         if gone == "deleted":
             ((_, one),) = house.world.state.certificates.items()
@@ -160,7 +167,7 @@ async def test_a_valid_certificate_can_be_revoked_whatever_became_of_its_record(
             await client.certificate(*names, replaces=name_of(chain))
             assert len(house.world.state.certificates) == (1 if WWW in names else 2)
         clock.at += later
-        house.acme.orders.forget_old()
+        house.acme.orders.remove_expired_orders()
         assert await revoke(client, chain, key=key if by_key else None, reason=1) == (200, "")
         assert len(house.world.ca.revoked) == 1
         assert valid(house, chain) == [False]
@@ -177,7 +184,7 @@ async def test_already_revoked_is_said_of_what_the_ca_says_it_of() -> None:
         house.world.ca.revoked.append((by_ca, 1))  # which nobody has told us
         assert await revoke(client, by_ca) == (400, "alreadyRevoked")
         clock.at += timedelta(days=8)
-        house.acme.orders.forget_old()
+        house.acme.orders.remove_expired_orders()
         assert await revoke(client, by_owner) == (404, "malformed")  # nothing here tells what it was
 
 
@@ -207,13 +214,13 @@ async def test_an_equal_update_writes_nothing() -> None:
         headers, wanted = await bearer(house), {"domain": WWW, "issuer": "test", "labels": "team=web"}
         await house.http.post("/api/v1/certificate", json=wanted, headers=headers)
         key = f"certificates/alice/test/{WWW}"
-        before = await house.world.storage.versions(key)
+        before = await house.world.storage.list_versions(key)
         tags = {
             (await house.http.put("/api/v1/certificate", json=wanted, headers=headers)).headers["ETag"] for _ in "12"
         }
-        assert (len(tags), await house.world.storage.versions(key)) == (1, before)
+        assert (len(tags), await house.world.storage.list_versions(key)) == (1, before)
         await house.http.put("/api/v1/certificate", json={**wanted, "labels": "team=shop"}, headers=headers)
-        assert len(await house.world.storage.versions(key)) == len(before) + 1
+        assert len(await house.world.storage.list_versions(key)) == len(before) + 1
 
 
 @attrs.frozen(kw_only=True)
@@ -235,7 +242,7 @@ class Case:
 )
 async def test_whoever_has_the_key_revokes_its_certificate_and_the_owner_hears_of_it(case: Case) -> None:
     async with open_house() as house:
-        services, headers, key = house.world.services, await bearer(house), make_key(KeyType.EC256)
+        services, headers, key = house.world.services, await bearer(house), generate_private_key(KeyType.EC256)
         client, wanted, reader = await house.registered(), {"domain": WWW, "issuer": "test"}, Client(http=house.http)
         if case.made == "client":
             _, old = await client.certificate(WWW)
@@ -250,7 +257,7 @@ async def test_whoever_has_the_key_revokes_its_certificate_and_the_owner_hears_o
             old, new = [(await one.get_json())["cert"] for one in made]
             if case.made == "server":
                 key = load_pem_private_key((await made[1].get_json())["private_key"].encode(), None)
-        async with background(lambda: house.world.audit(1)):
+        async with run_in_background(lambda: house.world.audit(1)):
             assert await revoke(reader, new, key=key, reason=0) == (200, "")
             (entry, *_) = (await (await house.http.get("/api/v1/audit", headers=headers)).get_json())["entries"]
         assert valid(house, old, new) == [True, False]
@@ -263,11 +270,13 @@ async def test_whoever_has_the_key_revokes_its_certificate_and_the_owner_hears_o
             "owner": "alice",
             "object": "alice/" + (one.get("name") or f"test/{WWW}"),
         }
-        with services.catalogue.following():
-            (problem,) = (await services.catalogue.overview(Access(owner="alice"))).wrong
-            assert problem.condition.code is Code.REVOKED
+        with services.catalogue.watch_state():
+            (problem,) = (await services.catalogue.build_overview(CertificateAccessFilter(owner="alice"))).wrong
+            assert problem.condition.code is ConditionCode.REVOKED
             assert problem.condition.advice.startswith(case.advice)
-            (trouble,) = services.alerts.of(await services.alerts.look(), lambda owner: owner == "alice").values()
+            (trouble,) = services.alerts.compute_alerts(
+                await services.alerts.take_snapshot(), lambda owner: owner == "alice"
+            ).values()
             assert "revoked" in trouble.title
 
         # The same key gets no other certificate, and a new one ends the problem.
@@ -293,7 +302,7 @@ async def test_whoever_has_the_key_revokes_its_certificate_and_the_owner_hears_o
 
 async def test_a_compromised_key_gets_no_certificate_whoever_says_so() -> None:
     async with open_house() as house:
-        client, key = await house.registered(), make_key(KeyType.EC256)
+        client, key = await house.registered(), generate_private_key(KeyType.EC256)
         _, chain = await client.certificate(WWW, csr=csr_for(WWW, key=key))
         assert await revoke(client, chain, reason=1) == (200, "")
         _, order = await client.order(WWW)
@@ -304,7 +313,7 @@ async def test_a_compromised_key_gets_no_certificate_whoever_says_so() -> None:
 
 async def replace_all(house: House, reason: str) -> str:
     wanted = OperationParams(all=True, revoke=True, reason=reason)
-    return (await house.world.operations.start(OperationKind.REPLACE, wanted, "a test")).id
+    return (await house.world.operations.start_operation(BulkOperationKind.REPLACE, wanted, "a test")).id
 
 
 async def test_a_bulk_replacement_leaves_alone_what_a_client_may_still_use_and_says_so() -> None:
@@ -318,13 +327,13 @@ async def test_a_bulk_replacement_leaves_alone_what_a_client_may_still_use_and_s
             _, new = await client.certificate(WWW, replaces=name_of(ecdsa))
         assert [len(line["serials"]) for line in logs if "serials" in line] == [1]
         assert valid(house, rsa, ecdsa, new) == [True, False, True]
-        await operations.finish(id)
-        found = await operations.progress(operations.get(id))
+        await operations.mark_finished(id)
+        found = await operations.get_progress(operations.get_operation(id))
         assert (found.done, found.failed, found.spared) == (1, 0, 1)
-        assert found.in_words == "1 of 1 done, 1 with earlier versions that were not revoked"
+        assert found.summary == "1 of 1 done, 1 with earlier versions that were not revoked"
         (left,) = found.failures
         assert "has not confirmed the replacement" in left.error
-        await house.world.removal.revoke_earlier(CertificateId.from_key(left.key))  # people have decided
+        await house.world.removal.revoke_replaced_versions(CertificateId.from_key(left.key))  # people have decided
         assert valid(house, rsa, ecdsa, new) == [False, False, True]
 
 
@@ -337,7 +346,7 @@ async def test_a_certificate_whose_key_has_leaked_is_revoked_whatever_its_client
         id = await replace_all(house, "keyCompromise")
         _, new = await client.certificate(WWW)
         assert valid(house, rsa, ecdsa, new) == [True, False, True]
-        assert (await house.world.operations.progress(house.world.operations.get(id))).spared == 1
+        assert (await house.world.operations.get_progress(house.world.operations.get_operation(id))).spared == 1
 
 
 async def test_a_bulk_revocation_means_all_of_them() -> None:
@@ -346,7 +355,7 @@ async def test_a_bulk_revocation_means_all_of_them() -> None:
         made = [(await client.certificate(WWW))[1] for _ in range(12)]
         clock.at += timedelta(minutes=1)
         wanted = OperationParams(all=True)
-        await house.world.operations.start(OperationKind.REVOKE, wanted, "a test")
+        await house.world.operations.start_operation(BulkOperationKind.REVOKE, wanted, "a test")
         _, new = await client.certificate(WWW)  # before its turn
         assert valid(house, *made, new) == [False] * 12 + [True]
 
@@ -354,7 +363,7 @@ async def test_a_bulk_revocation_means_all_of_them() -> None:
 async def test_after_an_account_was_deactivated_a_certificate_is_revoked_with_its_own_key() -> None:
     """Somebody whose host was taken over may do these in either order."""
     async with open_house() as house:
-        client, key = await house.registered(), make_key(KeyType.EC256)
+        client, key = await house.registered(), generate_private_key(KeyType.EC256)
         _, chain = await client.certificate("www.example.com", csr=csr_for("www.example.com", key=key))
         await client.post(client.account, {"status": "deactivated"})
         assert await revoke(client, chain) == (401, "unauthorized")
@@ -366,7 +375,7 @@ async def test_after_an_account_was_deactivated_a_certificate_is_revoked_with_it
 async def test_a_forged_certificate_with_the_serial_number_of_a_real_one_revokes_nothing() -> None:
     """Whoever sees a certificate knows its number and names, and can sign another one like it."""
     async with open_house() as house:
-        client, key = await house.registered(), make_key(KeyType.EC256)
+        client, key = await house.registered(), generate_private_key(KeyType.EC256)
         _, old = await client.certificate(WWW)
         _, new = await client.certificate(WWW)
         for chain in (old, new):

@@ -7,9 +7,9 @@ from datetime import timedelta
 import attrs
 import pytest
 
-from acme_manager.domain.access import EVERYTHING
+from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.certificate import CertificateParams
-from acme_manager.domain.condition import Code
+from acme_manager.domain.condition import ConditionCode
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.catalogue.views import CatalogueQuery
 from tests.unit.acme_server.world import Client, House, open_house
@@ -44,14 +44,16 @@ async def test_a_certificate_shows_the_client_that_got_it_and_where_that_runs(
         await client.certificate("www.example.com")
         services, account = house.world.services, client.account.rpartition("/")[2]
         catalogue = services.catalogue
-        with catalogue.following():
+        with catalogue.watch_state():
             for word in ("caddy", account):
-                (found,) = (await catalogue.rows(EVERYTHING, CatalogueQuery(q=word))).rows
+                (found,) = (await catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery(q=word))).rows
             assert found.certificate.acme_client == "Caddy/2.6.2"
-            assert (await catalogue.inventory(EVERYTHING)).clients == {"Caddy/2.6.2": 1}
-            assert (await catalogue.rows(EVERYTHING, CatalogueQuery(traits={"client": "Caddy/2.6.2"}))).total == 1
-        await services.fetches.look()
-        (fetch,) = services.fetches.of(found.id)
+            assert (await catalogue.build_crypto_inventory(ALL_CERTIFICATES)).clients == {"Caddy/2.6.2": 1}
+            assert (
+                await catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery(traits={"client": "Caddy/2.6.2"}))
+            ).total == 1
+        await services.fetches.flush()
+        (fetch,) = services.fetches.latest_fetches(found.id)
         assert (fetch.by, fetch.program) == (f"ACME account {account}", "Caddy/2.6.2")
         said = capsys.readouterr().out
         for action in ("acme_account.create", "acme_order.create"):
@@ -70,7 +72,7 @@ async def test_a_client_that_registers_anew_at_each_start_has_one_certificate() 
             client.http = program or Program(house.http)
             await client.register(eab)
             await client.certificate("www.example.com")
-            await services.fetches.look()
+            await services.fetches.flush()
             return client
 
         first = await start(timedelta())
@@ -97,7 +99,7 @@ async def test_hosts_with_the_same_names_have_their_own_certificates() -> None:
             client.http = program
             await client.register(eab)
             await client.certificate("www.example.com")
-            await house.world.services.fetches.look()
+            await house.world.services.fetches.flush()
         assert len(house.world.state.certificates) == 3
 
 
@@ -112,9 +114,9 @@ async def test_hosts_behind_one_proxy_have_their_own_certificates(apart_by: str)
             client.http = Program(house.http, host=f"10.1.0.{host}" if apart_by == "address" else "")
             await client.register(await house.eab(tokens[host if apart_by == "token" else 0]))
             await client.certificate("www.example.com")
-            await house.world.services.fetches.look()
+            await house.world.services.fetches.flush()
         assert sorted(one.renewal_count for _, one in certificates.items()) == [0, 1]
-        fetched = [one for _, it in certificates.items() for one in house.world.services.fetches.of(it.id)]
+        fetched = [one for _, it in certificates.items() for one in house.world.services.fetches.latest_fetches(it.id)]
         seen = {one.address.partition(" via ")[0] for one in fetched}
         assert seen == ({"10.1.0.0", "10.1.0.1"} if apart_by == "address" else {""})
 
@@ -124,25 +126,25 @@ async def test_a_client_that_is_late_is_reported() -> None:
     async with open_house(clock=clock) as house:
         await (await house.registered()).certificate("www.example.com")
         catalogue = house.world.services.catalogue
-        with catalogue.following():
+        with catalogue.watch_state():
             ((_, certificate),) = house.world.state.certificates.items()
-            entry = await catalogue.entry(certificate.id)
+            entry = await catalogue.get_entry(certificate.id)
             assert entry.plan is not None
             assert entry.timeline is not None
             assert await late(house) == [0]
             clock.at = max(entry.plan.end, entry.timeline.expiry - timedelta(days=30)) + timedelta(hours=23)
-            assert (await catalogue.entry(certificate.id)).condition.code is Code.DUE
+            assert (await catalogue.get_entry(certificate.id)).condition.code is ConditionCode.DUE
             assert await late(house) == [0]
             clock.at += timedelta(hours=1)
-            said = (await catalogue.overview(EVERYTHING)).wrong[0].condition
-            assert said.code is Code.LATE
+            said = (await catalogue.build_overview(ALL_CERTIFICATES)).wrong[0].condition
+            assert said.code is ConditionCode.LATE
             assert "the ACME client has not renewed" in said.sentence
             assert await late(house) == [1]
 
 
 async def late(house: House) -> list[int]:
     """The metric, for each certificate of an ACME client."""
-    text = b"".join(await house.world.services.certificate_metrics.render(openmetrics=False)).decode()
+    text = b"".join(await house.world.services.certificate_metrics.render_metrics(openmetrics=False)).decode()
     lines = [line for line in text.splitlines() if line.startswith("acme_manager_certificate_client_late{")]
     return [int(line.rpartition(" ")[2]) for line in lines]
 

@@ -15,16 +15,16 @@ from quart import Response
 from quart_trio.testing import TrioClient
 
 from acme_manager.acme_server.server import AcmeServer
-from acme_manager.api.app import ApiSettings
-from acme_manager.api.forward import open_forwarder
-from acme_manager.api.tls import Tls
+from acme_manager.api.app import ApiLimits
+from acme_manager.api.forward import open_leader_forwarder
+from acme_manager.api.tls import ServerTlsManager
 from acme_manager.config.model import AcmeServerConfig, Flags
-from acme_manager.domain.encoding import b64
-from acme_manager.domain.keys import KeyType, make_csr, make_key
+from acme_manager.domain.encoding import encode_base64url
+from acme_manager.domain.keys import KeyType, create_csr, generate_private_key
 from acme_manager.domain.names import parse_identifier
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.token import Scope, Token
-from acme_manager.issuance.jws import AccountKey, bind_external_account
+from acme_manager.issuance.jws import AccountKey, build_external_account_binding
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from tests.fakes.site import build_site
 from tests.unit.services.world import World, open_world
@@ -35,12 +35,14 @@ Key = Any  # of cryptography
 
 def csr_for(*names: str, key: Key = None) -> str:
     """A CSR as clients send it."""
-    return b64(make_csr(key or make_key(KeyType.EC256), [parse_identifier(name) for name in names]))
+    return encode_base64url(
+        create_csr(key or generate_private_key(KeyType.EC256), [parse_identifier(name) for name in names])
+    )
 
 
 def der(chain: str) -> str:
     """A certificate as clients send it, without its chain."""
-    return b64(x509.load_pem_x509_certificate(chain.encode()).public_bytes(Encoding.DER))
+    return encode_base64url(x509.load_pem_x509_certificate(chain.encode()).public_bytes(Encoding.DER))
 
 
 @attrs.define(kw_only=True)
@@ -49,7 +51,7 @@ class Client:
 
     http: Any  # TrioClient, or what has its methods
     url: str = URL
-    key: AccountKey = attrs.field(factory=lambda: AccountKey.of(make_key(KeyType.EC256)))
+    key: AccountKey = attrs.field(factory=lambda: AccountKey.from_private_key(generate_private_key(KeyType.EC256)))
     account: str = ""  # URL
 
     async def nonce(self) -> str:
@@ -60,7 +62,7 @@ class Client:
         url = url if url.startswith("http") else f"{self.url}/acme/{url}"
         said = b"" if payload is None else json.dumps(payload).encode()
         signing = {"nonce": await self.nonce(), "kid": self.account, **changes}
-        return await self.send(url, self.key.sign(signing.pop("signed_url", url), said, **signing))
+        return await self.send(url, self.key.sign_jws(signing.pop("signed_url", url), said, **signing))
 
     async def send(self, url: str, body: bytes) -> tuple[Response, Any]:
         path = url.removeprefix(self.url)
@@ -69,7 +71,7 @@ class Client:
         return answer, json.loads(text) if "json" in answer.headers.get("Content-Type", "") else text
 
     def binding(self, eab: Mapping[str, str]) -> Any:
-        return bind_external_account(self.key, f"{self.url}/acme/new-account", eab["kid"], eab["hmac_key"])
+        return build_external_account_binding(self.key, f"{self.url}/acme/new-account", eab["kid"], eab["hmac_key"])
 
     async def register(self, eab: Mapping[str, str]) -> tuple[Response, Any]:
         wanted = {"termsOfServiceAgreed": True, "contact": ["mailto:a@example.com"]}
@@ -94,7 +96,7 @@ class Client:
 def key_change(client: Client, key: AccountKey) -> Any:
     """What a client sends to give its account another key."""
     said = {"account": client.account, "oldKey": dict(client.key.jwk)}
-    return json.loads(key.sign(f"{client.url}/acme/key-change", json.dumps(said).encode()))
+    return json.loads(key.sign_jws(f"{client.url}/acme/key-change", json.dumps(said).encode()))
 
 
 @attrs.frozen(kw_only=True)
@@ -108,7 +110,7 @@ class House:
 
     async def token(self, username: str = "alice", **changes: Any) -> Token:
         params = {"scope": tuple(Scope), "domains": ("*.example.com", "example.com"), **changes}
-        return (await self.world.tokens.create(TokenParams(username=username, **params)))[0]
+        return (await self.world.tokens.create_token(TokenParams(username=username, **params)))[0]
 
     async def eab(self, token: Token) -> dict[str, str]:
         answer = await self.http.post(f"/api/v1/token/{token.id}/acme-key", headers={"X-API-Key": "admin"})
@@ -127,16 +129,19 @@ async def open_house(*, serve: bool = True, wait: float = 20.0, **world: Any) ->
     async with open_world(**world) as opened:
         services = opened.services
         config = AcmeServerConfig(url=URL, longest_wait=wait, issuer="test")
-        services.settings.go_by(attrs.evolve(services.settings.config, acme_server=config))
+        services.settings.apply_config(attrs.evolve(services.settings.config, acme_server=config))
         dns = attrs.evolve(services.settings.issuers["test"], dns_challenge="memory", http_challenge="")
         issuers = services.settings.issuers
         known = {name: ConfiguredIssuer(one, services.issuers.get(name)) for name, one in issuers.items()}
-        services.issuers.replace({**known, "test": ConfiguredIssuer(dns, opened.ca)})
+        services.issuers.replace_all({**known, "test": ConfiguredIssuer(dns, opened.ca)})
         acme = AcmeServer(services, opened.state, opened.storage, opened.acme_clients)
-        async with open_forwarder(services.cluster, Tls(Flags())) as forwarder, trio.open_nursery() as nursery:
-            app = build_site(services, ApiSettings(), forwarder, acme)
-            with acme.following():
+        async with (
+            open_leader_forwarder(services.cluster, ServerTlsManager(Flags())) as forwarder,
+            trio.open_nursery() as nursery,
+        ):
+            app = build_site(services, ApiLimits(), forwarder, acme)
+            with acme.subscribed():
                 if serve:
-                    nursery.start_soon(acme.fulfilment)
+                    nursery.start_soon(acme.order_processor)
                 yield House(world=opened, acme=acme, http=cast("TrioClient", app.test_client()))
             nursery.cancel_scope.cancel()

@@ -10,5 +10,5 @@ from acme_manager.agent.verification import services
 @pytest.fixture(autouse=True)
 def no_services(monkeypatch: pytest.MonkeyPatch) -> None:
     """The agent sees none of the services of the machine that runs the tests, and none of their settings."""
-    monkeypatch.setattr(services, "listeners", list)
-    monkeypatch.setattr("acme_manager.agent.verification.service_config._SETTINGS", Path("/none"))
+    monkeypatch.setattr(services, "find_tcp_listeners", list)
+    monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", Path("/none"))

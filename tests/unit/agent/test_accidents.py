@@ -13,8 +13,8 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from acme_manager.agent.config.load import LastConfiguration, has_settled
-from acme_manager.agent.run import EMPTY_CONFIGURATION, INCOMPLETE, OK, UNREACHABLE, Runner
+from acme_manager.agent.config.load import LastValidConfigCache, wait_until_file_settles
+from acme_manager.agent.run import EMPTY_CONFIGURATION, INCOMPLETE, OK, UNREACHABLE, AgentRunner
 from acme_manager.errors import ConfigInvalid
 from acme_manager.util.clock import SystemClock
 from tests.parts.program import PATIENCE
@@ -52,7 +52,7 @@ async def keeps_everything(host: Host, reason: str, **flags: Any) -> None:
     kept, files = dict(host.server.kept), sorted(host.certificates.rglob("*"))
     for limit in ("1", "unlimited"):
         outcome = await host.run(cleanup=True, max_deletions=limit, **flags)
-        assert outcome.code == INCOMPLETE
+        assert outcome.exit_code == INCOMPLETE
         assert any(reason in problem for problem in outcome.problems), outcome.problems
     assert not {"delete", "revoke"} & set(host.server.calls)
     assert {one: host.server.kept[one] for one in kept} == kept
@@ -77,13 +77,13 @@ async def test_a_section_that_is_misspelt_missing_or_empty(
     host: Host, good: str, old: str, new: str, reason: str
 ) -> None:
     write(host, good)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     write(host, good.replace(old, new))
     await keeps_everything(host, reason)
     held = good.count("domain:")
     assert host.counted("client_deletions_held_back") == held
     write(host, good)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.counted("client_deletions_held_back") == 0
     assert host.server.calls == ["create"] * held
 
@@ -103,7 +103,7 @@ async def test_a_file_that_was_cut_off_between_two_certificates(host: Host) -> N
     write(host, cut)
     await keeps_everything(host, "its last line no longer ends with a line break")
     write(host, cut + "\n")
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert list(host.server.kept) == [WWW]
 
 
@@ -111,7 +111,7 @@ async def test_a_file_that_never_had_a_last_line_break_is_complete(host: Host) -
     write(host, MORE.rstrip("\n"))
     await host.run()
     write(host, GOOD.rstrip("\n"))
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert list(host.server.kept) == [WWW]
 
 
@@ -121,7 +121,7 @@ async def test_a_removal_beside_a_misspelt_key_waits_until_that_is_mended(host: 
     write(host, GOOD.replace("revoke_on_delete", "delay_before_delet: 7d\n  revoke_on_delete"))
     await keeps_everything(host, "did you mean 'delay_before_delete'?")
     write(host, GOOD)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert list(host.server.kept) == [WWW]
 
 
@@ -152,7 +152,7 @@ async def test_a_certificate_that_was_renamed_stays_until_somebody_deletes_it(
     await keeps_everything(host, f"'{instead}")
     # It is no obstacle to what is meant.
     write(host, MORE.replace(old, new.replace("nmae", "x-name")).replace("domain: www", "domain: third"))
-    assert (await host.run()).code == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
     assert WWW not in host.server.kept
     assert API in host.server.kept
 
@@ -162,7 +162,7 @@ async def test_a_renaming_is_remembered_though_no_server_answered_then(host: Hos
     await host.run()
     write(host, MORE.replace("name: api", "name: backend"))
     host.server.away = True
-    assert (await host.run()).code == UNREACHABLE
+    assert (await host.run()).exit_code == UNREACHABLE
     host.server.away = False
     await keeps_everything(host, "lists 'backend' in its place")
 
@@ -171,9 +171,9 @@ async def test_a_name_that_is_taken_back_leaves_nothing_behind(host: Host) -> No
     write(host, MORE)
     await host.run()
     write(host, MORE.replace("name: api", "name: backend"))
-    assert (await host.run()).code == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
     write(host, MORE)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert sorted(host.server.kept) == [API, WWW]
 
 
@@ -181,7 +181,7 @@ async def test_two_certificates_for_one_domain_are_no_renaming(host: Host) -> No
     write(host, MORE + "  - {issuer: ca, domain: api.example.com, name: rsa, key_type: rsa2048}\n")
     await host.run()
     write(host, MORE)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert sorted(host.server.kept) == [API, WWW]
 
 
@@ -197,14 +197,14 @@ async def test_two_configurations_with_one_folder_leave_each_other_alone(host: H
     other = host.folder / "other.yml"
     write(host, MORE)
     write(host, GOOD.replace("www", "two"), other.name)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     await keeps_everything(host, f"certificate belongs to {host.folder}/client-config.yml", config_path=str(other))
     await keeps_everything(host, f"certificate belongs to {other}")
     assert sorted(host.server.kept) == [API, "ca/two.example.com", WWW]
     # With a folder of its own, the second one is of no concern any more.
     write(host, GOOD.replace("www", "two").replace("{folder}", str(host.folder / "two")), other.name)
-    assert (await host.run(config_path=str(other))).code == OK
-    assert (await host.run()).code == OK
+    assert (await host.run(config_path=str(other))).exit_code == OK
+    assert (await host.run()).exit_code == OK
     assert sorted(host.server.kept) == [API, "ca/two.example.com", WWW]
 
 
@@ -214,7 +214,7 @@ async def test_what_is_its_own_each_of_two_configurations_may_still_remove(host:
     await host.run()
     await host.run(config_path=str(host.folder / "other.yml"))
     write(host, GOOD)
-    assert (await host.run()).code == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
     assert sorted(host.server.kept) == ["ca/two.example.com", WWW]
 
 
@@ -222,21 +222,21 @@ async def test_what_two_configurations_list_stays_when_one_of_them_drops_it(host
     other = str(host.folder / "other.yml")
     for name in ("client-config.yml", "other.yml"):
         write(host, MORE, name)
-    assert [(await host.run()).code, (await host.run(config_path=other)).code] == [OK, OK]
+    assert [(await host.run()).exit_code, (await host.run(config_path=other)).exit_code] == [OK, OK]
     write(host, GOOD)
     await keeps_everything(host, f"certificate belongs to {other}")
-    assert (await host.run(config_path=other)).code == OK
+    assert (await host.run(config_path=other)).exit_code == OK
 
 
 async def test_two_configurations_do_not_replace_each_others_certificate(host: Host) -> None:
     other = str(host.folder / "other.yml")
     for name, san in (("client-config.yml", "a.example.com"), ("other.yml", "b.example.com")):
         write(host, GOOD + f"    san: {san}\n", name)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     await keeps_everything(
         host, f"from the certificate and {host.folder}/client-config.yml lists the same", config_path=other
     )
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.server.calls == ["create"]
 
 
@@ -251,9 +251,9 @@ async def test_a_configuration_that_was_moved_keeps_its_rights_and_a_copy_has_no
     before.unlink()
     await keeps_everything(host, f"by the configuration file {before}, which no longer exists", config_path=str(after))
     write(host, MORE, after.name)
-    assert (await host.run(config_path=str(after))).code == OK
+    assert (await host.run(config_path=str(after))).exit_code == OK
     write(host, GOOD, after.name)
-    assert (await host.run(config_path=str(after))).code == OK
+    assert (await host.run(config_path=str(after))).exit_code == OK
     assert list(host.server.kept) == [WWW]
     assert list(json.loads(host.text(RECORD))["configurations"]) == [str(after)]
 
@@ -262,9 +262,9 @@ async def test_a_link_to_the_configuration_is_the_same_one(host: Host) -> None:
     write(host, MORE)
     await host.run()
     (host.folder / "link.yml").symlink_to("client-config.yml")
-    assert (await host.run(config_path=str(host.folder / "link.yml"))).code == OK
+    assert (await host.run(config_path=str(host.folder / "link.yml"))).exit_code == OK
     write(host, GOOD)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert list(host.server.kept) == [WWW]
 
 
@@ -278,7 +278,7 @@ async def test_after_a_change_of_the_folder_nothing_is_revoked_that_the_old_one_
     assert "the CA is away; certificate_dir has no earlier version" in (await host.run()).problems[0]
     host.server.failing = False
     with capture_logs() as logs:
-        assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == OK
     assert [
         "certificate_dir has no earlier version" in one["reason"] for one in logs if one["log_level"] == "warning"
     ] == [True]
@@ -298,9 +298,9 @@ async def test_a_misspelt_key_costs_no_name_and_no_certificate(host: Host, revok
     write(host, text + "    key_type: ec384\n    ower: www\n")
     if revoke:
         await keeps_everything(host, "the old certificate would be revoked and the configuration has an unknown key")
-    assert (await host.run()).code == (INCOMPLETE if revoke else OK)
+    assert (await host.run()).exit_code == (INCOMPLETE if revoke else OK)
     write(host, text + "    key_type: ec384\n")
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert len(host.server.revoked) == revoke
     assert host.server.calls == ["create", "update", *["update"] * revoke]
 
@@ -311,7 +311,7 @@ async def test_a_lost_key_is_replaced_whatever_is_misspelt(host: Host) -> None:
     await host.run()
     (host.certificates / f"{WWW}.key").unlink()
     write(host, text + "    ower: www\n")
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.server.calls == ["create", "update"]
     assert host.server.revoked == []
 
@@ -325,7 +325,7 @@ async def test_a_server_that_lists_nothing_costs_no_file(host: Host) -> None:
     host.server.kept.clear()
     for limit in ("1", "unlimited"):
         outcome = await host.run(pull_only=True, cleanup=True, max_deletions=limit)
-        assert outcome.code == INCOMPLETE
+        assert outcome.exit_code == INCOMPLETE
         assert "the server lists no certificates at all" in outcome.problems[0]
     assert (host.folder / "puller" / f"{WWW}.crt").exists()
 
@@ -346,9 +346,9 @@ async def test_a_file_that_is_written_in_two_steps_is_read_to_its_end(
     with monkeypatch.context() as waiting:
         waiting.setattr(trio, "sleep", second_step)
         outcome = await host.run()
-    assert outcome.code == INCOMPLETE
+    assert outcome.exit_code == INCOMPLETE
     assert outcome.problems == ["1 step(s) postponed to the next run, because the configuration file is being changed"]
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.server.kept == before
 
 
@@ -365,8 +365,8 @@ async def test_half_of_a_name_is_not_ordered(host: Host, monkeypatch: pytest.Mon
 
     with monkeypatch.context() as waiting:
         waiting.setattr(trio, "sleep", second_step)
-        assert (await host.run()).code == INCOMPLETE
-    assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == INCOMPLETE
+    assert (await host.run()).exit_code == OK
     assert sorted(host.server.kept) == [API, WWW]
 
 
@@ -380,7 +380,7 @@ async def test_a_deletion_waits_until_the_file_has_been_left_alone_for_a_while(
     written = host.clock.at.timestamp() - age
     os.utime(host.folder / "client-config.yml", (written, written))
     began = trio.current_time()
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert trio.current_time() - began == pytest.approx(wait, abs=0.001)
     assert list(host.server.kept) == [WWW]
 
@@ -389,22 +389,22 @@ async def test_a_pipe_is_not_read_twice(host: Host) -> None:
     pipe = host.folder / "pipe"
     os.mkfifo(pipe)
     with trio.fail_after(PATIENCE):
-        assert await has_settled(pipe, "whatever was read", host.clock)
+        assert await wait_until_file_settles(pipe, "whatever was read", host.clock)
 
 
 @pytest.mark.parametrize("spoilt", ["certificate: [", ""])
 async def test_an_agent_that_an_update_restarts_goes_on_though_somebody_has_spoilt_its_file(
     host: Host, spoilt: str
 ) -> None:
-    def restarted() -> Runner:
-        return attrs.evolve(host.runner(), last_configuration=LastConfiguration(host.folder))
+    def restarted() -> AgentRunner:
+        return attrs.evolve(host.runner(), last_configuration=LastValidConfigCache(host.folder))
 
     write(host, GOOD)
-    await restarted().run()
+    await restarted().plan_and_apply()
     write(host, spoilt)
     renewed, host.clock.at = host.server.renew_by_itself(WWW), SystemClock().now()
     with nullcontext() if not spoilt else pytest.raises(ConfigInvalid):  # whoever has just written that sees it
-        assert (await restarted().run()).problems == [EMPTY_CONFIGURATION]
+        assert (await restarted().plan_and_apply()).problems == [EMPTY_CONFIGURATION]
     host.clock.at += timedelta(hours=2)
-    assert "the last valid configuration stays in use" in (await restarted().run()).problems[0]
+    assert "the last valid configuration stays in use" in (await restarted().plan_and_apply()).problems[0]
     assert host.text(f"{WWW}.crt") == renewed.cert

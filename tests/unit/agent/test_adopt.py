@@ -22,21 +22,28 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, NoEncryption, PrivateFormat
 
-from acme_manager.agent.adopt import ImportRefused, Search, adopt, find, import_from, suggestion
-from acme_manager.agent.config.load import load_client
-from acme_manager.agent.config.model import ClientConfig, CommonSection, WantedCertificate
-from acme_manager.agent.files.certificate_files import observe
-from acme_manager.agent.files.formats import made_for, new_key, read_key
-from acme_manager.agent.files.layout import paths_of
-from acme_manager.agent.flags import ClientFlags
-from acme_manager.agent.planning import Situation, StepKind, Subject, Unknown, plan
-from acme_manager.agent.run import INVALID, OK, UNREACHABLE, Runner
-from acme_manager.agent.state.state_file import StateFile
+from acme_manager.agent.adopt import (
+    CertificateFileScan,
+    ImportRefused,
+    import_certificates,
+    run_import_command,
+    scan_for_certificates,
+    suggest_config_entries,
+)
+from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate
+from acme_manager.agent.files.certificate_files import inspect_certificate_files
+from acme_manager.agent.files.formats import generate_private_key_pem, key_matches_certificate, parse_rsa_or_ecdsa_key
+from acme_manager.agent.files.layout import get_certificate_paths
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.planning import CertificatePlanInput, FailedServerQuery, PlanInput, StepAction, plan_steps
+from acme_manager.agent.run import INVALID, OK, UNREACHABLE, AgentRunner
+from acme_manager.agent.state.state_file import AgentStateFile
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.keys import fingerprint
+from acme_manager.domain.keys import hash_pem_text
 
 NOW = datetime(2026, 11, 24, tzinfo=UTC)
-ROOT_KEY, CA_KEY, KEY, OTHER_KEY = (new_key("ec256") for _ in range(4))
+ROOT_KEY, CA_KEY, KEY, OTHER_KEY = (generate_private_key_pem("ec256") for _ in range(4))
 NAMES = ("example.com", "www.example.com")
 
 
@@ -45,12 +52,12 @@ def made(names: tuple[str, ...], key: str, *, by: tuple[str, str], begins: datet
         return x509.Name([x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, text)])
 
     issuer, issuer_key = by
-    public, ends = read_key(key).public_key(), begins + timedelta(days=90)
+    public, ends = parse_rsa_or_ecdsa_key(key).public_key(), begins + timedelta(days=90)
     builder = x509.CertificateBuilder(name(issuer), name(names[0]), public, 1, begins, ends)
     if not ca:
         alternatives = x509.SubjectAlternativeName([x509.DNSName(one) for one in names])
         builder = builder.add_extension(alternatives, critical=False)
-    return builder.sign(read_key(issuer_key), hashes.SHA256()).public_bytes(Encoding.PEM).decode()
+    return builder.sign(parse_rsa_or_ecdsa_key(issuer_key), hashes.SHA256()).public_bytes(Encoding.PEM).decode()
 
 
 ROOT = made(("Root",), ROOT_KEY, by=("Root", ROOT_KEY), begins=NOW, ca=True)
@@ -95,7 +102,7 @@ def lego(folder: Path) -> str:
     write(
         folder,
         {
-            "accounts/ca/me/keys/me.key": new_key("ec256"),
+            "accounts/ca/me/keys/me.key": generate_private_key_pem("ec256"),
             "certificates/example.com.crt": NEW + "\n" + CA,
             "certificates/example.com.issuer.crt": CA,
             "certificates/example.com.key": KEY,
@@ -114,7 +121,7 @@ def acme_sh(folder: Path) -> str:
         folder,
         {
             "account.conf": "LOG_FILE=''\n",
-            "ca/acme/account.key": new_key("rsa2048"),
+            "ca/acme/account.key": generate_private_key_pem("rsa2048"),
             "example.com_ecc/example.com.cer": NEW,
             "example.com_ecc/example.com.key": parameters + KEY,
             "example.com_ecc/example.com.conf": "Le_Domain='example.com'\n",
@@ -144,11 +151,11 @@ def exported(folder: Path) -> str:
 @pytest.mark.parametrize("program", [certbot, lego, acme_sh, traefik, exported])
 def test_what_other_programs_have_is_found(tmp_path: Path, program: Callable[[Path], str]) -> None:
     source = program(tmp_path)
-    finding = find(tmp_path)
-    assert finding.troubles == []
-    [found] = finding.found.values()
+    finding = scan_for_certificates(tmp_path)
+    assert finding.errors == []
+    [found] = finding.by_names.values()
     assert (found.certificate, found.chain) == (NEW, CA)
-    assert made_for(found.key, found.certificate)
+    assert key_matches_certificate(found.key, found.certificate)
     assert found.names == frozenset(NAMES)
     assert found.source == tmp_path / source
     assert found.authority == "Some CA"
@@ -156,7 +163,7 @@ def test_what_other_programs_have_is_found(tmp_path: Path, program: Callable[[Pa
 
 def test_certbots_folder_of_links_is_enough(tmp_path: Path) -> None:
     certbot(tmp_path)
-    [found] = find(tmp_path / "live").found.values()
+    [found] = scan_for_certificates(tmp_path / "live").by_names.values()
     assert (found.certificate, found.chain) == (NEW, CA)
 
 
@@ -164,116 +171,138 @@ def test_certbots_folder_of_links_is_enough(tmp_path: Path) -> None:
 def test_files_are_found_as_windows_and_people_save_them(tmp_path: Path, encoding: str) -> None:
     text = indent(f"# für www\n{NEW}{KEY}", "    ")
     (tmp_path / "both.txt").write_text(text, encoding=encoding, newline="\r\n")
-    [found] = find(tmp_path).found.values()
+    [found] = scan_for_certificates(tmp_path).by_names.values()
     assert (found.certificate, found.key) == (NEW, KEY)
 
 
 def test_what_can_not_be_read_is_said_and_stops_nothing(tmp_path: Path) -> None:
     lego(tmp_path)
     secret = (
-        read_key(OTHER_KEY).private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"x")).decode()
+        parse_rsa_or_ecdsa_key(OTHER_KEY)
+        .private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"x"))
+        .decode()
     )
     write(tmp_path, {"locked.key": secret, "broken.crt": "-----BEGIN CERTIFICATE-----\n!\n-----END CERTIFICATE-----\n"})
-    write(tmp_path, {"huge.pem": NEW * 400, "no-key.crt": leaf(new_key("ec256"), names=("lost.example",))})
-    finding = find(tmp_path)
-    assert len(finding.found) == 1
-    assert {Path(one.partition(":")[0]).name for one in finding.troubles} == {"locked.key", "broken.crt"}
+    write(
+        tmp_path,
+        {"huge.pem": NEW * 400, "no-key.crt": leaf(generate_private_key_pem("ec256"), names=("lost.example",))},
+    )
+    finding = scan_for_certificates(tmp_path)
+    assert len(finding.by_names) == 1
+    assert {Path(one.partition(":")[0]).name for one in finding.errors} == {"locked.key", "broken.crt"}
     with pytest.raises(ImportRefused, match="there is no file or directory"):
-        find(tmp_path / "missing")
+        scan_for_certificates(tmp_path / "missing")
 
 
 @pytest.fixture
-def finding(tmp_path: Path) -> Search:
+def finding(tmp_path: Path) -> CertificateFileScan:
     lego(tmp_path / "lego")
-    return find(tmp_path / "lego")
+    return scan_for_certificates(tmp_path / "lego")
 
 
 @pytest.fixture
-def config(tmp_path: Path) -> ClientConfig:
+def config(tmp_path: Path) -> AgentConfig:
     common = CommonSection(certificate_dir=tmp_path / "certificates", certificate_deploy=True)
-    return ClientConfig(
+    return AgentConfig(
         common=common,
-        certificates=(WantedCertificate(domain="www.example.com", san="example.com", issuer="ca", key_type="ec256"),),
+        certificates=(
+            ConfiguredCertificate(domain="www.example.com", san="example.com", issuer="ca", key_type="ec256"),
+        ),
     )
 
 
 IDENTITY = "ca/www.example.com"
 
 
-def test_what_is_configured_is_installed_and_not_ordered_until_it_is_due(finding: Search, config: ClientConfig) -> None:
-    [one] = adopt(config, finding, NOW, taken={})
+def test_what_is_configured_is_installed_and_not_ordered_until_it_is_due(
+    finding: CertificateFileScan, config: AgentConfig
+) -> None:
+    [one] = import_certificates(config, finding, NOW, server_certificates={})
     entry = one.entry
     assert entry is not None
     assert entry.imported is not None
     assert not entry.ours
-    assert paths_of(config.common, IDENTITY).key.read_text() == KEY
-    assert adopt(config, finding, NOW, taken={})[0].entry == entry
+    assert get_certificate_paths(config.common, IDENTITY).key.read_text() == KEY
+    assert import_certificates(config, finding, NOW, server_certificates={})[0].entry == entry
 
-    def planned(config: ClientConfig, days: float) -> StepKind:
+    def planned(config: AgentConfig, days: float) -> StepAction:
         [wanted] = config.certificates
-        disk = observe(config.common, Subject(identity=IDENTITY, wanted=wanted, entry=entry))
+        disk = inspect_certificate_files(
+            config.common, CertificatePlanInput(identity=IDENTITY, configured=wanted, entry=entry)
+        )
         now = (NOW + timedelta(days=days)).timestamp()
-        [step] = plan(Situation(config=config, server={}, disk={IDENTITY: disk}, record={IDENTITY: entry}, now=now))
-        if step.action is StepKind.KEEP:
+        [step] = plan_steps(
+            PlanInput(config=config, server={}, disk={IDENTITY: disk}, record={IDENTITY: entry}, now=now)
+        )
+        if step.action is StepAction.KEEP:
             assert "valid until 2027-02-12; a new certificate will be ordered on 2027-01-" in step.reason
         return step.action
 
-    assert planned(config, 49) is StepKind.KEEP
-    assert planned(config, 61) is StepKind.CREATE
+    assert planned(config, 49) is StepAction.KEEP
+    assert planned(config, 61) is StepAction.CREATE
     [wanted] = config.certificates
     for other in (attrs.evolve(wanted, san=""), attrs.evolve(wanted, key_type="rsa2048")):
-        assert planned(attrs.evolve(config, certificates=(other,)), 0) is StepKind.CREATE
-    paths_of(config.common, IDENTITY).key.unlink()
-    assert planned(config, 0) is StepKind.CREATE
+        assert planned(attrs.evolve(config, certificates=(other,)), 0) is StepAction.CREATE
+    get_certificate_paths(config.common, IDENTITY).key.unlink()
+    assert planned(config, 0) is StepAction.CREATE
 
 
-def test_a_bundle_has_the_chain_behind_the_leaf(finding: Search, config: ClientConfig) -> None:
+def test_a_bundle_has_the_chain_behind_the_leaf(finding: CertificateFileScan, config: AgentConfig) -> None:
     bundle = attrs.evolve(config, certificates=(attrs.evolve(config.certificates[0], bundle=True),))
-    [one] = adopt(bundle, finding, NOW, taken={})
-    paths = paths_of(config.common, IDENTITY)
+    [one] = import_certificates(bundle, finding, NOW, server_certificates={})
+    paths = get_certificate_paths(config.common, IDENTITY)
     assert paths.certificate.read_text() == NEW + CA
     assert not paths.chain.exists()
     assert one.entry is not None
-    assert one.entry.fingerprint == fingerprint(NEW + CA)
+    assert one.entry.fingerprint == hash_pem_text(NEW + CA)
 
 
-def test_a_saved_copy_of_what_the_server_has_is_its_certificate_again(finding: Search, config: ClientConfig) -> None:
+def test_a_saved_copy_of_what_the_server_has_is_its_certificate_again(
+    finding: CertificateFileScan, config: AgentConfig
+) -> None:
     """Nothing is ordered for a host that was installed anew."""
     there = Certificate(
-        owner="web", issuer="ca", domain="www.example.com", san="example.com", fingerprint=fingerprint(NEW)
+        owner="web", issuer="ca", domain="www.example.com", san="example.com", fingerprint=hash_pem_text(NEW)
     )
-    [one] = adopt(config, finding, NOW, taken={IDENTITY: there})
-    disk = observe(config.common, Subject(identity=IDENTITY, wanted=config.wanted[IDENTITY], present=there))
+    [one] = import_certificates(config, finding, NOW, server_certificates={IDENTITY: there})
+    disk = inspect_certificate_files(
+        config.common,
+        CertificatePlanInput(
+            identity=IDENTITY, configured=config.certificates_by_identity[IDENTITY], server_certificate=there
+        ),
+    )
     assert one.entry is not None
     record = {IDENTITY: one.entry}
-    [step] = plan(Situation(config=config, server={IDENTITY: there}, disk={IDENTITY: disk}, record=record, now=0.0))
-    assert (step.action, step.reason) == (StepKind.KEEP, "up to date")
+    [step] = plan_steps(
+        PlanInput(config=config, server={IDENTITY: there}, disk={IDENTITY: disk}, record=record, now=0.0)
+    )
+    assert (step.action, step.reason) == (StepAction.KEEP, "up to date")
 
 
-def test_what_is_there_already_stays_as_it_is(finding: Search, config: ClientConfig) -> None:
-    paths = paths_of(config.common, IDENTITY)
-    there = Certificate(owner="web", issuer="ca", domain=NAMES[0], fingerprint=fingerprint(OLD))
-    [one] = adopt(config, finding, NOW, taken={IDENTITY: there})
+def test_what_is_there_already_stays_as_it_is(finding: CertificateFileScan, config: AgentConfig) -> None:
+    paths = get_certificate_paths(config.common, IDENTITY)
+    there = Certificate(owner="web", issuer="ca", domain=NAMES[0], fingerprint=hash_pem_text(OLD))
+    [one] = import_certificates(config, finding, NOW, server_certificates={IDENTITY: there})
     assert one.entry is None
-    assert one.why.startswith("the server already has a different certificate")
-    [one] = adopt(config, finding, NOW + timedelta(days=61), taken={})
-    assert "due for renewal" in one.why
+    assert one.reason.startswith("the server already has a different certificate")
+    [one] = import_certificates(config, finding, NOW + timedelta(days=61), server_certificates={})
+    assert "due for renewal" in one.reason
     assert not paths.certificate.exists()
     write(paths.certificate.parent, {paths.certificate.name: OLD})
-    [one] = adopt(config, finding, NOW, taken={})
-    assert "a different certificate is already installed" in one.why
+    [one] = import_certificates(config, finding, NOW, server_certificates={})
+    assert "a different certificate is already installed" in one.reason
     assert paths.certificate.read_text() == OLD
-    Path(one.why.rpartition(" rm ")[2]).unlink()  # as it advises
-    [one] = adopt(config, finding, NOW, taken={})
+    Path(one.reason.rpartition(" rm ")[2]).unlink()  # as it advises
+    [one] = import_certificates(config, finding, NOW, server_certificates={})
     assert one.entry is not None
     assert paths.certificate.read_text() == NEW
-    [one] = adopt(attrs.evolve(config, common=CommonSection()), finding, NOW, taken={})
-    assert "certificate_deploy" in one.why
+    [one] = import_certificates(attrs.evolve(config, common=CommonSection()), finding, NOW, server_certificates={})
+    assert "certificate_deploy" in one.reason
 
 
-def test_what_is_not_configured_is_suggested(finding: Search, config: ClientConfig) -> None:
-    assert suggestion(config, finding) == ""
-    text = suggestion(attrs.evolve(config, certificates=()), finding)
+def test_what_is_not_configured_is_suggested(finding: CertificateFileScan, config: AgentConfig) -> None:
+    assert suggest_config_entries(config, finding) == ""
+    text = suggest_config_entries(attrs.evolve(config, certificates=()), finding)
     assert yaml.safe_load(text) == [
         {"domain": "example.com", "issuer": "CHANGE-ME", "key_type": "ec256", "san": "www.example.com"}
     ]
@@ -284,7 +313,7 @@ def test_what_is_suggested_can_be_used_with_one_issuer_for_all(tmp_path: Path, m
     lineages = [("a.example", "b.example"), ("a.example", "c.example"), ("a.example",), ("*.a.example",)]
     lineages += [("lan",), ("lan.ca",), ("www.example.com", "example.com")]
     for number, names in enumerate(lineages):
-        key = new_key("ec256")
+        key = generate_private_key_pem("ec256")
         write(tmp_path / "le" / f"live/{number}", {"cert.pem": leaf(key, names=names), "privkey.pem": key})
     odd = ec.generate_private_key(ec.SECP521R1()).private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     write(tmp_path / "le/odd", {"cert.pem": leaf(odd.decode(), names=("odd.example",)), "privkey.pem": odd.decode()})
@@ -295,24 +324,34 @@ def test_what_is_suggested_can_be_used_with_one_issuer_for_all(tmp_path: Path, m
     path = tmp_path / "etc/client.yml"
     with path.open("a") as file:
         file.write("  - {domain: www.example.com, issuer: ca}\n")
-    text = suggestion(load_client(path, {}).config, find(tmp_path / "le"))
+    text = suggest_config_entries(load_agent_config(path, {}).config, scan_for_certificates(tmp_path / "le"))
     with path.open("a") as file:
         file.write(text.replace("CHANGE-ME", "ca"))
-    loaded = load_client(path, {})
-    assert (loaded.objections, loaded.warnings) == ((), ())
+    loaded = load_agent_config(path, {})
+    assert (loaded.strict_warnings, loaded.warnings) == ((), ())
     assert len(loaded.config.certificates) == 1 + len(lineages) + 1
-    assert suggestion(loaded.config, find(tmp_path / "le")) == ""
-    assert all(one.entry for one in adopt(loaded.config, find(tmp_path / "le"), NOW, taken={}))
+    assert suggest_config_entries(loaded.config, scan_for_certificates(tmp_path / "le")) == ""
+    assert all(
+        one.entry
+        for one in import_certificates(
+            loaded.config, scan_for_certificates(tmp_path / "le"), NOW, server_certificates={}
+        )
+    )
 
 
 def test_a_certificate_for_each_type_of_key_stays_one(tmp_path: Path) -> None:
-    keys = {kind: new_key(kind) for kind in ("rsa2048", "ec256")}
+    keys = {kind: generate_private_key_pem(kind) for kind in ("rsa2048", "ec256")}
     for kind, key in keys.items():
         write(tmp_path / kind, {"cert.cer": leaf(key), "cert.key": key})
-    wanted = [WantedCertificate(domain=NAMES[0], san=NAMES[1], issuer="ca", name=one, key_type=one) for one in keys]
+    wanted = [ConfiguredCertificate(domain=NAMES[0], san=NAMES[1], issuer="ca", name=one, key_type=one) for one in keys]
     common = CommonSection(certificate_dir=tmp_path / "certificates", certificate_deploy=True)
-    adopt(ClientConfig(common=common, certificates=tuple(wanted)), find(tmp_path), NOW, taken={})
-    assert {one.name: paths_of(common, one.identity).key.read_text() for one in wanted} == keys
+    import_certificates(
+        AgentConfig(common=common, certificates=tuple(wanted)),
+        scan_for_certificates(tmp_path),
+        NOW,
+        server_certificates={},
+    )
+    assert {one.name: get_certificate_paths(common, one.identity).key.read_text() for one in wanted} == keys
 
 
 def test_what_is_odd_costs_only_itself(tmp_path: Path) -> None:
@@ -325,9 +364,9 @@ def test_what_is_odd_costs_only_itself(tmp_path: Path) -> None:
     )
     odd = leaf().replace("-----\n", "-----\nAAAA", 1)
     write(tmp_path, {"all.pem": (odd + trusted.stdout + KEY).replace("\n", "\n\n")})
-    result = find(tmp_path)
-    assert [*result.found] == [frozenset(NAMES)]
-    assert len(result.troubles) == 1
+    result = scan_for_certificates(tmp_path)
+    assert [*result.by_names] == [frozenset(NAMES)]
+    assert len(result.errors) == 1
 
 
 def test_protected_files_are_imported_with_their_password(tmp_path: Path) -> None:
@@ -335,21 +374,21 @@ def test_protected_files_are_imported_with_their_password(tmp_path: Path) -> Non
     command = "openssl pkcs12 -export -in pem/leaf -inkey pem/key -passout pass:secret -out site.pfx"
     subprocess.run(command.split(), cwd=tmp_path, check=True)
     shutil.rmtree(tmp_path / "pem")
-    locked = find(tmp_path)
-    assert (locked.found, locked.needs_password) == ({}, True)
-    assert "the given password is wrong" in find(tmp_path, "other").troubles[0]
-    assert [*find(tmp_path, "secret").found] == [frozenset(NAMES)]
-    assert [*find(tmp_path / "site.pfx", "secret").found] == [frozenset(NAMES)]
+    locked = scan_for_certificates(tmp_path)
+    assert (locked.by_names, locked.needs_password) == ({}, True)
+    assert "the given password is wrong" in scan_for_certificates(tmp_path, "other").errors[0]
+    assert [*scan_for_certificates(tmp_path, "secret").by_names] == [frozenset(NAMES)]
+    assert [*scan_for_certificates(tmp_path / "site.pfx", "secret").by_names] == [frozenset(NAMES)]
 
 
 @attrs.frozen(kw_only=True)
 class Host:
     """As much of a Runner as an import needs."""
 
-    config: ClientConfig
-    server: Mapping[str, Any] | Unknown = attrs.field(factory=dict)
-    state_file: StateFile = attrs.field(factory=lambda: StateFile(None))
-    flags: ClientFlags = attrs.field(factory=ClientFlags)
+    config: AgentConfig
+    server: Mapping[str, Any] | FailedServerQuery = attrs.field(factory=dict)
+    state_file: AgentStateFile = attrs.field(factory=lambda: AgentStateFile(None))
+    flags: AgentFlags = attrs.field(factory=AgentFlags)
     offered: tuple[str, ...] = ("ca", "other")
 
     async def issuers(self) -> tuple[str, ...]:
@@ -373,25 +412,25 @@ class Host:
 def host(tmp_path: Path) -> Host:
     certbot(tmp_path / "letsencrypt")
     common = CommonSection(certificate_dir=tmp_path / "certificates", certificate_deploy=True)
-    wanted = WantedCertificate(domain="example.com", san="www.example.com", issuer="ca")
-    return Host(config=ClientConfig(common=common, certificates=(wanted,)))
+    wanted = ConfiguredCertificate(domain="example.com", san="www.example.com", issuer="ca")
+    return Host(config=AgentConfig(common=common, certificates=(wanted,)))
 
 
 async def asked(host: Host, folder: Path) -> tuple[int, str]:
-    return await import_from(cast("Runner", host), folder)
+    return await run_import_command(cast("AgentRunner", host), folder)
 
 
 async def test_what_was_imported_is_told_and_remembered(host: Host, tmp_path: Path) -> None:
     source = tmp_path / "letsencrypt" / "live" / "example.com" / "cert.pem"
     assert await asked(host, tmp_path / "letsencrypt") == (OK, f"ca/example.com imported from {source}")
-    imported = host.state_file.record["ca/example.com"].imported
+    imported = host.state_file.entries["ca/example.com"].imported
     assert imported is not None
     assert imported.source == str(source)
 
 
 async def test_a_key_of_another_type_does_not_change_without_notice(host: Host, tmp_path: Path) -> None:
     """What talks to the host may be too old for the default."""
-    key = new_key("ec384")
+    key = generate_private_key_pem("ec384")
     write(tmp_path / "other", {"cert.pem": leaf(key), "key.pem": key})
     _, text = await asked(host, tmp_path / "other")
     assert "the next certificate will get a new ec256 key, unless you set 'key_type: ec384'" in text
@@ -405,22 +444,22 @@ async def test_an_issuer_that_the_server_lacks_is_told_at_once(host: Host, tmp_p
     _, text = await asked(attrs.evolve(host, offered=("le", "other")), tmp_path / "letsencrypt")
     assert "ca/example.com not imported" in text
     assert text.endswith("the server has no issuer 'ca' for this token: set 'issuer' to one of le, other")
-    _, text = await asked(attrs.evolve(host, config=ClientConfig()), tmp_path / "letsencrypt")
+    _, text = await asked(attrs.evolve(host, config=AgentConfig()), tmp_path / "letsencrypt")
     assert "with an issuer (ca, other), and run -import again:" in text
     code, text = await asked(attrs.evolve(host, offered=()), tmp_path / "letsencrypt")  # it doesn't tell
     assert (code, "ca/example.com imported" in text) == (OK, True)
 
 
 async def test_without_a_server_nothing_is_imported(host: Host, tmp_path: Path) -> None:
-    code, text = await asked(attrs.evolve(host, server=Unknown("connection refused")), tmp_path)
+    code, text = await asked(attrs.evolve(host, server=FailedServerQuery("connection refused")), tmp_path)
     assert (code, "connection refused" in text) == (UNREACHABLE, True)
-    assert not host.state_file.record
+    assert not host.state_file.entries
 
 
 async def test_where_nobody_would_renew_it_nothing_is_imported(host: Host, tmp_path: Path) -> None:
-    code, text = await asked(attrs.evolve(host, flags=ClientFlags(pull_only=True)), tmp_path / "letsencrypt")
+    code, text = await asked(attrs.evolve(host, flags=AgentFlags(pull_only=True)), tmp_path / "letsencrypt")
     assert (code, "Request the certificates on the server instead" in text) == (INVALID, True)
-    assert not host.state_file.record
+    assert not host.state_file.entries
 
 
 async def test_what_stays_out_is_told(host: Host, tmp_path: Path) -> None:
@@ -430,9 +469,9 @@ async def test_what_stays_out_is_told(host: Host, tmp_path: Path) -> None:
     )
     assert "ca/example.com not imported" in text
     assert "the server already has a different certificate" in text
-    _, text = await asked(attrs.evolve(host, config=ClientConfig()), tmp_path / "letsencrypt")
+    _, text = await asked(attrs.evolve(host, config=AgentConfig()), tmp_path / "letsencrypt")
     assert "issuer: CHANGE-ME" in text
     (tmp_path / "empty").mkdir()
     code, text = await asked(host, tmp_path / "empty")
     assert (code, text.partition(" in ")[0]) == (INVALID, "no certificate with its private key was found")
-    assert not host.state_file.record
+    assert not host.state_file.entries

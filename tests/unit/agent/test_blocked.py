@@ -14,12 +14,12 @@ from cryptography import x509
 
 from acme_manager.agent.files import certificate_files
 from acme_manager.agent.files import install as installer
-from acme_manager.agent.files.layout import Paths
+from acme_manager.agent.files.layout import CertificatePaths
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
-from acme_manager.agent.subcommands import Subcommands
+from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.verification import services
-from acme_manager.agent.verification.listeners import Listener, Service
-from acme_manager.agent.verification.probe import Leaf
+from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
+from acme_manager.agent.verification.probe import LeafCertificate
 from tests.parts.program import PATIENCE
 from tests.unit.agent.world import Host, host
 
@@ -37,7 +37,7 @@ async def incomplete(host: Host, reason: str, **flags: Any) -> None:
     host.clock.at = host.clock.at.replace(hour=5)
     for _ in range(2):
         outcome = await host.run(**flags)
-        assert outcome.code == INCOMPLETE
+        assert outcome.exit_code == INCOMPLETE
         assert any(reason in problem for problem in outcome.problems)
     assert host.counted("client_last_run_timestamp_seconds") == good
 
@@ -55,15 +55,15 @@ async def test_files_that_can_not_be_read(host: Host) -> None:
 async def test_files_of_one_certificate_that_are_somebody_elses_stop_no_other(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def source(paths: Paths, public: Path) -> Path:
+    def source(paths: CertificatePaths, public: Path) -> Path:
         if public.name.startswith("other"):
             raise PermissionError(errno.EACCES, "Permission denied", str(public))
-        return installer.source(paths, public)
+        return installer.resolve_path_to_read(paths, public)
 
     host.configure(WWW, OTHER)
     await host.run()
     renewed, record = host.server.renew_by_itself(NAME), host.certificates / ".acme-manager-client.json"
-    monkeypatch.setattr(certificate_files, "source", source)
+    monkeypatch.setattr(certificate_files, "resolve_path_to_read", source)
     record.unlink()
     record.mkdir()
     await incomplete(host, "other.example.com.crt: Permission denied")
@@ -77,11 +77,11 @@ async def test_a_file_on_a_drive_that_does_not_answer_holds_up_nobody(
     os.mkfifo(away)  # whoever opens one waits as well
     (host.folder / "etc").mkdir()
     (host.folder / "etc/dovecot.conf").write_text(f"ssl_cert = <{away}\n")
-    monkeypatch.setattr("acme_manager.agent.verification.service_config._SETTINGS", host.folder / "etc")
+    monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder / "etc")
     monkeypatch.setattr("acme_manager.agent.verification.verifier._FILES_TIMEOUT_SECONDS", 0.1)
     host.configure(WWW)
     with trio.fail_after(PATIENCE):
-        assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == OK
         assert host.counted("client_optional_failures_total", task="discovery", reason="timeout") == 1
         os.close(os.open(away, os.O_WRONLY | os.O_NONBLOCK))
 
@@ -102,7 +102,7 @@ async def test_a_version_that_was_rolled_back(host: Host) -> None:
     await host.run()
     host.server.renew_by_itself(NAME)
     host.configure(rolling, cmd_enabled=True, post_cmd_run=host.only_with(NAME))
-    assert (await host.run()).code == COMMAND_FAILED
+    assert (await host.run()).exit_code == COMMAND_FAILED
     host.configure(rolling)
     await incomplete(host, "rolled back because post_cmd_run failed")
 
@@ -112,7 +112,7 @@ async def test_more_deletions_than_are_allowed_unless_none_are(host: Host) -> No
     await host.run()
     host.configure(STAYS)
     await incomplete(host, "2 deletions are due at once")
-    assert (await host.run(max_deletions="0")).code == OK
+    assert (await host.run(max_deletions="0")).exit_code == OK
     assert len(host.server.kept) == 3
 
 
@@ -123,7 +123,7 @@ async def test_more_to_clean_up_than_is_allowed(host: Host) -> None:
     await host.run(pull_only=True)
     host.server.kept.clear()
     outcome = await host.run(pull_only=True, cleanup=True)
-    assert outcome.code == INCOMPLETE
+    assert outcome.exit_code == INCOMPLETE
     assert (host.folder / "puller" / f"{NAME}.crt").exists()
 
 
@@ -147,19 +147,23 @@ async def test_nothing_is_deleted_that_a_service_has_in_its_settings_or_shows(
     line = f"ssl_certificate {host.certificates}/{NAME}.crt;\n"
     for one in (available, copy, enabled.with_name(".www.swp")):  # the last one is an editor's
         one.write_text(f"server {{\n    {line}}}\n")
-    monkeypatch.setattr("acme_manager.agent.verification.service_config._SETTINGS", host.folder / "etc")
+    monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder / "etc")
     host.configure(WWW, STAYS)
     await host.run()
     host.configure(STAYS)
     await incomplete(host, f"{enabled} still refers to its files: configure that service")
     assert host.counted("client_deletions_held_back") == 1
     available.write_text(f"# {line}ssl_certificate {host.certificates}/{NAME}.crt.pem;\n")
-    leaf = Leaf.of(x509.load_pem_x509_certificate(host.text(f"{NAME}.crt").encode()))
-    monkeypatch.setattr(services, "look", AsyncMock(return_value=leaf))
+    leaf = LeafCertificate.from_certificate(x509.load_pem_x509_certificate(host.text(f"{NAME}.crt").encode()))
+    monkeypatch.setattr(services, "fetch_served_certificate", AsyncMock(return_value=leaf))
     with monkeypatch.context() as here:
-        here.setattr(services, "listeners", lambda: [Listener(Service(), "caddy", "127.0.0.1", 443, frozenset())])
+        here.setattr(
+            services,
+            "find_tcp_listeners",
+            lambda: [TcpListener(LocalServiceId(), "caddy", "127.0.0.1", 443, frozenset())],
+        )
         await incomplete(host, "caddy still serves the certificate: configure that service")
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert (NAME in host.server.kept, (host.certificates / f"{NAME}.crt").exists()) == (False, False)
 
 
@@ -167,18 +171,18 @@ async def test_a_certificate_that_the_server_no_longer_shows_in_pull_mode(
     host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Nobody would renew it: that is a problem where the configuration lists it, or a service uses it."""
-    monkeypatch.setattr("acme_manager.agent.verification.service_config._SETTINGS", host.folder / "etc")
+    monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder / "etc")
     host.configure(WWW, OTHER, backup=True)
     await host.run()
     puller = host.folder / "puller"
     host.configure(WWW, STAYS, certificate_dir=str(puller))
-    assert (await host.run(pull_only=True)).code == OK
+    assert (await host.run(pull_only=True)).exit_code == OK
     host.server.kept.clear()
     await incomplete(host, "the server no longer lists the certificate for this agent: it was deleted", pull_only=True)
-    await Subcommands(runner=host.runner(pull_only=True)).run("status", ())
+    await AgentSubcommands(runner=host.runner(pull_only=True)).run("status", ())
     assert "the server no longer lists the certificate for this agent" in capsys.readouterr().out
     host.configure(STAYS, certificate_dir=str(puller))
-    assert (await host.run(pull_only=True)).code == OK
+    assert (await host.run(pull_only=True)).exit_code == OK
     (host.folder / "etc").mkdir()
     (host.folder / "etc/postfix").write_text(f"smtpd_tls_cert_file = {puller}/{NAME}.crt\n")
     await incomplete(host, "etc/postfix still refers to its files", pull_only=True)
@@ -188,7 +192,7 @@ async def test_names_that_only_the_configuration_has_in_pull_mode_are_in_the_pla
     host.configure(WWW, backup=True)
     await host.run()
     host.configure(WWW | {"san": "new.example.com"}, certificate_dir=str(host.folder / "puller"))
-    assert (await host.run(pull_only=True)).code == OK
-    async with host.runner(pull_only=True).view() as view:
+    assert (await host.run(pull_only=True)).exit_code == OK
+    async with host.runner(pull_only=True).prepare_run() as view:
         (step,) = view.steps
     assert step.reason.startswith("up to date, but the certificate lacks new.example.com: ")

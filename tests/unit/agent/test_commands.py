@@ -15,15 +15,15 @@ import trio
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.agent.commands import CHANGED, Command, run_command
-from acme_manager.util.concurrency import background
+from acme_manager.agent.commands import CHANGED_ENV_VAR, HookCommand, run_hook_command
+from acme_manager.util.concurrency import run_in_background
 from tests.parts.mounts import MOUNTS
 
 ENVIRON = {"PATH": "/usr/bin:/bin", "ACME_MANAGER_TOKEN": "secret"}
 
 
 async def run(text: str, *, patience: float = 30.0, shell: bool = False) -> str:
-    return await run_command(Command(text=text, timeout=patience, shell=shell), ["one", "two"], ENVIRON)
+    return await run_hook_command(HookCommand(text=text, timeout=patience, shell=shell), ["one", "two"], ENVIRON)
 
 
 async def test_arguments_are_split_as_a_shell_does_but_no_shell_reads_them(tmp_path: Path) -> None:
@@ -40,7 +40,7 @@ async def test_a_shell_reads_them_when_asked_to(tmp_path: Path) -> None:
 async def test_it_learns_what_has_changed_and_not_our_token(tmp_path: Path) -> None:
     assert await run(f"env > {tmp_path}/env", shell=True) == ""
     text = (tmp_path / "env").read_text()
-    assert f"{CHANGED}=one\ntwo\n" in text
+    assert f"{CHANGED_ENV_VAR}=one\ntwo\n" in text
     assert "secret" not in text
 
 
@@ -94,7 +94,7 @@ async def test_all_that_it_has_started_ends_with_its_time(
             forward_clock.jump(1000)
             await trio.sleep(0.01)
 
-    async with background(let_time_pass):
+    async with run_in_background(let_time_pass):
         said = await run(f"sleep 10000 & echo $! > {file}; wait", patience=1000, shell=True)
     assert said.startswith("'sleep … & echo … ; wait' timed out and was terminated after 1000 s")
     with trio.fail_after(60):
@@ -138,8 +138,8 @@ def _runs(pid: int) -> bool:
     ],
 )
 def test_what_only_a_shell_understands_is_found(text: str, found: str) -> None:
-    assert Command(text=text, timeout=1).shell_syntax == found
-    assert Command(text=text, timeout=1, shell=True).shell_syntax == ""
+    assert HookCommand(text=text, timeout=1).first_shell_syntax == found
+    assert HookCommand(text=text, timeout=1, shell=True).first_shell_syntax == ""
 
 
 @pytest.mark.parametrize(
@@ -158,9 +158,9 @@ def test_what_only_a_shell_understands_is_found(text: str, found: str) -> None:
     ],
 )
 async def test_what_a_program_is_to_get_is_left_to_it(text: str) -> None:
-    command = Command(text=text, timeout=1)
-    assert command.shell_syntax == ""
-    assert not command.is_for_a_shell()
+    command = HookCommand(text=text, timeout=1)
+    assert command.first_shell_syntax == ""
+    assert not command.needs_missing_shell()
 
 
 async def test_a_pattern_is_for_the_program_unless_a_shell_would_find_files(tmp_path: Path) -> None:
@@ -173,7 +173,7 @@ async def test_a_pattern_is_for_the_program_unless_a_shell_would_find_files(tmp_
 
 
 def test_variables_before_a_program_are_not_its_name() -> None:
-    assert Command(text="TOKEN='very secret' A=b curl x", timeout=1, shell=True).program == "curl"
+    assert HookCommand(text="TOKEN='very secret' A=b curl x", timeout=1, shell=True).program == "curl"
 
 
 @pytest.mark.parametrize(
@@ -189,4 +189,4 @@ def test_variables_before_a_program_are_not_its_name() -> None:
     ],
 )
 def test_label_names_the_programs_of_a_shell_script_but_no_arguments(text: str, shell: bool, label: str) -> None:
-    assert Command(text=text, timeout=1, shell=shell).label == label
+    assert HookCommand(text=text, timeout=1, shell=shell).label == label

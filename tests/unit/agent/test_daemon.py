@@ -16,13 +16,13 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.agent import daemon as client_agent
-from acme_manager.agent.daemon import Agent, serve
-from acme_manager.agent.files.layout import RECORD
-from acme_manager.agent.run import INCOMPLETE, OK, Runner, RunResult
-from acme_manager.domain.certificate import quoted
+from acme_manager.agent.daemon import AgentService, run_agent_service
+from acme_manager.agent.files.layout import STATE_FILE_NAME
+from acme_manager.agent.run import INCOMPLETE, OK, AgentRunner, AgentRunResult
+from acme_manager.domain.certificate import encode_quoted_text
 from acme_manager.errors import ConfigInvalid
 from acme_manager.sandbox.run import become_subreaper
-from acme_manager.util.systemd import Systemd
+from acme_manager.util.systemd import SystemdNotifier
 from tests.parts.program import PATIENCE
 from tests.unit.agent.world import Host, host
 from tests.unit.util.test_systemd import Manager
@@ -32,9 +32,9 @@ __all__ = ["host"]
 WWW = {"domain": "www.example.com", "issuer": "ca"}
 
 
-def agent_of(host: Host, **flags: object) -> Agent:
+def agent_of(host: Host, **flags: object) -> AgentService:
     runner = host.runner(**flags)
-    return Agent(runner=runner)
+    return AgentService(runner=runner)
 
 
 async def signals(*numbers: int) -> AsyncIterator[int]:
@@ -48,7 +48,7 @@ async def signals(*numbers: int) -> AsyncIterator[int]:
 )
 def test_after_failures_it_comes_again_sooner_and_by_chance(host: Host, failures: int, longest: float) -> None:
     agent = agent_of(host)
-    pauses = {agent.pause(failures) for _ in range(50)}
+    pauses = {agent.compute_next_run_delay(failures) for _ in range(50)}
     least = 0.5 if failures else 0.9
     assert all(least * longest <= one <= longest for one in pauses)
     assert len(pauses) > 1
@@ -64,15 +64,15 @@ async def test_systemd_learns_how_the_last_run_went(host: Host, tmp_path: Path) 
     host.configure()
     agent = agent_of(host)
     with closing(Manager(str(tmp_path / "notify"))) as systemd:
-        agent.systemd = Systemd(systemd.environ)
+        agent.systemd = SystemdNotifier(systemd.environ)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(agent.make_runs)
+            nursery.start_soon(agent.run_until_stopped)
             told = systemd.told()
             with trio.fail_after(PATIENCE):
                 while len(told) < 2:
                     await trio.sleep(0.01)
                     told += systemd.told()
-            await agent.obey(signals(signal.SIGHUP, signal.SIGTERM))
+            await agent.handle_signals(signals(signal.SIGHUP, signal.SIGTERM))
         told += systemd.told()
     assert told[:2] == [
         {"READY": "1", "STATUS": "the first run is in progress"},
@@ -86,29 +86,29 @@ async def test_what_a_reload_was_for_is_done_once_a_server_answers(
 ) -> None:
     """Until then, each run leaves alone what failed before, as log-ins that lock an account."""
     host.configure(WWW)
-    agent, runs, run = agent_of(host), list[bool](), Runner.run
+    agent, runs, run = agent_of(host), list[bool](), AgentRunner.plan_and_apply
 
-    async def noted(runner: Runner, *, forced: bool, cleanup: bool) -> RunResult:
+    async def noted(runner: AgentRunner, *, forced: bool, cleanup: bool) -> AgentRunResult:
         runs.append(forced)
         host.server.away = len(runs) < 4
         if len(runs) == 6:
             agent.stopping.set()
         return await run(runner, forced=forced, cleanup=cleanup)
 
-    monkeypatch.setattr(Runner, "run", noted)
-    await agent.obey(signals(signal.SIGHUP))
-    await agent.make_runs()
+    monkeypatch.setattr(AgentRunner, "plan_and_apply", noted)
+    await agent.handle_signals(signals(signal.SIGHUP))
+    await agent.run_until_stopped()
     assert runs == [True, False, False, False, True, False]
 
 
 async def test_the_server_hears_why_runs_fail_until_one_succeeds(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     host.configure(WWW)
-    agent, record = agent_of(host), host.certificates / RECORD
-    await agent._run(forced=False, cleanup=False)
+    agent, record = agent_of(host), host.certificates / STATE_FILE_NAME
+    await agent._run_and_log_errors(forced=False, cleanup=False)
     (installed,) = host.server.reports[-1]["certificates"]
     kept = record.rename(host.folder / "kept")
     record.symlink_to(record)
-    await agent._run(forced=False, cleanup=False)
+    await agent._run_and_log_errors(forced=False, cleanup=False)
     last = host.server.reports[-1]
     assert (last["certificates"], last["undone"]) == (
         [installed],
@@ -116,11 +116,11 @@ async def test_the_server_hears_why_runs_fail_until_one_succeeds(host: Host, mon
     )
     record.unlink()
     kept.rename(record)
-    await agent._run(forced=False, cleanup=False)
+    await agent._run_and_log_errors(forced=False, cleanup=False)
     assert "undone" not in host.server.reports[-1]
 
-    monkeypatch.setattr("acme_manager.agent.run.survey", Mock(side_effect=RuntimeError("a mistake")))
-    await agent_of(host)._run(forced=False, cleanup=False)  # the first one after an update
+    monkeypatch.setattr("acme_manager.agent.run.add_local_host_state", Mock(side_effect=RuntimeError("a mistake")))
+    await agent_of(host)._run_and_log_errors(forced=False, cleanup=False)  # the first one after an update
     last = host.server.reports[-1]
     assert last["certificates"][0]["fingerprint"] == installed["fingerprint"]
     assert last["undone"] == ["run failed: RuntimeError: a mistake"]
@@ -131,13 +131,13 @@ async def test_a_signal_makes_a_run_and_another_ends_it(host: Host) -> None:
     agent = agent_of(host)
     with trio.fail_after(PATIENCE):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(agent.make_runs)  # ends by itself once it is told to
+            nursery.start_soon(agent.run_until_stopped)  # ends by itself once it is told to
             await until_a_run_was_good(host)
             host.configure(WWW)
-            await agent.obey(signals(signal.SIGUSR1))
+            await agent.handle_signals(signals(signal.SIGUSR1))
             while not host.server.kept:  # noqa: ASYNC110 the server has none
                 await trio.sleep(0.01)
-            await agent.obey(signals(signal.SIGTERM))
+            await agent.handle_signals(signals(signal.SIGTERM))
     assert host.server.calls == ["create"]
 
 
@@ -151,8 +151,8 @@ async def test_what_a_command_leaves_running_does_not_stay_as_a_zombie(host: Hos
     agent = agent_of(host)
     with trio.fail_after(60), trio.open_signal_receiver(signal.SIGCHLD) as signals:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(agent.obey, signals)
-            nursery.start_soon(agent.make_runs)
+            nursery.start_soon(agent.handle_signals, signals)
+            nursery.start_soon(agent.run_until_stopped)
             await until_a_run_was_good(host)
             orphan = Path("/proc") / pid.read_text().strip()
             assert orphan.exists()
@@ -163,14 +163,14 @@ async def test_what_a_command_leaves_running_does_not_stay_as_a_zombie(host: Hos
 
 
 async def test_a_changed_configuration_rings(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("acme_manager.agent.daemon._LOOK", 0.01)
+    monkeypatch.setattr("acme_manager.agent.daemon._CONFIG_POLL_INTERVAL_SECONDS", 0.01)
     host.configure()
     agent = agent_of(host)
     with trio.fail_after(PATIENCE):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(agent.watch_files)
+            nursery.start_soon(agent.watch_config_files)
             number = 0
-            while not agent.bell.rings:  # the first look may come after a change
+            while not agent.wakeup.notify_count:  # the first look may come after a change
                 number += 1
                 host.configure({**WWW, "labels": f"n={number}"})
                 await trio.sleep(0.05)
@@ -178,17 +178,17 @@ async def test_a_changed_configuration_rings(host: Host, monkeypatch: pytest.Mon
 
 
 async def test_another_password_for_a_device_rings(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("acme_manager.agent.daemon._LOOK", 0.01)
+    monkeypatch.setattr("acme_manager.agent.daemon._CONFIG_POLL_INTERVAL_SECONDS", 0.01)
     password = host.folder / "password"
     password.write_text("old")
     env = {"SSH_HOST": "nas", "SSHPASS": f"file:{password}"}
     host.configure(destinations=[{"name": "nas", "program": "ssh", "env": env}])
     agent = agent_of(host)
-    await agent.runner.run()
+    await agent.runner.plan_and_apply()
     with trio.fail_after(PATIENCE):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(agent.watch_files)
-            while not agent.bell.rings:  # the first look may come after a change
+            nursery.start_soon(agent.watch_config_files)
+            while not agent.wakeup.notify_count:  # the first look may come after a change
                 password.write_text(f"{password.read_text()}!")
                 await trio.sleep(0.05)
             nursery.cancel_scope.cancel()
@@ -196,33 +196,33 @@ async def test_another_password_for_a_device_rings(host: Host, monkeypatch: pyte
 
 async def test_a_reload_after_a_change_makes_one_run(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     """What has failed in it would cost another order in the next one."""
-    looks, look = list[Path](), client_agent.state_of_files
-    monkeypatch.setattr(client_agent, "_LOOK", 0.01)
-    monkeypatch.setattr(client_agent, "state_of_files", lambda path: looks.append(path) or look(path))
+    looks, look = list[Path](), client_agent.get_file_fingerprints
+    monkeypatch.setattr(client_agent, "_CONFIG_POLL_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(client_agent, "get_file_fingerprints", lambda path: looks.append(path) or look(path))
     host.configure()
     agent = agent_of(host)
     with trio.fail_after(PATIENCE):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(agent.watch_files)
+            nursery.start_soon(agent.watch_config_files)
             while len(looks) < 2:  # noqa: ASYNC110 a look has no event
                 await trio.sleep(0.01)
             host.configure(WWW)
-            await agent.obey(signals(signal.SIGHUP))
-            rings, last = agent.bell.rings, len(looks)
+            await agent.handle_signals(signals(signal.SIGHUP))
+            rings, last = agent.wakeup.notify_count, len(looks)
             while len(looks) < last + 5:  # noqa: ASYNC110
                 await trio.sleep(0.01)
             nursery.cancel_scope.cancel()
-    assert agent.bell.rings == rings
+    assert agent.wakeup.notify_count == rings
 
 
 async def test_a_wrong_configuration_changes_nothing_but_a_metric(host: Host) -> None:
     host.configure(WWW)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     (host.folder / "client-config.yml").write_text("common: 1")
     agent = agent_of(host, check_config_interval=0.001)
     with trio.fail_after(PATIENCE):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(agent.make_runs)
+            nursery.start_soon(agent.run_until_stopped)
             while not host.counted("certificate_config_error"):  # noqa: ASYNC110 a metric has no event
                 await trio.sleep(0.01)
             agent.stopping.set()
@@ -235,45 +235,47 @@ async def test_a_service_goes_on_with_the_last_configuration_but_deletes_nothing
     other = {**WWW, "domain": "other.example.org"}
     host.configure(WWW, other)
     runner, file = host.runner(), host.folder / "client-config.yml"
-    assert (await runner.run()).code == OK
+    assert (await runner.plan_and_apply()).exit_code == OK
     host.configure(WWW, delay_before_delete="1h")
-    assert (await runner.run()).code == OK
+    assert (await runner.plan_and_apply()).exit_code == OK
     file.unlink() if text is None else host.write(text)
     host.clock.at += timedelta(hours=2)
     renewed = host.server.renew_by_itself("ca/www.example.com")
-    outcome = await runner.run()
-    assert (outcome.code, host.counted("certificate_config_error")) == (INCOMPLETE, 1)
+    outcome = await runner.plan_and_apply()
+    assert (outcome.exit_code, host.counted("certificate_config_error")) == (INCOMPLETE, 1)
     assert str(file) in outcome.problems[0]
     assert host.text("ca/www.example.com.crt") == renewed.cert
     assert host.server.kept.keys() == {"ca/www.example.com", "ca/other.example.org"}
     host.configure(WWW)
-    assert (await runner.run()).code == OK
+    assert (await runner.plan_and_apply()).exit_code == OK
     assert host.counted("certificate_config_error") == 0
     assert host.server.kept.keys() == {"ca/www.example.com"}
 
 
 async def test_a_service_opens_vault_once_for_all_runs(host: Host, nursery: trio.Nursery) -> None:
     runner = host.runner()
-    runner.keep_open(nursery)
+    runner.keep_resources_between_runs(nursery)
     host.configure(WWW, backup=True)
     for _ in range(2):
-        assert (await runner.run()).code == OK
+        assert (await runner.plan_and_apply()).exit_code == OK
     assert host.vault.opened == 1
 
 
 async def test_it_does_not_start_in_pull_mode_without_a_folder_for_the_files(host: Host) -> None:
     host.configure(certificate_deploy=False, certificate_dir=None)
     with trio.fail_after(PATIENCE), pytest.raises(ConfigInvalid):
-        await serve(host.runner(pull_only=True, listen_address=""), host.registry)
+        await run_agent_service(host.runner(pull_only=True, listen_address=""), host.registry)
 
 
 async def test_in_pull_mode_certificates_of_acme_clients_stay_with_their_clients(host: Host) -> None:
     host.configure(WWW, backup=True)
     await host.run()
     ((key, stored),) = host.server.kept.items()
-    theirs = replace(stored.certificate, name="theirs", quoted_csr=quoted("of its host"), acme_account="an account")
+    theirs = replace(
+        stored.certificate, name="theirs", quoted_csr=encode_quoted_text("of its host"), acme_account="an account"
+    )
     host.server.kept["theirs"] = attrs.evolve(stored, certificate=theirs, private_key="")
     host.configure(certificate_dir=str(host.folder / "puller"))
     outcome = await host.run(pull_only=True)
-    assert outcome.code == OK
+    assert outcome.exit_code == OK
     assert (host.folder / "puller" / f"{key}.crt").exists()

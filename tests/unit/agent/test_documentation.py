@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.agent.commands import Command
-from acme_manager.agent.config.load import load_client
-from acme_manager.agent.planning import StepKind
+from acme_manager.agent.commands import HookCommand
+from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.planning import StepAction
 from acme_manager.config.model import VaultConfig
-from acme_manager.config.schema import keys_of
+from acme_manager.config.schema import list_section_keys
 from scripts.reference import SECTIONS
 
 ROOT = Path(__file__).parents[3]
@@ -28,20 +28,20 @@ def rows(heading: str) -> dict[str, list[str]]:
 
 
 def test_the_steps_of_a_plan_are_documented() -> None:
-    assert sorted(rows("Steps")) == sorted(StepKind)
+    assert sorted(rows("Steps")) == sorted(StepAction)
 
 
 @pytest.fixture
 def programs(monkeypatch: pytest.MonkeyPatch) -> None:
     """A host that has all programs of the example."""
-    monkeypatch.setattr(Command, "trouble", lambda _command: "")
+    monkeypatch.setattr(HookCommand, "explain_why_unrunnable", lambda _command: "")
 
 
 @pytest.mark.usefixtures("programs")
 def test_the_example_is_a_configuration_without_a_doubt() -> None:
-    loaded = load_client(ROOT / "config/example-client.yml", {})
+    loaded = load_agent_config(ROOT / "config/example-client.yml", {})
     assert loaded.warnings == ()
-    assert list(loaded.config.wanted) == ["letsencrypt/www.example.com", "wildcard"]
+    assert list(loaded.config.certificates_by_identity) == ["letsencrypt/www.example.com", "wildcard"]
 
 
 @pytest.mark.usefixtures("programs")
@@ -51,9 +51,9 @@ def test_the_example_is_still_one_with_all_its_comments_taken_away_and_says_ever
     bundle, path = tmp_path / "ca.pem", tmp_path / "client-config.yml"
     bundle.write_text("-----BEGIN CERTIFICATE-----\n")
     path.write_text(text.replace("/etc/acme-manager/vault-ca.pem", str(bundle)))
-    loaded = load_client(path, {})
+    loaded = load_agent_config(path, {})
     assert loaded.warnings == ()
     assert loaded.config.vault is not None
     said = set(re.findall(r"^[ #-]*(\w+):", EXAMPLE, re.MULTILINE))
     for section in (*SECTIONS["docs/reference/agent-configuration.md"].values(), VaultConfig):
-        assert set(keys_of(section)) - {"look"} <= said  # the example uses `verify` and `discover` instead
+        assert set(list_section_keys(section)) - {"look"} <= said  # the example uses `verify` and `discover` instead

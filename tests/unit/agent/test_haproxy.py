@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from acme_manager.agent.files.install import check_together
+from acme_manager.agent.files.install import validate_key_and_chain
 from acme_manager.agent.run import OK
 from tests.unit.agent.world import Host, host
 
@@ -23,7 +23,7 @@ def read_as_haproxy_does(folder: Path) -> list[str]:
         if file.name.startswith(".") or file.name.endswith(IGNORED) or file.is_dir():
             continue
         text, key = file.read_text(), file.with_name(f"{file.name}.key")
-        check_together(text, "", text if "PRIVATE KEY" in text else key.read_text())
+        validate_key_and_chain(text, "", text if "PRIVATE KEY" in text else key.read_text())
         loaded.append(file.name)
     return loaded
 
@@ -36,8 +36,8 @@ async def test_haproxy_can_load_a_folder(host: Host, plain: bool) -> None:
         {"domain": "www.example.com", "issuer": "ca", "bundle": True, "name": "shop"},
     ]
     host.configure(*wanted, certificate_keyfile_ext=".crt.key", certificate_plain_files=plain)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     host.server.renew_by_itself("shop")
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert read_as_haproxy_does(host.certificates / "ca") == ["*.example.com.crt", "www.example.com.crt"]
     assert read_as_haproxy_does(host.certificates) == ["shop.crt"]

@@ -14,13 +14,13 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
-from acme_manager.agent.apply import StepRunner
-from acme_manager.agent.files.formats import asked_with
-from acme_manager.agent.hooks import CommandHooks
-from acme_manager.agent.planning import StepKind
+from acme_manager.agent.apply import PlanExecutor
+from acme_manager.agent.files.formats import key_matches_csr
+from acme_manager.agent.hooks import HookRunner
+from acme_manager.agent.planning import StepAction
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
-from acme_manager.agent.server.client import ManagerUnavailable
-from acme_manager.domain.keys import fingerprint
+from acme_manager.agent.server.client import ServerUnavailable
+from acme_manager.domain.keys import hash_pem_text
 from tests.unit.agent.world import Host, Server, fill, host
 
 __all__ = ["host"]
@@ -42,17 +42,17 @@ async def test_a_command_that_failed_runs_again_until_it_succeeds(host: Host) ->
     certificate = {**WWW, "post_cmd_run": noting(own)}
     command = noting(common, then=f"test ! -e {broken}")
     host.configure(certificate, cmd_enabled=True, post_cmd_run=command)
-    assert [(await host.run()).code for _ in range(2)] == [COMMAND_FAILED, COMMAND_FAILED]
+    assert [(await host.run()).exit_code for _ in range(2)] == [COMMAND_FAILED, COMMAND_FAILED]
     (undone,) = host.server.reports[-1]["undone"]
     failed = "'sh -c echo … ; test …' exited with code 1"
     assert undone.startswith(
         f"{NAME}: services may still use an earlier version of the certificate, because {failed}: "
     )
     host.server.away = True
-    assert (await host.run()).code == UNREACHABLE
+    assert (await host.run()).exit_code == UNREACHABLE
     host.server.away = False
     broken.unlink()
-    assert [(await host.run()).code for _ in range(2)] == [OK, OK]
+    assert [(await host.run()).exit_code for _ in range(2)] == [OK, OK]
     assert "undone" not in host.server.reports[-1]
     assert common.read_text() == f"{NAME}\n" * 4
     assert own.read_text() == f"{NAME}\n"  # it succeeded the first time
@@ -66,12 +66,12 @@ async def test_a_command_that_succeeds_while_the_disk_is_full_is_not_repeated(
     with monkeypatch.context() as disk:
         fill(disk)
         for _ in range(3):
-            await agent.run()
+            await agent.plan_and_apply()
             host.clock.at += timedelta(minutes=5)
-    assert [(await agent.run()).code, (await host.run()).code] == [OK, OK]
+    assert [(await agent.plan_and_apply()).exit_code, (await host.run()).exit_code] == [OK, OK]
     assert told.read_text() == f"{NAME}\n"
     host.server.renew_by_itself(NAME)
-    await agent.run()
+    await agent.plan_and_apply()
     assert told.read_text() == f"{NAME}\n" * 2
 
 
@@ -93,9 +93,9 @@ async def test_a_command_that_was_not_reached_runs_after_the_restart(
 ) -> None:
     told = host.folder / "told"
     host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told))
-    await run_until(host, monkeypatch, CommandHooks, "after")
+    await run_until(host, monkeypatch, HookRunner, "after")
     assert not told.exists()
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert told.read_text() == f"{NAME}\n"
 
 
@@ -103,10 +103,10 @@ async def test_a_command_that_failed_runs_again_though_the_record_was_lost(host:
     told, broken = host.folder / "told", host.folder / "broken"
     broken.touch()
     host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told, then=f"test ! -e {broken}"))
-    assert (await host.run()).code == COMMAND_FAILED
+    assert (await host.run()).exit_code == COMMAND_FAILED
     (host.certificates / RECORD).unlink()
     broken.unlink()
-    assert [(await host.run()).code for _ in range(2)] == [OK, OK]
+    assert [(await host.run()).exit_code for _ in range(2)] == [OK, OK]
     assert told.read_text() == f"{NAME}\n" * 2
 
 
@@ -119,14 +119,14 @@ async def test_a_command_also_runs_where_folders_can_not_be_flushed(
 
     monkeypatch.setattr(os, "fsync", fsync)
     host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told := host.folder / "told"))
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert told.read_text() == f"{NAME}\n"
 
 
 async def test_a_command_that_was_disabled_is_made_up_for_once(host: Host) -> None:
     told = host.folder / "told"
     host.configure(WWW, post_cmd_run=noting(told))
-    assert [(await host.run()).code for _ in range(2)] == [OK, OK]
+    assert [(await host.run()).exit_code for _ in range(2)] == [OK, OK]
     assert not told.exists()
     host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told))
     await host.run()
@@ -144,12 +144,12 @@ async def test_a_version_whose_installation_was_interrupted_is_rolled_back_once(
     await host.run()
     old, command = host.text(f"{NAME}.crt"), host.only_with(NAME)
     host.server.renew_by_itself(NAME)
-    await run_until(host, monkeypatch, StepRunner, "_remember")
+    await run_until(host, monkeypatch, PlanExecutor, "_remember")
     assert host.text(f"{NAME}.crt") != old
     host.configure(rolling, cmd_enabled=True, post_cmd_run=command)
-    assert (await host.run()).code == COMMAND_FAILED
+    assert (await host.run()).exit_code == COMMAND_FAILED
     assert host.text(f"{NAME}.crt") == old
-    assert {one.step.action for one in (await host.run()).done} == {StepKind.KEEP}
+    assert {one.step.action for one in (await host.run()).step_results} == {StepAction.KEEP}
 
 
 async def test_the_command_for_a_deleted_certificate_runs_again_too(host: Host) -> None:
@@ -157,17 +157,17 @@ async def test_the_command_for_a_deleted_certificate_runs_again_too(host: Host) 
     host.configure(WWW, OTHER)
     await host.run()
     host.configure(OTHER, cmd_enabled=True, post_cmd_run="false")
-    assert (await host.run()).code == COMMAND_FAILED
+    assert (await host.run()).exit_code == COMMAND_FAILED
     assert list(host.server.kept) == [OTHERS_NAME]
     host.configure(OTHER, cmd_enabled=True, post_cmd_run=noting(told))
-    assert [(await host.run()).code for _ in range(2)] == [OK, OK]
+    assert [(await host.run()).exit_code for _ in range(2)] == [OK, OK]
     assert told.read_text() == f"{NAME}\n"
 
 
 async def test_no_command_runs_if_nothing_could_be_installed(host: Host) -> None:
     told = host.folder / "told"
     host.configure({**WWW, "owner": "no-such-user"}, cmd_enabled=True, post_cmd_run=noting(told))
-    assert [(await host.run()).code for _ in range(2)] == [INCOMPLETE, INCOMPLETE]
+    assert [(await host.run()).exit_code for _ in range(2)] == [INCOMPLETE, INCOMPLETE]
     assert not told.exists()
 
 
@@ -180,7 +180,7 @@ async def test_a_rollback_ends_the_retries_only_for_the_certificates_that_were_r
     host.server.renew_by_itself(OTHERS_NAME)
     command = noting(told, then='test "$ACME_MANAGER_CHANGED" = ' + NAME)
     host.configure(rolling, OTHER, cmd_enabled=True, post_cmd_run=command)
-    assert (await host.run()).code == COMMAND_FAILED
+    assert (await host.run()).exit_code == COMMAND_FAILED
     assert set(json.loads(host.text(RECORD))["commands"]) == {OTHERS_NAME}
 
 
@@ -191,14 +191,14 @@ async def test_a_version_that_was_rolled_back_is_tried_again_after_a_day(host: H
     old = host.text(f"{NAME}.crt")
     new = host.server.renew_by_itself(NAME).cert
     host.configure(rolling, cmd_enabled=True, post_cmd_run=host.only_with(NAME))
-    assert (await host.run()).code == COMMAND_FAILED
+    assert (await host.run()).exit_code == COMMAND_FAILED
     assert host.text(f"{NAME}.crt") == old
     host.configure(rolling, cmd_enabled=True, post_cmd_run="true")
     host.clock.at += timedelta(hours=23)
     await host.run()
     assert host.text(f"{NAME}.crt") == old
     host.clock.at += timedelta(hours=1)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.text(f"{NAME}.crt") == new
 
 
@@ -210,12 +210,12 @@ async def test_a_version_stays_if_the_command_fails_with_the_one_before_as_well(
     host.configure(
         rolling, cmd_enabled=True, post_cmd_run=f"sh -c 'cat {host.certificates}/{NAME}.crt >> {tried}; exit 1'"
     )
-    assert [(await host.run()).code for _ in range(2)] == [COMMAND_FAILED, COMMAND_FAILED]
+    assert [(await host.run()).exit_code for _ in range(2)] == [COMMAND_FAILED, COMMAND_FAILED]
     assert host.text(f"{NAME}.crt") == new
     assert tried.read_text().count("BEGIN") == 3  # from then on, only the command is repeated
     assert tried.read_text().count(new) == 2
     host.configure(rolling, cmd_enabled=True, post_cmd_run="true")
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.counted("local_certificate_rollbacks_total") == 0
 
 
@@ -229,7 +229,7 @@ async def test_no_host_goes_back_to_a_certificate_that_expires_before_the_next_t
     host.clock.at = now if wrong == "no clock" else now - timedelta(days=2)
     host.server.date = now
     host.configure(rolling, cmd_enabled=True, post_cmd_run=command)
-    assert (await host.run()).code == COMMAND_FAILED
+    assert (await host.run()).exit_code == COMMAND_FAILED
     assert host.text(f"{NAME}.crt") == new
 
 
@@ -238,7 +238,7 @@ async def test_equal_commands_are_one_call_for_all_certificates(host: Host) -> N
     reload = noting(told)
     certificates = [{**WWW, "post_cmd_run": reload}, {**WWW, "name": "shop", "post_cmd_run": noting(own)}, OTHER]
     host.configure(*certificates, cmd_enabled=True, post_cmd_run=reload)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert sorted(told.read_text().split()) == sorted([NAME, OTHERS_NAME, "shop"])
     assert told.read_text().count("\n") == 1
     assert own.read_text() == "shop\n"
@@ -259,10 +259,10 @@ async def test_a_command_that_ends_the_agent_is_not_repeated_at_once_and_later_a
 
     for minutes in (4, 8, 16):
         await run_until_told()
-        assert (await host.run()).code == OK  # it may be another agent that runs the command
+        assert (await host.run()).exit_code == OK  # it may be another agent that runs the command
         host.clock.at += timedelta(minutes=minutes - 1)
         outcome = await host.run()
-        assert outcome.code == INCOMPLETE
+        assert outcome.exit_code == INCOMPLETE
         assert (
             "the agent was stopped while post_cmd_run was running; post_cmd_run is retried after 00:"
             in outcome.problems[0]
@@ -270,7 +270,7 @@ async def test_a_command_that_ends_the_agent_is_not_repeated_at_once_and_later_a
         host.clock.at += timedelta(minutes=1)
     assert told.read_text() == f"{NAME}\n" * 3
     host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told))
-    assert [(await host.run()).code for _ in range(2)] == [OK, OK]
+    assert [(await host.run()).exit_code for _ in range(2)] == [OK, OK]
     assert told.read_text() == f"{NAME}\n" * 4
 
 
@@ -283,10 +283,10 @@ async def test_no_host_goes_back_to_a_revoked_certificate(host: Host, known: boo
     old, new = host.text(f"{NAME}.crt"), host.server.renew_by_itself(NAME).cert
     host.configure(rolling, revoke_on_update=not known, cmd_enabled=True, post_cmd_run=host.only_with(NAME))
     if known:
-        host.server.recalled.add(fingerprint(old))
+        host.server.recalled.add(hash_pem_text(old))
     else:
         host.server.tells_versions = False
-    assert (await host.run()).code == COMMAND_FAILED
+    assert (await host.run()).exit_code == COMMAND_FAILED
     assert host.text(f"{NAME}.crt") == new
 
 
@@ -299,16 +299,16 @@ async def test_a_host_that_went_back_goes_forward_once_that_version_is_no_good(h
     host.clock.at += timedelta(days=70)
     new = host.server.renew_by_itself(NAME).cert
     host.configure(rolling, cmd_enabled=True, post_cmd_run=host.only_with(NAME))
-    assert [(await host.run()).code for _ in range(2)] == [COMMAND_FAILED, INCOMPLETE]
+    assert [(await host.run()).exit_code for _ in range(2)] == [COMMAND_FAILED, INCOMPLETE]
     assert host.text(f"{NAME}.crt") == old
     if why == "revoked":
-        host.server.recalled.add(fingerprint(old))
+        host.server.recalled.add(hash_pem_text(old))
     else:  # earlier releases also went back to what was about to expire
         host.clock.at += timedelta(days=19, hours=12)
         record = json.loads(host.text(RECORD))
         record["certificates"][NAME]["given_up_at"] = host.clock.at.timestamp()
         (host.certificates / RECORD).write_text(json.dumps(record))
-    assert (await host.run()).code == COMMAND_FAILED
+    assert (await host.run()).exit_code == COMMAND_FAILED
     assert host.text(f"{NAME}.crt") == new
 
 
@@ -320,15 +320,15 @@ async def test_what_is_replaced_is_revoked_once_the_commands_have_succeeded(host
     common = {"revoke_on_update": True, "cmd_enabled": True, "post_cmd_run": command}
     broken.touch()
     host.configure({**wanted, "san": "api.example.com"}, **common)
-    assert (await host.run()).code == COMMAND_FAILED
+    assert (await host.run()).exit_code == COMMAND_FAILED
     assert (host.text(f"{NAME}.crt"), host.server.revoked) == (old, [])
     broken.unlink()
     host.server.losing_answers = True
-    assert (await host.run(forced=True)).code == INCOMPLETE
+    assert (await host.run(forced=True)).exit_code == INCOMPLETE
     assert host.text(f"{NAME}.crt") != old
     host.server.losing_answers = False
     host.server.revoked.clear()
-    assert [(await host.run()).code for _ in range(2)] == [OK, OK]
+    assert [(await host.run()).exit_code for _ in range(2)] == [OK, OK]
     assert host.server.revoked == ["www.example.com"]
 
 
@@ -340,13 +340,13 @@ async def test_nothing_is_revoked_before_the_service_was_reloaded(host: Host, mo
     common = {"revoke_on_update": True, "cmd_enabled": True, "post_cmd_run": f"test ! -e {broken}"}
     host.configure({**WWW, "san": "api.example.com"}, **common)
     with monkeypatch.context() as lost:
-        lost.setattr(Server, "has_revoked", AsyncMock(side_effect=ManagerUnavailable("no answer")))
-        assert (await host.run()).code == INCOMPLETE
+        lost.setattr(Server, "has_revoked", AsyncMock(side_effect=ServerUnavailable("no answer")))
+        assert (await host.run()).exit_code == INCOMPLETE
     assert host.server.revoked == []
-    assert (await host.run()).code == COMMAND_FAILED
+    assert (await host.run()).exit_code == COMMAND_FAILED
     assert host.server.revoked == []
     broken.unlink()
-    assert (await host.run(forced=True)).code == OK
+    assert (await host.run(forced=True)).exit_code == OK
     assert host.server.revoked == ["www.example.com"]
 
 
@@ -362,10 +362,10 @@ async def test_what_an_earlier_release_forgets_to_revoke_is_revoked_with_the_nex
     record = json.loads(host.text(RECORD))
     assert record["certificates"][NAME].pop("doomed")
     (host.certificates / RECORD).write_text(json.dumps(record))
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.server.revoked == []  # it may not have been meant to be
     host.configure({**wanted, "san": "more.example.com"}, **common)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.server.revoked == ["www.example.com"]
 
 
@@ -375,8 +375,8 @@ async def test_the_key_of_a_version_that_was_given_up_is_not_taken_for_a_new_one
     await host.run()
     command = host.only_with(NAME)
     host.configure({**wanted, "san": "api.example.com"}, cmd_enabled=True, post_cmd_run=command)
-    assert (await host.run()).code == COMMAND_FAILED
+    assert (await host.run()).exit_code == COMMAND_FAILED
     given_up = host.server.kept[NAME].certificate.csr
     host.configure({**wanted, "san": "shop.example.com"})
-    assert (await host.run()).code == OK
-    assert not asked_with(host.text(f"{NAME}.key"), given_up)
+    assert (await host.run()).exit_code == OK
+    assert not key_matches_csr(host.text(f"{NAME}.key"), given_up)

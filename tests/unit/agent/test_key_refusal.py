@@ -2,11 +2,11 @@
 
 import pytest
 
-from acme_manager.agent.files.formats import asked_with
+from acme_manager.agent.files.formats import key_matches_csr
 from acme_manager.agent.run import OK
 from acme_manager.agent.server.client import KeyRefused
-from acme_manager.agent.server.key_refusal import refuses_key
-from acme_manager.domain.keys import same_key
+from acme_manager.agent.server.key_refusal import is_key_rejection_problem
+from acme_manager.domain.keys import csrs_have_same_key
 from tests.unit.agent.world import Server, host
 
 __all__ = ["host"]
@@ -32,7 +32,7 @@ LAST_RELEASE = (
     ],
 )
 def test_a_refusal_of_the_key_is_told_apart_from_other_problems(problem, refused):
-    assert refuses_key(problem) is refused
+    assert is_key_rejection_problem(problem) is refused
 
 
 def refuse_first_key(monkeypatch):
@@ -42,7 +42,7 @@ def refuse_first_key(monkeypatch):
     async def refusing(server, params, **options):
         if not refused:
             refused.append(params["csr"])
-        if same_key(params["csr"], refused[0]):
+        if csrs_have_same_key(params["csr"], refused[0]):
             refusal = KeyRefused("create another key")
             refusal.csr = params["csr"]
             raise refusal
@@ -60,7 +60,7 @@ async def test_a_refused_key_is_replaced_in_the_same_run(host, monkeypatch, inst
         host.server.kept.clear()
     refused = refuse_first_key(monkeypatch)
     assert (await host.run()).code == OK
-    assert not asked_with(host.text(KEY_FILE), refused[0])
+    assert not key_matches_csr(host.text(KEY_FILE), refused[0])
 
 
 async def test_a_key_that_the_agent_must_not_generate_stays_and_the_error_says_what_to_do(host, monkeypatch):

@@ -14,8 +14,8 @@ import trio
 from prometheus_client import CollectorRegistry, Gauge
 from trio.testing import MockClock
 
-from acme_manager.agent.flags import ClientFlags
-from acme_manager.agent.metrics import _AGAIN, _MOST, serve_metrics
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.metrics import _LISTEN_RETRY_SECONDS, _MAX_CONNECTIONS, serve_metrics
 from tests.parts.program import PATIENCE, free_port
 from tests.parts.tls import client_context, server_files
 
@@ -25,7 +25,7 @@ async def serving(registry: CollectorRegistry | None = None, **flags: Any) -> As
     """Yield the port."""
     registry, port = registry or CollectorRegistry(), free_port()
     in_flight = Gauge("in_flight", "Requests", registry=registry)
-    given = ClientFlags(listen_address=f"127.0.0.1:{port}", **flags)
+    given = AgentFlags(listen_address=f"127.0.0.1:{port}", **flags)
     with trio.fail_after(PATIENCE):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve_metrics, given, registry, in_flight)
@@ -103,7 +103,8 @@ async def test_connections_that_nobody_closes_make_room_for_newer_ones(tmp_path:
     flags = {"tls_cert_file": str(files.chain), "tls_key_file": str(files.key)} if tls else {}
     async with serving(http_read_header_timeout=10 * PATIENCE, **flags) as port, AsyncExitStack() as left_open:
         first, *_others = [
-            await left_open.enter_async_context(await trio.open_tcp_stream("127.0.0.1", port)) for _ in range(_MOST)
+            await left_open.enter_async_context(await trio.open_tcp_stream("127.0.0.1", port))
+            for _ in range(_MAX_CONNECTIONS)
         ]
         url = f"{'https' if tls else 'http'}://localhost:{port}/metrics"
         async with httpx.AsyncClient(verify=client_context(), trust_env=False, timeout=PATIENCE) as client:
@@ -134,12 +135,12 @@ async def test_an_address_that_is_taken_is_told_and_tried_again(
     port = taken.socket.getsockname()[1]
     registry = CollectorRegistry()
     in_flight = Gauge("in_flight", "Requests", registry=registry)
-    with trio.fail_after(_AGAIN + PATIENCE):
+    with trio.fail_after(_LISTEN_RETRY_SECONDS + PATIENCE):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(serve_metrics, ClientFlags(listen_address=f"127.0.0.1:{port}"), registry, in_flight)
+            nursery.start_soon(serve_metrics, AgentFlags(listen_address=f"127.0.0.1:{port}"), registry, in_flight)
             while "endpoint can't be started" not in capsys.readouterr().out:  # noqa: ASYNC110 a log has no events
                 await trio.sleep(0.01)
             await taken.aclose()
-            forward_clock.jump(_AGAIN)
+            forward_clock.jump(_LISTEN_RETRY_SECONDS)
             await until_it_listens(port)
             nursery.cancel_scope.cancel()

@@ -11,10 +11,10 @@ import trio
 
 from acme_manager.agent import run
 from acme_manager.agent.run import INCOMPLETE, OK
-from acme_manager.agent.subcommands import Subcommands
+from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.verification import services, verifier
-from acme_manager.agent.verification.listeners import Readers
-from acme_manager.agent.verification.service_config import OtherFiles
+from acme_manager.agent.verification.listeners import CertificateFileAccessMonitor
+from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
 from tests.unit.agent.world import Host, Server, host
 
 __all__ = ["host"]
@@ -35,7 +35,7 @@ async def assert_main_job_succeeds(host: Host, **entry) -> None:
     reloaded = host.folder / "reloaded"
     host.configure(WWW | entry, cmd_enabled=True, post_cmd_run=f"touch {reloaded}")
     result = await host.run()
-    assert (result.code, result.problems) == (OK, [])
+    assert (result.exit_code, result.problems) == (OK, [])
     assert host.server.kept[NAME].cert in host.text(f"{NAME}.crt")
     assert reloaded.exists()
 
@@ -58,21 +58,21 @@ async def test_failed_verification_is_reported_as_not_verified(
 ) -> None:
     monkeypatch.setattr(f"acme_manager.agent.verification.{target}", replacement)
     host.configure(WWW | entry)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert failures(host, "verification", reason) == 1
     (reported,) = host.server.reports[-1]["certificates"]
     assert "served" not in reported
     assert reported["unseen"].startswith("verification timed out" if reason == "timeout" else "verification failed")
     assert host.counted("local_certificate_served_unseen", issuer="ca", name="", domain=WWW["domain"]) == 1
     capsys.readouterr()
-    assert await Subcommands(runner=host.runner(json=True)).run("status", ()) == OK
+    assert await AgentSubcommands(runner=host.runner(json=True)).run("status", ()) == OK
     output = capsys.readouterr().out
     assert json.loads(output[output.index("[\n") :])[0]["verification"] == "not_verified"
 
 
 async def test_blocked_thread_does_not_hold_up_the_run(host: Host, monkeypatch) -> None:
     release = threading.Event()
-    monkeypatch.setattr(services, "listeners", lambda: release.wait(60))
+    monkeypatch.setattr(services, "find_tcp_listeners", lambda: release.wait(60))
     monkeypatch.setattr(verifier, "_HOST_TIMEOUT_SECONDS", 0.05)
     try:
         await assert_main_job_succeeds(host)
@@ -82,7 +82,7 @@ async def test_blocked_thread_does_not_hold_up_the_run(host: Host, monkeypatch) 
 
 
 async def test_failed_discovery_neither_stops_verification_nor_empties_the_inventory(host: Host, monkeypatch) -> None:
-    monkeypatch.setattr(OtherFiles, "read", crash)
+    monkeypatch.setattr(UnmanagedCertificateScanner, "scan_config_files", crash)
     with structlog.testing.capture_logs() as logged:
         await assert_main_job_succeeds(host)
     assert (failures(host, "discovery", "error"), failures(host, "verification", "error")) == (1, 0)
@@ -102,8 +102,8 @@ async def test_failed_report_does_not_fail_the_run(host: Host, monkeypatch, repl
 
 
 async def test_crash_of_the_file_watcher_does_not_end_the_service(host: Host, monkeypatch) -> None:
-    monkeypatch.setattr(Readers, "run", crash)
-    await host.runner().verifier.listen(lambda: None)
+    monkeypatch.setattr(CertificateFileAccessMonitor, "run", crash)
+    await host.runner().verifier.monitor_file_reads(lambda: None)
     assert failures(host, "discovery", "error") == 1
 
 
@@ -113,9 +113,9 @@ async def test_nothing_is_deleted_while_its_users_are_unknown(host: Host, monkey
     await host.run()
     host.configure(other)
     with monkeypatch.context() as broken:
-        broken.setattr(services, "listeners", crash)
+        broken.setattr(services, "find_tcp_listeners", crash)
         result = await host.run()
-    assert (result.code, NAME in host.server.kept) == (INCOMPLETE, True)
+    assert (result.exit_code, NAME in host.server.kept) == (INCOMPLETE, True)
     assert "a service may still use the certificate" in result.problems[0]
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert NAME not in host.server.kept

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from acme_manager.agent.run import INCOMPLETE, OK
-from acme_manager.agent.server.client import ManagerRefused, ManagerUnavailable
-from acme_manager.agent.server.report import this_host
+from acme_manager.agent.server.client import ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.report import get_reported_host_name
 from tests.unit.agent.world import Host, host
 
 __all__ = ["host"]
@@ -29,19 +29,19 @@ def another(host: Host) -> Host:
 
 async def remove_from_configuration(host: Host, **common: Any) -> None:
     host.configure(STAYS, backup=True, **common)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
 
 
 async def test_a_certificate_shared_through_the_backup_is_deleted_only_by_the_host_that_created_it(host: Host) -> None:
     sharing = another(host)
     for one in (host, sharing, sharing):
         one.configure(WWW, STAYS, backup=True)
-        assert (await one.run()).code == OK
+        assert (await one.run()).exit_code == OK
     assert sharing.text(f"{NAME}.key") == host.text(f"{NAME}.key")
     host.server.renew_by_itself(NAME)
-    assert (await sharing.run()).code == OK
+    assert (await sharing.run()).exit_code == OK
     sharing.configure({**WWW, "san": "api.example.com"}, STAYS, backup=True)
-    assert (await sharing.run()).code == OK
+    assert (await sharing.run()).exit_code == OK
     await remove_from_configuration(sharing, revoke_on_delete=True)
     assert NAME in host.server.kept
     await remove_from_configuration(host)
@@ -53,7 +53,7 @@ async def test_what_a_lost_record_listed_is_never_deleted(host: Host) -> None:
     await host.run()
     (host.certificates / RECORD).write_text("{")
     for _ in range(2):
-        assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == OK
         host.server.renew_by_itself(NAME)
     await remove_from_configuration(host)
     assert NAME in host.server.kept
@@ -62,9 +62,9 @@ async def test_what_a_lost_record_listed_is_never_deleted(host: Host) -> None:
 async def test_a_certificate_is_ours_even_if_the_answer_to_its_request_was_lost(host: Host) -> None:
     host.configure(WWW, STAYS, backup=True)
     host.server.losing_answers = True
-    assert (await host.run()).code == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
     host.server.losing_answers = False
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     await remove_from_configuration(host)
     assert list(host.server.kept) == [STAYING]
 
@@ -79,7 +79,7 @@ async def test_a_certificate_of_the_go_program_is_ours_even_if_it_was_renewed_in
     for ending, text in texts.items():
         (host.certificates / f"{NAME}{ending}").write_text(text)
     host.server.renew_by_itself(NAME)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     await remove_from_configuration(host)
     assert list(host.server.kept) == [STAYING]
 
@@ -88,13 +88,16 @@ async def test_a_certificate_of_the_go_program_is_ours_even_if_it_was_renewed_in
     ("others", "reason"),
     [
         (
-            {this_host(): "f", "web1": "f"},
+            {get_reported_host_name(): "f", "web1": "f"},
             f"web1 still lists it: if this host was renamed from web1, run: acme-manager-client delete {NAME}; "
             "otherwise, switch this host's services to other files, "
             "then delete .acme-manager-client.json in certificate_dir",
         ),
-        (ManagerRefused("the token lacks the scope 'read'", 403), "not check whether another host uses it: the token"),
-        (ManagerUnavailable("no server answered"), "not check whether another host uses it: no server"),
+        (
+            ServerRejectedRequest("the token lacks the scope 'read'", 403),
+            "not check whether another host uses it: the token",
+        ),
+        (ServerUnavailable("no server answered"), "not check whether another host uses it: no server"),
     ],
 )
 async def test_what_another_host_may_list_stays_until_none_does(host: Host, others: Any, reason: str) -> None:
@@ -103,12 +106,12 @@ async def test_what_another_host_may_list_stays_until_none_does(host: Host, othe
     host.configure(STAYS, revoke_on_delete=True)
     host.server.others = others
     outcome = await host.run()
-    assert outcome.code == INCOMPLETE
+    assert outcome.exit_code == INCOMPLETE
     assert reason in outcome.problems[0]
     assert host.counted("client_deletions_held_back") == 1
     assert (host.certificates / f"{NAME}.crt").exists()
-    host.server.others = {this_host(): "f"}
-    assert (await host.run()).code == OK
+    host.server.others = {get_reported_host_name(): "f"}
+    assert (await host.run()).exit_code == OK
     assert list(host.server.kept) == [STAYING]
 
 
@@ -135,15 +138,15 @@ async def test_only_names_that_another_host_has_taken_over_are_not_changed_back(
 
     host.configure(WWW, revoke_on_update=True)  # a change here is one that both are to have
     host.server.revoked.clear()
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.server.revoked == []  # web1 still has it
     host.server.others = {"web1": host.server.kept[NAME].certificate.fingerprint}
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.server.revoked == ["www.example.com"]
 
     host.server.kept[NAME] = theirs  # somebody has changed it on the server
     theirs = host.server.renew_by_itself(NAME)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert "web1 lists the same certificate, and san on the server now differs" in (await host.run()).problems[0]
     assert host.server.kept[NAME].cert == theirs.cert == host.text(f"{NAME}.crt")
 
@@ -153,7 +156,7 @@ async def test_before_a_host_replaces_what_another_one_has_it_says_what_both_nee
     await host.run()
     host.server.others = {"web1": host.server.kept[NAME].certificate.fingerprint}
     (host.certificates / f"{NAME}.key").unlink()
-    (step,) = [one.step for one in (await host.run()).done]
+    (step,) = [one.step for one in (await host.run()).step_results]
     assert "web1 uses the old certificate, and can only get the new key if certificate_backup" in step.reason
 
 
@@ -165,14 +168,14 @@ async def test_two_hosts_that_want_something_else_of_one_certificate_do_not_chan
     other.folder.mkdir()
     for one in (host, other):
         one.configure(WWW, backup=True)
-        assert (await one.run()).code == OK
+        assert (await one.run()).exit_code == OK
     host.configure({**WWW, **changed}, backup=True)  # and the other one is not reached by that
     host.server.others = {"another": "has not reported yet"}
     ran = [await one.run() for _ in range(3) for one in (host, other)]
     assert host.server.calls == ["create", "update"]
     assert host.server.kept[NAME].cert == host.text(f"{NAME}.crt") == other.text(f"{NAME}.crt")
-    assert {one.code for one in ran[::2]} == {OK}
-    assert ran[-1].code == (OK if "labels" in changed else INCOMPLETE)
+    assert {one.exit_code for one in ran[::2]} == {OK}
+    assert ran[-1].exit_code == (OK if "labels" in changed else INCOMPLETE)
 
 
 async def test_key_mismatch_names_the_host_that_has_replaced_the_key(host: Host) -> None:

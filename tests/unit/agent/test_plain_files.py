@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.files.install import check_together, roll_back
-from acme_manager.agent.files.layout import paths_of
+from acme_manager.agent.files.install import roll_back_to_previous_version, validate_key_and_chain
+from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
 from tests.unit.agent.earlier import configure, move_in
 from tests.unit.agent.files.test_install import put
@@ -37,15 +37,15 @@ def check(host: Host, *, plain: bool = True) -> None:
     """All files are of the kind that is asked for, and show what the server has."""
     assert {path.is_symlink() for path in names(host)} == {not plain}
     certificate, key, chain, combined = (path.read_text() for path in names(host))
-    check_together(certificate, chain, key)
+    validate_key_and_chain(certificate, chain, key)
     assert certificate == host.server.kept[NAME].cert
     assert combined == key + certificate + chain
 
 
 async def actions(host: Host) -> set[str]:
     outcome = await host.run()
-    assert outcome.code == OK, outcome
-    return {str(one.step.action) for one in outcome.done}
+    assert outcome.exit_code == OK, outcome
+    return {str(one.step.action) for one in outcome.step_results}
 
 
 async def test_a_renewal_is_written_into_the_files_that_are_there(host: Host) -> None:
@@ -78,7 +78,7 @@ async def test_a_version_that_a_command_fails_with_is_given_up(host: Host) -> No
     host.server.renew_by_itself(NAME)
     common = {"certificate_plain_files": True, "cmd_enabled": True, "post_cmd_run": host.only_with(NAME)}
     host.configure({**WWW, "rollback": True}, **common)
-    assert (await host.run()).code == COMMAND_FAILED
+    assert (await host.run()).exit_code == COMMAND_FAILED
     assert (host.text(f"{NAME}.crt"), inodes(host)) == (old, before)
 
 
@@ -96,12 +96,12 @@ async def test_files_from_before_the_agent_stay_the_same_files(host: Host) -> No
 
 async def test_what_was_edited_by_hand_is_replaced_and_can_be_gone_back_to(host: Host) -> None:
     common = CommonSection(certificate_dir=host.certificates, certificate_plain_files=True)
-    at = paths_of(common, "ca/example.com")
+    at = get_certificate_paths(common, "ca/example.com")
     put(at, "one")
     at.certificate.write_text("by hand")
     put(at, "two")
     assert at.certificate.read_text() == "two .crt"
-    assert roll_back(at)
+    assert roll_back_to_previous_version(at)
     assert (at.certificate.read_text(), at.key.read_text()) == ("by hand", "one .key")
 
 
@@ -137,8 +137,8 @@ async def test_plain_files_need_no_links(host: Host, monkeypatch: pytest.MonkeyP
         assert await actions(host) == {"fetch"}
         check(host)
         assert await actions(host) == {"keep"}
-    at = paths_of(CommonSection(certificate_dir=host.certificates, certificate_plain_files=True), NAME)
-    assert roll_back(at)
+    at = get_certificate_paths(CommonSection(certificate_dir=host.certificates, certificate_plain_files=True), NAME)
+    assert roll_back_to_previous_version(at)
     assert host.text(f"{NAME}.crt") == old
 
 
@@ -160,7 +160,7 @@ async def test_without_links_nothing_is_ordered_that_needs_them(host: Host, monk
         patched.setattr(os, "symlink", no_links)
         host.configure(WWW)
         outcome = await host.run()
-        assert outcome.code == INCOMPLETE
+        assert outcome.exit_code == INCOMPLETE
         assert "'certificate_plain_files: true'" in outcome.problems[0]
         assert host.server.calls == []
         host.configure(WWW, certificate_plain_files=True)

@@ -13,45 +13,47 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.agent.config.model import (
-    ClientConfig,
+    AgentConfig,
+    CertificateFileFormat,
     CommonSection,
-    Format,
+    ConfiguredCertificate,
     KeyRenewal,
-    ListedNames,
-    WantedCertificate,
+    ListedCertificate,
 )
-from acme_manager.agent.diff import is_older, wish_of
+from acme_manager.agent.diff import digest_configured_settings, is_older_than_installed
 from acme_manager.agent.planning import (
+    FailedServerQuery,
     FileState,
-    Neighbour,
-    NeighbourState,
-    OnDisk,
+    InstalledFilesState,
+    OtherAgentConfig,
+    OtherConfigStatus,
+    PlanInput,
     PlannedStep,
-    Situation,
-    StepKind,
-    Unknown,
-    plan,
+    StepAction,
+    plan_steps,
 )
-from acme_manager.agent.state.model import Imported, KnownCertificate
-from acme_manager.domain.certificate import Certificate, StoredCertificate, quoted
-from acme_manager.domain.keys import fingerprint
+from acme_manager.agent.state.model import CertificateStateEntry, ImportRecord
+from acme_manager.domain.certificate import Certificate, StoredCertificate, encode_quoted_text
+from acme_manager.domain.keys import hash_pem_text
 from tests.fakes.secrets import pem
 
 NOW, DAY = 1_000_000_000.0, 86400.0
 NAME = "ca/example.com"
-WANTED = WantedCertificate(issuer="ca", domain="example.com")
-PRESENT = ListedNames(issuer="ca", domain="example.com", key_type="EC256", fingerprint="f", quoted_csr=quoted("c"))
+WANTED = ConfiguredCertificate(issuer="ca", domain="example.com")
+PRESENT = ListedCertificate(
+    issuer="ca", domain="example.com", key_type="EC256", fingerprint="f", quoted_csr=encode_quoted_text("c")
+)
 THERE, MISSING, UNREADABLE = FileState.PRESENT, FileState.MISSING, FileState.UNREADABLE
-ON_DISK = OnDisk(
+ON_DISK = InstalledFilesState(
     certificate=THERE,
     key=THERE,
     chain=THERE,
     fingerprint="f",
-    key_fits=True,
+    key_matches=True,
     key_type="ec256",
 )
-ENTRY = KnownCertificate(issuer="ca", domain="example.com", ours=True, fingerprint="f")
-STAYS = WantedCertificate(issuer="ca", domain="stays.org")
+ENTRY = CertificateStateEntry(issuer="ca", domain="example.com", ours=True, fingerprint="f")
+STAYS = ConfiguredCertificate(issuer="ca", domain="stays.org")
 FLAGS = ("new_key", "blocked", "held", "final", "spared")
 Changes = Mapping[str, Any]
 SAME: Changes = {}
@@ -65,13 +67,13 @@ def situation(
     entry: Changes = SAME,
     alone: bool = False,
     **more: Any,
-) -> Situation:
+) -> PlanInput:
     """One where nothing is to be done, but for some changes; None: there is no such thing. `alone`: nothing stays."""
     stays = {} if alone else {STAYS.identity: STAYS}
     listed = stays if wanted is None else {NAME: attrs.evolve(WANTED, **wanted), **stays}
     server = {identity: replace(PRESENT, domain=one.domain) for identity, one in stays.items()}
     facts = {
-        "config": ClientConfig(
+        "config": AgentConfig(
             common=CommonSection(**{"certificate_deploy": True, **common}), certificates=tuple(listed.values())
         ),
         "server": server if present is None else {NAME: replace(PRESENT, **present), **server},
@@ -80,12 +82,12 @@ def situation(
         "listed": frozenset({NAME, *stays}),
         "now": NOW,
     }
-    return Situation(**facts | more)
+    return PlanInput(**facts | more)
 
 
-def step_for(identity: str, situation: Situation) -> PlannedStep | None:
+def step_for(identity: str, situation: PlanInput) -> PlannedStep | None:
     """What is planned for a certificate, which gets one step at most."""
-    steps = [step for step in plan(situation) if step.identity == identity]
+    steps = [step for step in plan_steps(situation) if step.identity == identity]
     assert len(steps) <= 1
     return steps[0] if steps else None
 
@@ -104,7 +106,7 @@ RENEW = {"key_renewal": KeyRenewal.RENEW}
 DEVICE = {"device_key": True}
 ONE_MORE = {"san": "x.example.com"}
 OTHER_KEY = {"key_type": "rsa2048"}
-IMPORTED = {"imported": Imported(source="/a.pem", names=("example.com",), not_after=NOW + DAY, order_from=NOW + 1)}
+IMPORTED = {"imported": ImportRecord(source="/a.pem", names=("example.com",), not_after=NOW + DAY, order_from=NOW + 1)}
 GIVEN_UP = {"given_up": "f", "given_up_at": NOW}
 # What follows are whole situations.
 GONE = {"wanted": None}
@@ -115,20 +117,20 @@ UNSAVED = {"backed_up": True, "entry": {"unsaved": True}}
 UNCLEAR = {"unclear": "a typo"}
 IN_USE = {"in_use": {NAME: "/nginx.conf has its files: take them out there"}}
 SHARED = {"elsewhere": {NAME: {"b": "f"}}}
-AS_BEFORE = {"entry": {"asked": wish_of(CommonSection(certificate_deploy=True), WANTED)}}
-UNSURE = {"elsewhere": {NAME: Unknown("timed out")}}
+AS_BEFORE = {"entry": {"asked": digest_configured_settings(CommonSection(certificate_deploy=True), WANTED)}}
+UNSURE = {"elsewhere": {NAME: FailedServerQuery("timed out")}}
 PULLED = {"pull": True}
 CLEANED = {**GONE, **NOT_THERE, **PULLED, "cleanup": True}
-SILENT = {"server": Unknown("timed out")}
+SILENT = {"server": FailedServerQuery("timed out")}
 BY_HAND = f"if no service on any host uses the certificate any more, run: acme-manager-client delete {NAME}$"
 
 
-def beside(state: NeighbourState) -> Changes:
+def beside(state: OtherConfigStatus) -> Changes:
     """Another configuration lists it, too."""
-    return {"neighbours": [Neighbour(path="/other.yml", state=state, listed=frozenset({NAME}))]}
+    return {"neighbours": [OtherAgentConfig(path="/other.yml", state=state, identities=frozenset({NAME}))]}
 
 
-ORPHAN = beside(NeighbourState.GONE)
+ORPHAN = beside(OtherConfigStatus.GONE)
 
 
 @pytest.mark.parametrize(
@@ -193,17 +195,24 @@ ORPHAN = beside(NeighbourState.GONE)
         ("fetch", "different version", {"disk": {"fingerprint": "e", "key_fits": False}}),
         ("remake new_key", "^the key is missing, and there is no backup$", LOST),
         ("restore", "^the key is missing$", {**LOST, "common": BACKUP}),
-        ("restore", "^the key is missing$", {**LOST, "present": {"quoted_csr": quoted("")}}),
+        ("restore", "^the key is missing$", {**LOST, "present": {"quoted_csr": encode_quoted_text("")}}),
         ("remake", "^the key does not match the certificate, and", {"disk": {"key_fits": False}}),
         ("remake", "^the key does not match", {"disk": {"key_fits": False, "certificate": MISSING}}),
         ("remake new_key", "^the key does not match", {"disk": {"key_fits": False, **OTHER_KEY}}),
         ("fetch", "^the chain file is missing$", {"disk": {"chain": MISSING}}),
         ("keep", "", {"disk": {"chain": MISSING}, "wanted": {"bundle": True}, "present": {"bundle": True}}),
-        ("repair", "must be created: jks, der$", {"wanted": {"formats": (Format.JKS, Format.DER)}}),
+        (
+            "repair",
+            "must be created: jks, der$",
+            {"wanted": {"formats": (CertificateFileFormat.JKS, CertificateFileFormat.DER)}},
+        ),
         (
             "repair",
             "^0644$",
-            {"disk": {"untidy": "0644", "formats": {Format.JKS}}, "wanted": {"formats": (Format.JKS,)}},
+            {
+                "disk": {"untidy": "0644", "formats": {CertificateFileFormat.JKS}},
+                "wanted": {"formats": (CertificateFileFormat.JKS,)},
+            },
         ),
         # A backup has failed.
         ("fetch", "certificate has not been backed up yet", UNSAVED),
@@ -245,7 +254,7 @@ ORPHAN = beside(NeighbourState.GONE)
         (
             "keep blocked",
             "and /other.yml lists the same certificate$",
-            {"present": ONE_MORE, **beside(NeighbourState.PRESENT)},
+            {"present": ONE_MORE, **beside(OtherConfigStatus.PRESENT)},
         ),
         ("remake final", "", {"present": ONE_MORE, **ORPHAN}),
         # Other hosts list it.
@@ -270,17 +279,22 @@ ORPHAN = beside(NeighbourState.GONE)
         ("remove final", "and not on the server either$", {**GONE, **NOT_THERE}),
         ("keep", "because this agent did not create it$", {**GONE, "entry": {"ours": False}}),
         ("nothing", "", {**GONE, **NOT_THERE, "entry": {"ours": False}}),
-        ("keep", "did not create it", {**GONE, **beside(NeighbourState.MOVED)}),
+        ("keep", "did not create it", {**GONE, **beside(OtherConfigStatus.MOVED)}),
         (
             "keep blocked held",
             "^the certificate belongs to /other.yml, which uses",
-            {**GONE, **beside(NeighbourState.PRESENT)},
+            {**GONE, **beside(OtherConfigStatus.PRESENT)},
         ),
         ("keep blocked held", f"configuration file /other.yml, .*; {BY_HAND}", {**GONE, **ORPHAN}),
         (
             "delete final",
             "",
-            {**GONE, "neighbours": [Neighbour(path="/other.yml", state=NeighbourState.PRESENT, listed=frozenset())]},
+            {
+                **GONE,
+                "neighbours": [
+                    OtherAgentConfig(path="/other.yml", state=OtherConfigStatus.PRESENT, identities=frozenset())
+                ],
+            },
         ),
         ("keep blocked held", "not in the configuration, but is kept because a typo$", {**GONE, **UNCLEAR}),
         ("keep blocked held", f"lists no certificates at all; {BY_HAND}", {**GONE, "alone": True}),
@@ -297,7 +311,11 @@ ORPHAN = beside(NeighbourState.GONE)
         ("keep blocked held", f"whether another host uses it: timed out; {BY_HAND}", {**GONE, **UNSURE}),
         ("keep blocked held", "no longer .*, but the host b still lists it: .* from b, ", {**GONE, **SHARED}),
         ("keep blocked held", "no longer .*, but the host b", {**GONE, **UNCLEAR, **SHARED}),
-        ("keep blocked held", "is not in .* because a typo", {**GONE, **UNCLEAR, "elsewhere": {NAME: Unknown("")}}),
+        (
+            "keep blocked held",
+            "is not in .* because a typo",
+            {**GONE, **UNCLEAR, "elsewhere": {NAME: FailedServerQuery("")}},
+        ),
         ("delete final", "", {**GONE, "elsewhere": {NAME: {}}}),
         (
             "keep",
@@ -363,7 +381,7 @@ def test_each_situation_has_its_step(expected: str, reason: str, changes: dict[s
     if step:
         assert re.search(reason, step.reason)
         assert str(step) == f"{step.action} {NAME}: {step.reason}"
-        assert step.present == given.subject(NAME).present
+        assert step.server_certificate == given.for_certificate(NAME).server_certificate
 
 
 MONTH = 30 * DAY
@@ -372,21 +390,21 @@ MONTH = 30 * DAY
 @pytest.mark.parametrize(
     ("recorded", "servers", "expected"),
     [
-        (0.0, None, (StepKind.SCHEDULE, NOW + 50)),
-        (0.0, NOW + 300, (StepKind.SCHEDULE, NOW + 50)),
-        (0.0, NOW + 301, (StepKind.SCHEDULE, NOW + 351)),
-        (0.0, NOW - 301, (StepKind.SCHEDULE, NOW + 50)),
-        (NOW + 1, None, (StepKind.SCHEDULE, NOW + 1)),
-        (NOW, None, (StepKind.DELETE, 0.0)),
-        (1.0, None, (StepKind.DELETE, 0.0)),
-        (NOW, NOW - 301, (StepKind.SCHEDULE, NOW)),
-        (NOW, NOW + 301, (StepKind.DELETE, 0.0)),
-        (NOW + 50 + MONTH, None, (StepKind.SCHEDULE, NOW + 50 + MONTH)),
-        (NOW + 51 + MONTH, None, (StepKind.SCHEDULE, NOW + 50)),
+        (0.0, None, (StepAction.SCHEDULE, NOW + 50)),
+        (0.0, NOW + 300, (StepAction.SCHEDULE, NOW + 50)),
+        (0.0, NOW + 301, (StepAction.SCHEDULE, NOW + 351)),
+        (0.0, NOW - 301, (StepAction.SCHEDULE, NOW + 50)),
+        (NOW + 1, None, (StepAction.SCHEDULE, NOW + 1)),
+        (NOW, None, (StepAction.DELETE, 0.0)),
+        (1.0, None, (StepAction.DELETE, 0.0)),
+        (NOW, NOW - 301, (StepAction.SCHEDULE, NOW)),
+        (NOW, NOW + 301, (StepAction.DELETE, 0.0)),
+        (NOW + 50 + MONTH, None, (StepAction.SCHEDULE, NOW + 50 + MONTH)),
+        (NOW + 51 + MONTH, None, (StepAction.SCHEDULE, NOW + 50)),
     ],
 )
 def test_a_deletion_is_due_by_both_clocks_but_waits_for_no_date_of_a_wrong_one(
-    recorded: float, servers: float | None, expected: tuple[StepKind, float]
+    recorded: float, servers: float | None, expected: tuple[StepAction, float]
 ) -> None:
     entry, common = {"delete_from": recorded}, {"delay_before_delete": 50.0}
     step = step_for(NAME, situation(common, wanted=None, entry=entry, server_now=servers))
@@ -407,12 +425,12 @@ def test_a_deletion_is_due_by_both_clocks_but_waits_for_no_date_of_a_wrong_one(
 def test_a_certificate_stays_if_the_configuration_has_got_another_that_may_be_meant(
     new: dict[str, str], alone: bool, suspected: bool
 ) -> None:
-    one = WantedCertificate(**{"issuer": "ca", **new})
+    one = ConfiguredCertificate(**{"issuer": "ca", **new})
     given = situation(wanted=None, alone=alone)
     config = attrs.evolve(given.config, certificates=(*given.config.certificates, one))
     record = {NAME: ENTRY, STAYS.identity: attrs.evolve(ENTRY, ours=False)}
-    for listed in (given.listed, frozenset()):  # if it is not known what was listed, the record says it
-        step = step_for(NAME, replace(given, config=config, listed=listed, record=record))
+    for listed in (given.previously_configured, frozenset()):  # if it is not known what was listed, the record says it
+        step = step_for(NAME, replace(given, config=config, previously_configured=listed, record=record))
         assert step is not None
         assert (in_short(step), step.replaced_by) == (
             ("keep blocked held", one.identity) if suspected else ("delete final", "")
@@ -427,10 +445,10 @@ def test_all_deletions_are_made_or_none_if_there_are_too_many() -> None:
     second, foreign = attrs.evolve(ENTRY, domain="b.org"), replace(PRESENT, domain="c.org")
     given = replace(given, record={NAME: ENTRY, "ca/b.org": second}, server={**given.server, "ca/c.org": foreign})
     held = ["keep", "keep", "keep blocked held", "keep blocked held"]
-    assert [in_short(step) for step in plan(given)] == held  # one at a time, unless told otherwise
-    assert "2 deletions are due at once, more than -client.max-deletions=1 allows" in plan(given)[-1].reason
+    assert [in_short(step) for step in plan_steps(given)] == held  # one at a time, unless told otherwise
+    assert "2 deletions are due at once, more than -client.max-deletions=1 allows" in plan_steps(given)[-1].reason
     for enough in (2, None):
-        deletions = [in_short(step) for step in plan(replace(given, max_deletions=enough))][2:]
+        deletions = [in_short(step) for step in plan_steps(replace(given, max_deletions=enough))][2:]
         assert deletions == ["delete final", "remove final"]
 
 
@@ -444,7 +462,7 @@ def dated(begins: int, ends: int) -> str:
 
 
 OURS = dated(0, 90)
-RECORDED = attrs.evolve(ENTRY, issued_at=SINCE + 5, fingerprint=fingerprint(OURS))
+RECORDED = attrs.evolve(ENTRY, issued_at=SINCE + 5, fingerprint=hash_pem_text(OURS))
 
 
 def from_server(cert: str, issued_at: int) -> StoredCertificate:
@@ -467,13 +485,16 @@ def from_server(cert: str, issued_at: int) -> StoredCertificate:
     ],
 )
 def test_the_server_has_an_older_version_if_its_clock_and_the_dates_of_the_ca_say_so(
-    begins: int, issued_at: int, entry: KnownCertificate | None, older: bool
+    begins: int, issued_at: int, entry: CertificateStateEntry | None, older: bool
 ) -> None:
-    assert is_older(from_server(dated(begins, 90), issued_at), OURS, entry, ISSUED) is older
+    assert is_older_than_installed(from_server(dated(begins, 90), issued_at), OURS, entry, ISSUED) is older
 
 
 def test_a_version_that_has_expired_is_older_than_one_that_has_not() -> None:
     for theirs, ours, day, older in [(80, 90, 79, False), (80, 90, 80, True), (80, 90, 90, False), (90, 80, 80, False)]:
-        assert is_older(from_server(dated(1, theirs), SINCE), dated(0, ours), None, ISSUED + day * ONE_DAY) is older
-    assert not is_older(from_server(OURS, 1), OURS, None, ISSUED + 90 * ONE_DAY)
-    assert not is_older(from_server(OURS, 1), "no certificate", None, ISSUED)
+        assert (
+            is_older_than_installed(from_server(dated(1, theirs), SINCE), dated(0, ours), None, ISSUED + day * ONE_DAY)
+            is older
+        )
+    assert not is_older_than_installed(from_server(OURS, 1), OURS, None, ISSUED + 90 * ONE_DAY)
+    assert not is_older_than_installed(from_server(OURS, 1), "no certificate", None, ISSUED)

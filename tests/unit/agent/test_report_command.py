@@ -13,10 +13,10 @@ import pytest
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from cryptography.hazmat.primitives.serialization.pkcs12 import serialize_key_and_certificates
 
-from acme_manager.agent.adopt import find
+from acme_manager.agent.adopt import scan_for_certificates
 from acme_manager.agent.run import INCOMPLETE, OK
-from acme_manager.agent.server.client import ManagerRefused, ManagerUnavailable
-from acme_manager.agent.subcommands import Subcommands
+from acme_manager.agent.server.client import ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.errors import NotFound
 from tests.unit.agent.world import Host, host
 from tests.unit.domain.test_pem_files import BEGIN, CHAIN, KEY, LEAF, made, pem, scan
@@ -28,7 +28,7 @@ EVENT = {"EVENT": "discovered_cert", "LOG_URI": "https://log.example/2026/", "EN
 
 async def report(host: Host, *names: str, **environ: str) -> int:
     runner = attrs.evolve(host.runner(), environ=environ)
-    return await Subcommands(runner=runner).run("report", names)
+    return await AgentSubcommands(runner=runner).run("report", names)
 
 
 def told(host: Host) -> list[tuple[str, str]]:
@@ -81,7 +81,7 @@ async def test_a_folder_that_can_not_be_read_is_not_taken_for_an_empty_one(
     assert await report(host, str(host.folder)) == OK
     assert await report(host, str(host.folder / "live")) == INCOMPLETE
     assert capsys.readouterr().err == 2 * f"{host.folder}/live: Permission denied\n"
-    assert find(host.folder).troubles == [f"{host.folder}/live: Permission denied"]
+    assert scan_for_certificates(host.folder).errors == [f"{host.folder}/live: Permission denied"]
 
 
 async def test_certspotter_hook_succeeds_and_queues_certificates_while_the_server_is_down(
@@ -102,13 +102,13 @@ async def test_certspotter_hook_succeeds_and_queues_certificates_while_the_serve
 
     with monkeypatch.context() as patched:
         patched.setattr(type(host.server), "tell_found", refuse)
-        error: Exception = ManagerRefused("there is no room", 400)
+        error: Exception = ServerRejectedRequest("there is no room", 400)
         assert await report(host, **state, **EVENT, CERT_FILENAME=str(saved)) == OK
         assert not queue.exists()
-        for error in (ManagerRefused("token expired", 401), ManagerUnavailable("no server answered")):
+        for error in (ServerRejectedRequest("token expired", 401), ServerUnavailable("no server answered")):
             assert await report(host, **state, **EVENT | {"ENTRY_INDEX": "8"}, CERT_FILENAME=str(saved)) == OK
             assert f"{error}. The report is queued in {queue}" in capsys.readouterr().err
-        with pytest.raises(ManagerUnavailable):
+        with pytest.raises(ServerUnavailable):
             await report(host, **state)
     assert await report(host, **state) == OK
     assert told(host) == [("https://log.example/2026#8", str(saved))]
@@ -127,5 +127,5 @@ async def test_protected_keystore_in_a_folder_is_named_and_read_with_its_passwor
     assert "-password-file" in errors
     (host.folder / "password").write_text("secret\n")
     flags = attrs.evolve(host.runner().flags, password_file=str(host.folder / "password"))
-    assert await Subcommands(runner=attrs.evolve(host.runner(), flags=flags)).run("report", [str(keystore)]) == OK
+    assert await AgentSubcommands(runner=attrs.evolve(host.runner(), flags=flags)).run("report", [str(keystore)]) == OK
     assert told(host) == [("", str(keystore))]

@@ -10,7 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.agent.resources import KeptOpen
+from acme_manager.agent.resources import ReusableResource
 
 
 class Doors:
@@ -34,20 +34,20 @@ class Doors:
 
 
 async def test_without_a_nursery_each_use_opens_it_anew() -> None:
-    doors, kept = Doors(), KeptOpen[str]()
+    doors, kept = Doors(), ReusableResource[str]()
     for _ in range(2):
-        async with kept.use(1, doors.to("a")) as value:
+        async with kept.open_or_reuse(1, doors.to("a")) as value:
             assert value == "a"
     assert doors.seen == ["a opened", "a closed"] * 2
 
 
 async def test_it_stays_open_until_another_is_wanted_and_nobody_uses_it(nursery: trio.Nursery) -> None:
-    doors, kept = Doors(), KeptOpen[str]()
+    doors, kept = Doors(), ReusableResource[str]()
     kept.nursery = nursery
-    async with kept.use(1, doors.to("a")):
+    async with kept.open_or_reuse(1, doors.to("a")):
         pass
-    async with kept.use(1, doors.to("a")):
-        async with kept.use(2, doors.to("b")) as value:
+    async with kept.open_or_reuse(1, doors.to("a")):
+        async with kept.open_or_reuse(2, doors.to("b")) as value:
             assert value == "b"
         await trio.testing.wait_all_tasks_blocked()
         assert doors.seen == ["a opened", "b opened"]
@@ -56,19 +56,19 @@ async def test_it_stays_open_until_another_is_wanted_and_nobody_uses_it(nursery:
 
 
 async def test_what_can_not_be_opened_replaces_nothing(nursery: trio.Nursery) -> None:
-    doors, kept = Doors(), KeptOpen[str]()
+    doors, kept = Doors(), ReusableResource[str]()
     kept.nursery = nursery
-    async with kept.use(1, doors.to("a")):
+    async with kept.open_or_reuse(1, doors.to("a")):
         pass
     with pytest.raises(OSError, match="broken"):
-        async with kept.use(2, doors.to("broken")):
+        async with kept.open_or_reuse(2, doors.to("broken")):
             pass
-    async with kept.use(1, doors.to("c")) as value:
+    async with kept.open_or_reuse(1, doors.to("c")) as value:
         assert value == "a"
 
 
 async def test_one_that_fails_meanwhile_is_opened_again(nursery: trio.Nursery) -> None:
-    doors, kept, fails = Doors(), KeptOpen[str](), trio.Event()
+    doors, kept, fails = Doors(), ReusableResource[str](), trio.Event()
     kept.nursery = nursery
 
     @asynccontextmanager
@@ -81,8 +81,8 @@ async def test_one_that_fails_meanwhile_is_opened_again(nursery: trio.Nursery) -
         await fails.wait()
         raise RuntimeError("it has failed")
 
-    async with kept.use(1, failing):
+    async with kept.open_or_reuse(1, failing):
         fails.set()
         await trio.testing.wait_all_tasks_blocked()
-    async with kept.use(1, doors.to("a")) as value:
+    async with kept.open_or_reuse(1, doors.to("a")) as value:
         assert value == "a"

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.agent.run import INCOMPLETE, OK
-from acme_manager.domain.keys import fingerprint
+from acme_manager.domain.keys import hash_pem_text
 from tests.unit.agent.test_run import NAME, WWW, installed
 from tests.unit.agent.world import Host, host
 
@@ -26,7 +26,7 @@ async def _replaced(host: Host, *, new_key: bool) -> tuple[str, str]:
         (host.certificates / f"{NAME}.key").unlink()
     else:
         host.server.renew_by_itself(NAME)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     host.server.kept = snapshot
     host.server.calls.clear()
     return installed(host)
@@ -42,16 +42,16 @@ async def test_a_newer_certificate_is_kept_until_the_server_has_another_for_the_
     host.configure(WWW | change)
 
     host.server.failing = True
-    assert (await host.run()).code == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
     assert installed(host) == (newer, key)
 
     host.server.failing = False
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     latest, same = installed(host)
     assert same == key
-    assert fingerprint(latest) == host.server.kept[NAME].certificate.fingerprint != fingerprint(newer)
+    assert hash_pem_text(latest) == host.server.kept[NAME].certificate.fingerprint != hash_pem_text(newer)
     calls = len(host.server.calls)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert installed(host) == (latest, key)
     assert "renew" not in host.server.calls[calls:]
 
@@ -61,12 +61,12 @@ async def test_in_pull_mode_a_newer_certificate_is_kept_until_somebody_renews_th
     await host.run()
     newer = await _replaced(host, new_key=False)
     outcome = await host.run(pull_only=True)
-    assert outcome.code == INCOMPLETE
+    assert outcome.exit_code == INCOMPLETE
     assert "the server has an older version of the certificate" in outcome.problems[0]
     assert installed(host) == newer
     assert host.server.calls == []
     latest = host.server.renew_by_itself(NAME).cert
-    assert (await host.run(pull_only=True)).code == OK
+    assert (await host.run(pull_only=True)).exit_code == OK
     assert installed(host)[0] == latest
 
 
@@ -82,7 +82,7 @@ async def test_a_certificate_that_has_run_out_replaces_none_that_is_valid(host: 
     host.server.kept[NAME] = attrs.evolve(old, certificate=replace(old.certificate, issued_at=0))  # as the Go program's
     host.clock.at += timedelta(days=81)
     host.server.failing = True
-    assert (await host.run()).code == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
     assert installed(host) == newer
     host.clock.at += timedelta(days=10)  # there is nothing left to lose
     await host.run()
@@ -97,7 +97,7 @@ async def test_a_server_whose_clock_was_ahead_can_still_replace_a_certificate(ho
     host.server.ahead = timedelta(days=1)  # the CA's dates go on
     host.clock.at += host.server.ahead
     latest = host.server.renew_by_itself(NAME).cert
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert installed(host)[0] == latest
     assert host.server.calls == ["create"]
 
@@ -107,7 +107,7 @@ async def test_a_host_whose_disk_comes_back_with_an_earlier_key_gets_a_certifica
     await host.run()
     before = installed(host)
     host.certificates.rename(host.folder / "disk")
-    assert (await host.run()).code == OK  # with a new key, as the disk was not mounted
+    assert (await host.run()).exit_code == OK  # with a new key, as the disk was not mounted
     shutil.rmtree(host.certificates)
     (host.folder / "disk").rename(host.certificates)
     for other, why in (({"another": ""}, "because another requests the same"), ({}, "will be ordered on 2026-02-15")):
@@ -115,10 +115,10 @@ async def test_a_host_whose_disk_comes_back_with_an_earlier_key_gets_a_certifica
         assert why in (await host.run()).problems[0]
         assert installed(host) == before
     host.clock.at += timedelta(days=45)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     latest, key = installed(host)
-    assert (fingerprint(latest), key) == (host.server.kept[NAME].certificate.fingerprint, before[1])
-    assert (await host.run()).code == OK
+    assert (hash_pem_text(latest), key) == (host.server.kept[NAME].certificate.fingerprint, before[1])
+    assert (await host.run()).exit_code == OK
     assert (host.server.calls, host.server.revoked) == (["create", "update", "update"], [])
 
 
@@ -129,10 +129,10 @@ async def test_a_file_that_somebody_gets_back_from_a_backup_is_written_again(hos
     files = [host.certificates / f"{NAME}.{one}" for one in endings]
     before = [one.read_bytes() for one in files]
     host.server.renew_by_itself(NAME)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     for file, old in zip(files, before, strict=True):
         file.write_bytes(old)  # as `cp` does, through the link
-        [done] = (await host.run()).done
+        [done] = (await host.run()).step_results
         assert done.step.reason == f"{file.name} does not have the expected certificate"
-        [done] = (await host.run()).done
+        [done] = (await host.run()).step_results
         assert (done.step.reason, file.read_bytes() != old) == ("up to date", True)

@@ -17,16 +17,21 @@ from msgspec.structs import replace
 from prometheus_client import generate_latest
 from structlog.testing import capture_logs
 
-from acme_manager.agent.adopt import import_from
-from acme_manager.agent.apply import StepRunner
-from acme_manager.agent.daemon import run_once
-from acme_manager.agent.files.formats import asked_with, key_type, made_for, new_key
-from acme_manager.agent.files.install import check_together
+from acme_manager.agent.adopt import run_import_command
+from acme_manager.agent.apply import PlanExecutor
+from acme_manager.agent.daemon import run_agent_once
+from acme_manager.agent.files.formats import (
+    detect_key_type,
+    generate_private_key_pem,
+    key_matches_certificate,
+    key_matches_csr,
+)
+from acme_manager.agent.files.install import validate_key_and_chain
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
-from acme_manager.agent.subcommands import Subcommands
-from acme_manager.domain.keys import describe, fingerprint
+from acme_manager.agent.subcommands import AgentSubcommands
+from acme_manager.domain.keys import hash_pem_text, parse_leaf_certificate
 from acme_manager.errors import StorageUnavailable
-from acme_manager.storage.keys import backup_key
+from acme_manager.storage.keys import build_private_key_backup_path
 from tests.unit.agent.files.test_formats import read_jks
 from tests.unit.agent.test_adopt import NOW, certbot
 from tests.unit.agent.world import Host, Server, host
@@ -43,22 +48,22 @@ RECORD = ".acme-manager-client.json"
 def installed(host: Host, name: str = NAME) -> tuple[str, str]:
     """The certificate and the key, which must belong together."""
     certificate, chain, key = (host.text(f"{name}{ending}") for ending in (".crt", ".ca.crt", ".key"))
-    check_together(certificate, chain, key)
+    validate_key_and_chain(certificate, chain, key)
     return certificate, key
 
 
 async def test_a_certificate_is_asked_for_once_and_kept(host: Host) -> None:
     host.configure(WWW, certificate_file_perm=0o644)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     _, key = installed(host)
     assert key.startswith("-----BEGIN PRIVATE KEY-----")
     assert stat.S_IMODE((host.certificates / f"{NAME}.key").stat().st_mode) == 0o600
     assert stat.S_IMODE((host.certificates / f"{NAME}.crt").stat().st_mode) == 0o644
     assert list(host.certificates.rglob("pending.key")) == []
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     pasted = {"domain": "https://WWW.example.com/", "san": "“api.example.com.”"}
     host.configure(WWW | pasted, certificate_file_perm=0o644)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.server.calls == ["create"]
     assert host.counted("local_certificate_operations_total", issuer="ca", operation="created") == 1
 
@@ -75,7 +80,7 @@ async def test_runs_at_the_same_time_get_one_certificate(host: Host, monkeypatch
         return await create(server, params, **options)
 
     async def run() -> None:
-        assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == OK
 
     monkeypatch.setattr(Server, "create", create_once_both_ask)
     with trio.fail_after(60):
@@ -83,18 +88,18 @@ async def test_runs_at_the_same_time_get_one_certificate(host: Host, monkeypatch
             agents.start_soon(run)
             agents.start_soon(run)
     _, key = installed(host)
-    assert [asked_with(key, one) for one in requests] == [True, True]
+    assert [key_matches_csr(key, one) for one in requests] == [True, True]
 
 
 async def test_the_key_of_a_certificate_whose_answer_was_lost_is_still_there(host: Host) -> None:
     host.configure(WWW)
     host.server.losing_answers = True
-    assert (await host.run()).code == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
     waiting = next(host.certificates.rglob("pending.key"))
     assert stat.S_IMODE(waiting.stat().st_mode) == 0o600
     key = waiting.read_text()
     host.server.losing_answers = False
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert installed(host)[1] == key
     assert host.server.calls == ["create"]
 
@@ -105,14 +110,14 @@ async def test_so_it_is_when_a_new_key_replaces_one_that_is_in_use(host: Host) -
     before = installed(host)
     host.configure({**WWW, "key_type": "ec384"})
     host.server.failing = True
-    assert (await host.run()).code == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
     assert installed(host) == before
     host.server.failing, host.server.losing_answers = False, True
-    assert (await host.run()).code == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
     assert installed(host) == before
     host.server.losing_answers = False
-    assert (await host.run()).code == OK
-    assert key_type(installed(host)[1]) == "ec384"
+    assert (await host.run()).exit_code == OK
+    assert detect_key_type(installed(host)[1]) == "ec384"
     assert host.server.calls == ["create", "update", "update"]
 
 
@@ -125,7 +130,7 @@ async def test_a_renewal_keeps_the_key_and_facts_keep_the_certificate(host: Host
     second = installed(host)
     assert (second[0] != first, second[1]) == (True, key)
     host.configure({**WWW, "labels": "env=prod", "renewal_days": "10-20"})
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert installed(host) == second
     assert host.server.kept[NAME].certificate.labels == "env=prod"
     assert host.server.kept[NAME].certificate.renewal_days == "10-20"
@@ -136,10 +141,10 @@ async def test_a_ca_that_needs_more_time_is_no_failure(host: Host) -> None:
     host.configure(WWW)
     host.server.slow = True
     outcome = await host.run()
-    assert (outcome.code, outcome.problems, host.server.kept) == (OK, [], {})
+    assert (outcome.exit_code, outcome.problems, host.server.kept) == (OK, [], {})
     assert host.counted("local_steps_total", action="create", status="under way") == 1
     host.server.slow = False
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     installed(host)
 
 
@@ -147,14 +152,14 @@ async def test_an_order_that_keeps_failing_is_tried_every_hour_and_at_once_when_
     host.configure(WWW, STAYS, cmd_enabled=True, pre_cmd_run=f"sh -c 'echo >> {host.folder}/told'", cmd_shell=True)
     runner, host.server.failing = host.runner(), True
     for _ in range(60):
-        outcome = await runner.run()
+        outcome = await runner.plan_and_apply()
         assert [("the CA is away" in one) for one in outcome.problems] == [True, True]
         host.clock.at += timedelta(minutes=5)
     assert "is retried in" in outcome.problems[0]
     assert host.server.calls == 2 * 8 * ["create"]
     assert len((host.folder / "told").read_text().splitlines()) == 8
     host.server.failing = False
-    assert (await runner.run(forced=True)).code == OK
+    assert (await runner.plan_and_apply(forced=True)).exit_code == OK
     installed(host)
 
 
@@ -164,7 +169,7 @@ async def test_without_a_server_everything_stays(host: Host) -> None:
     before = installed(host)
     host.server.away = True
     host.configure()
-    assert (await host.run()).code == UNREACHABLE
+    assert (await host.run()).exit_code == UNREACHABLE
     assert installed(host) == before
     assert host.counted("client_server_unreachable") == 1
 
@@ -173,9 +178,9 @@ async def test_more_is_deleted_at_once_only_if_that_is_allowed(host: Host) -> No
     host.configure(WWW, OTHER, STAYS)
     await host.run()
     host.configure(STAYS)
-    assert (await host.run()).code == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
     assert len(host.server.kept) == 3
-    assert (await host.run(max_deletions="unlimited")).code == OK
+    assert (await host.run(max_deletions="unlimited")).exit_code == OK
     assert list(host.server.kept) == ["ca/stays.example.com"]
     left = {one.name.partition(".")[0] for one in host.certificates.rglob("*") if not one.is_dir()}
     assert left == {"", "stays"}
@@ -193,7 +198,7 @@ async def test_nothing_is_taken_away_while_what_comes_instead_is_not_there(host:
     assert host.counted("client_deletions_held_back") == 1
     assert installed(host) == before
     host.server.failing = False
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     installed(host, "ca/other.example.com")
     assert list(host.server.kept) == ["ca/stays.example.com", "ca/other.example.com"]
     assert host.counted("client_deletions_held_back") == 0
@@ -204,7 +209,7 @@ async def test_what_others_made_and_what_a_lost_record_spoke_of_is_left_alone(ho
     await host.run()
     (host.certificates / RECORD).write_text("{")
     host.configure()
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert list(host.server.kept) == [NAME]
     installed(host)
     assert (host.certificates / f"{RECORD}.unreadable").read_text() == "{"
@@ -249,14 +254,18 @@ async def test_a_certificate_that_begins_in_minutes_is_installed_then_as_its_ca_
     before, host.server.ahead = installed(host), timedelta(minutes=10)
     host.server.renew_by_itself(NAME)
     outcome = await host.run()
-    assert (outcome.code, [one.under_way for one in outcome.done], installed(host)) == (OK, [True], before)
+    assert (outcome.exit_code, [one.order_pending for one in outcome.step_results], installed(host)) == (
+        OK,
+        [True],
+        before,
+    )
     host.clock.at += timedelta(minutes=10)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert installed(host) != before
     host.server.ahead = timedelta(hours=3)  # this host's clock must be behind: the old one may have expired
     before = installed(host)
     host.server.renew_by_itself(NAME)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert installed(host) != before
 
 
@@ -267,11 +276,11 @@ async def test_a_version_that_was_given_up_in_the_future_is_tried_again(host: Ho
     host.server.renew_by_itself(NAME)
     host.clock.at += timedelta(days=30)
     host.configure({**WWW, "rollback": True}, cmd_enabled=True, post_cmd_run=host.only_with(NAME))
-    assert (await host.run()).code == COMMAND_FAILED
+    assert (await host.run()).exit_code == COMMAND_FAILED
     assert installed(host) == before
     host.clock.at -= timedelta(days=30)
     host.configure({**WWW, "rollback": True}, cmd_enabled=True, post_cmd_run="true")
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert installed(host) != before
 
 
@@ -286,11 +295,11 @@ async def test_files_of_the_go_program_are_known_for_ours_and_stay_as_they_are(h
         path = host.certificates / f"{NAME}{ending}"
         path.write_text(text)
         path.chmod(0o600)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert not (host.certificates / f"{NAME}.crt").is_symlink()
     assert json.loads(host.text(RECORD))["certificates"][NAME]["ours"]
     host.server.renew_by_itself(NAME)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert installed(host)[0] != texts[".crt"]
     assert host.server.calls == ["create"]
 
@@ -303,24 +312,24 @@ async def test_a_version_that_a_command_fails_with_is_given_up_until_somebody_as
     command = f"sh -c 'echo x >> {tried}; {host.only_with(NAME)}'"
     host.configure({**WWW, "rollback": True, "key_type": "ec384"}, cmd_enabled=True, post_cmd_run=command)
     outcome = await host.run()
-    assert outcome.code == COMMAND_FAILED
+    assert outcome.exit_code == COMMAND_FAILED
     assert f"rolled back to the previous version: {NAME}" in outcome.problems
     assert installed(host) == before
     assert tried.read_text() == "x\nx\n"
     assert host.counted("local_cmd_run_failed_total") == 1
-    assert (await host.run()).code == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
     assert installed(host) == before
     assert tried.read_text() == "x\nx\n"
     host.configure({**WWW, "rollback": True, "key_type": "ec384"}, cmd_enabled=True, post_cmd_run="true")
-    assert (await host.run(forced=True)).code == OK
-    assert key_type(installed(host)[1]) == "ec384"  # the key of the version that was given up was not lost
+    assert (await host.run(forced=True)).exit_code == OK
+    assert detect_key_type(installed(host)[1]) == "ec384"  # the key of the version that was given up was not lost
     assert host.server.calls == ["create", "update"]
 
 
 async def test_without_roll_back_the_new_version_stays_and_the_run_says_so(host: Host) -> None:
     host.configure({**WWW, "post_cmd_run": "false"}, cmd_enabled=True)
     outcome = await host.run()
-    assert (outcome.code, outcome.problems) == (COMMAND_FAILED, ["'false' exited with code 1"])
+    assert (outcome.exit_code, outcome.problems) == (COMMAND_FAILED, ["'false' exited with code 1"])
     installed(host)
 
 
@@ -330,7 +339,7 @@ async def test_a_command_before_that_fails_lets_nothing_change_on_the_server_and
     renewed = host.server.renew_by_itself(NAME)
     host.configure(WWW, OTHER, cmd_enabled=True, pre_cmd_run="false")
     outcome = await host.run()
-    assert (outcome.code, outcome.problems[-1]) == (COMMAND_FAILED, "'false' exited with code 1")
+    assert (outcome.exit_code, outcome.problems[-1]) == (COMMAND_FAILED, "'false' exited with code 1")
     assert host.server.calls == ["create", "create"]
     assert installed(host)[0] == renewed.cert
 
@@ -343,7 +352,7 @@ async def test_commands_run_for_what_was_installed_though_something_else_failed(
     host.server.failing = True
     command = f"sh -c 'echo $ACME_MANAGER_CHANGED >> {told}'"
     host.configure(WWW, OTHER, cmd_enabled=True, post_cmd_run=command)
-    assert (await host.run()).code == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
     assert told.read_text() == f"{NAME}\n"
 
 
@@ -360,13 +369,13 @@ async def test_another_host_with_the_same_certificate_is_not_fought(host: Host) 
     calls = list(host.server.calls)
     host.configure({**WWW, "key_type": "ec384"})
     outcome = await host.run()
-    assert outcome.code == INCOMPLETE
+    assert outcome.exit_code == INCOMPLETE
     assert "does not match the key on this host" in outcome.problems[0]
     assert "does not match the key on this host" in host.server.reports[-1]["undone"][0]
     assert installed(host) == before
     assert host.server.calls == calls
     key.unlink()
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     installed(host)
 
 
@@ -374,13 +383,13 @@ async def test_another_host_with_the_same_certificate_is_not_fought(host: Host) 
 async def test_a_key_that_was_put_in_place_gets_one_certificate(host: Host, rebuilt: bool) -> None:
     host.configure(WWW)
     await host.run()
-    given = new_key("ec256")
+    given = generate_private_key_pem("ec256")
     if rebuilt:
         shutil.rmtree(host.certificates)
         (host.certificates / NAME).parent.mkdir(parents=True)
     for _ in range(3):  # as configuration management does it each time
         (host.certificates / f"{NAME}.key").write_text(given)
-        assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == OK
         assert installed(host)[1] == given
     assert host.server.calls == ["create", "update"]
 
@@ -390,10 +399,10 @@ async def test_a_lost_key_comes_back_from_the_backup_also_in_pull_mode(host: Hos
     await host.run()
     certificate, key = installed(host)
     (host.certificates / f"{NAME}.key").unlink()
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert installed(host) == (certificate, key)
     host.configure(certificate_dir=str(host.folder / "puller"), certificate_deploy=False)
-    assert (await host.run(pull_only=True)).code == OK
+    assert (await host.run(pull_only=True)).exit_code == OK
     assert (host.folder / "puller" / f"{NAME}.key").read_text() == key
     assert host.server.calls == ["create"]
 
@@ -403,7 +412,7 @@ async def test_in_pull_mode_nothing_changes_on_the_server_and_names_stay_in_the_
     await host.run()
     evil = replace(host.server.kept[NAME].certificate, name="../../evil")
     host.server.kept["evil"] = attrs.evolve(host.server.kept[NAME], certificate=evil)
-    assert (await host.run(pull_only=True)).code == OK
+    assert (await host.run(pull_only=True)).exit_code == OK
     assert list(host.folder.parent.glob("**/evil*")) == []
     assert host.server.calls == ["create"]
 
@@ -413,7 +422,7 @@ async def test_in_pull_mode_certificates_whose_files_would_collide_are_told_of(h
     await host.run()
     host.configure(certificate_dir=str(host.folder / "puller"), certificate_ca_file_ext=".cer.crt", backup=True)
     with capture_logs() as logs:
-        assert (await host.run(pull_only=True)).code == OK
+        assert (await host.run(pull_only=True)).exit_code == OK
     told = [one["reason"] for one in logs if one["event"].startswith("two certificates have the same file name")]
     assert told == [
         "'shop' and 'shop.cer' would both have a file 'shop.cer.crt': give the newer certificate a different `name`"
@@ -434,9 +443,9 @@ async def test_clean_up_removes_files_that_it_wrote_and_no_others(
     await host.run(pull_only=True)
     assert (host.folder / "puller" / f"{NAME}.crt").exists()
     runner = host.runner(pull_only=True, cleanup_enabled=True)
-    assert await Subcommands(runner=runner).run("", ()) == OK
+    assert await AgentSubcommands(runner=runner).run("", ()) == OK
     assert f"remove  {NAME}" in capsys.readouterr().out
-    assert await run_once(runner) == OK
+    assert await run_agent_once(runner) == OK
     assert not (host.folder / "puller" / f"{NAME}.crt").exists()
     assert foreign.exists()
 
@@ -462,10 +471,10 @@ async def test_formats_and_modes_are_put_right_from_what_is_there(host: Host) ->
     await host.run()
     _, key = installed(host)
     host.configure({**WWW, "formats": ["combined"]}, certificate_file_perm=0o644)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.text(f"{NAME}.combined.pem").startswith(key)
     assert stat.S_IMODE((host.certificates / f"{NAME}.crt").stat().st_mode) == 0o644
-    assert {done.step.action for done in (await host.run()).done} == {"keep"}
+    assert {done.step.action for done in (await host.run()).step_results} == {"keep"}
     assert host.server.calls == ["create"]
 
 
@@ -473,17 +482,17 @@ async def test_a_format_that_is_no_longer_configured_goes(host: Host) -> None:
     host.configure({**WWW, "formats": ["combined", "der"]})
     await host.run()
     host.configure({**WWW, "formats": ["der"]})
-    assert [done.step.action for done in (await host.run()).done] == ["repair"]
+    assert [done.step.action for done in (await host.run()).step_results] == ["repair"]
     assert not (host.certificates / f"{NAME}.combined.pem").is_symlink()
     assert (host.certificates / f"{NAME}.der").exists()
-    assert [done.step.action for done in (await host.run()).done] == ["keep"]
+    assert [done.step.action for done in (await host.run()).step_results] == ["keep"]
 
 
 async def test_an_extension_can_be_that_of_a_format(host: Host) -> None:
     for formats in ([], ["fullchain"]):
         host.configure({**WWW, "formats": formats}, certificate_file_ext=".fullchain.pem")
-        assert (await host.run()).code == OK
-        assert [done.step.action for done in (await host.run()).done] == ["keep"]
+        assert (await host.run()).exit_code == OK
+        assert [done.step.action for done in (await host.run()).step_results] == ["keep"]
         assert host.text(f"{NAME}.fullchain.pem") == host.server.kept[NAME].cert
 
 
@@ -499,8 +508,8 @@ async def test_keystores_are_made_again_when_their_settings_change(host: Host) -
         {},
     ):
         host.configure({**WWW, **formats, **changed})
-        assert [done.step.action for done in (await host.run()).done] == ["repair"]
-        assert [done.step.action for done in (await host.run()).done] == ["keep"]
+        assert [done.step.action for done in (await host.run()).step_results] == ["repair"]
+        assert [done.step.action for done in (await host.run()).step_results] == ["keep"]
         password, alias = str(changed.get("format_password", "")), str(changed.get("format_alias", WWW["domain"]))
         store = (host.certificates / f"{NAME}.p12").read_bytes()
         entry = load_pkcs12(store, password.encode() or None).cert
@@ -520,14 +529,14 @@ async def test_a_service_gets_its_key_in_the_format_that_it_has_read_before(host
     await host.run()
     assert installed(host)[1].startswith(old)
     host.configure({**wanted, "san": "other.example.com"})
-    assert [done.step.action for done in (await host.run()).done] == ["remake"]
+    assert [done.step.action for done in (await host.run()).step_results] == ["remake"]
     _, key = installed(host)
     assert key.startswith(old)
     assert host.text(f"{NAME}.combined.pem").startswith(key)
     host.configure({**wanted, "san": "other.example.com", "key_format": "pkcs8"})
-    assert [done.step.action for done in (await host.run()).done] == ["repair"]
+    assert [done.step.action for done in (await host.run()).step_results] == ["repair"]
     assert installed(host)[1].startswith(new)
-    assert [done.step.action for done in (await host.run()).done] == ["keep"]
+    assert [done.step.action for done in (await host.run()).step_results] == ["keep"]
 
 
 async def test_folders_that_keep_services_out_are_opened_by_the_next_run(host: Host) -> None:
@@ -535,9 +544,9 @@ async def test_folders_that_keep_services_out_are_opened_by_the_next_run(host: H
     await host.run()
     store = host.certificates / ".acme-manager"
     store.chmod(0o700)
-    assert [done.step.action for done in (await host.run()).done] == ["repair"]
+    assert [done.step.action for done in (await host.run()).step_results] == ["repair"]
     assert stat.S_IMODE(store.stat().st_mode) == 0o711
-    assert [done.step.action for done in (await host.run()).done] == ["keep"]
+    assert [done.step.action for done in (await host.run()).step_results] == ["keep"]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
@@ -548,7 +557,7 @@ async def test_what_root_s_commands_create_belongs_to_an_agent_that_is_not_root(
         os.chown(one, 4711, 4712, follow_symlinks=False)
     host.server.renew_by_itself(NAME)
     host.configure(WWW, OTHER)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     found = [one.stat() for one in host.certificates.rglob("*")]
     assert {(one.st_uid, one.st_gid) for one in found} == {(4711, 4712)}
 
@@ -567,25 +576,25 @@ async def test_no_metric_tells_of_what_is_no_longer_configured(host: Host) -> No
 
 async def test_without_files_and_without_backup_nothing_is_asked_for(host: Host) -> None:
     host.configure(WWW, certificate_deploy=False)
-    assert (await host.run()).code == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
     assert host.server.calls == []
 
 
 async def backed_up(host: Host) -> bool:
     stored = host.server.kept[NAME]
-    kept = await host.vault.get(backup_key("certificates", stored.certificate.id))
-    return made_for(str((kept.value or {}).get("key")), stored.cert)
+    kept = await host.vault.get(build_private_key_backup_path("certificates", stored.certificate.id))
+    return key_matches_certificate(str((kept.value or {}).get("key")), stored.cert)
 
 
 async def test_with_a_backup_alone_the_key_goes_there_whatever_comes_between(host: Host) -> None:
     host.configure(WWW, backup=True, certificate_deploy=False)
     host.server.losing_answers = True
-    assert (await host.run()).code == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
     host.server.losing_answers = False
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert await backed_up(host)
     assert list(host.certificates.rglob("pending.key")) == []
-    assert {one.step.action for one in (await host.run()).done} == {"keep"}
+    assert {one.step.action for one in (await host.run()).step_results} == {"keep"}
     assert host.server.calls == ["create"]
 
 
@@ -600,7 +609,7 @@ async def test_what_was_installed_before_there_were_backups_is_backed_up_as_soon
         record.write_text(record.read_text().replace('"unsaved": true', '"unsaved": false'))
         await host.run()
     host.configure(WWW, backup=True)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert await backed_up(host)
 
 
@@ -612,12 +621,12 @@ async def test_a_backup_that_failed_is_made_by_the_next_run(host: Host, monkeypa
     host.configure(WWW, backup=True)
     with monkeypatch.context() as broken:
         broken.setattr(host.vault, "put", fails)
-        assert (await host.run()).code == INCOMPLETE
+        assert (await host.run()).exit_code == INCOMPLETE
     installed(host)
     assert not await backed_up(host)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert await backed_up(host)
-    assert {one.step.action for one in (await host.run()).done} == {"keep"}
+    assert {one.step.action for one in (await host.run()).step_results} == {"keep"}
 
 
 async def test_the_server_is_told_what_each_run_has_installed(host: Host) -> None:
@@ -630,8 +639,10 @@ async def test_the_server_is_told_what_each_run_has_installed(host: Host) -> Non
         await host.run()
         leaf, _ = installed(host)
         (told,) = host.server.reports[-1]["certificates"]
-        assert (told["domain"], told["fingerprint"]) == (WWW["domain"], fingerprint(leaf))
-        assert told["serial"] == host.metrics.listed.certificates[NAME].serial == describe(leaf).serial
+        assert (told["domain"], told["fingerprint"]) == (WWW["domain"], hash_pem_text(leaf))
+        assert (
+            told["serial"] == host.metrics.server_list.certificates[NAME].serial == parse_leaf_certificate(leaf).serial
+        )
     assert len(host.server.reports) == len(changes)
 
 
@@ -640,7 +651,7 @@ async def test_a_certificate_that_the_server_has_lost_is_asked_for_again(host: H
     host.configure(WWW)
     await host.run()
     host.server.kept.clear()
-    assert (await host.run(**flags)).code == OK
+    assert (await host.run(**flags)).exit_code == OK
     installed(host)
     assert host.server.calls == ["create", "create"]
 
@@ -650,10 +661,10 @@ async def test_what_was_imported_is_kept_as_configured_until_it_is_ordered(host:
     host.clock.at = NOW
     wanted = {"domain": "example.com", "san": "www.example.com", "issuer": "ca"}
     host.configure(wanted)
-    assert (await import_from(host.runner(), host.folder / "letsencrypt"))[0] == OK
+    assert (await run_import_command(host.runner(), host.folder / "letsencrypt"))[0] == OK
     host.configure({**wanted, "formats": ["der"]}, certificate_keyfile_perm=0o440)
     for action in ("repair", "keep"):
-        [done] = (await host.run()).done
+        [done] = (await host.run()).step_results
         assert (done.step.action, done.problem) == (action, "")
     assert "imported from" in done.step.reason
     assert (host.certificates / "ca/example.com.key").stat().st_mode & 0o777 == 0o440
@@ -668,21 +679,21 @@ async def test_another_file_extension_renames_the_files_and_costs_no_order(host:
     certificate, key = installed(host)
     (host.certificates / f"{NAME}.key").chmod(0o640)
     host.configure(WWW, certificate_plain_files=plain, certificate_keyfile_ext=".crt.key")
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert (host.text(f"{NAME}.crt"), host.text(f"{NAME}.crt.key")) == (certificate, key)
     assert (host.certificates / f"{NAME}.crt.key").stat().st_mode & 0o777 == 0o640
     (host.certificates / f"{NAME}.crt").chmod(0o644)
     host.configure(WWW, certificate_plain_files=plain, certificate_keyfile_ext=".pem", certificate_file_ext=".cer")
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert [(host.certificates / f"{NAME}{end}").stat().st_mode & 0o777 for end in (".cer", ".pem")] == [0o644, 0o640]
     assert (host.text(f"{NAME}.cer"), host.text(f"{NAME}.pem")) == (certificate, key)
     assert [one.name for one in sorted((host.certificates / "ca").iterdir())] == [
         f"www.example.com{end}" for end in (".ca.crt", ".cer", ".pem")
     ]
-    assert [done.step.action for done in (await host.run()).done] == ["keep"]
+    assert [done.step.action for done in (await host.run()).step_results] == ["keep"]
     assert host.server.calls == ["create"]
     (host.certificates / f"{NAME}.pem").unlink()  # as documented, this asks for a new certificate
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.server.calls == ["create", "update"]
 
 
@@ -694,7 +705,7 @@ async def test_renewals_arrive_though_a_change_of_the_certificate_fails(host: Ho
         host.server.failing = False
         host.server.renew_by_itself("ca/other.example.com")
         host.server.failing = True
-        assert [(await host.run()).code for _ in range(2)] == [OK, INCOMPLETE]
+        assert [(await host.run()).exit_code for _ in range(2)] == [OK, INCOMPLETE]
         assert host.text("ca/other.example.com.crt") == host.server.kept["ca/other.example.com"].cert
 
 
@@ -704,17 +715,17 @@ async def test_a_lost_record_is_made_again_from_what_is_installed(host: Host) ->
     host.server.kept[NAME] = attrs.evolve(host.server.kept[NAME], ca_issuer="")  # as from a CA that signs with its root
     (host.certificates / f"{NAME}.ca.crt").unlink()
     (host.certificates / RECORD).unlink()
-    steps = [one.step.action for _ in range(3) for one in (await host.run()).done]
+    steps = [one.step.action for _ in range(3) for one in (await host.run()).step_results]
     assert steps == ["fetch", "keep", "keep"]
     broken = host.folder / "broken"
     broken.touch()
     common = {"revoke_on_update": True, "cmd_enabled": True, "post_cmd_run": f"test ! -e {broken}"}
     (host.certificates / RECORD).unlink()  # and the configuration changes before the next run
     host.configure({**WWW, "san": ""}, **common)
-    assert (await host.run()).code == COMMAND_FAILED
+    assert (await host.run()).exit_code == COMMAND_FAILED
     assert host.server.revoked == []  # its service still has it
     broken.unlink()
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.server.revoked == ["www.example.com"]
 
 
@@ -725,7 +736,7 @@ async def test_what_was_replaced_is_revoked_though_the_agent_died_before_it_note
     await host.run()
     host.configure({**WWW, "san": ""}, revoke_on_update=True)
     with monkeypatch.context() as dying:
-        dying.setattr(StepRunner, "_remember", None)
-        assert (await host.run()).code == INCOMPLETE
-    assert [(await host.run()).code for _ in range(2)] == [OK, OK]
+        dying.setattr(PlanExecutor, "_write_state_entry", None)
+        assert (await host.run()).exit_code == INCOMPLETE
+    assert [(await host.run()).exit_code for _ in range(2)] == [OK, OK]
     assert host.server.revoked == ["www.example.com"]

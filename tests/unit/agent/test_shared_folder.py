@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from acme_manager.agent import hooks
-from acme_manager.agent.apply import StepRunner
-from acme_manager.agent.context import Tools
+from acme_manager.agent.apply import PlanExecutor
+from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.certificate_files import CertificateFiles
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
-from acme_manager.domain.chain import Parts
+from acme_manager.domain.chain import PemBundle
 from tests.fakes.crl_ca import CrlCa
 from tests.unit.agent.world import Host, host
 
@@ -37,7 +37,7 @@ def told(host: Host, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
         host.configure(
             {**WWW, **more}, cmd_enabled=True, post_cmd_run=command, trust=list(trust), revoke_on_update=True
         )
-        code = (await host.run()).code
+        code = (await host.run()).exit_code
         return code, file.read_text().replace("\n", " ").strip()
 
     return run_on
@@ -87,15 +87,15 @@ async def test_services_that_have_read_a_version_read_the_earlier_one_once_anoth
 ) -> None:
     await told("a", rollback=True)
     await told("b")
-    command, old, go_back = host.only_with(NAME), host.text(f"{NAME}.crt"), hooks.go_back
+    command, old, go_back = host.only_with(NAME), host.text(f"{NAME}.crt"), hooks.roll_back_certificate
 
-    async def after_the_other(identity: str, tools: Tools) -> Parts | None:
+    async def after_the_other(identity: str, tools: RunContext) -> PemBundle | None:
         assert await told("a") == (OK, "a")
         monkeypatch.setattr(socket, "gethostname", lambda: "b")
         return await go_back(identity, tools)
 
     host.server.renew_by_itself(NAME)
-    monkeypatch.setattr(hooks, "go_back", after_the_other)
+    monkeypatch.setattr(hooks, "roll_back_certificate", after_the_other)
     assert (await told("b", then=command, rollback=True))[0] == COMMAND_FAILED
     assert host.text(f"{NAME}.crt") == old
     assert [await told("a"), await told("a")] == [(INCOMPLETE, "a"), (INCOMPLETE, "")]
@@ -109,24 +109,26 @@ async def test_who_comes_second_with_the_same_version_leaves_the_first_alone(
     await told("b")
     old = host.text(f"{NAME}.crt")
     host.server.renew_by_itself(NAME)
-    agent, install = host.runner(), StepRunner._install
+    agent, install = host.runner(), PlanExecutor._install_and_record
 
     async def after_the_other(*what: Any) -> bool:
-        monkeypatch.setattr(StepRunner, "_install", install)
+        monkeypatch.setattr(PlanExecutor, "_install_and_record", install)
         assert await told("a") == (OK, "a")
         monkeypatch.setattr(socket, "gethostname", lambda: "b")
         return await install(*what)
 
-    async with agent.view() as view:
+    async with agent.prepare_run() as view:
         if late:
-            monkeypatch.setattr(StepRunner, "_install", after_the_other)
+            monkeypatch.setattr(PlanExecutor, "_install_and_record", after_the_other)
         else:
             assert await told("a") == (OK, "a")
         monkeypatch.setattr(socket, "gethostname", lambda: "b")
-        assert (await agent.carry_out(view)).code == OK
+        assert (await agent.apply_plan(view)).exit_code == OK
         assert (host.folder / "told").read_text() == "a\nb\n"
     assert [await told("a"), await told("b")] == [(OK, "")] * 2
-    assert CertificateFiles(common=view.tools.config.common, identity=NAME).previous() == old  # for a rollback
+    assert (
+        CertificateFiles(common=view.context.config.common, identity=NAME).read_previous_certificate() == old
+    )  # for a rollback
 
 
 async def test_the_old_version_is_revoked_once_the_services_of_all_have_the_new_one(

@@ -9,10 +9,10 @@ from unittest.mock import AsyncMock
 import pytest
 
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
-from acme_manager.agent.subcommands import Subcommands
+from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.verification import services, verifier
-from acme_manager.agent.verification.listeners import Listener, Service
-from acme_manager.agent.verification.probe import Leaf
+from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
+from acme_manager.agent.verification.probe import LeafCertificate
 from tests.unit.agent.world import Host, host
 
 __all__ = ["host"]
@@ -24,16 +24,16 @@ OTHER = {"domain": "other.test", "issuer": "ca"}
 
 async def status(host: Host, capsys, *names: str, **flags) -> tuple[int, str]:
     capsys.readouterr()
-    code = await Subcommands(runner=host.runner(**flags)).run("status", names)
+    code = await AgentSubcommands(runner=host.runner(**flags)).run("status", names)
     return code, capsys.readouterr().out
 
 
 def serve_installed_version(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    listener = Listener(Service(session=7), "dovecot", "127.0.0.1", 993, frozenset())
-    served = Leaf.installed(host.text(f"{NAME}.crt") + host.text(f"{NAME}.ca.crt"))
-    monkeypatch.setattr(services, "listeners", lambda: [listener])
-    monkeypatch.setattr(services, "look", AsyncMock(return_value=served))
-    monkeypatch.setattr(verifier, "RELOAD", 0)
+    listener = TcpListener(LocalServiceId(session=7), "dovecot", "127.0.0.1", 993, frozenset())
+    served = LeafCertificate.from_pem_chain(host.text(f"{NAME}.crt") + host.text(f"{NAME}.ca.crt"))
+    monkeypatch.setattr(services, "find_tcp_listeners", lambda: [listener])
+    monkeypatch.setattr(services, "fetch_served_certificate", AsyncMock(return_value=served))
+    monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
 
 
 async def test_outdated_certificate_has_exit_code_4_and_its_remedy_below_the_table(host: Host, monkeypatch, capsys):
@@ -45,7 +45,7 @@ async def test_outdated_certificate_has_exit_code_4_and_its_remedy_below_the_tab
 
     host.server.ahead += timedelta(days=1)
     host.server.renew_by_itself(NAME)
-    assert (await host.run()).code == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
     code, output = await status(host, capsys)
     table, details = output.split("\n\n")
     assert code == INCOMPLETE
@@ -57,8 +57,8 @@ async def test_outdated_certificate_has_exit_code_4_and_its_remedy_below_the_tab
     assert (await status(host, capsys, "ca/other.test"))[0] == OK
 
     reload = AsyncMock(return_value="")
-    monkeypatch.setattr(verifier, "run_command", reload)
-    monkeypatch.setattr(verifier, "remedy_for", AsyncMock(return_value="systemctl reload dovecot"))
+    monkeypatch.setattr(verifier, "run_hook_command", reload)
+    monkeypatch.setattr(verifier, "get_reload_instruction", AsyncMock(return_value="systemctl reload dovecot"))
     host.configure(WWW, OTHER, cmd_enabled=True, reload=True)
     await status(host, capsys)
     reload.assert_not_called()
@@ -70,7 +70,7 @@ async def test_installed_certificate_that_has_expired_in_use_is_a_problem(host: 
     serve_installed_version(host, monkeypatch)
     host.clock.at += timedelta(days=91)
     result = await host.run()
-    assert result.code == INCOMPLETE
+    assert result.exit_code == INCOMPLETE
     assert f"acme-manager-client renew {NAME}" in result.problems[0]
     code, output = await status(host, capsys, json=True)
     assert (code, json.loads(output)[0]["verification"]) == (INCOMPLETE, "expired")
@@ -78,16 +78,16 @@ async def test_installed_certificate_that_has_expired_in_use_is_a_problem(host: 
 
 async def test_failed_command_has_exit_code_5(host: Host, capsys):
     host.configure(WWW, cmd_enabled=True, post_cmd_run="false")
-    assert (await host.run()).code == (await status(host, capsys))[0] == COMMAND_FAILED
+    assert (await host.run()).exit_code == (await status(host, capsys))[0] == COMMAND_FAILED
     host.configure(WWW, cmd_enabled=True, post_cmd_run="true")
-    assert (await host.run()).code == (await status(host, capsys))[0] == OK
+    assert (await host.run()).exit_code == (await status(host, capsys))[0] == OK
 
 
 async def test_configuration_warning_is_printed_as_a_sentence_and_is_no_failure(host: Host, capsys):
     host.configure(WWW, no_such_key=1)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     capsys.readouterr()
-    assert await Subcommands(runner=host.runner()).run("status", ()) == OK
+    assert await AgentSubcommands(runner=host.runner()).run("status", ()) == OK
     assert "warning: configuration warning about common.no_such_key: " in capsys.readouterr().err
 
 
@@ -104,5 +104,5 @@ async def test_without_a_server_names_and_dates_come_from_the_files(host: Host, 
 async def test_renew_says_that_a_run_installs_the_certificate(host: Host, capsys):
     host.configure(WWW)
     await host.run()
-    assert await Subcommands(runner=host.runner()).run("renew", [NAME]) == OK
+    assert await AgentSubcommands(runner=host.runner()).run("renew", [NAME]) == OK
     assert f"{NAME} is not installed yet" in capsys.readouterr().err

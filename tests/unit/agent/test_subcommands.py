@@ -12,8 +12,8 @@ import attrs
 import pytest
 
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
-from acme_manager.agent.server.client import ManagerRefused
-from acme_manager.agent.subcommands import NotConfirmed, Subcommands
+from acme_manager.agent.server.client import ServerRejectedRequest
+from acme_manager.agent.subcommands import AgentSubcommands, ConfirmationMissing
 from acme_manager.errors import NotFound
 from tests.unit.agent.world import Host, host
 
@@ -26,7 +26,7 @@ RECORD = ".acme-manager-client.json"
 
 
 async def delete(host: Host, *names: str, **flags: Any) -> int:
-    return await Subcommands(runner=host.runner(**{"yes": True, **flags})).run("delete", names)
+    return await AgentSubcommands(runner=host.runner(**{"yes": True, **flags})).run("delete", names)
 
 
 async def test_the_last_certificate_goes_from_the_server_and_the_host(
@@ -36,8 +36,8 @@ async def test_the_last_certificate_goes_from_the_server_and_the_host(
     host.configure(WWW)
     await host.run()
     host.configure(cmd_enabled=True, post_cmd_run=f"sh -c 'echo $ACME_MANAGER_CHANGED >> {told}'")
-    assert (await host.run()).code == INCOMPLETE
-    assert await Subcommands(runner=host.runner()).run("status", ()) == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
+    assert await AgentSubcommands(runner=host.runner()).run("status", ()) == INCOMPLETE
     assert f"run: acme-manager-client delete {NAME}" in capsys.readouterr().out
     (undone,) = host.server.reports[-1]["undone"]  # so that the server tells people, too
     assert undone.startswith(f"{NAME}: not deleted automatically, because the configuration lists no certificates")
@@ -45,14 +45,14 @@ async def test_the_last_certificate_goes_from_the_server_and_the_host(
     assert host.server.calls == ["create", "delete"]
     assert [one.name for one in host.certificates.rglob("*") if not one.is_dir()] == [RECORD]
     assert told.read_text() == f"{NAME}\n"
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
 
 
 async def test_the_status_says_that_two_certificates_can_not_have_one_file(
     host: Host, capsys: pytest.CaptureFixture[str]
 ) -> None:
     host.configure(*(OTHER | {"name": name} for name in ("shop", "shop.cer")), certificate_ca_file_ext=".cer.crt")
-    assert await Subcommands(runner=host.runner()).run("status", ()) == INCOMPLETE
+    assert await AgentSubcommands(runner=host.runner()).run("status", ()) == INCOMPLETE
     assert "give the newer certificate a different `name`" in " ".join(capsys.readouterr().out.split())
 
 
@@ -62,23 +62,23 @@ async def test_the_status_says_when_the_last_run_was_and_that_none_is_due_once_a
     host.configure(WWW)
     ran = "the last run was at 2026-01-03 00:00 UTC"
     for _ in range(3):
-        assert (await host.run(once=True)).code == OK
+        assert (await host.run(once=True)).exit_code == OK
         host.clock.at += timedelta(days=1)
     host.clock.at += timedelta(hours=12)  # as a timer may have it
-    assert await Subcommands(runner=host.runner()).run("status", ()) == OK
+    assert await AgentSubcommands(runner=host.runner()).run("status", ()) == OK
     assert capsys.readouterr().err == f"{ran}\n"
     with monkeypatch.context() as elsewhere:  # a host with the same folder has an agent that runs
         elsewhere.setattr(socket, "gethostname", lambda: "another")
         host.clock.at += timedelta(days=3)
         await host.run()
-    assert await Subcommands(runner=host.runner()).run("status", ()) == INCOMPLETE
+    assert await AgentSubcommands(runner=host.runner()).run("status", ()) == INCOMPLETE
     assert f"{ran}, and no further run is scheduled: start the agent" in " ".join(capsys.readouterr().out.split())
 
 
 async def test_what_a_service_needs_to_start_stays_until_its_settings_have_what_took_its_place(
     host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("acme_manager.agent.verification.service_config._SETTINGS", host.folder / "etc")
+    monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder / "etc")
     settings = host.folder / "etc/haproxy.cfg"
     settings.parent.mkdir()
     settings.write_text(f"bind :443 ssl crt {host.certificates}/{NAME}.crt\n")
@@ -99,7 +99,7 @@ async def test_what_a_service_needs_to_start_stays_until_its_settings_have_what_
 async def test_files_that_a_service_needs_to_start_are_renewed_though_nobody_asks_for_them(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("acme_manager.agent.verification.service_config._SETTINGS", host.folder / "etc")
+    monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder / "etc")
     settings = host.folder / "etc/nginx.conf"
     chain, combined = (host.certificates / f"{NAME}{ending}" for ending in (".ca.crt", ".combined.pem"))
     settings.parent.mkdir()
@@ -110,9 +110,9 @@ async def test_files_that_a_service_needs_to_start_are_renewed_though_nobody_ask
     await host.run()
     before = host.server.kept[NAME].ca_issuer
     assert chain.read_text() == before
-    assert [done.step.action for done in (await host.run()).done] == ["keep"]
+    assert [done.step.action for done in (await host.run()).step_results] == ["keep"]
     host.server.kept[NAME] = attrs.evolve(host.server.renew_by_itself(NAME), ca_issuer="")  # its root has signed it
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert chain.read_text() == before
     assert host.server.kept[NAME].cert in combined.read_text()
     settings.write_text("")
@@ -136,7 +136,7 @@ async def test_programs_get_one_document_and_people_the_rest(host: Host, capsys:
     host.configure(WWW, OTHER)
     await host.run()
     capsys.readouterr()
-    subcommands = Subcommands(runner=host.runner(yes=True, json=True))
+    subcommands = AgentSubcommands(runner=host.runner(yes=True, json=True))
     assert await subcommands.run("renew", (NAME, "other")) == OK
     renewed = json.loads(capsys.readouterr().out)
     assert [(one["certificate"], one["result"], one["serial"]) for one in renewed] == [
@@ -147,7 +147,7 @@ async def test_programs_get_one_document_and_people_the_rest(host: Host, capsys:
         said = capsys.readouterr()
         assert json.loads(said.out) == [{"certificate": name, "result": result}]
     assert f"still lists {NAME}" in said.err
-    assert await Subcommands(runner=host.runner()).run("list", ()) == OK
+    assert await AgentSubcommands(runner=host.runner()).run("list", ()) == OK
     out, err = capsys.readouterr()
     assert (out, err.partition(".")[0]) == ("", "no certificates to show")
 
@@ -157,7 +157,7 @@ async def test_without_a_confirmation_and_by_a_wrong_name_nothing_goes(
 ) -> None:
     host.configure(WWW, OTHER)
     await host.run()
-    with pytest.raises(NotConfirmed, match="add -yes"):
+    with pytest.raises(ConfirmationMissing, match="add -yes"):
         await delete(host, NAME, yes=False)
     with pytest.raises(NotFound, match="no certificate 'nobody'"):
         await delete(host, NAME, "nobody")
@@ -165,7 +165,7 @@ async def test_without_a_confirmation_and_by_a_wrong_name_nothing_goes(
         await delete(host)
     monkeypatch.setattr("sys.stdin.isatty", lambda: True, raising=False)
     monkeypatch.setattr("builtins.input", lambda question: "other" if "Delete other?" in question else "no")
-    with pytest.raises(NotConfirmed, match="was not changed"):
+    with pytest.raises(ConfirmationMissing, match="was not changed"):
         await delete(host, NAME, yes=False)
     assert len(host.server.kept) == 2
     assert await delete(host, "other", yes=False) == OK
@@ -177,7 +177,7 @@ async def test_what_the_server_has_lost_goes_from_the_host_also_in_pull_mode(hos
     await host.run()
     host.configure(certificate_dir=str(host.folder / "puller"), certificate_deploy=False)
     await host.run(pull_only=True)
-    with pytest.raises(NotConfirmed, match="still exists on the server"):
+    with pytest.raises(ConfirmationMissing, match="still exists on the server"):
         await delete(host, NAME, pull_only=True)
     host.server.kept.clear()
     assert await delete(host, NAME, pull_only=True) == OK
@@ -219,7 +219,7 @@ async def test_a_command_that_fails_afterwards_shows_in_the_exit_code(host: Host
 async def test_the_tokens_acme_key_comes_with_lines_for_the_client_that_somebody_names(
     host: Host, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    subcommands = Subcommands(runner=host.runner())
+    subcommands = AgentSubcommands(runner=host.runner())
     assert await subcommands.run("eab", ()) == OK
     said = capsys.readouterr().out
     assert "HMAC key   secret\n" in said
@@ -239,8 +239,8 @@ async def test_renew_on_a_pull_only_host_says_where_to_renew(host: Host, monkeyp
     await host.run()
 
     async def refuse(*_: object) -> None:
-        raise ManagerRefused("invalid scope, missing 'update' scope", 403)
+        raise ServerRejectedRequest("invalid scope, missing 'update' scope", 403)
 
     monkeypatch.setattr(type(host.server), "renew", refuse)
-    with pytest.raises(ManagerRefused, match=r"only fetches certificates .*: renew the certificate on its page"):
-        await Subcommands(runner=host.runner(pull_only=True)).run("renew", [NAME])
+    with pytest.raises(ServerRejectedRequest, match=r"only fetches certificates .*: renew the certificate on its page"):
+        await AgentSubcommands(runner=host.runner(pull_only=True)).run("renew", [NAME])

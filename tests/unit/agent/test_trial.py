@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.agent.adopt import import_from
+from acme_manager.agent.adopt import run_import_command
 from acme_manager.agent.run import OK
-from acme_manager.agent.subcommands import NotRenewed, Subcommands
+from acme_manager.agent.subcommands import AgentSubcommands, ImportedRenewalFailed
 from tests.unit.agent.test_adopt import NEW, NOW, certbot
 from tests.unit.agent.world import Host, host
 
@@ -21,12 +21,12 @@ async def moved(host: Host) -> Host:
     host.clock.at = NOW
     host.configure(WWW, cmd_enabled=True, post_cmd_run=f"touch {host.folder}/reloaded")
     certbot(host.folder / "letsencrypt")
-    assert (await import_from(host.runner(), host.folder / "letsencrypt"))[0] == OK
+    assert (await run_import_command(host.runner(), host.folder / "letsencrypt"))[0] == OK
     return host
 
 
 async def renew(host: Host, *, yes: bool = False) -> int:
-    return await Subcommands(runner=host.runner(yes=yes)).renew(["example.com"])
+    return await AgentSubcommands(runner=host.runner(yes=yes)).renew(["example.com"])
 
 
 async def test_it_is_ordered_installed_and_from_then_on_as_any_other(
@@ -42,7 +42,7 @@ async def test_it_is_ordered_installed_and_from_then_on_as_any_other(
 
 async def test_what_the_server_objects_to_is_ordered_only_with_yes(moved: Host) -> None:
     moved.server.refusing = True
-    with pytest.raises(NotRenewed, match="preflight check failed: example"):
+    with pytest.raises(ImportedRenewalFailed, match="preflight check failed: example"):
         await renew(moved)
     assert moved.server.calls == []
     assert await renew(moved, yes=True) == OK
@@ -53,9 +53,9 @@ async def test_after_a_failure_all_is_as_before_and_no_run_orders_it_again(
     moved: Host, trouble: str, words: str
 ) -> None:
     setattr(moved.server, trouble, True)
-    with pytest.raises(NotRenewed, match=words):
+    with pytest.raises(ImportedRenewalFailed, match=words):
         await renew(moved)
     assert moved.text("ca/example.com.crt") == NEW
     setattr(moved.server, trouble, False)
-    assert (await moved.run()).code == OK
+    assert (await moved.run()).exit_code == OK
     assert moved.server.calls == ["create"]

@@ -12,10 +12,10 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from acme_manager.agent.run import INCOMPLETE, OK, UNREACHABLE
-from acme_manager.agent.server.client import ManagerRefused, ManagerUnavailable
-from acme_manager.agent.state.state_file import StateFile
-from acme_manager.agent.subcommands import Subcommands
-from acme_manager.domain.times import rfc3339
+from acme_manager.agent.server.client import ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.state.state_file import AgentStateFile
+from acme_manager.agent.subcommands import AgentSubcommands
+from acme_manager.domain.times import format_rfc3339
 from tests.fakes.crl_ca import CrlCa
 from tests.unit.agent.world import Host, Server, host
 
@@ -45,7 +45,9 @@ def publish(host: Host, ca: CrlCa, serials=(), *, ahead=timedelta(), **options) 
 def mock_restore(monkeypatch, *, droppable, restore=None):
     """Set what the server does for the two restore requests, and return the mock of the second."""
     restore_mock = AsyncMock(side_effect=restore)
-    monkeypatch.setattr(Server, "droppable_serials", AsyncMock(side_effect=[droppable] * 5), raising=False)
+    monkeypatch.setattr(
+        Server, "find_serials_droppable_from_crl", AsyncMock(side_effect=[droppable] * 5), raising=False
+    )
     monkeypatch.setattr(Server, "restore_revocations", restore_mock, raising=False)
     return restore_mock
 
@@ -74,7 +76,7 @@ async def test_command_runs_after_a_run_that_found_the_disk_full(host, ca, monke
     reloaded = host.folder / "reloaded"
     host.configure(trust=["private"], cmd_enabled=True, post_cmd_run=f"touch {reloaded}")
     with monkeypatch.context() as full_disk:
-        full_disk.setattr(StateFile, "_write", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+        full_disk.setattr(AgentStateFile, "_write_change", Mock(side_effect=OSError(errno.ENOSPC, "full")))
         assert (await host.run()).code == INCOMPLETE
     assert (await host.run()).code == OK
     assert reloaded.exists()
@@ -86,7 +88,7 @@ async def test_crl_of_an_issuer_that_is_no_longer_configured_is_updated_and_watc
     newer = publish(host, ca, [1, 2, 3])
     assert (await host.run()).code == OK
     assert host.text(CRL) == newer
-    monkeypatch.setattr(Server, "trust", AsyncMock(side_effect=ManagerRefused("no such issuer", 404)))
+    monkeypatch.setattr(Server, "trust", AsyncMock(side_effect=ServerRejectedRequest("no such issuer", 404)))
     assert (await host.run()).code == OK
     host.clock.at += 11 * DAY
     [problem] = (await host.run()).problems
@@ -163,7 +165,7 @@ async def test_expired_revocations_are_dropped_without_uploading_the_crl(host, c
     restore.assert_not_awaited()
 
 
-@pytest.mark.parametrize("answer", [ManagerUnavailable("sealed"), ManagerRefused("denied", 403), frozenset()])
+@pytest.mark.parametrize("answer", [ServerUnavailable("sealed"), ServerRejectedRequest("denied", 403), frozenset()])
 async def test_crl_is_kept_until_the_server_has_revoked_again_and_other_crls_are_updated(host, ca, monkeypatch, answer):
     other_ca = CrlCa()
     kept = ca.crl(host.clock.at, [0xABC])
@@ -180,7 +182,7 @@ async def test_crl_is_kept_until_the_server_has_revoked_again_and_other_crls_are
 async def test_with_an_old_server_the_crl_number_tells_a_restore_from_a_clean_up(host, ca, monkeypatch):
     installed = publish(host, ca, [1, 2], number=20)
     await host.run()
-    mock_restore(monkeypatch, droppable=ManagerRefused("not found", 404))
+    mock_restore(monkeypatch, droppable=ServerRejectedRequest("not found", 404))
     publish(host, ca, number=3)
     [problem] = (await host.run()).problems
     assert "Upgrade the server" in problem
@@ -234,13 +236,13 @@ async def test_crl_with_100000_entries_is_compared(host, ca, monkeypatch):
 
 async def test_run_status_and_metrics_warn_while_the_servers_are_down(host, ca, capsys):
     async def status():
-        await Subcommands(runner=host.runner(json=True)).status([])
+        await AgentSubcommands(runner=host.runner(json=True)).status([])
         return next(row for row in json.loads(capsys.readouterr().out) if row["certificate"] == "private/CA")
 
     expiry = host.clock.at + 14 * DAY
     await host.run()
     assert host.server.reports[-1]["crls"] == [
-        {"issuer": "private", "this_update": rfc3339(host.clock.at), "next_update": rfc3339(expiry)}
+        {"issuer": "private", "this_update": format_rfc3339(host.clock.at), "next_update": format_rfc3339(expiry)}
     ]
     capsys.readouterr()
     row = await status()
@@ -267,6 +269,6 @@ async def test_healthy_host_gets_no_warning_whatever_the_crl_lifetime(host, ca, 
 
 async def test_failed_run_still_reports_the_crls(host, ca):
     await host.run()
-    await host.runner().report_failure("the disk is read-only")
+    await host.runner().report_failed_run("the disk is read-only")
     assert host.server.reports[-1]["crls"] == host.server.reports[0]["crls"]
     assert len(host.server.reports) == 2

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import yaml
 
-from acme_manager.agent.daemon import STOP_BUDGET
-from acme_manager.agent.flags import ClientFlags
-from acme_manager.agent.server.credentials import CREDENTIAL
-from acme_manager.cli.goflags import read_or_exit
+from acme_manager.agent.daemon import STOP_TIMEOUT_SECONDS
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.server.credentials import TOKEN_CREDENTIAL_NAME
+from acme_manager.cli.goflags import parse_flags_or_exit
 
 ROOT = Path(__file__).parents[3]
 UNIT = (ROOT / "config/systemd/acme-manager-client.service").read_text()
@@ -20,13 +20,13 @@ SETTINGS = dict(re.findall(r"(?m)^(\w+)=(.*)$", UNIT.replace("\\\n", "")))
 def test_its_command_line_is_understood_and_has_no_token() -> None:
     program, *arguments, further = SETTINGS["ExecStart"].split()
     assert further == "$FLAGS"
-    flags = read_or_exit(ClientFlags, program, arguments)
+    flags = parse_flags_or_exit(AgentFlags, program, arguments)
     assert (flags.config_path, flags.manager_token) == ("/etc/acme-manager/client-config.yml", "")
-    assert SETTINGS["LoadCredential"] == f"{CREDENTIAL}:{flags.token_file}"
+    assert SETTINGS["LoadCredential"] == f"{TOKEN_CREDENTIAL_NAME}:{flags.token_file}"
 
 
 def test_systemd_waits_longer_than_a_run_may_take_to_end() -> None:
-    assert int(SETTINGS["TimeoutStopSec"].removesuffix("s")) > STOP_BUDGET
+    assert int(SETTINGS["TimeoutStopSec"].removesuffix("s")) > STOP_TIMEOUT_SECONDS
 
 
 def test_the_example_s_folder_can_be_written_to() -> None:

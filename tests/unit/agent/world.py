@@ -23,16 +23,16 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from acme_manager.agent import run
-from acme_manager.agent.flags import ClientFlags
-from acme_manager.agent.metrics import ClientMetrics
-from acme_manager.agent.run import Runner, RunResult
-from acme_manager.agent.server.client import AcmeKey, ManagerRefused, ManagerUnavailable, OrderFailed
-from acme_manager.agent.state.model import KnownCertificate, Notes, write_record
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.metrics import AgentMetrics
+from acme_manager.agent.run import AgentRunner, AgentRunResult
+from acme_manager.agent.server.client import EabCredentials, OrderFailed, ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.state.model import AgentState, CertificateStateEntry, serialize_state_file
 from acme_manager.domain.certificate import Certificate, StoredCertificate, certificate_from_json, certificate_to_json
-from acme_manager.domain.keys import describe, fingerprint
-from acme_manager.domain.times import format_time
-from acme_manager.domain.token import bearer_value
-from acme_manager.errors import OrderUnderWay
+from acme_manager.domain.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.times import format_go_time
+from acme_manager.domain.token import encode_bearer_token
+from acme_manager.errors import OrderInProgress
 from acme_manager.storage import vault
 from tests.fakes.storage import MemoryStorage
 
@@ -51,7 +51,7 @@ class Hands:
 
 @attrs.define(kw_only=True)
 class Server:
-    """The API as `Manager` has it. `away`, `failing` and `losing_answers` are what can go wrong."""
+    """The API as `ServerClient` has it. `away`, `failing` and `losing_answers` are what can go wrong."""
 
     kept: dict[str, StoredCertificate] = attrs.field(factory=dict)
     calls: list[str] = attrs.field(factory=list)  # that changed something
@@ -76,19 +76,19 @@ class Server:
 
     async def certificates(self) -> Sequence[Certificate]:
         if self.away:
-            raise ManagerUnavailable("no server answered")
+            raise ServerUnavailable("no server answered")
         return [one.certificate for one in self.kept.values()]
 
     async def issuers(self) -> Sequence[str]:
         return ["ca"]
 
-    async def acme_key(self) -> AcmeKey:
-        return AcmeKey("https://acme.test/acme/directory", "id", "secret", ("*.shop.example",))
+    async def acme_key(self) -> EabCredentials:
+        return EabCredentials("https://acme.test/acme/directory", "id", "secret", ("*.shop.example",))
 
     async def fetch(self, certificate: Certificate) -> StoredCertificate:
         return self.kept[_identity(certificate)]
 
-    async def has_revoked(self, _entry: KnownCertificate, seen: str) -> bool | None:
+    async def has_revoked(self, _entry: CertificateStateEntry, seen: str) -> bool | None:
         return seen in self.recalled if self.tells_versions else None
 
     async def listed_on(self, certificate: Certificate, *, old: bool = False) -> Mapping[str, str]:
@@ -104,7 +104,7 @@ class Server:
         self.calls.append("create")
         stored = self._issue(params)
         if _identity(stored.certificate) in self.kept:
-            raise ManagerRefused("certificate already exists", 409)
+            raise ServerRejectedRequest("certificate already exists", 409)
         return self._answered(stored)
 
     async def update(self, params: Mapping[str, Any]) -> StoredCertificate:
@@ -123,7 +123,7 @@ class Server:
 
     async def trust(self, issuer: str) -> tuple[str, str]:
         if self.away:
-            raise ManagerUnavailable(f"no server answered GET /issuers/{issuer}/trust")
+            raise ServerUnavailable(f"no server answered GET /issuers/{issuer}/trust")
         return self.trust_bundle
 
     async def tell_found(self, document: Mapping[str, Any]) -> None:
@@ -143,14 +143,14 @@ class Server:
     def _answered(self, stored: StoredCertificate, *, lose: bool | None = None) -> StoredCertificate:
         self.kept[_identity(stored.certificate)] = stored
         if self.losing_answers if lose is None else lose:
-            raise ManagerUnavailable("its outcome is unknown")
+            raise ServerUnavailable("its outcome is unknown")
         return stored
 
     def _issue(self, params: Mapping[str, Any]) -> StoredCertificate:
         if self.failing:
             raise OrderFailed("the CA is away")
         if self.slow:
-            raise OrderUnderWay("the CA is still working on it")
+            raise OrderInProgress("the CA is still working on it")
         self.issued += 1
         ca, root = (x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, one)]) for one in ("CA", "Root"))
         request = x509.load_pem_x509_csr(base64.b64decode(params["csr"]))
@@ -159,11 +159,11 @@ class Server:
             certificate=certificate_from_json(
                 {
                     **params,
-                    "fingerprint": fingerprint(certificate),
-                    "serial": describe(certificate).serial,
+                    "fingerprint": hash_pem_text(certificate),
+                    "serial": parse_leaf_certificate(certificate).serial,
                     "issued_at": self.issued,
                     "owner": "alice",
-                    "expires": format_time(START + timedelta(days=90)),
+                    "expires": format_go_time(START + timedelta(days=90)),
                 }
             ),
             cert=certificate,
@@ -205,11 +205,11 @@ class Host:
     clock: Hands = attrs.field(factory=Hands)
     vault: Vault = attrs.field(init=False)
     registry: CollectorRegistry = attrs.field(factory=CollectorRegistry)
-    metrics: ClientMetrics = attrs.field(init=False)
+    metrics: AgentMetrics = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self.vault = Vault(self.clock)
-        self.metrics = ClientMetrics(self.registry, self.clock.now)
+        self.metrics = AgentMetrics(self.registry, self.clock.now)
 
     @property
     def certificates(self) -> Path:
@@ -243,18 +243,18 @@ class Host:
         before = (self.clock.at - timedelta(hours=1)).timestamp()
         os.utime(self.folder / name, (before, before))
 
-    def runner(self, **flags: Any) -> Runner:
+    def runner(self, **flags: Any) -> AgentRunner:
         given = {
             "config_path": str(self.folder / "client-config.yml"),
-            "manager_token": bearer_value("t", "s"),
+            "manager_token": encode_bearer_token("t", "s"),
             **flags,
         }
-        return Runner(
-            flags=ClientFlags(**given), environ={"PATH": "/usr/bin:/bin"}, metrics=self.metrics, clock=self.clock
+        return AgentRunner(
+            flags=AgentFlags(**given), environ={"PATH": "/usr/bin:/bin"}, metrics=self.metrics, clock=self.clock
         )
 
-    async def run(self, *, forced: bool = False, cleanup: bool = False, **flags: Any) -> RunResult:
-        return await self.runner(**flags).run(forced=forced, cleanup=cleanup)
+    async def run(self, *, forced: bool = False, cleanup: bool = False, **flags: Any) -> AgentRunResult:
+        return await self.runner(**flags).plan_and_apply(forced=forced, cleanup=cleanup)
 
     def only_with(self, identity: str) -> str:
         """Return a command that fails with every version of a certificate but the present one."""
@@ -272,12 +272,12 @@ class Host:
 def fill(disk: pytest.MonkeyPatch) -> None:
     """Leave room for certificates, but none to note what has become of them."""
 
-    def write(notes: Notes) -> str:
+    def write(notes: AgentState) -> str:
         if notes.handovers or any(one.tries for one in notes.deliveries.values()):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        return write_record(notes)
+        return serialize_state_file(notes)
 
-    disk.setattr("acme_manager.agent.state.state_file.write_record", write)
+    disk.setattr("acme_manager.agent.state.state_file.serialize_state_file", write)
 
 
 @pytest.fixture
@@ -293,6 +293,6 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
         made.vault.opened += 1
         yield made.vault
 
-    monkeypatch.setattr(run, "open_manager", open_manager)
+    monkeypatch.setattr(run, "open_server_client", open_manager)
     monkeypatch.setattr(vault, "open_vault", open_vault)
     return made

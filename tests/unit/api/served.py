@@ -13,11 +13,11 @@ import trio
 from quart import Response, request
 from quart_trio import QuartTrio
 
-from acme_manager.api.acme_tls import Certificates
-from acme_manager.api.app import ApiSettings, PatientHTTPConnection
+from acme_manager.api.acme_tls import ChallengeCertificateLookup
+from acme_manager.api.app import ApiLimits, ShieldedResponseConnection
 from acme_manager.api.hypercorn_connection import ConnectionTimeouts
-from acme_manager.api.server import Door, serve
-from acme_manager.api.tls import Tls
+from acme_manager.api.server import AdditionalTlsListener, run_http_server
+from acme_manager.api.tls import ServerTlsManager
 from acme_manager.config.model import Flags
 from acme_manager.errors import ChallengeNotFound, NotLeader, Unavailable
 from tests.fakes.single_node import SingleNode
@@ -62,9 +62,9 @@ async def serving(
     app: QuartTrio,
     flags: Flags | None = None,
     limits: ConnectionTimeouts | None = None,
-    validation: Certificates = no_names,
-    tls: Tls | None = None,
-    more: Sequence[Door] = (),
+    validation: ChallengeCertificateLookup = no_names,
+    tls: ServerTlsManager | None = None,
+    more: Sequence[AdditionalTlsListener] = (),
 ) -> AsyncIterator[Serving]:
     """Serve on a free port of this machine, unless the flags name another address."""
     flags = flags or Flags()
@@ -73,14 +73,14 @@ async def serving(
     stopping, stopped = trio.Event(), trio.Event()
 
     async def run(*, task_status: trio.TaskStatus[Any]) -> None:  # noqa: ASYNC128 `serve` calls started()
-        await serve(
+        await run_http_server(
             app,
             flags,
             stopping,
-            tls=tls or Tls(flags),
-            validation=validation,
-            limits=limits or ConnectionTimeouts(drain=2),
-            more=more,
+            tls=tls or ServerTlsManager(flags),
+            find_challenge_certificate=validation,
+            timeouts=limits or ConnectionTimeouts(drain=2),
+            additional_listeners=more,
             task_status=task_status,
         )
         stopped.set()
@@ -99,12 +99,12 @@ async def serving(
 @asynccontextmanager
 async def open_server(
     limits: ConnectionTimeouts | None = None,
-    settings: ApiSettings | None = None,
+    settings: ApiLimits | None = None,
     *,
     flags: Flags | None = None,
     **api: Any,
 ) -> AsyncIterator[Server]:
-    tls = Tls(flags or Flags())
+    tls = ServerTlsManager(flags or Flags())
     async with open_api(settings, tls=tls, **api) as opened, serving(opened.app, flags, limits, tls=tls) as served:
         yield Server(
             api=opened, url=served.url, stopping=served.stopping, stopped=served.stopped, streams=served.streams
@@ -122,16 +122,16 @@ class Follower(SingleNode):
         self.caught_up = trio.Event()
         self.caught_up.set()
 
-    def leader(self) -> str | None:
+    def get_leader_name(self) -> str | None:
         return self.name if self.leading else None if self.url is None else self.leader_name
 
-    def leader_url(self) -> str | None:
+    def get_leader_url(self) -> str | None:
         return self.url
 
-    def why_not(self) -> Unavailable:
-        return self.storage.trouble or self.why
+    def explain_why_not_writable(self) -> Unavailable:
+        return self.storage.error or self.why
 
-    async def wait_for(self, stamp: str) -> None:
+    async def wait_for_stamp(self, stamp: str) -> None:
         self.awaited.append(stamp)
         await self.caught_up.wait()
 
@@ -143,7 +143,7 @@ class Recorder:
         self.scopes: list[Any] = []
         self.bodies: list[bytes] = []
         self.app = QuartTrio(__name__, static_folder=None)
-        self.app.asgi_http_class = PatientHTTPConnection
+        self.app.asgi_http_class = ShieldedResponseConnection
         self.app.config["RESPONSE_TIMEOUT"] = SOON
         self._answer = answer
         self.app.before_request(self._record)

@@ -17,7 +17,7 @@ from acme_manager.api.hypercorn_connection import ConnectionTimeouts
 from acme_manager.config.model import Flags
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import ChallengeNotFound
-from acme_manager.services.issuers.solvers import make_validation_certificate, server_name
+from acme_manager.services.issuers.solvers import make_validation_certificate, sni_name_for_identifier
 from tests.parts.program import free_port
 from tests.unit.api.served import SOON, Serving, serving
 from tests.unit.api.world import open_api
@@ -29,7 +29,7 @@ ACME = ("acme-tls/1",)
 
 async def certificates(asked: str) -> bytes:
     for name in (NAME, "192.0.2.1", "2001:db8::1"):
-        if asked == server_name(parse_identifier(name)):
+        if asked == sni_name_for_identifier(parse_identifier(name)):
             return make_validation_certificate(parse_identifier(name), ANSWER)
     raise ChallengeNotFound(asked)
 
@@ -83,7 +83,7 @@ async def test_a_ca_is_shown_the_proof_and_nobody_else_is(tmp_path: Path) -> Non
     async with open_tls(tmp_path) as (server, own):
         for name in (NAME, "192.0.2.1", "2001:db8::1"):
             identifier = parse_identifier(name)
-            der, protocol = await shown(server.address, server_name(identifier), ACME)
+            der, protocol = await shown(server.address, sni_name_for_identifier(identifier), ACME)
             assert (protocol, der is not None) == ("acme-tls/1", True)
             certificate = x509.load_der_x509_certificate(der or b"")
             names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.api.acme_tls import ClientHello, Incomplete, read_client_hello
+from acme_manager.api.acme_tls import ClientHello, IncompleteClientHello, parse_client_hello
 
 
 def hello(name: str | None = "www.example.com", protocols: tuple[str, ...] = ("acme-tls/1",)) -> bytes:
@@ -39,21 +39,21 @@ def in_records(message: bytes, size: int) -> bytes:
 @pytest.mark.parametrize("protocols", [("acme-tls/1",), ("h2", "http/1.1"), ("acme-tls/1", "h2"), ()])
 def test_the_name_and_the_protocols_are_read(name: str | None, protocols: tuple[str, ...]) -> None:
     expected = ClientHello(name or "", tuple(one.encode() for one in protocols))
-    assert read_client_hello(hello(name, protocols)) == expected
+    assert parse_client_hello(hello(name, protocols)) == expected
 
 
 def test_every_beginning_of_it_is_incomplete() -> None:
     for size in range(len(HELLO)):
-        with pytest.raises(Incomplete):
-            read_client_hello(HELLO[:size])
-    assert read_client_hello(HELLO + b"more") == read_client_hello(HELLO)
+        with pytest.raises(IncompleteClientHello):
+            parse_client_hello(HELLO[:size])
+    assert parse_client_hello(HELLO + b"more") == parse_client_hello(HELLO)
 
 
 def test_it_may_come_in_a_few_records_but_not_in_many() -> None:
     message = HELLO[5:]
-    assert read_client_hello(in_records(message, len(message) // 7)) == read_client_hello(HELLO)
+    assert parse_client_hello(in_records(message, len(message) // 7)) == parse_client_hello(HELLO)
     with pytest.raises(ValueError, match="too many parts"):
-        read_client_hello(in_records(message, 8))
+        parse_client_hello(in_records(message, 8))
 
 
 @pytest.mark.parametrize(
@@ -69,12 +69,12 @@ def test_it_may_come_in_a_few_records_but_not_in_many() -> None:
 )
 def test_what_is_no_such_message_is_no_such_message(data: bytes) -> None:
     with pytest.raises(ValueError, match=r".") as caught:
-        read_client_hello(data)
-    assert not isinstance(caught.value, Incomplete)
+        parse_client_hello(data)
+    assert not isinstance(caught.value, IncompleteClientHello)
 
 
 @given(at=st.integers(0, len(HELLO) - 1), octet=st.integers(0, 255), end=st.integers(0, len(HELLO)))
 def test_damage_raises_nothing_else(at: int, octet: int, end: int) -> None:
     damaged = HELLO[:at] + bytes([octet]) + HELLO[at + 1 :]
     with suppress(ValueError):
-        read_client_hello(damaged[:end])
+        parse_client_hello(damaged[:end])

@@ -83,7 +83,7 @@ async def test_without_one_they_are_what_they_have_always_been() -> None:
             assert "servers" not in (await client.get("/swagger/doc.json", headers=headers)).json()
             # Now it is known that no proxy has the server below a path.
             ui = UiConfig(external_url="https://acme.example.com")
-            services.settings.go_by(attrs.evolve(services.settings.config, ui=ui))
+            services.settings.apply_config(attrs.evolve(services.settings.config, ui=ui))
 
 
 @pytest.mark.parametrize("asked", ["/acme", "/acme/"])
@@ -92,7 +92,7 @@ async def test_the_address_of_a_path_leads_to_the_pages_also_without_its_slash(a
     async with open_server() as server:
         outside = f"{server.url}/acme"
         config = attrs.evolve(server.api.services.settings.config, ui=UiConfig(external_url=outside))
-        server.api.services.settings.go_by(config)
+        server.api.services.settings.apply_config(config)
         async with server.client() as client:
             led = await client.get("/", headers=PROXIED[0])
             assert urljoin(f"{server.url}{asked}", led.headers["Location"]) == f"{outside}/ui/"

@@ -14,7 +14,7 @@ WANTED = {"issuer": "test", "domain": NAME}
 
 async def test_request_is_pending_until_it_is_approved():
     async with open_api() as api, audited(api):
-        await api.services.teams.put("pay", Team(guards=("*.pay.example",)))
+        await api.services.teams.save_team("pay", Team(guards=("*.pay.example",)))
         shop, pay = api.token(*Scope, username="shop"), api.token(*Scope, username="pay")
         for _ in range(2):
             response = await api.client.post(CERTIFICATE, json=WANTED, headers=shop)
@@ -46,7 +46,7 @@ async def test_request_is_pending_until_it_is_approved():
 
 async def test_invalid_and_unauthorized_requests_are_not_sent():
     async with open_api() as api:
-        await api.services.teams.put("pay", Team(guards=("*.pay.example",)))
+        await api.services.teams.save_team("pay", Team(guards=("*.pay.example",)))
         shop = api.token(*Scope, username="shop")
         for change in ({"issuer": "nowhere"}, {"domain": ""}, {"san": "a..b"}, {"purpose": "x" * 301}):
             assert (await api.client.post(APPROVALS, json=WANTED | change, headers=shop)).status_code == 400
@@ -58,7 +58,7 @@ async def test_invalid_and_unauthorized_requests_are_not_sent():
 
 async def test_question_routes_keep_working():
     async with open_api() as api:
-        await api.services.teams.put("pay", Team(guards=("*.pay.example",)))
+        await api.services.teams.save_team("pay", Team(guards=("*.pay.example",)))
         shop, pay = api.token(*Scope, username="shop"), api.token(*Scope, username="pay")
         await api.client.post(CERTIFICATE, json=WANTED, headers=shop)
         (question,) = await (await api.client.get(QUESTION, headers=pay)).get_json()
@@ -72,4 +72,4 @@ async def test_question_routes_keep_working():
         assert (await api.client.post(QUESTION, json=answer | {"agree": True}, headers=shop)).status_code == 404
         for agree, status in ((False, "denied"), (True, "approved"), (False, "withdrawn")):
             assert (await api.client.post(QUESTION, json=answer | {"agree": agree}, headers=pay)).status_code == 204
-            assert [request.status for request in api.services.approvals.all()] == [status]
+            assert [request.status for request in api.services.approvals.list_requests()] == [status]

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from acme_manager.domain.token import Scope
-from acme_manager.errors import IssuanceFailed, Problem
+from acme_manager.errors import AcmeProblemDocument, IssuanceFailed
 from tests.unit.api.world import open_api
 from tests.unit.services.world import ALICE, wish
 
@@ -24,7 +24,7 @@ async def test_an_owner_sees_the_attempts_at_a_certificate_by_either_identity() 
 
 async def test_a_request_that_failed_is_shown_though_there_is_no_certificate() -> None:
     async def refuse(_step: str) -> None:
-        raise IssuanceFailed("no", Problem("urn:ietf:params:acme:error:caa", "CAA forbids it"))
+        raise IssuanceFailed("no", AcmeProblemDocument("urn:ietf:params:acme:error:caa", "CAA forbids it"))
 
     async with open_api(before=refuse) as api:
         with pytest.raises(IssuanceFailed):

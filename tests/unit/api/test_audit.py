@@ -11,10 +11,10 @@ import structlog.testing
 import trio.testing
 from quart_trio.testing import TrioClient
 
-from acme_manager.config.model import ApiKey, Common
+from acme_manager.config.model import ApiKey, CommonConfig
 from acme_manager.domain.invitation_code import InvitationCode
-from acme_manager.domain.token import Scope, hash_secret, split_bearer
-from acme_manager.util.concurrency import background
+from acme_manager.domain.token import Scope, decode_bearer_token, hash_secret
+from acme_manager.util.concurrency import run_in_background
 from tests.unit.api.served import Follower, open_server
 from tests.unit.api.world import ADMIN, Api, open_api
 
@@ -46,7 +46,7 @@ EXEMPT = {
 @asynccontextmanager
 async def audited(api: Api) -> AsyncIterator[None]:
     """Have the node do for the log what a leader does."""
-    async with background(lambda: api.world.audit(1)):
+    async with run_in_background(lambda: api.world.audit(1)):
         await trio.testing.wait_all_tasks_blocked()
         yield
 
@@ -127,12 +127,12 @@ async def test_who_did_what_to_what_is_noted() -> None:
 
 
 async def test_a_credential_in_the_wrong_field_is_refused_and_kept_nowhere() -> None:
-    api_key, code = "an-api-key-of-some-length", InvitationCode.new().text
-    common = Common(api_keys=(ApiKey(hash=hash_secret(api_key), purpose="Anna"),))
+    api_key, code = "an-api-key-of-some-length", InvitationCode.generate().text
+    common = CommonConfig(api_keys=(ApiKey(hash=hash_secret(api_key), purpose="Anna"),))
     async with open_api(common=common) as api, audited(api):
         admin, wanted = {"X-API-Key": api_key}, {"username": "alice", "scope": ["create"]}
         bearer = (await (await api.client.post("/api/v1/token", json=wanted, headers=admin)).get_json())["token"]
-        _, secret = split_bearer(bearer)
+        _, secret = decode_bearer_token(bearer)
         for pasted in (api_key, bearer, secret, code):
             answer = await api.client.post("/api/v1/token", json=wanted | {"username": pasted}, headers=admin)
             assert (answer.status_code, "'username'" in (await answer.get_json())["detail"]) == (400, True)
@@ -145,7 +145,7 @@ async def test_a_credential_in_the_wrong_field_is_refused_and_kept_nowhere() -> 
 
 async def test_entries_say_who_by_purpose_and_what_has_changed() -> None:
     keys = (ApiKey(hash=hash_secret("bobs"), purpose="Bob, phone"), ApiKey(hash=hash_secret("admin"), purpose="Anna"))
-    async with open_api(common=Common(api_keys=keys)) as api, audited(api):
+    async with open_api(common=CommonConfig(api_keys=keys)) as api, audited(api):
         wanted = {"username": "alice", "scope": ["create", "update"], "purpose": " pipeline "}
         made = await (await api.client.post("/api/v1/token", json=wanted, headers={"X-API-Key": "bobs"})).get_json()
         bearer = {"Authorization": f"Bearer {made['token']}"}
@@ -154,7 +154,7 @@ async def test_entries_say_who_by_purpose_and_what_has_changed() -> None:
         more = BODY | {"san": "b.example", "labels": "cost=42,env=prod"}
         await api.client.put("/api/v1/certificate", json=more, headers=bearer)
         limited = {"id": made["id"], "username": "alice", "scope": ["read"], "domains": ["*.example"]}
-        _, secret = split_bearer(made["token"])
+        _, secret = decode_bearer_token(made["token"])
         pasted = await api.client.put("/api/v1/token", json=limited | {"purpose": f"Carl {secret}"}, headers=ADMIN)
         assert "contains an API key, a token or an enrollment code" in (await pasted.get_json())["detail"]
         await api.client.put("/api/v1/token", json=limited | {"purpose": "Carl"}, headers=ADMIN)
@@ -264,7 +264,7 @@ async def test_the_leader_notes_where_a_request_came_from_before_it_was_passed_o
     async with open_server() as leader, audited(leader.api):
         follower = Follower(leader.url)
         shown = [{"name": follower.name, "address": "127.0.0.1:7946"}]
-        leader.api.world.cluster.members = lambda: shown  # type: ignore[method-assign]
+        leader.api.world.cluster.describe_members = lambda: shown  # type: ignore[method-assign]
         async with open_server(replaced={"cluster": follower}) as passing:
             headers = leader.api.token() | {"X-Forwarded-For": "203.0.113.9"}
             transport = httpx.AsyncHTTPTransport(local_address="127.0.0.7")
@@ -283,7 +283,7 @@ async def test_the_leader_notes_where_a_request_came_from_before_it_was_passed_o
 
 async def test_a_request_is_answered_even_when_it_can_not_be_noted(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_api() as api:
-        monkeypatch.setattr(api.world.audit, "note", None)
+        monkeypatch.setattr(api.world.audit, "record_action", None)
         with structlog.testing.capture_logs() as logged:
             made = await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
         assert made.status_code == 201

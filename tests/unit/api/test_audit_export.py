@@ -24,7 +24,7 @@ MOST_IN_THE_MAP = 1000
 async def fill(api: Api, count: int) -> None:
     """Make the log longer than the part that every node has."""
     for number in range(count):
-        api.world.audit.note(
+        api.world.audit.record_action(
             action="token.create", actor="API key", object=f"{number}", owner=f"o{number % 3}", status=201
         )
         if number % 500 == 499:
@@ -54,7 +54,7 @@ async def test_everything_that_matches_is_exported_also_what_is_only_in_storage(
 async def test_owners_export_their_own_entries_and_nothing_is_a_formula(autojump_clock: MockClock) -> None:
     async with open_api() as api, audited(api):
         for username in ("alice", "bob"):
-            api.world.audit.note(action="token.create", owner=username, object="x", detail="=1+1", status=201)
+            api.world.audit.record_action(action="token.create", owner=username, object="x", detail="=1+1", status=201)
         mine = await api.client.get(f"{EXPORT}?format=csv", headers=api.token())
         (row,) = csv.DictReader(io.StringIO(await mine.get_data(as_text=True)))
         assert (row["owner"], row["detail"]) == ("alice", "'=1+1")
@@ -83,9 +83,9 @@ async def test_an_export_that_breaks_off_is_an_error_for_its_client(version: dic
     async with open_server() as server, audited(server.api):
         api = server.api
         for number in range(MOST_IN_THE_MAP + 500):
-            api.world.audit.note(action="token.create", object=f"{number}", status=201)
+            api.world.audit.record_action(action="token.create", object=f"{number}", status=201)
             if number % 100 == 99:
-                await api.world.audit._tried()
+                await api.world.audit._try_store_pending()
         answered = api.world.audit.search
         seen = 0
 

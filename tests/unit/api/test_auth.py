@@ -36,7 +36,7 @@ async def test_an_api_key_may_be_any_text_and_damaged_if_that_is_clear(hashed: s
     async with open_api() as api:
         settings = api.services.settings
         common = attrs.evolve(settings.common, api_key_hash=hash_secret(hashed))
-        settings.go_by(attrs.evolve(settings.config, common=common))
+        settings.apply_config(attrs.evolve(settings.config, common=common))
         answer = await api.client.get("/api/v1/token", headers={"X-API-Key": sent})
         assert answer.status_code == status
 

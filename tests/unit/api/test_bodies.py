@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.api.bodies import decode
+from acme_manager.api.bodies import decode_json_body
 from acme_manager.domain.certificate import CertificateParams
 from acme_manager.domain.request import TokenParams
 from acme_manager.errors import InvalidRequest
@@ -33,7 +33,7 @@ from acme_manager.errors import InvalidRequest
     ],
 )
 def test_bodies_are_read_by_go_s_rules(body: bytes, expected: dict[str, Any]) -> None:
-    assert decode(body, CertificateParams) == CertificateParams(**expected)
+    assert decode_json_body(body, CertificateParams) == CertificateParams(**expected)
 
 
 @pytest.mark.parametrize(
@@ -58,19 +58,19 @@ def test_bodies_are_read_by_go_s_rules(body: bytes, expected: dict[str, Any]) ->
 )
 def test_what_can_not_be_read_is_said_in_words(body: bytes, message: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
-        decode(body, CertificateParams)
+        decode_json_body(body, CertificateParams)
     assert message in str(caught.value)
 
 
 def test_every_wrong_field_is_a_complaint() -> None:
     with pytest.raises(InvalidRequest) as caught:
-        decode(b'{"domain": 1, "days": "x", "bundle": []}', CertificateParams)
-    assert [one.where for one in caught.value.complaints] == ["domain", "days", "bundle"]
+        decode_json_body(b'{"domain": 1, "days": "x", "bundle": []}', CertificateParams)
+    assert [one.where for one in caught.value.validation_errors] == ["domain", "days", "bundle"]
 
 
 def test_wrong_values_are_not_repeated_since_they_may_be_secret_or_long() -> None:
     with pytest.raises(InvalidRequest) as caught:
-        decode(b'{"days": "s3cret"}', CertificateParams)
+        decode_json_body(b'{"days": "s3cret"}', CertificateParams)
     assert "s3cret" not in str(caught.value)
 
 
@@ -87,13 +87,13 @@ _params = st.builds(
 
 @given(_params)
 def test_what_was_written_is_read_back(params: CertificateParams) -> None:
-    assert decode(json.dumps(attrs.asdict(params)).encode(), CertificateParams) == params
+    assert decode_json_body(json.dumps(attrs.asdict(params)).encode(), CertificateParams) == params
 
 
 def test_a_csr_may_be_sent_as_it_is() -> None:
     pem = "-----BEGIN NEW CERTIFICATE REQUEST-----\r\nMIIB\r\n-----END NEW CERTIFICATE REQUEST-----"
     for text in (pem, f"Certificate Request:\n    Data:\n{pem}\r\n"):
-        params = decode(json.dumps({"csr": text}).encode(), CertificateParams)
+        params = decode_json_body(json.dumps({"csr": text}).encode(), CertificateParams)
         assert base64.b64decode(params.csr).decode() == f"{pem}\n"
 
 
@@ -106,7 +106,7 @@ _json = st.recursive(
 @given(st.binary() | _json.map(lambda value: json.dumps(value).encode()))
 def test_whatever_comes_gives_params_or_invalid_request(body: bytes) -> None:
     with contextlib.suppress(InvalidRequest):
-        assert isinstance(decode(body, TokenParams), TokenParams)
+        assert isinstance(decode_json_body(body, TokenParams), TokenParams)
 
 
 @pytest.mark.parametrize(
@@ -120,8 +120,8 @@ def test_whatever_comes_gives_params_or_invalid_request(body: bytes) -> None:
 )
 def test_other_unknown_fields_are_ignored(more: dict[str, Any]) -> None:
     expected = TokenParams(username="a", duration=more.get("duration", ""))
-    assert decode(json.dumps({"username": "a", **more}).encode(), TokenParams) == expected
+    assert decode_json_body(json.dumps({"username": "a", **more}).encode(), TokenParams) == expected
 
 
 def test_requests_without_such_limits_ignore_any_unknown_field() -> None:
-    assert decode(b'{"domains": ["b"], "scopes": "x"}', CertificateParams) == CertificateParams()
+    assert decode_json_body(b'{"domains": ["b"], "scopes": "x"}', CertificateParams) == CertificateParams()

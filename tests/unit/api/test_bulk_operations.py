@@ -100,6 +100,6 @@ async def test_operations_are_for_administrators_and_unknown_ones_are_not_found(
 
 async def test_a_certificate_of_the_go_program_belongs_to_it_too() -> None:
     async with open_api() as api:
-        api.world.state.publish(replace(await make(api), issued_at=0))
+        api.world.state.publish_certificate(replace(await make(api), issued_at=0))
         answer = await api.client.post(f"{PATH}/renew", headers=ADMIN, json={"all": True})
         assert (await answer.get_json())["total"] == 1

@@ -9,29 +9,29 @@ import pytest
 import structlog.testing
 import trio
 
-from acme_manager.api.capacity import Capacity
-from acme_manager.domain.certificate import digest_of
+from acme_manager.api.capacity import ConnectionLimits
+from acme_manager.domain.certificate import compute_certificates_digest
 from acme_manager.domain.token import Scope
 from tests.unit.api.served import SOON, Server, open_server
 from tests.unit.api.test_server import HEALTH, closed_by_server, read_head
 from tests.unit.api.world import ADMIN
 
-SMALL = Capacity(connections=12, spare=2, requests=8, of_one=5)
-WAIT = f"/api/v1/events?wait=300&digest={digest_of([])}"
+SMALL = ConnectionLimits(max_connections=12, spare_connections=2, max_requests=8, max_requests_per_owner=5)
+WAIT = f"/api/v1/events?wait=300&digest={compute_certificates_digest([])}"
 
 
 @pytest.fixture(autouse=True)
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Capacity, "here", lambda: SMALL)
+    monkeypatch.setattr(ConnectionLimits, "for_current_process", lambda: SMALL)
 
 
 @pytest.mark.parametrize("files", [64, 400, 1024, 4096, 65_536, 1_048_576])
 def test_a_node_keeps_files_for_itself_and_no_owner_gets_half_of_the_rest(files: int) -> None:
-    found = Capacity.of(files)
-    assert files - found.connections - found.spare >= min(900, files * 2 // 5)
-    assert found.of_one < found.connections / 2 < found.requests < found.connections
+    found = ConnectionLimits.from_open_file_limit(files)
+    assert files - found.max_connections - found.spare_connections >= min(900, files * 2 // 5)
+    assert found.max_requests_per_owner < found.max_connections / 2 < found.max_requests < found.max_connections
     if files >= 4096:
-        assert found.of_one > 1000, "hosts of one owner that all follow one node"
+        assert found.max_requests_per_owner > 1000, "hosts of one owner that all follow one node"
 
 
 def head(path: str, headers: Mapping[str, str]) -> bytes:
@@ -55,7 +55,7 @@ async def waiting(server: Server, headers: Mapping[str, str], count: int) -> Asy
 async def test_when_an_owner_has_all_that_it_may_everybody_else_is_served() -> None:
     async with open_server() as server, server.client() as client:
         alice, bob = server.api.token(), server.api.token(username="bob")
-        async with waiting(server, alice, SMALL.of_one) as streams:
+        async with waiting(server, alice, SMALL.max_requests_per_owner) as streams:
             for headers in (alice, server.api.token(Scope.READ)):  # whichever of its tokens it is
                 refused = await client.get(WAIT, headers=headers)
                 assert (refused.status_code, refused.json()["type"]) == (503, "/problems/busy")
@@ -63,7 +63,7 @@ async def test_when_an_owner_has_all_that_it_may_everybody_else_is_served() -> N
                 assert "'alice' has reached the limit of 5 concurrent requests" in refused.json()["detail"]
             for path, headers in (("/health", {}), ("/ready", {}), ("/api/v1/token", ADMIN), ("/api/v1/events", bob)):
                 assert (await client.get(path, headers=headers)).status_code == 200, path
-            async with waiting(server, bob, SMALL.requests - SMALL.of_one):
+            async with waiting(server, bob, SMALL.max_requests - SMALL.max_requests_per_owner):
                 carol = server.api.token(username="carol")
                 assert (await client.get(WAIT, headers=carol)).status_code == 503
                 assert (await client.get("/api/v1/token", headers=ADMIN)).status_code == 200
@@ -75,7 +75,7 @@ async def test_when_an_owner_has_all_that_it_may_everybody_else_is_served() -> N
 
 async def test_a_new_connection_takes_the_place_of_the_one_that_is_idle_for_longest() -> None:
     async with open_server() as server:
-        idle = [await server.connect() for _ in range(SMALL.connections)]
+        idle = [await server.connect() for _ in range(SMALL.max_connections)]
         for stream in idle:
             await stream.send_all(HEALTH)
             await read_head(stream)
@@ -92,7 +92,7 @@ async def test_where_all_connections_are_in_use_tokens_have_to_come_again_and_he
     async with open_server() as server:
         owners = [server.api.token(username=name) for name in ("alice", "bob")]
         async with waiting(server, owners[0], 4), waiting(server, owners[1], 4):
-            silent = [await server.connect() for _ in range(SMALL.connections - 8)]
+            silent = [await server.connect() for _ in range(SMALL.max_connections - 8)]
             for path, headers, status in (
                 ("/api/v1/certificate/metadata", owners[0], b"503"),
                 ("/health", {}, b"200"),
@@ -104,8 +104,8 @@ async def test_where_all_connections_are_in_use_tokens_have_to_come_again_and_he
                 assert answer.startswith(b"HTTP/1.1 " + status), answer
                 assert b"connection: close" in answer.lower()
             with structlog.testing.capture_logs() as lines:
-                spare = [await server.connect() for _ in range(SMALL.spare)]
+                spare = [await server.connect() for _ in range(SMALL.spare_connections)]
                 for _ in range(2):
                     assert await closed_by_server(await server.connect()) == b""
             assert ["reached its connection limit" in line["event"] for line in lines] == [True]
-            assert len({*silent, *spare}) == SMALL.connections - 8 + SMALL.spare
+            assert len({*silent, *spare}) == SMALL.max_connections - 8 + SMALL.spare_connections

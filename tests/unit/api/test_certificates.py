@@ -12,9 +12,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from acme_manager.domain.access import Access
+from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.token import Scope
-from acme_manager.errors import IssuanceFailed, Problem, RateLimited
+from acme_manager.errors import AcmeProblemDocument, IssuanceFailed, RateLimited
 from tests.unit.api.world import open_api
 from tests.unit.services.world import MovableClock
 
@@ -217,7 +217,7 @@ async def test_a_bad_bearer_is_refused_in_the_original_words(header: str | None,
 async def test_the_token_of_the_original_s_own_tests_is_good_here() -> None:
     async with open_api() as api:
         api.token(username="me")
-        legacy = api.world.tokens.get("t-me-")
+        legacy = api.world.tokens.get_token("t-me-")
         stored = "206c80413b9a96c1312cc346b7d2517b84463edd"
         api.world.state.tokens.put("testuser", attrs.evolve(legacy, id="testuser", token_hash=stored))
         headers = {"Authorization": "whatever Bearer dGVzdHVzZXI6dGVzdHBhc3M="}
@@ -269,8 +269,8 @@ async def test_problems_about_a_certificate_have_the_members_of_the_original() -
 @pytest.mark.parametrize(
     ("error", "status", "wait"),
     [
-        (IssuanceFailed("no", Problem("urn:ietf:params:acme:error:malformed")), 400, None),
-        (IssuanceFailed("no", Problem("urn:ietf:params:acme:error:caa")), 500, None),
+        (IssuanceFailed("no", AcmeProblemDocument("urn:ietf:params:acme:error:malformed")), 400, None),
+        (IssuanceFailed("no", AcmeProblemDocument("urn:ietf:params:acme:error:caa")), 500, None),
         (RateLimited("rate limit exceeded, retry after 7s", 7), 429, "7"),
     ],
 )
@@ -388,7 +388,7 @@ async def test_a_change_or_a_deletion_can_require_the_version_that_was_read() ->
         assert told["changes"] == [{"field": "renewal_days", "now": ""}, {"field": "labels", "now": "team=a"}]
         address = f"{PATH}/test/example.com"
         assert (await client.delete(address, headers=caller | {"If-Match": f"W/{read}"})).status_code == 412
-        assert api.services.certificates.list(Access("alice"))[0].labels == "team=a"
+        assert api.services.certificates.list(CertificateAccessFilter("alice"))[0].labels == "team=a"
         clock.at += timedelta(seconds=1)
         renewal = {"issuer": "test", "domain": "example.com"}, caller | {"If-Match": newer}
         renewed, again = [await client.post(f"{PATH}/renew", json=renewal[0], headers=renewal[1]) for _ in range(2)]

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from acme_manager.domain.token import Scope
-from acme_manager.ports.issuance import IssuerFacts
+from acme_manager.ports.issuance import IssuerMetadata
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup, memory_dns
 from tests.unit.api.served import Follower
@@ -58,7 +58,7 @@ async def test_a_field_that_will_be_ignored_is_told() -> None:
 
 async def test_a_record_that_has_to_be_created_is_told_as_a_line_of_a_zone_file() -> None:
     async with open_api() as api:
-        api.world.ca.said = IssuerFacts(caa_identities=("ca.test",), account="https://ca.test/account/1")
+        api.world.ca.said = IssuerMetadata(caa_identities=("ca.test",), account="https://ca.test/account/1")
         dns = memory_dns(MemoryLookup({"example.com CAA": ['0 issue "other.test"'], "example.com A": ["192.0.2.1"]}))
         object.__setattr__(api.services, "preflight", preflight(api.world, dns))
         _, found = await findings(api, WISH)

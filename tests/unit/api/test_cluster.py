@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from acme_manager.errors import Conflict, NoQuorum, RingNotReady, WrongStorage
-from acme_manager.services.runtime.readiness import Health, check_ring, describe_ring
+from acme_manager.errors import ClusterNotReady, Conflict, NoQuorum, WrongStorage
+from acme_manager.services.runtime.readiness import NodeHealthChecker, check_cluster_readiness, describe_cluster_health
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.served import Follower, open_server
 from tests.unit.api.world import ADMIN, open_api
@@ -24,7 +24,7 @@ class Three(SingleNode):
         super().__init__("node-1")
         self.forgotten: list[str] = []
 
-    def members(self) -> list[dict[str, Any]]:
+    def describe_members(self) -> list[dict[str, Any]]:
         beat = datetime(2026, 11, 24, 11, 59, 58, tzinfo=UTC)
         common = {"version": "1.0", "heartbeat": beat, "voter": True}
         return [
@@ -33,7 +33,7 @@ class Three(SingleNode):
             {"name": "<b>node-3", "state": "UNHEALTHY", "heartbeat": None, "voter": False},
         ]
 
-    def forget(self, name: str) -> None:
+    def forget_member(self, name: str) -> None:
         if name == "node-2":
             raise Conflict("'node-2' is alive")
         self.forgotten.append(name)
@@ -76,9 +76,11 @@ async def test_a_node_whose_storage_is_not_the_clusters_is_ready_only_if_no_othe
     leader: str | None, ready: bool
 ) -> None:
     cluster = Follower(leader)
-    cluster.storage.trouble = WrongStorage("the storage of this node, A, is not the cluster's, B")
-    assert (await check_ring(cluster) is None) is ready
-    assert describe_ring(cluster)["ring"].startswith(f"read-only: {cluster.storage.trouble}. If the stored data is")
+    cluster.storage.error = WrongStorage("the storage of this node, A, is not the cluster's, B")
+    assert (await check_cluster_readiness(cluster) is None) is ready
+    assert describe_cluster_health(cluster)["ring"].startswith(
+        f"read-only: {cluster.storage.error}. If the stored data is"
+    )
 
 
 async def test_without_a_leader_nobody_is_named_and_the_reason_is() -> None:
@@ -158,17 +160,17 @@ async def test_only_the_leader_gives_a_member_up() -> None:
         (Follower("http://127.0.0.1:1"), 200, "ok"),
         (Follower(why=NoQuorum("1 of 3 voters in reach")), 200, "read-only: 1 of 3 voters in reach"),
         (Follower(), 200, "read-only: no node leads yet"),
-        (Follower(why=RingNotReady("nobody found yet")), 503, "nobody found yet"),
+        (Follower(why=ClusterNotReady("nobody found yet")), 503, "nobody found yet"),
     ],
 )
 async def test_a_node_is_ready_as_long_as_it_can_answer_reads(cluster: SingleNode, status: int, words: str) -> None:
     async def check() -> str | None:
-        return await check_ring(cluster)
+        return await check_cluster_readiness(cluster)
 
     async def more() -> Mapping[str, str | None]:
-        return describe_ring(cluster)
+        return describe_cluster_health(cluster)
 
-    health = Health({"ring": check}, [more])
+    health = NodeHealthChecker({"ring": check}, [more])
     async with open_api(replaced={"cluster": cluster, "health": health}) as api:
         answer = await api.client.get("/ready")
         assert answer.status_code == status

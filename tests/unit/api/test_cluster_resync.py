@@ -3,7 +3,7 @@ from __future__ import annotations
 import trio
 from trio.testing import MockClock
 
-from acme_manager.domain.access import Access
+from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.errors import NoQuorum, StorageUnavailable
 from tests.unit.api.served import Follower
 from tests.unit.api.world import ADMIN, open_api
@@ -28,7 +28,7 @@ async def test_an_administrator_has_changes_by_hand_taken_up_at_once() -> None:
             "tokens_changed": {"count": 0, "keys": []},
             "tokens_gone": {"count": 0, "keys": []},
         }
-        assert api.world.certificates.list(Access("alice")) == []
+        assert api.world.certificates.list(CertificateAccessFilter("alice")) == []
 
 
 async def test_nobody_else_may_ask_for_it_and_storage_that_is_away_is_said() -> None:
@@ -47,7 +47,7 @@ async def test_an_administrator_accepts_another_storage_on_the_node_that_has_it(
         async def accept() -> None:
             cluster.leading = True
 
-        cluster.storage.accept = accept  # type: ignore[method-assign]
+        cluster.storage.adopt_storage = accept  # type: ignore[method-assign]
         answer = await api.client.post(path, headers=ADMIN)
         assert (answer.status_code, await answer.get_json()) == (200, {"name": "node-a"})
 
@@ -58,7 +58,7 @@ async def test_a_storage_that_is_accepted_and_finds_no_leader_is_told_why(autoju
     async def accept() -> None:
         await trio.lowlevel.checkpoint()
 
-    cluster.storage.accept = accept  # type: ignore[method-assign]
+    cluster.storage.adopt_storage = accept  # type: ignore[method-assign]
     async with open_api(replaced={"cluster": cluster}) as api:
         answer = await api.client.post("/api/v1/operations/accept-storage", headers=ADMIN)
         assert (answer.status_code, (await answer.get_json())["type"]) == (503, "/problems/no-quorum")

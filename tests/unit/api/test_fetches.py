@@ -16,9 +16,11 @@ async def test_whoever_is_given_a_certificate_is_noted_and_who_is_refused_is_not
         assert (await api.client.get(URL, headers={**bad, "User-Agent": "refused/1"})).status_code == 403
         assert (await api.client.get(URL + "x", headers={**good, "User-Agent": "lost/1"})).status_code == 404
         assert (await api.client.get(URL, headers={**good, "User-Agent": "wget/1.21 (linux)"})).status_code == 200
-        await api.services.fetches.look()
-        assert [(one.by, one.program) for one in api.services.fetches.of(ID)] == [("token t-alice-read", "wget/1.21")]
-        assert [api.services.fetches.last_use(f"t-alice-{scope}") for scope in ("create", "read", "update")] == [
+        await api.services.fetches.flush()
+        assert [(one.by, one.program) for one in api.services.fetches.latest_fetches(ID)] == [
+            ("token t-alice-read", "wget/1.21")
+        ]
+        assert [api.services.fetches.last_token_use(f"t-alice-{scope}") for scope in ("create", "read", "update")] == [
             NOW,
             NOW,
             None,

@@ -10,11 +10,11 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.host_report import Installed, Report, Served
-from acme_manager.domain.rate_limits import Limit, Limits
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.rate_limits import CaRateLimits, TokenBucketLimit
 from acme_manager.domain.renewal_plan import RenewalState
-from acme_manager.domain.times import format_time, milliseconds
-from acme_manager.domain.token import Renewal
+from acme_manager.domain.times import format_go_time, to_unix_milliseconds
+from acme_manager.domain.token import TokenRenewalState
 from acme_manager.errors import IssuerRateLimited, IssuerUnavailable
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.world import NOW, MovableClock
@@ -26,9 +26,9 @@ SHOP, MAIL = "shop.example", "mail.example"
 def issued(domain: str, age: float = 30, **facts: Any) -> Certificate:
     """A certificate of 90 days, to be renewed when 30 of them are left."""
     start = NOW - age * DAY
-    times = {"expires": format_time(start + 90 * DAY), "renewal_date": format_time(start + 60 * DAY)}
+    times = {"expires": format_go_time(start + 90 * DAY), "renewal_date": format_go_time(start + 60 * DAY)}
     known = {"owner": "alice", "issuer": "test", "days": 90, "fingerprint": domain, "serial": "b1"}
-    return Certificate(domain=domain, issued_at=milliseconds(start), **{**times, **known, **facts})
+    return Certificate(domain=domain, issued_at=to_unix_milliseconds(start), **{**times, **known, **facts})
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def clock() -> MovableClock:
 @pytest.fixture
 async def api(clock: MovableClock) -> AsyncIterator[Api]:
     async with open_api(clock=clock) as opened:
-        opened.world.findings.note("test", None)
+        opened.world.findings.record_check("test", None)
         keep(opened, issued(SHOP), issued(MAIL, age=10))
         yield opened
 
@@ -50,8 +50,8 @@ def keep(api: Api, *certificates: Certificate) -> None:
 
 
 def report(api: Api, host: str, **facts: Any) -> None:
-    installed = Installed(**{"issuer": "test", "domain": SHOP, "fingerprint": SHOP, "serial": "b1", **facts})
-    api.services.reports.take("alice", Report(host=host, certificates=(installed,)))
+    installed = InstalledCertificate(**{"issuer": "test", "domain": SHOP, "fingerprint": SHOP, "serial": "b1", **facts})
+    api.services.reports.accept_report("alice", AgentHostReport(host=host, certificates=(installed,)))
 
 
 async def forecast(api: Api, headers: dict[str, str] = ADMIN) -> dict[str, Any]:
@@ -75,7 +75,7 @@ async def test_nobody_has_to_do_anything_as_long_as_all_works_and_it_says_what_i
     assert await forecast(api) == {"unseen": 2}
     report(api, "web-1")
     assert await forecast(api) == {"unseen": 2}
-    report(api, "web-1", served=Served(ok=True))
+    report(api, "web-1", served=ServedCertificateProbe(ok=True))
     assert await forecast(api) == {"unseen": 1}
 
 
@@ -99,7 +99,7 @@ async def test_a_late_renewal_counts_on_pages_and_in_monitoring(api: Api) -> Non
 
 async def test_whoever_renews_late_on_purpose_gets_no_alarm(api: Api) -> None:
     """As reported to cert-utils-operator (180)."""
-    late = {"renewal_days": "5", "renewal_date": format_time(NOW + 3 * DAY)}
+    late = {"renewal_days": "5", "renewal_date": format_go_time(NOW + 3 * DAY)}
     keep(api, issued(SHOP, age=82, **late))
     assert "until" not in await forecast(api)
 
@@ -107,20 +107,20 @@ async def test_whoever_renews_late_on_purpose_gets_no_alarm(api: Api) -> None:
 async def test_a_ca_that_is_away_counts_from_the_expiry_of_the_first_certificate_unless_another_takes_over(
     api: Api,
 ) -> None:
-    api.world.findings.note("test", IssuerUnavailable("it does not answer"))
+    api.world.findings.record_check("test", IssuerUnavailable("it does not answer"))
     found = await forecast(api)
     assert (found["until"], found["certificate"]["domain"]) == (60, SHOP)
     assert found["reason"] == "Issuer test is unavailable"
     assert found["advice"].startswith("It does not answer. Check the CA's status page")
     issuers = api.services.settings.config.issuers
     both = {"test": attrs.evolve(issuers["test"], fallback=("other",)), "other": issuers["test"]}
-    api.services.settings.go_by(attrs.evolve(api.services.settings.config, issuers=both))
-    api.world.findings.note("other", None)
+    api.services.settings.apply_config(attrs.evolve(api.services.settings.config, issuers=both))
+    api.world.findings.record_check("other", None)
     assert "until" not in await forecast(api)
 
 
 async def test_storage_that_is_away_and_a_server_certificate_that_ends_concern_all(api: Api) -> None:
-    api.services.dependencies.ends["expiry server certificate"] = (NOW + 40 * DAY).timestamp()
+    api.services.dependencies.expiry_times["expiry server certificate"] = (NOW + 40 * DAY).timestamp()
     found = await forecast(api)
     assert (found["until"], found["certificate"]["domain"]) == (80, MAIL)  # the other one is renewed before
     assert found["reason"] == "A certificate in the server's configuration is expiring: server certificate"
@@ -131,10 +131,10 @@ async def test_storage_that_is_away_and_a_server_certificate_that_ends_concern_a
 
 async def test_what_can_not_be_ordered_with_counts_before_the_first_renewal_fails(api: Api) -> None:
     keep(api, issued(SHOP, profile="classic", dns_challenge="route53"))
-    api.world.findings.note("test", None, withdrawn={"classic": 1})
+    api.world.findings.record_check("test", None, withdrawn={"classic": 1})
     found = await forecast(api)
     assert (found["until"], found["reason"]) == (60, "Renewals at issuer test will fail")
-    api.world.findings.note("test", None)
+    api.world.findings.record_check("test", None)
     dependencies = api.services.dependencies
     for part, certificate in (("dns route53", SHOP), ("dns other", None), ("plugin approval", SHOP)):
         wrong: dict[str, str | None] = {part: "it can't be run"}
@@ -142,7 +142,7 @@ async def test_what_can_not_be_ordered_with_counts_before_the_first_renewal_fail
         async def look(found: dict[str, str | None] = wrong) -> dict[str, str | None]:
             return found
 
-        await dependencies.look(look)
+        await dependencies.run_probe(look)
         assert (await forecast(api)).get("certificate", {}).get("domain") == certificate
         wrong[part] = None
 
@@ -150,14 +150,16 @@ async def test_what_can_not_be_ordered_with_counts_before_the_first_renewal_fail
 async def test_a_renewal_worker_that_fails_counts_and_so_does_a_ca_that_wants_no_orders_until_it_is_too_late(
     api: Api,
 ) -> None:
-    times = {"expires": format_time(NOW + 3 * DAY), "renewal_date": format_time(NOW + DAY)}
+    times = {"expires": format_go_time(NOW + 3 * DAY), "renewal_date": format_go_time(NOW + DAY)}
     keep(api, issued("short.example", age=3, days=6, **times))
     for days, until in ((2, None), (4, 3)):
-        api.world.budgets.refused("test", [], IssuerRateLimited("too many", retry_after=days * DAY.total_seconds()))
+        api.world.budgets.record_failure(
+            "test", [], IssuerRateLimited("too many", retry_after=days * DAY.total_seconds())
+        )
         assert (await forecast(api)).get("until") == until
-    api.world.budgets.refused("test", [], IssuerRateLimited("too many", retry_after=0))
+    api.world.budgets.record_failure("test", [], IssuerRateLimited("too many", retry_after=0))
     assert "until" not in await forecast(api)
-    with pytest.raises(IssuerUnavailable), api.services.worker_runs.noted("renewal", 60, leader_only=True):
+    with pytest.raises(IssuerUnavailable), api.services.worker_runs.record_run("renewal", 60, leader_only=True):
         raise IssuerUnavailable("no")
     assert (await forecast(api))["reason"] == "The renewal worker is failing on alone"
     assert (await forecast(api, api.token()))["reason"] == "This server can't renew the certificate at the moment"
@@ -168,11 +170,11 @@ async def test_renewals_that_wait_for_a_rate_limit_for_too_long_count_for_each_o
     keep(api, issued("last.example", age=59))
     config = api.services.settings.config
 
-    def limit(**limits: Limit) -> None:
-        limited = attrs.evolve(config.issuers["test"], limits=Limits(preset="none", **limits))
-        api.services.settings.go_by(attrs.evolve(config, issuers={"test": limited}))
+    def limit(**limits: TokenBucketLimit) -> None:
+        limited = attrs.evolve(config.issuers["test"], limits=CaRateLimits(preset="none", **limits))
+        api.services.settings.apply_config(attrs.evolve(config, issuers={"test": limited}))
 
-    limit(new_orders=Limit(7, 7 * DAY.total_seconds()))
+    limit(new_orders=TokenBucketLimit(7, 7 * DAY.total_seconds()))
     found = await forecast(api)
     assert (found["until"], found["reason"]) == (
         30,
@@ -180,9 +182,9 @@ async def test_renewals_that_wait_for_a_rate_limit_for_too_long_count_for_each_o
     )
     found = await forecast(api, api.token())
     assert (found["until"], found["certificate"]["domain"]) == (31, "last.example")
-    limit(new_orders=Limit(14, 7 * DAY.total_seconds()))
+    limit(new_orders=TokenBucketLimit(14, 7 * DAY.total_seconds()))
     assert "until" not in await forecast(api)
-    limit(certificates_per_domain=Limit(1, 100 * DAY.total_seconds()))  # each is for a domain of its own
+    limit(certificates_per_domain=TokenBucketLimit(1, 100 * DAY.total_seconds()))  # each is for a domain of its own
     assert "until" not in await forecast(api)
     keep(api, *(issued(f"{number}.{SHOP}", age=60) for number in range(2)))
     assert (await forecast(api))["until"] == 30
@@ -193,7 +195,7 @@ async def test_a_certificate_whose_renewal_fails_lasts_until_its_expiry_and_a_re
     found = await forecast(api)
     assert (found["until"], found["certificate"]["domain"]) == (80, MAIL)
     assert "no" in found["reason"]
-    keep(api, issued(SHOP, revoked_at=milliseconds(NOW - DAY)))
+    keep(api, issued(SHOP, revoked_at=to_unix_milliseconds(NOW - DAY)))
     assert (await forecast(api))["until"] == -1
 
 
@@ -202,14 +204,14 @@ async def test_a_certificate_whose_renewal_fails_lasts_until_its_expiry_and_a_re
     [
         ({"fingerprint": "old", "serial": "a0"}, 12),  # by the dates that the record has of it
         ({"fingerprint": "older", "serial": "77"}, 0),  # which has expired, as it was renewed in time
-        ({"served": Served(serial="a0", fingerprint="old")}, 12),  # installed, and not in use
-        ({"served": Served(why="connection refused")}, 0),
+        ({"served": ServedCertificateProbe(serial="a0", fingerprint="old")}, 12),  # installed, and not in use
+        ({"served": ServedCertificateProbe(why="connection refused")}, 0),
     ],
 )
 async def test_a_host_that_is_behind_serves_its_old_certificate_until_that_expires(
     api: Api, facts: dict[str, Any], until: float
 ) -> None:
-    old = f"a0:{milliseconds(NOW - 78 * DAY)}:{milliseconds(NOW + 12 * DAY)}"
+    old = f"a0:{to_unix_milliseconds(NOW - 78 * DAY)}:{to_unix_milliseconds(NOW + 12 * DAY)}"
     keep(api, issued(SHOP, others=old))
     report(api, "web-1", **facts)
     found = await forecast(api)
@@ -224,17 +226,17 @@ async def test_a_host_that_has_said_nothing_for_a_day_gets_no_renewal(api: Api, 
 
 
 async def test_a_token_that_ends_ends_the_delivery_of_what_it_fetches_unless_its_holder_renews_it(api: Api) -> None:
-    end = format_time(NOW + 25 * DAY)
+    end = format_go_time(NOW + 25 * DAY)
     api.token(expires=end)
     (token,) = (one for _, one in api.world.state.tokens.items())
     assert "until" not in await forecast(api)
     mine = issued(SHOP).id
-    api.services.fetches.note(mine, by=f"token {token.id}", address="192.0.2.1", user_agent="curl/8")
-    await api.services.fetches.look()
+    api.services.fetches.record_fetch(mine, by=f"token {token.id}", address="192.0.2.1", user_agent="curl/8")
+    await api.services.fetches.flush()
     found = await forecast(api)
     assert (found["until"], found["certificate"]["domain"]) == (60, SHOP)
     assert "token" in found["reason"]
-    renewed = attrs.evolve(token, renewal=Renewal(until=format_time(NOW + 700 * DAY), key="k"))
+    renewed = attrs.evolve(token, renewal=TokenRenewalState(until=format_go_time(NOW + 700 * DAY), key="k"))
     api.world.state.tokens.put(token.id, renewed)
     assert "until" not in await forecast(api)
 

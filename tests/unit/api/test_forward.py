@@ -16,13 +16,13 @@ import trio
 import trustme
 from quart import Response
 
-from acme_manager.api.app import ApiSettings
-from acme_manager.api.forward import Waits, exchange
-from acme_manager.api.tls import Tls
-from acme_manager.config.model import ApiKey, Common, Flags
+from acme_manager.api.app import ApiLimits
+from acme_manager.api.forward import ForwardingTimeouts, send_to_leader
+from acme_manager.api.tls import ServerTlsManager
+from acme_manager.config.model import ApiKey, CommonConfig, Flags
 from acme_manager.domain import formats
 from acme_manager.domain.token import hash_secret
-from acme_manager.errors import NoQuorum, NotLeader, OutcomeUnknown, RateLimited, RingNotReady, WrongStorage
+from acme_manager.errors import ClusterNotReady, NoQuorum, NotLeader, OutcomeUnknown, RateLimited, WrongStorage
 from tests.parts.tls import authority, self_signed, server_files
 from tests.unit.api.served import SOON, Follower, Recorder, Server, open_server, serving
 from tests.unit.api.world import ADMIN, open_api
@@ -30,7 +30,7 @@ from tests.unit.api.world import ADMIN, open_api
 BODY = {"domain": "a.example", "issuer": "test"}
 QUICK = 0.3  # seconds; the limit under test
 NOWHERE = "http://127.0.0.1:1"
-IMPATIENT = Waits(leader=QUICK, pause=0.02)
+IMPATIENT = ForwardingTimeouts(leader_election=QUICK, retry_delay=0.02)
 
 
 @attrs.frozen
@@ -43,7 +43,7 @@ class Pair:
 
 
 @asynccontextmanager
-async def pair(waits: Waits | None = None, **leader: Any) -> AsyncIterator[Pair]:
+async def pair(waits: ForwardingTimeouts | None = None, **leader: Any) -> AsyncIterator[Pair]:
     async with (
         open_server(**leader) as second,
         open_server(replaced={"cluster": (cluster := Follower(second.url))}, waits=waits) as first,
@@ -98,8 +98,8 @@ async def test_every_write_is_done_by_the_leader_and_every_read_here() -> None:
 
 
 async def test_an_api_key_must_be_valid_on_both_the_follower_and_the_leader() -> None:
-    known = Common(api_keys=(ApiKey(hash=hash_secret("new"), purpose="Anna"),))
-    outdated = Common(api_keys=(ApiKey(hash=hash_secret("old"), purpose="Anna"),))
+    known = CommonConfig(api_keys=(ApiKey(hash=hash_secret("new"), purpose="Anna"),))
+    outdated = CommonConfig(api_keys=(ApiKey(hash=hash_secret("old"), purpose="Anna"),))
     old_key = {"X-API-Key": "old"}
     async with open_server(common=outdated) as leader, follower(Follower(leader.url), common=known) as client:
         wanted = {"username": "alice", "scope": ["read"]}
@@ -254,14 +254,14 @@ async def test_what_an_older_leader_does_not_know_has_to_wait_until_it_is_update
 async def test_an_older_leader_gets_no_token_with_a_purpose_which_it_would_ignore(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("acme_manager.services.access.tokens._NEW", QUICK)
+    monkeypatch.setattr("acme_manager.services.access.tokens._FORMAT_UPGRADE_TIMEOUT_SECONDS", QUICK)
     recorder, token = Recorder(), {"username": "bob", "scope": ["read"]}
     async with (
         serving(recorder.app) as leader,
         open_server(replaced={"cluster": Follower(leader.url)}) as server,
         server.client() as client,
     ):
-        monkeypatch.setattr(server.api.world.cluster, "format", lambda: formats.PURPOSES - 1)
+        monkeypatch.setattr(server.api.world.cluster, "get_data_format", lambda: formats.PURPOSES - 1)
         for change in (client.post, client.put):
             answer = await change("/api/v1/token", json={**token, "purpose": "Anna, laptop"}, headers=ADMIN)
             assert (answer.status_code, "upgrade all nodes" in answer.json()["detail"]) == (409, True)
@@ -273,7 +273,7 @@ async def test_a_body_that_is_too_large_is_refused_before_it_travels() -> None:
     recorder = Recorder()
     async with (
         serving(recorder.app) as leader,
-        follower(Follower(leader.url), settings=ApiSettings(max_body=1000)) as client,
+        follower(Follower(leader.url), settings=ApiLimits(max_body=1000)) as client,
     ):
         assert (await client.post("/api/v1/token", content=b"x" * 1001)).status_code == 413
         assert (await client.post("/api/v1/token", content=b"x" * 1000)).status_code == 200
@@ -323,11 +323,11 @@ async def test_nodes_that_take_each_other_for_the_leader_pass_a_request_on_once(
     ("why", "type"),
     [
         (NoQuorum("1 of 3 voters in reach, 2 needed", 7), "no-quorum"),
-        (RingNotReady("the members to join do not answer", 7), "ring-not-ready"),
+        (ClusterNotReady("the members to join do not answer", 7), "ring-not-ready"),
     ],
 )
 async def test_a_node_without_a_leader_says_at_once_why(why: Any, type: str) -> None:
-    async with follower(Follower(why=why), waits=Waits(leader=3600)) as client:
+    async with follower(Follower(why=why), waits=ForwardingTimeouts(leader_election=3600)) as client:
         answer = await client.post("/api/v1/certificate", json=BODY)
         assert (answer.status_code, answer.headers["Retry-After"]) == (503, "7")
         assert (answer.json()["type"], answer.json()["detail"]) == (f"/problems/{type}", str(why))
@@ -335,7 +335,7 @@ async def test_a_node_without_a_leader_says_at_once_why(why: Any, type: str) -> 
 
 async def test_a_node_whose_storage_is_not_the_clusters_takes_no_writes_and_says_why() -> None:
     async with pair() as nodes, nodes.follower.client() as client:
-        nodes.cluster.storage.trouble = WrongStorage("the storage of this node, A, is not the cluster's, B")
+        nodes.cluster.storage.error = WrongStorage("the storage of this node, A, is not the cluster's, B")
         answer = await client.post("/api/v1/certificate", json=BODY, headers=nodes.leader.api.token())
         assert (answer.status_code, answer.json()["type"]) == (503, "/problems/wrong-storage")
         assert answer.json()["detail"] == "the storage of this node, A, is not the cluster's, B"
@@ -355,7 +355,7 @@ async def test_a_leader_that_can_not_be_asked_is_a_503_after_a_while(url: str | 
 
 async def test_a_write_waits_for_the_next_leader() -> None:
     cluster = Follower(NOWHERE)
-    async with open_server() as leader, follower(cluster, waits=Waits(leader=3600)) as client:
+    async with open_server() as leader, follower(cluster, waits=ForwardingTimeouts(leader_election=3600)) as client:
         bearer = leader.api.token()
 
         async def elect() -> None:
@@ -373,7 +373,7 @@ async def test_a_write_waits_for_the_next_leader() -> None:
 async def test_the_next_leader_may_be_this_node_itself() -> None:
     cluster = Follower(NOWHERE)
     async with (
-        open_server(replaced={"cluster": cluster}, waits=Waits(leader=3600)) as server,
+        open_server(replaced={"cluster": cluster}, waits=ForwardingTimeouts(leader_election=3600)) as server,
         server.client() as client,
     ):
         bearer = server.api.token()
@@ -418,7 +418,7 @@ async def test_a_leader_that_falls_silent_is_not_waited_for_once_another_leads()
 
     async with (
         serving(Recorder(hang).app) as leader,
-        follower(cluster, waits=Waits(takeover=QUICK)) as client,
+        follower(cluster, waits=ForwardingTimeouts(takeover=QUICK)) as client,
     ):
         cluster.url = leader.url
 
@@ -467,7 +467,7 @@ async def test_a_leader_that_does_not_keep_to_it_is_given_up() -> None:
         await trio.sleep_forever()
         raise AssertionError
 
-    waits = Waits(answer=QUICK, grace=QUICK)
+    waits = ForwardingTimeouts(response=QUICK, grace=QUICK)
     async with serving(Recorder(hang).app) as leader, follower(Follower(leader.url), waits=waits) as client:
         answer = await client.post("/api/v1/certificate", json=BODY)
         assert (answer.status_code, answer.json()["type"]) == (504, "/problems/too-slow")
@@ -483,7 +483,7 @@ async def test_a_deadline_that_is_no_number_of_seconds_is_refused(text: str) -> 
 
 
 async def test_a_write_is_answered_once_this_node_shows_it() -> None:
-    async with pair(Waits(copy=3600)) as nodes, nodes.follower.client() as client:
+    async with pair(ForwardingTimeouts(replication=3600)) as nodes, nodes.follower.client() as client:
         nodes.cluster.caught_up = trio.Event()
         bearer = nodes.leader.api.token()
         answers: list[httpx.Response] = []
@@ -500,19 +500,19 @@ async def test_a_write_is_answered_once_this_node_shows_it() -> None:
                 assert not answers
                 nodes.cluster.caught_up.set()
         assert [answer.status_code for answer in answers] == [201]
-        assert nodes.cluster.awaited == [nodes.leader.api.world.cluster.stamp()]
+        assert nodes.cluster.awaited == [nodes.leader.api.world.cluster.get_latest_stamp()]
         assert (await client.post("/api/v1/certificate", json=BODY, headers=bearer)).status_code == 409
         assert len(nodes.cluster.awaited) == 1  # nothing was written
 
 
 async def test_a_copy_that_lags_behind_delays_an_answer_for_a_while_only() -> None:
-    async with pair(Waits(copy=QUICK)) as nodes, nodes.follower.client() as client:
+    async with pair(ForwardingTimeouts(replication=QUICK)) as nodes, nodes.follower.client() as client:
         nodes.cluster.caught_up = trio.Event()
         with structlog.testing.capture_logs() as lines:
             answer = await client.post("/api/v1/certificate", json=BODY, headers=nodes.leader.api.token())
         assert answer.status_code == 201
         assert [line["stamp"] for line in lines if "leader's latest write" in line["event"]] == [
-            nodes.leader.api.world.cluster.stamp()
+            nodes.leader.api.world.cluster.get_latest_stamp()
         ]
 
 
@@ -548,7 +548,7 @@ async def test_what_may_have_been_done_is_told_from_what_was_not(
         raise error
 
     with pytest.raises(kind, match=f"the leader 'node-b' at https://b:1 {words}"):
-        await exchange(httpx.MockTransport(fail), httpx.Request("POST", "https://b:1/x"), "node-b")
+        await send_to_leader(httpx.MockTransport(fail), httpx.Request("POST", "https://b:1/x"), "node-b")
 
 
 @pytest.fixture
@@ -597,7 +597,7 @@ async def test_a_node_whose_certificate_is_not_good_gets_nothing(
 
 async def test_a_node_whose_certificate_the_others_refuse_gets_no_answer(flags: Flags, tmp_path: Path) -> None:
     certificate, key = self_signed(tmp_path)
-    stranger = Tls(attrs.evolve(flags, tls_cert_file=str(certificate), tls_key_file=str(key)))
+    stranger = ServerTlsManager(attrs.evolve(flags, tls_cert_file=str(certificate), tls_key_file=str(key)))
     async with (
         open_server(flags=flags) as leader,
         open_api(replaced={"cluster": Follower(leader.url)}, tls=stranger, waits=IMPATIENT) as api,

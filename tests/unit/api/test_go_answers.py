@@ -16,7 +16,7 @@ from typing import Any
 
 import attrs
 
-from acme_manager.domain.token import bearer_value
+from acme_manager.domain.token import encode_bearer_token
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from tests.integration.site import csr_for
 from tests.unit.api.world import ADMIN, Api, open_api
@@ -177,7 +177,7 @@ class Client:
             None: {},
             "all": {"Authorization": f"Bearer {everything}"},
             "read": {"Authorization": f"Bearer {reading}"},
-            "wrong": {"Authorization": f"Bearer {bearer_value('nobody', 'x')}"},
+            "wrong": {"Authorization": f"Bearer {encode_bearer_token('nobody', 'x')}"},
             "bare": {"Authorization": everything},
             "small": {"Authorization": f"bearer {everything}"},
             "admin": ADMIN,
@@ -212,10 +212,10 @@ def with_issuer(api: Api, name: str) -> None:
     """Have a single issuer of that name, by dns-01, and no DNS provider but its own."""
     settings, issuers = api.services.settings, api.world.base.issuers
     config = attrs.evolve(settings.issuers["test"], name=name, http_challenge="", dns_challenge="memory")
-    settings.go_by(attrs.evolve(settings.config, issuers={name: config}))
-    issuers.replace({name: ConfiguredIssuer(config, api.world.ca)})
+    settings.apply_config(attrs.evolve(settings.config, issuers={name: config}))
+    issuers.replace_all({name: ConfiguredIssuer(config, api.world.ca)})
     known, others = issuers._dns_solver, nowhere()
-    issuers._dns_solver = lambda one, owner: known(one, owner) if one == "memory" else others.solver(one, owner)
+    issuers._dns_solver = lambda one, owner: known(one, owner) if one == "memory" else others.create_solver(one, owner)
 
 
 async def test_our_answers_are_those_of_the_go_program_but_for_what_is_meant_to_differ() -> None:

@@ -8,11 +8,11 @@ from typing import Any
 import attrs
 import pytest
 
-from acme_manager.domain.access import EVERYTHING
+from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.request import TokenParams
-from acme_manager.domain.token import Scope, Token, bearer_value, hash_secret, token_from_json
+from acme_manager.domain.token import Scope, Token, encode_bearer_token, hash_secret, token_from_json
 from acme_manager.errors import InvalidRequest, StorageDenied, StorageUnavailable
-from acme_manager.services.access.enrollment import host_of
+from acme_manager.services.access.enrollment import get_token_host_name
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.world import ALICE, MovableClock, wish
@@ -22,7 +22,7 @@ HOST = "/api/v1/invitation/host"
 
 async def code_for(api: Api, domain: str = "example.com") -> str:
     (found,) = [one for _, one in api.world.state.certificates.items() if one.domain == domain]
-    code, _ = await api.services.host_codes.make(found)
+    code, _ = await api.services.host_codes.create_enrollment_code(found)
     return code.text
 
 
@@ -33,7 +33,7 @@ async def join(api: Api, code: str, host: str = "web-1", bearer: str = "") -> An
 
 
 def tokens_of(api: Api, host: str) -> list[Token]:
-    return [one for one in api.services.tokens.list() if host_of(one) == host]
+    return [one for one in api.services.tokens.list_tokens() if get_token_host_name(one) == host]
 
 
 async def visible(api: Api, bearer: str) -> set[str]:
@@ -82,7 +82,7 @@ async def test_a_code_that_was_used_or_is_late_lets_nobody_in_and_says_so() -> N
             "create a new code with 'acme-manager-server invite' (for a node) "
             "or on the page 'Add a host' (for an agent)",
         )
-        assert len(api.services.tokens.list()) == 1
+        assert len(api.services.tokens.list_tokens()) == 1
 
 
 async def test_a_code_can_be_used_again_after_storage_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -99,7 +99,7 @@ async def test_a_code_can_be_used_again_after_storage_has_failed(monkeypatch: py
             raise StorageDenied("Vault denies that")
 
         monkeypatch.setattr(api.world.storage, "put", fail)
-        monkeypatch.setattr(api.world.storage, "destroy", deny)
+        monkeypatch.setattr(api.world.storage, "destroy_versions", deny)
         for failing in ("tokens/", "certificates/", "nothing/"):
             status, _ = await join(api, code)
             assert (status, len(tokens_of(api, "web-1"))) == ((200, 1) if failing == "nothing/" else (503, 0))
@@ -127,16 +127,18 @@ async def test_what_a_code_was_for_may_be_gone_and_a_key_on_its_host_needs_none(
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         code = await code_for(api)
-        found = api.services.certificates.find(next(iter(api.world.state.certificates.items()))[1].id, EVERYTHING)
+        found = api.services.certificates.get_metadata(
+            next(iter(api.world.state.certificates.items()))[1].id, ALL_CERTIFICATES
+        )
         await api.client.delete("/api/v1/certificate/test/example.com", headers=api.token())
         await api.settle()
         status, problem = await join(api, code)
         assert status == 404
         assert found.key in problem["detail"]
         await api.world.certificates.request(ALICE, wish(csr=csr_for("example.com")))
-        own = api.services.certificates.find(found.id, EVERYTHING)
+        own = api.services.certificates.get_metadata(found.id, ALL_CERTIFICATES)
         with pytest.raises(InvalidRequest, match="does not have this certificate's private key"):
-            await api.services.host_codes.make(own)
+            await api.services.host_codes.create_enrollment_code(own)
 
 
 async def edit(api: Api, domain: str = "example.com", **changes: Any) -> None:
@@ -157,9 +159,9 @@ async def test_a_host_sees_its_certificate_whatever_its_names_and_no_other() -> 
 
         (token,) = tokens_of(api, "web-1")
         same = TokenParams(id=token.id, username="alice", scope=("read",), domains=token.domains, issuers=token.issuers)
-        assert (await api.services.tokens.replace(same))[0].certificates == token.certificates
+        assert (await api.services.tokens.replace_token(same))[0].certificates == token.certificates
         other = attrs.evolve(same, domains=("new.example.com",))
-        _, bearer = await api.services.tokens.replace(other)
+        _, bearer = await api.services.tokens.replace_token(other)
         assert await visible(api, bearer) == {"new.example.com"}
 
 
@@ -182,7 +184,7 @@ async def test_a_certificate_made_anew_reaches_the_old_one_s_host_only_with_the_
             assert await visible(api, made["token"]) == set()
             await api.world.certificates.request(ALICE, wish(san=san))
             assert await visible(api, made["token"]) == reached
-            await api.services.host_tokens.run_once()
+            await api.services.host_tokens.bind_legacy_tokens()
             assert await visible(api, made["token"]) == reached
 
 
@@ -207,7 +209,7 @@ async def test_a_token_of_the_last_release_follows_the_certificates_that_it_was_
         at = api.services.host_tokens
         await api.world.storage.put("tokens/alice/t-1", record, expected=0)
         api.world.state.tokens.publish("t-1", token_from_json("t-1", record))
-        bearer = bearer_value("t-1", "s")
+        bearer = encode_bearer_token("t-1", "s")
         wildcard = {"dns_challenge": "rfc2136"}
         await api.world.certificates.request(ALICE, wish(domain="*.example.com", san="example.com", **wildcard))
         await api.world.certificates.request(ALICE, wish(domain="shop.example.com"))
@@ -215,8 +217,8 @@ async def test_a_token_of_the_last_release_follows_the_certificates_that_it_was_
         await edit(api, "shop.example.com", san="new.example.com")
         assert await visible(api, bearer) == {"*.example.com"}
 
-        assert await at.run_once() == {"tokens": 1}
-        assert await at.run_once() == {"tokens": 0}
+        assert await at.bind_legacy_tokens() == {"tokens": 1}
+        assert await at.bind_legacy_tokens() == {"tokens": 0}
         assert await visible(api, bearer) == {"*.example.com", "shop.example.com"}
         stored = (await api.world.storage.get("tokens/alice/t-1")).value
         assert stored == record | {"certificates": ["alice/test/*.example.com", "alice/test/shop.example.com"]}

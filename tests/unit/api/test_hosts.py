@@ -6,7 +6,7 @@ import pytest
 
 from acme_manager.domain.token import Scope
 from acme_manager.errors import InvalidRequest
-from acme_manager.services.preflight.validation import check_name
+from acme_manager.services.preflight.validation import check_certificate_name
 from tests.unit.api.served import Follower
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import ALICE, wish
@@ -23,7 +23,7 @@ def body(host: str = "web1", **facts: Any) -> dict[str, Any]:
 async def tell(api: Api, report: dict[str, Any]) -> None:
     answer = await api.client.post(REPORT, json=report, headers=api.token(Scope.CREATE))
     assert (answer.status_code, await answer.get_data()) == (204, b"")
-    with api.services.worker_runs.noted("hosts", 60, leader_only=True):  # the leader has read the others
+    with api.services.worker_runs.record_run("hosts", 60, leader_only=True):  # the leader has read the others
         pass
 
 
@@ -135,12 +135,12 @@ async def test_a_node_that_does_not_lead_keeps_no_report() -> None:
         api.world.state.loaded.set()
         answer = await api.client.post(REPORT, json=body(), headers=api.token() | {"X-Acme-Manager-Hop": "b"})
         assert answer.status_code == 503
-        assert api.services.reports.hosts() == {}
+        assert api.services.reports.online_host_counts() == {}
 
 
 def test_no_new_certificate_gets_the_name_of_the_route() -> None:
     with pytest.raises(InvalidRequest, match="is reserved for an API route"):
-        check_name("reports")
+        check_certificate_name("reports")
 
 
 async def test_nobody_is_told_that_no_host_has_a_certificate_before_the_leader_has_read_their_reports() -> None:

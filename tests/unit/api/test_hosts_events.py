@@ -9,15 +9,15 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from acme_manager.api.hypercorn_connection import ConnectionTimeouts
-from acme_manager.domain.access import Access
-from acme_manager.domain.certificate import Certificate, digest_of
+from acme_manager.domain.access import CertificateAccessFilter
+from acme_manager.domain.certificate import Certificate, compute_certificates_digest
 from acme_manager.domain.token import Scope
 from tests.unit.api.served import SOON, open_server
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import ALICE, wish
 
 EVENTS = "/api/v1/events"
-NOTHING = digest_of([])
+NOTHING = compute_certificates_digest([])
 
 
 def keep(api: Api, fingerprint: str, owner: str = "alice") -> Certificate:
@@ -33,7 +33,7 @@ async def test_without_a_digest_the_answer_comes_at_once_with_what_there_is() ->
         with trio.fail_after(SOON):
             answer = await api.client.get(f"{EVENTS}?certificate=", headers=api.token(Scope.DELETE))
         assert await answer.get_json() == {
-            "digest": digest_of([kept]),
+            "digest": compute_certificates_digest([kept]),
             "changed": True,
             "certificates": [
                 {"issuer": "test", "domain": "a.example", "name": "", "fingerprint": "f", "updated_at": 7}
@@ -45,7 +45,9 @@ async def test_the_digest_is_that_of_the_metadata_list() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         told = await (await api.client.get(EVENTS, headers=api.token())).get_json()
-        assert told["digest"] == digest_of(api.world.certificates.list(Access("alice")))
+        assert told["digest"] == compute_certificates_digest(
+            api.world.certificates.list(CertificateAccessFilter("alice"))
+        )
 
 
 async def test_the_answer_comes_with_the_change() -> None:
@@ -64,7 +66,7 @@ async def test_the_answer_comes_with_the_change() -> None:
                 await wait_all_tasks_blocked(0.05)
                 assert answers == []
                 kept = keep(api, "f")
-        assert (answers[0]["digest"], answers[0]["changed"]) == (digest_of([kept]), True)
+        assert (answers[0]["digest"], answers[0]["changed"]) == (compute_certificates_digest([kept]), True)
 
 
 async def test_when_nothing_happens_the_wait_is_over_in_time_and_counts_as_no_time_of_ours(

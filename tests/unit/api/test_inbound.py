@@ -3,13 +3,13 @@ from __future__ import annotations
 import h11
 import pytest
 
-from acme_manager.api.hypercorn_connection import Http1
+from acme_manager.api.hypercorn_connection import ProxySafeHttp1Connection
 
 UPGRADE = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n"
 
 
 def read(sent: bytes) -> h11.Request:
-    connection = Http1(1000, lambda: False)
+    connection = ProxySafeHttp1Connection(1000, lambda: False)
     connection.receive_data(sent)
     event = connection.next_event()
     assert isinstance(event, h11.Request)
@@ -51,7 +51,7 @@ def test_a_wish_for_another_protocol_is_not_heard() -> None:
 def test_http_2_begins_a_connection_or_never() -> None:
     preface = b"PRI * HTTP/2.0\r\n\r\n"
     assert read(preface).method == b"PRI"
-    connection = Http1(1000, lambda: False)
+    connection = ProxySafeHttp1Connection(1000, lambda: False)
     connection.receive_data(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" + preface)
     while connection.next_event() is not h11.PAUSED:
         pass

@@ -16,26 +16,26 @@ async def test_an_invitation_works_once_and_for_an_hour() -> None:
     async with open_api(clock=clock) as api:
         invitations = api.services.invitations
         for id in (ID, OTHER):
-            await invitations.leave(id, "sealed")
+            await invitations.create_invitation(id, "sealed")
         answer = await api.client.post(f"/api/v1/invitation/{ID}")
         assert (answer.status_code, await answer.get_data(as_text=True)) == (200, "sealed")
         again = await api.client.post(f"/api/v1/invitation/{ID}")
         assert again.status_code == 409
         assert "was already used at" in (await again.get_json())["detail"]
-        key = INVITATION.at(invitations.prefix, ID)
+        key = INVITATION.build_path(invitations.prefix, ID)
         assert (await invitations.storage.get(key, 1)).value is None
 
         clock.at += timedelta(hours=1)
         late = await api.client.post(f"/api/v1/invitation/{OTHER}")
         assert late.status_code == 404
         assert "older than an hour" in (await late.get_json())["detail"]
-        await invitations.leave("3" * 32, "sealed")
-        assert await invitations.storage.versions(key) == []
+        await invitations.create_invitation("3" * 32, "sealed")
+        assert await invitations.storage.list_versions(key) == []
 
 
 async def test_nobody_can_try_many_codes() -> None:
     async with open_api() as api:
-        await api.services.invitations.leave(ID, "sealed")
+        await api.services.invitations.create_invitation(ID, "sealed")
         tried = [
             (await api.client.post(f"/api/v1/invitation/{id}")).status_code
             for id in ["x", *map("{:032x}".format, range(9))]
@@ -48,7 +48,7 @@ async def test_nobody_can_try_many_codes() -> None:
 
 async def test_many_hosts_with_the_same_old_code_do_not_keep_the_next_one_out() -> None:
     async with open_api() as api:
-        await api.services.invitations.leave(ID, "sealed")
+        await api.services.invitations.create_invitation(ID, "sealed")
         tried = [(await api.client.post(f"/api/v1/invitation/{OTHER}")).status_code for _ in range(200)]
         assert tried == [404] * 200
         assert (await api.client.post(f"/api/v1/invitation/{ID}")).status_code == 200

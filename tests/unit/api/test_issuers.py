@@ -3,9 +3,9 @@ from __future__ import annotations
 import trio
 from trio.testing import MockClock
 
-from acme_manager.domain.budget import WantedOrder
+from acme_manager.domain.budget import PlannedOrder
 from acme_manager.domain.names import parse_identifier
-from acme_manager.errors import DirectoryUnavailable, IssuerRateLimited, IssuerUnavailable, Problem
+from acme_manager.errors import AcmeDirectoryUnavailable, AcmeProblemDocument, IssuerRateLimited, IssuerUnavailable
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import with_limits
 
@@ -14,9 +14,9 @@ async def test_administrators_see_every_issuer_and_what_is_left_of_its_limits() 
     async with open_api() as api:
         with_limits(api.world.base.context.settings, "letsencrypt")
         for _ in range(4):
-            api.world.budgets.admit("test", WantedOrder(identifiers=(parse_identifier("www.example.com"),)))
-        too_many = Problem("urn:ietf:params:acme:error:rateLimited", "too many", 429, "b.example.com")
-        api.world.budgets.refused(
+            api.world.budgets.admit_order("test", PlannedOrder(identifiers=(parse_identifier("www.example.com"),)))
+        too_many = AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", "too many", 429, "b.example.com")
+        api.world.budgets.record_failure(
             "test", [parse_identifier("b.example.com")], IssuerRateLimited("too many", too_many, 600.0)
         )
         answer = await api.client.get("/api/v1/issuers", headers=ADMIN)
@@ -53,8 +53,8 @@ async def test_administrators_see_every_issuer_and_what_is_left_of_its_limits() 
 
 async def test_health_and_account_are_shown_once_this_node_has_looked() -> None:
     async with open_api() as api:
-        api.world.findings.note("test", None)
-        api.world.findings.note("bare", DirectoryUnavailable("no such host"))
+        api.world.findings.record_check("test", None)
+        api.world.findings.record_check("bare", AcmeDirectoryUnavailable("no such host"))
         bare, test = await (await api.client.get("/api/v1/issuers", headers=ADMIN)).get_json()
     at = {"since": "2026-11-24T12:00:00Z", "checked_at": "2026-11-24T12:00:00Z"}
     assert (test["health"], test["account"]) == ({"ok": True, **at}, "https://ca.test/account/1")
@@ -68,7 +68,7 @@ async def test_a_ca_that_is_away_delays_nobody_for_long(autojump_clock: MockCloc
             await trio.sleep_forever()
 
     async with open_api(before=hang) as api:
-        api.world.findings.note("test", None)
+        api.world.findings.record_check("test", None)
         with trio.fail_after(2):
             answer = await api.client.get("/api/v1/issuers", headers=ADMIN)
         assert ["account" in one for one in await answer.get_json()] == [False, False]
@@ -80,7 +80,7 @@ async def test_a_ca_that_fails_to_say_who_we_are_is_listed_all_the_same() -> Non
             raise IssuerUnavailable("away")
 
     async with open_api(before=fail) as api:
-        api.world.findings.note("test", None)
+        api.world.findings.record_check("test", None)
         answer = await api.client.get("/api/v1/issuers", headers=ADMIN)
         assert ["account" in one for one in await answer.get_json()] == [False, False]
 

@@ -5,22 +5,22 @@ from datetime import timedelta
 import attrs
 import pytest
 
-from acme_manager.api.issuers import _remaining
-from acme_manager.config.model import Common
+from acme_manager.api.issuers import _format_remaining_time
+from acme_manager.config.model import CommonConfig
 from acme_manager.domain.certificate import Certificate
-from acme_manager.ports.issuance import Step
+from acme_manager.ports.issuance import IssuanceStep
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import ALICE
 
-LIMITED = Common(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=3)
+LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=3)
 
 
 async def test_the_administrator_sees_everybody_and_an_owner_what_is_its_own() -> None:
     async with open_api(common=LIMITED) as api:
         for owner, name in (("alice", ""), ("bob", "web")):
             wanted = Certificate(owner=owner, issuer="test", domain="example.com", name=name)
-            with api.world.rate_limits.counted(attrs.evolve(ALICE, username=owner), wanted):
-                api.world.progress.publish(wanted.id, Step.PRESENTED)
+            with api.world.rate_limits.counting_order(attrs.evolve(ALICE, username=owner), wanted):
+                api.world.progress.publish_step(wanted.id, IssuanceStep.PRESENTED)
         everybody = await (await api.client.get("/ratelimits", headers=ADMIN)).get_json()
         assert everybody[0] == {
             "Owner": "alice",
@@ -75,4 +75,4 @@ async def test_nobody_else_sees_anything(headers: dict[str, str]) -> None:
     ],
 )
 def test_what_remains_is_told_in_two_units(time: timedelta, text: str) -> None:
-    assert _remaining(time.total_seconds()) == text
+    assert _format_remaining_time(time.total_seconds()) == text

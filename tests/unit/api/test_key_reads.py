@@ -10,7 +10,7 @@ import trio
 from trio.testing import MockClock
 
 from acme_manager.domain.token import Scope
-from acme_manager.util.concurrency import background
+from acme_manager.util.concurrency import run_in_background
 from tests.unit.api.test_audit import BODY, audited, entries
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.certificates.test_actions import csr_for
@@ -21,7 +21,7 @@ PATH = "/api/v1/certificate/test/a.example"
 
 def switch(api: Api, *, on: bool) -> None:
     settings = api.services.settings
-    settings.go_by(attrs.evolve(settings.config, common=attrs.evolve(settings.common, audit_key_reads=on)))
+    settings.apply_config(attrs.evolve(settings.config, common=attrs.evolve(settings.common, audit_key_reads=on)))
 
 
 async def test_an_entry_says_who_fetched_which_key_and_one_a_day_how_often(autojump_clock: MockClock) -> None:
@@ -62,7 +62,7 @@ async def test_a_key_that_its_host_has_made_is_fetched_by_nobody() -> None:
 
 @pytest.mark.parametrize("leads", [True, False])
 async def test_every_node_notes_what_it_has_handed_out(leads: bool, autojump_clock: MockClock) -> None:
-    async with open_api() as api, background(api.world.audit.run):
+    async with open_api() as api, run_in_background(api.world.audit.run_outbox_and_throttle):
         await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
         switch(api, on=True)
         api.world.cluster.leading = leads

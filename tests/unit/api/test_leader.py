@@ -11,8 +11,8 @@ import trio
 from quart import Response
 
 from acme_manager.api import tls as api_tls
-from acme_manager.api.forward import open_forwarder
-from acme_manager.api.tls import Tls
+from acme_manager.api.forward import open_leader_forwarder
+from acme_manager.api.tls import ServerTlsManager
 from acme_manager.config.model import Flags
 from tests.fakes.single_node import SingleNode
 from tests.parts.tls import self_signed, server_files
@@ -26,7 +26,7 @@ class Telling(Follower):
         super().__init__(url)
         self.certificate = certificate
 
-    def proven_fact(self, member: str | None, name: str) -> bytes | None:
+    def get_authenticated_node_attribute(self, member: str | None, name: str) -> bytes | None:
         return self.certificate if (member, name) == (self.leader_name, "tls") else None
 
 
@@ -39,7 +39,7 @@ def flags(tmp_path: Path) -> Flags:
 
 @pytest.fixture(autouse=True)
 def quick_glances(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(api_tls, "_GLANCE", 0.02)
+    monkeypatch.setattr(api_tls, "_POLL_INTERVAL_SECONDS", 0.02)
 
 
 async def eventually(true: Callable[[], bool]) -> None:
@@ -48,15 +48,15 @@ async def eventually(true: Callable[[], bool]) -> None:
             await trio.sleep(0.01)
 
 
-async def looked(cluster: Follower, tls: Tls) -> str | None:
-    async with open_forwarder(cluster, tls) as api:
-        return (await api.look())["forwarding"]
+async def looked(cluster: Follower, tls: ServerTlsManager) -> str | None:
+    async with open_leader_forwarder(cluster, tls) as api:
+        return (await api.check_leader_reachable())["forwarding"]
 
 
 @pytest.mark.parametrize("client_ca", [False, True])
 async def test_a_leader_is_known_by_the_certificate_that_it_publishes(flags: Flags, *, client_ca: bool) -> None:
     flags = attrs.evolve(flags, tls_client_ca_file=flags.tls_cert_file if client_ca else "")
-    tls, recorder = Tls(flags), Recorder()
+    tls, recorder = ServerTlsManager(flags), Recorder()
     async with serving(recorder.app, tls=tls) as leader:
         assert await looked(Telling(leader.url, tls.certificate), tls) is None
         asked = [(scope["method"], scope["path"]) for scope in recorder.scopes]
@@ -64,15 +64,15 @@ async def test_a_leader_is_known_by_the_certificate_that_it_publishes(flags: Fla
 
 
 async def test_without_it_the_nodes_know_each_other_by_the_certificate_that_they_share(flags: Flags) -> None:
-    async with serving(Recorder().app, tls=Tls(flags)) as leader:
-        assert await looked(Telling(leader.url), Tls(flags)) is None
+    async with serving(Recorder().app, tls=ServerTlsManager(flags)) as leader:
+        assert await looked(Telling(leader.url), ServerTlsManager(flags)) is None
 
 
 async def test_without_either_the_start_says_what_to_change(flags: Flags, tmp_path: Path) -> None:
-    shown = Tls(flags)
+    shown = ServerTlsManager(flags)
     self_signed(tmp_path)
     async with serving(Recorder().app, tls=shown) as leader:
-        wrong = await looked(Telling(leader.url), Tls(flags))
+        wrong = await looked(Telling(leader.url), ServerTlsManager(flags))
     assert wrong is not None
     assert f"the leader 'node-b' at {leader.url} can't be reached: certificate verify failed: self-signed" in wrong
     assert "change `common.ring_keys` on all nodes" in wrong
@@ -84,43 +84,43 @@ async def test_another_certificate_than_the_published_one_needs_a_ca(
 ) -> None:
     """As that of a proxy before the leader has."""
     files = server_files(tmp_path)
-    shown = Tls(Flags(tls_cert_file=str(files.chain), tls_key_file=str(files.key)))
-    own = Tls(attrs.evolve(flags, tls_client_ca_file=str(files.ca) if trusted else flags.tls_cert_file))
-    own_server = Tls(flags)
+    shown = ServerTlsManager(Flags(tls_cert_file=str(files.chain), tls_key_file=str(files.key)))
+    own = ServerTlsManager(attrs.evolve(flags, tls_client_ca_file=str(files.ca) if trusted else flags.tls_cert_file))
+    own_server = ServerTlsManager(flags)
     async with serving(Recorder().app, tls=shown) as proxy:
         cluster = Telling(proxy.url, own.certificate)
-        async with open_forwarder(cluster, own) as api:
+        async with open_leader_forwarder(cluster, own) as api:
             for _ in range(2):
-                wrong = (await api.look())["forwarding"]
+                wrong = (await api.check_leader_reachable())["forwarding"]
                 assert wrong is None if trusted else wrong and "certificate verify failed" in wrong
             async with serving(Recorder().app, tls=own_server) as itself:  # the proxy has gone
                 cluster.url = itself.url
-                assert [(await api.look())["forwarding"] is None for _ in range(2)][-1]
+                assert [(await api.check_leader_reachable())["forwarding"] is None for _ in range(2)][-1]
 
 
 async def test_an_expired_certificate_still_says_who_the_leader_is(tmp_path: Path) -> None:
     """Or nodes could not renew it with the cluster's help."""
     certificate, key = self_signed(tmp_path, expired=True)
-    tls = Tls(Flags(tls_cert_file=str(certificate), tls_key_file=str(key)))
+    tls = ServerTlsManager(Flags(tls_cert_file=str(certificate), tls_key_file=str(key)))
     async with serving(Recorder().app, tls=tls) as leader:
         assert await looked(Telling(leader.url, tls.certificate), tls) is None
 
 
 async def test_a_renewed_certificate_is_published_once_it_is_shown(flags: Flags, tmp_path: Path) -> None:
-    tls, cluster = Tls(flags), SingleNode("node-b")
-    async with open_forwarder(cluster, tls), serving(Recorder().app, tls=tls) as leader:
+    tls, cluster = ServerTlsManager(flags), SingleNode("node-b")
+    async with open_leader_forwarder(cluster, tls), serving(Recorder().app, tls=tls) as leader:
         await eventually(lambda: cluster.get("member/node-b/tls") == tls.certificate)
         first = tls.certificate
         self_signed(tmp_path)
         await eventually(lambda: cluster.get("member/node-b/tls") not in {None, first})
         published = cluster.get("member/node-b/tls")
-        assert await looked(Telling(leader.url, published), Tls(flags)) is None
-        assert "verify failed" in (await looked(Telling(leader.url, first), Tls(flags)) or "")
+        assert await looked(Telling(leader.url, published), ServerTlsManager(flags)) is None
+        assert "verify failed" in (await looked(Telling(leader.url, first), ServerTlsManager(flags)) or "")
 
 
 async def test_a_node_that_is_refused_as_a_client_says_why(flags: Flags, tmp_path: Path) -> None:
     files = server_files(tmp_path)
-    tls = Tls(attrs.evolve(flags, tls_client_ca_file=str(files.ca)))
+    tls = ServerTlsManager(attrs.evolve(flags, tls_client_ca_file=str(files.ca)))
     async with serving(Recorder().app, tls=tls) as leader:
         wrong = await looked(Telling(leader.url, tls.certificate), tls)
     assert wrong is not None
@@ -131,7 +131,7 @@ async def test_only_a_leader_that_does_its_work_is_fine() -> None:
     async def fail() -> Response:
         return Response(b"", 502)
 
-    tls = Tls(Flags())
+    tls = ServerTlsManager(Flags())
     async with serving(Recorder(fail).app) as leader:
         assert "returned status 502" in (await looked(Follower(leader.url), tls) or "")
     assert "can't be reached" in (await looked(Follower(leader.url), tls) or "")
@@ -139,7 +139,7 @@ async def test_only_a_leader_that_does_its_work_is_fine() -> None:
 
 async def test_without_a_leader_there_is_nothing_to_look_at() -> None:
     cluster = Follower()
-    async with open_forwarder(cluster, Tls(Flags())) as api:
-        assert await api.look() == {}
+    async with open_leader_forwarder(cluster, ServerTlsManager(Flags())) as api:
+        assert await api.check_leader_reachable() == {}
         cluster.leading = True
-        assert await api.look() == {"forwarding": None}
+        assert await api.check_leader_reachable() == {"forwarding": None}

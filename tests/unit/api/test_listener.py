@@ -16,10 +16,10 @@ import structlog.testing
 import trio
 import trustme
 
-from acme_manager.api.forward import REFUSED
+from acme_manager.api.forward import HOP_REFUSED
 from acme_manager.api.hypercorn_connection import ConnectionTimeouts
-from acme_manager.api.request import HOP
-from acme_manager.api.tls import Tls
+from acme_manager.api.request import HOP_HEADER
+from acme_manager.api.tls import ServerTlsManager
 from acme_manager.config.model import Flags, TlsConfig
 from tests.unit.api.served import SOON, Serving, open_server, serving
 from tests.unit.api.test_server import HEALTH, QUICK, closed_by_server, read_head
@@ -28,7 +28,7 @@ from tests.unit.api.world import ADMIN, open_api
 PAGE = {"Accept": "text/html,*/*;q=0.8"}
 
 
-class Switch(Tls):
+class Switch(ServerTlsManager):
     """TLS that is switched on and off while the server runs."""
 
     def __init__(self, ca: trustme.CA) -> None:
@@ -37,7 +37,7 @@ class Switch(Tls):
         ca.issue_cert("127.0.0.1").configure_cert(self.context)
 
     def turn(self, *, on: bool, admits_plain: bool) -> None:
-        self.server, self.admits_plain = self.context if on else None, admits_plain
+        self.server_context, self.allows_plain_http = self.context if on else None, admits_plain
 
 
 @asynccontextmanager
@@ -84,8 +84,8 @@ async def test_another_node_that_does_not_know_yet_is_told_to_ask_again() -> Non
     async with open_switched() as (tls, server, _client):
         tls.turn(on=True, admits_plain=False)
         async with server.client() as client:
-            answer = await client.post("/api/v1/token", headers={**ADMIN, HOP: "node-b"}, json={"username": "a"})
-            assert (answer.status_code, answer.headers[HOP]) == (400, REFUSED)
+            answer = await client.post("/api/v1/token", headers={**ADMIN, HOP_HEADER: "node-b"}, json={"username": "a"})
+            assert (answer.status_code, answer.headers[HOP_HEADER]) == (400, HOP_REFUSED)
 
 
 async def test_where_only_tls_is_served_browsers_are_led_there_and_programs_told() -> None:
@@ -115,7 +115,7 @@ async def test_where_only_tls_is_served_browsers_are_led_there_and_programs_told
 async def test_cas_get_their_answers_also_where_clients_need_a_certificate(tmp_path: Path) -> None:
     """Otherwise renewals end on the day on which somebody asks clients for one."""
     trustme.CA().cert_pem.write_to_path(str(tmp_path / "clients.pem"))
-    tls = Tls(Flags(), TlsConfig(secret=bytes(32), client_ca_file=tmp_path / "clients.pem"), ["127.0.0.1"])
+    tls = ServerTlsManager(Flags(), TlsConfig(secret=bytes(32), client_ca_file=tmp_path / "clients.pem"), ["127.0.0.1"])
     async with open_api() as api, serving(api.app, tls=tls) as server, httpx.AsyncClient(timeout=SOON) as client:
         answer = await client.get(f"http://{server.address}/.well-known/acme-challenge/x")
         assert answer.json()["type"] == "/problems/challenge-not-found"

@@ -9,12 +9,12 @@ import pytest
 from msgspec.structs import replace
 from quart import Response
 
-from acme_manager.api.listing import SORTABLE
-from acme_manager.domain.access import Access
+from acme_manager.api.listing import SORTABLE_FIELDS
+from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate, certificate_to_json
-from acme_manager.domain.go_json import encode
+from acme_manager.domain.go_json import encode_go_json
 from acme_manager.domain.renewal_plan import RenewalState
-from acme_manager.domain.times import format_time
+from acme_manager.domain.times import format_go_time
 from acme_manager.domain.token import Scope
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import NOW
@@ -119,7 +119,7 @@ async def test_names_are_found_whatever_their_spelling(api: Api, query: str, exp
     assert await found(api, query) == expected
 
 
-@pytest.mark.parametrize("sort", SORTABLE)
+@pytest.mark.parametrize("sort", SORTABLE_FIELDS)
 async def test_every_promised_order_works(api: Api, sort: str) -> None:
     assert sorted(await found(api, f"?sort={sort}")) == sorted(await found(api, f"?sort=-{sort}"))
 
@@ -158,7 +158,7 @@ def next_page(answer: Response) -> str:
     return next((target.strip("<>") for target, rel in links if rel == 'rel="next"'), "")
 
 
-@pytest.mark.parametrize("sort", ["", *SORTABLE, *(f"-{name}" for name in SORTABLE)])
+@pytest.mark.parametrize("sort", ["", *SORTABLE_FIELDS, *(f"-{name}" for name in SORTABLE_FIELDS)])
 async def test_who_follows_next_misses_nothing_while_certificates_come_and_go(api: Api, sort: str) -> None:
     known, seen = api.world.state.certificates, []
     there = {key for key, one in known.items() if one.owner == "alice"}
@@ -180,7 +180,7 @@ async def test_who_follows_next_and_renews_each_certificate_sees_each_once(api: 
     there = [key for key, one in known.items() if one.owner == "alice"]
 
     def renew(key: str, days: int, changed: int) -> None:
-        at, one = format_time(NOW + timedelta(days=days)), known.get(key)
+        at, one = format_go_time(NOW + timedelta(days=days)), known.get(key)
         assert one is not None
         facts = {"expires": at, "renewal_date": at, "renewal_count": days, "issued_at": changed, "updated_at": changed}
         known.put(key, replace(one, **facts))
@@ -225,23 +225,23 @@ async def test_a_line_is_the_record_with_its_marks_and_its_renewal_whatever_has_
 
     def expected() -> bytes:
         found = [one for key, one in state.certificates.items() if key.startswith("alice/")]
-        marks = [dict(services.certificates.marks(one, Access("alice"))) for one in found]
-        renewals = [{"renewal": services.plans.describe(one)} for one in found]
-        return encode(
+        marks = [dict(services.certificates.get_warning_fields(one, CertificateAccessFilter("alice"))) for one in found]
+        renewals = [{"renewal": services.plans.describe_renewal(one)} for one in found]
+        return encode_go_json(
             [certificate_to_json(one) | mark | its for one, mark, its in zip(found, marks, renewals, strict=True)]
         )
 
     def publish(name: str, **facts: str) -> None:
-        state.publish(Certificate(owner="alice", issuer="a", domain="new.example", name=name, **facts))
+        state.publish_certificate(Certificate(owner="alice", issuer="a", domain="new.example", name=name, **facts))
 
     seen = {await lines()}
     for change in (
         lambda: publish("new", labels="team=a&b<c>\u2028"),
         lambda: publish("new", labels="team=\u00fc"),
         lambda: publish("NEW"),  # which looks like the other
-        lambda: state.publish_renewal("alice/new", RenewalState(failures=1, error="<no>")),
-        lambda: state.withdraw("alice/NEW"),
-        lambda: services.settings.go_by(attrs.evolve(services.settings.config, issuers={"a": issuer})),
+        lambda: state.publish_renewal_state("alice/new", RenewalState(failures=1, error="<no>")),
+        lambda: state.unpublish_certificate("alice/NEW"),
+        lambda: services.settings.apply_config(attrs.evolve(services.settings.config, issuers={"a": issuer})),
     ):
         change()
         text = await lines()
@@ -254,10 +254,10 @@ async def test_a_line_is_the_record_with_its_marks_and_its_renewal_whatever_has_
 async def test_the_lines_of_a_list_are_forgotten_after_a_while_and_made_again(api: Api) -> None:
     headers, plans = api.token(Scope.CREATE), api.services.plans
     before = await (await api.client.get(PATH, headers=headers)).get_data()
-    await plans.forget_lines()
-    assert plans._lines
+    await plans.evict_idle_cache()
+    assert plans._list_cache
     assert plans._listed_at is not None
     plans._listed_at -= timedelta(hours=2)
-    await plans.forget_lines()
-    assert not plans._lines
+    await plans.evict_idle_cache()
+    assert not plans._list_cache
     assert await (await api.client.get(PATH, headers=headers)).get_data() == before

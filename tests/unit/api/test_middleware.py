@@ -7,7 +7,7 @@ import pytest
 import structlog.testing
 import trio
 
-from acme_manager.api.middleware import request_id
+from acme_manager.api.middleware import choose_request_id
 from tests.unit.api.world import open_api
 
 TOTAL = "acme_manager_http_requests_total"
@@ -15,12 +15,12 @@ TOTAL = "acme_manager_http_requests_total"
 
 @pytest.mark.parametrize("offered", ["abc", "req_0123", "a.b:c/d+e=", "x" * 128])
 def test_a_sane_request_id_is_kept(offered: str) -> None:
-    assert request_id(offered) == offered
+    assert choose_request_id(offered) == offered
 
 
 @pytest.mark.parametrize("offered", ["", "x" * 129, "a b", "a\nb", "é", '"', "a\n"])
 def test_another_one_is_replaced(offered: str) -> None:
-    assert re.fullmatch(r"req_[0-9a-f]{32}", request_id(offered))
+    assert re.fullmatch(r"req_[0-9a-f]{32}", choose_request_id(offered))
 
 
 async def test_the_request_id_is_sent_back_with_every_answer() -> None:

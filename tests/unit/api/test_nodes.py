@@ -18,10 +18,10 @@ LIST, NODES = "/api/v1/certificate/metadata", "Cluster-Nodes"
 class Three(SingleNode):
     """The third one has come without the ring's key, or has no TLS."""
 
-    def members(self) -> Sequence[Mapping[str, Any]]:
+    def describe_members(self) -> Sequence[Mapping[str, Any]]:
         return [{"name": f"n{number}", "url": f"https://10.0.0.{number}:8989"} for number in (1, 2, 3)]
 
-    def proven_fact(self, member: str | None, name: str) -> bytes | None:
+    def get_authenticated_node_attribute(self, member: str | None, name: str) -> bytes | None:
         return b"certificate" if (member, name) in {("n1", "tls"), ("n2", "tls")} else None
 
 
@@ -39,6 +39,6 @@ async def test_agents_hear_of_the_nodes_that_are_surely_ours_unless_a_proxy_stan
 ) -> None:
     async with open_api(replaced={"cluster": Three()}) as api:
         settings = api.services.settings
-        settings.go_by(attrs.evolve(settings.config, ui=UiConfig(external_url=outside)))
+        settings.apply_config(attrs.evolve(settings.config, ui=UiConfig(external_url=outside)))
         answer = await api.client.get(LIST, headers=api.token() | headers, scheme=scheme)
         assert (answer.status_code, answer.headers[NODES]) == (200, told)

@@ -32,8 +32,8 @@ async def test_an_administrator_sees_what_would_be_done_and_why_and_nothing_is_d
             ),
         }
         assert api.world.ca.revoked == []
-        assert [one.destroyed for one in await storage.versions(WEB)] == [False] * 3
-        monkeypatch.setattr(bulk_operations, "_LINES", 2)
+        assert [one.destroyed for one in await storage.list_versions(WEB)] == [False] * 3
+        monkeypatch.setattr(bulk_operations, "_MAX_CLEANUP_PREVIEW_ACTIONS", 2)
         found = await (await api.client.get(PATH, headers=ADMIN)).get_json()
         assert (len(found["actions"]), found["complete"], found["totals"]["skip"]) == (2, False, 1)
 

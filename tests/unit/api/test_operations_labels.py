@@ -50,7 +50,7 @@ async def test_what_fails_is_named_and_what_has_no_time_is_left(monkeypatch: pyt
         api.world.storage.fail_next.append(StorageDenied("Vault denies update"))
         found = await (await api.client.post(PATH, json=everything, headers=ADMIN)).get_json()
         assert (found["changed"], found["failed"], *found["errors"].values()) == (1, 1, "Vault denies update")
-        monkeypatch.setattr(actions, "_LIMIT", 0.0)
+        monkeypatch.setattr(actions, "_BULK_CHANGE_TIMEOUT_SECONDS", 0.0)
         found = await (await api.client.post(PATH, json=everything, headers=ADMIN)).get_json()
         assert (found["changed"], found["left"]) == (0, 1)
         await trio.testing.wait_all_tasks_blocked()

@@ -11,8 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.disclosure import Disclosure, key_of
-from acme_manager.domain.host_report import Installed, Report
+from acme_manager.domain.disclosure import KeyDisclosure, derive_key_identifier
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.errors import StorageDenied
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import ADMIN, Api, open_api
@@ -55,7 +55,9 @@ async def test_a_certificate_goes_to_another_owner_and_back() -> None:
 
         assert (await transfer(api, "alice"))["changed"] == 1
         assert (await api.client.delete(f"{CERTIFICATE}?revoke=true", headers=alice)).status_code == 204
-        revoked = {one.facts.serial for one in await api.world.removal.revocations.find(first.serial, [THEIRS])}
+        revoked = {
+            one.info.serial for one in await api.world.removal.revocations.find_by_serial(first.serial, [THEIRS])
+        }
         assert (len(api.world.ca.revoked), revoked) == (2, set())
 
 
@@ -77,7 +79,7 @@ async def test_what_is_cut_off_is_ended_by_the_same_request(renewed: Sequence[st
         for owner in renewed:
             clock.at += timedelta(hours=1)
             latest = (await api.services.certificates.renew(replace(THEIRS, owner=owner), "it is due")).certificate
-        api.world.state.withdraw("web/test/example.com")  # as if storage had not said that it has the copy
+        api.world.state.unpublish_certificate("web/test/example.com")  # as if storage had not said that it has the copy
         assert await transfer(api) == NOTHING | {"changed": 1}
         (left,) = api.world.state.certificates.records()
         assert (left.owner, left.serial) == ("web", latest.serial)
@@ -91,14 +93,16 @@ async def test_what_others_still_use_or_know_stays(case: str) -> None:
         api.token(username="web")
         await api.services.certificates.request(ALICE, wish())
         if case == "a host":
-            installed = Installed(issuer="test", domain="example.com")
-            api.services.reports.take("alice", Report(host="web1", version="1", certificates=(installed,)))
+            installed = InstalledCertificate(issuer="test", domain="example.com")
+            api.services.reports.accept_report(
+                "alice", AgentHostReport(host="web1", version="1", certificates=(installed,))
+            )
         elif case == "an ACME client":
             present = api.world.state.certificates.get(THEIRS.key)
-            api.world.state.publish(replace(present, acme_account="certbot"))
+            api.world.state.publish_certificate(replace(present, acme_account="certbot"))
         elif case == "a known key":
-            key = key_of(api.world.state.certificates.get(THEIRS.key))
-            api.world.state.disclosures.publish(THEIRS.key, Disclosure(certificate=THEIRS.key, key=key, found_at=0))
+            key = derive_key_identifier(api.world.state.certificates.get(THEIRS.key))
+            api.world.state.disclosures.publish(THEIRS.key, KeyDisclosure(certificate=THEIRS.key, key=key, found_at=0))
         else:
             await api.services.certificates.request(attrs.evolve(ALICE, username="web"), wish())
         found = await transfer(api, owners=["alice"])

@@ -8,8 +8,8 @@ from typing import Any
 
 import trio
 
-from acme_manager.domain.certificate import OWNER
-from acme_manager.services.certificates.actions import SERVER
+from acme_manager.domain.certificate import SERVER_OWNER
+from acme_manager.services.certificates.actions import SERVER_CALLER
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import wish
 from tests.unit.web.browser import administrator
@@ -22,8 +22,8 @@ OWN = {"domain": HOST, "issuer": "test", "name": HOST}
 async def with_own() -> AsyncIterator[tuple[Api, Mapping[str, str]]]:
     """A node with a certificate of its own, and the headers of a token that an earlier release has given its name."""
     async with open_api() as api:
-        await api.world.certificates.request(SERVER, wish(**OWN))
-        headers = api.token(username=OWNER)
+        await api.world.certificates.request(SERVER_CALLER, wish(**OWN))
+        headers = api.token(username=SERVER_OWNER)
         made = await api.client.post(
             "/api/v1/certificate", json={"domain": "theirs.example", "issuer": "test"}, headers=headers
         )
@@ -65,16 +65,16 @@ async def test_for_such_a_token_it_is_as_if_they_did_not_exist() -> None:
 
 async def test_such_a_token_can_not_make_the_certificate_that_the_server_will_use() -> None:
     async with open_api() as api:
-        answer = await api.client.post("/api/v1/certificate", json=OWN, headers=api.token(username=OWNER))
-        assert (answer.status_code, api.world.state.certificates.get(f"{OWNER}/{HOST}")) == (400, None)
+        answer = await api.client.post("/api/v1/certificate", json=OWN, headers=api.token(username=SERVER_OWNER))
+        assert (answer.status_code, api.world.state.certificates.get(f"{SERVER_OWNER}/{HOST}")) == (400, None)
 
 
 async def test_administrators_and_the_server_go_on_changing_them() -> None:
     async with with_own() as (api, _):
-        changed = await api.world.certificates.update(SERVER, wish(**OWN, labels="by=server"))
+        changed = await api.world.certificates.update(SERVER_CALLER, wish(**OWN, labels="by=server"))
         assert changed.certificate.labels == "by=server"
         admin = await administrator(api)
-        page = await admin.get(f"certificate-update?owner={OWNER}&name={HOST}")
+        page = await admin.get(f"certificate-update?owner={SERVER_OWNER}&name={HOST}")
         assert (await admin.submit(page.form("certificate-update"), labels="by=root")).status == 303
         assert (await api.world.certificates.get(changed.certificate.id)).certificate.labels == "by=root"
 
@@ -92,6 +92,6 @@ async def test_such_a_token_does_not_notice_when_they_change() -> None:
 
             nursery.start_soon(wait)
             await trio.testing.wait_all_tasks_blocked()
-            await api.world.certificates.update(SERVER, wish(**OWN, labels="a=b"))
+            await api.world.certificates.update(SERVER_CALLER, wish(**OWN, labels="a=b"))
             await trio.testing.wait_all_tasks_blocked()
             assert not ended.is_set()

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from acme_manager import build
-from acme_manager.build import AgentPackages
+from acme_manager.build import AgentPackageRepository
 from tests.unit.api.served import open_server
 from tests.unit.api.world import open_api
 
@@ -18,7 +18,7 @@ async def test_hosts_get_the_files_of_the_folder_without_a_token_and_no_others(t
     (tmp_path / "agent" / DEB).write_bytes(content)
     (tmp_path / "agent/repodata/repomd.xml").write_text("<repomd/>")
     (tmp_path / "secret").write_text("s3cret")
-    packages = AgentPackages(str(tmp_path / "agent"))
+    packages = AgentPackageRepository(str(tmp_path / "agent"))
     async with open_server(replaced={"agent_packages": packages}) as server, server.client() as client:
         whole = await client.get(f"/install/packages/{DEB}")
         assert (whole.status_code, whole.content) == (200, content)
@@ -36,12 +36,12 @@ async def test_hosts_get_the_files_of_the_folder_without_a_token_and_no_others(t
 
 
 async def test_a_server_without_packages_says_how_to_get_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(build, "_AGENT", (tmp_path / "dist/agent", tmp_path / "share/agent"))
+    monkeypatch.setattr(build, "_AGENT_PACKAGE_FOLDERS", (tmp_path / "dist/agent", tmp_path / "share/agent"))
     async with open_api() as api:
-        assert not api.services.agent_packages.newest()
+        assert not api.services.agent_packages.find_newest_files()
         answer = await api.client.get("/install/packages/Packages")
         assert answer.status_code == 404
         assert "scripts/release --agent" in (await answer.get_json())["detail"]
         (tmp_path / "dist/agent").mkdir(parents=True)
         (tmp_path / "dist/agent" / DEB).touch()
-        assert api.services.agent_packages.newest() == {("deb", "amd64"): DEB}
+        assert api.services.agent_packages.find_newest_files() == {("deb", "amd64"): DEB}

@@ -12,14 +12,14 @@ import attrs
 import structlog.testing
 
 from acme_manager.acme_server.api import ApprovalParams, RefusalParams
-from acme_manager.api.approvals import AnswerParams, ApprovalRequestParams
-from acme_manager.api.openapi import document
-from acme_manager.api.private_ca import RestoreRevocationsParams, RetireRootParams, RevokeParams
+from acme_manager.api.approvals import ApprovalRequestParams, LegacyApprovalDecisionParams
+from acme_manager.api.openapi import build_openapi_document
+from acme_manager.api.private_ca import PrivateCaRevokeParams, RestoreRevocationsParams, RetireRootParams
 from acme_manager.api.teams import TeamParams
 from acme_manager.domain.certificate import CertificateParams
-from acme_manager.domain.discovery import Findings
-from acme_manager.domain.host_report import Report
-from acme_manager.domain.keys import KeyType, key_to_pem, make_key
+from acme_manager.domain.discovery import DiscoveryReport
+from acme_manager.domain.host_report import AgentHostReport
+from acme_manager.domain.keys import KeyType, generate_private_key, key_to_pem
 from acme_manager.domain.request import (
     HostParams,
     LabelParams,
@@ -30,14 +30,14 @@ from acme_manager.domain.request import (
     ReplaceKeyParams,
     TokenParams,
 )
-from acme_manager.domain.sanitize import holds_private_key
+from acme_manager.domain.sanitize import contains_private_key
 from acme_manager.domain.token import Scope
 from tests.unit.api.test_audit import audited
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.certificates.test_pasted_keys import first_release
 from tests.unit.web.browser import owner
 
-KEY = key_to_pem(make_key(KeyType.EC256))
+KEY = key_to_pem(generate_private_key(KeyType.EC256))
 _BODIES = (
     CertificateParams,
     RenewParams,
@@ -45,17 +45,17 @@ _BODIES = (
     RenewalParams,
     OperationParams,
     LabelParams,
-    Report,
+    AgentHostReport,
     ApprovalParams,
     RefusalParams,
     HostParams,
     TeamParams,
     ApprovalRequestParams,
-    AnswerParams,
-    Findings,
+    LegacyApprovalDecisionParams,
+    DiscoveryReport,
     LockOutParams,
     ReplaceKeyParams,
-    RevokeParams,
+    PrivateCaRevokeParams,
     RestoreRevocationsParams,
     RetireRootParams,
 )
@@ -90,7 +90,7 @@ async def test_every_text_of_every_body_is_refused_if_it_has_a_key_in_it_and_not
     async with open_api() as api, audited(api):
         asked = 0
         with structlog.testing.capture_logs() as logs:
-            for path, methods in document(api.app)["paths"].items():
+            for path, methods in build_openapi_document(api.app)["paths"].items():
                 for method, operation in methods.items():
                     schema = operation.get("requestBody", {}).get("content", {}).get("application/json", {})
                     if not schema:
@@ -119,7 +119,7 @@ async def test_fields_that_nobody_reads_do_not_matter() -> None:
             "/api/v1/certificate", json={"domain": "a.example", "issuer": "test"}, headers=api.token()
         )
         record = await made.get_json()
-        assert holds_private_key(record["private_key"])
+        assert contains_private_key(record["private_key"])
         answered = await api.client.put("/api/v1/certificate", json=record | {"labels": "a=b"}, headers=api.token())
         assert answered.status_code == 200
 
@@ -127,7 +127,7 @@ async def test_fields_that_nobody_reads_do_not_matter() -> None:
 async def test_a_key_in_an_address_is_refused_and_not_logged() -> None:
     async with open_api() as api, audited(api):
         # Without slashes, which would make another path of it.
-        key = next(one for _ in range(100) if "/" not in (one := key_to_pem(make_key(KeyType.EC256))))
+        key = next(one for _ in range(100) if "/" not in (one := key_to_pem(generate_private_key(KeyType.EC256))))
         with structlog.testing.capture_logs() as logs:
             for method, path in (
                 ("GET", f"/ui/certificate-request?csr={quote(key)}"),

@@ -8,17 +8,17 @@ import structlog.testing
 import trio
 
 from acme_manager import errors
-from acme_manager.api.problem_kinds import ALL_KINDS, KINDS
-from acme_manager.errors import Problem
+from acme_manager.api.problem_kinds import ALL_PROBLEM_KINDS, PROBLEM_KINDS
+from acme_manager.errors import AcmeProblemDocument
 from tests.unit.api.world import open_api
 
 PATH = "/api/v1/certificate/test/example.com"
-_MALFORMED = Problem("urn:ietf:params:acme:error:malformed", "no such name")
-_CAA = Problem(
+_MALFORMED = AcmeProblemDocument("urn:ietf:params:acme:error:malformed", "no such name")
+_CAA = AcmeProblemDocument(
     "urn:ietf:params:acme:error:compound",
     "two names failed",
     403,
-    subproblems=(Problem("urn:ietf:params:acme:error:caa", "CAA forbids", identifier="a.example"),),
+    subproblems=(AcmeProblemDocument("urn:ietf:params:acme:error:caa", "CAA forbids", identifier="a.example"),),
 )
 
 TABLE: list[tuple[Exception, int, str, str | None]] = [
@@ -32,7 +32,7 @@ TABLE: list[tuple[Exception, int, str, str | None]] = [
     (errors.ChallengeNotFound("k"), 404, "challenge-not-found", None),
     (errors.CertificateExists("k"), 409, "certificate-exists", None),
     (errors.StaleVersion("k", 1), 409, "stale-version", None),
-    (errors.Outdated("5", (errors.ChangedField(field="labels", now="a=b"),)), 412, "outdated", None),
+    (errors.EditConflict("5", (errors.ChangedField(field="labels", now="a=b"),)), 412, "outdated", None),
     (errors.OperationInProgress(), 429, "operation-in-progress", "5"),
     (errors.RateLimited("x", 0.2), 429, "rate-limited", "1"),
     (errors.RateLimited("x", 61.1), 429, "rate-limited", "62"),
@@ -40,7 +40,7 @@ TABLE: list[tuple[Exception, int, str, str | None]] = [
     (errors.StorageDenied("x", 9), 503, "storage-denied", "9"),
     (errors.RecordTooLarge("x"), 413, "record-too-large", None),
     (errors.IssuerUnavailable("x"), 503, "issuer-unavailable", "5"),
-    (errors.OrderUnderWay("x", 7), 503, "order-under-way", "7"),
+    (errors.OrderInProgress("x", 7), 503, "order-under-way", "7"),
     (errors.IssuanceFailed("x", _CAA), 500, "issuance-failed", None),
     (errors.IssuanceFailed("x", _MALFORMED), 400, "issuance-malformed", None),
     (errors.IssuerRateLimited("x", None, 30), 503, "issuer-rate-limited", "30"),
@@ -75,7 +75,7 @@ def test_every_error_of_ours_has_a_kind_of_its_own_or_of_its_family() -> None:
     for _, error in inspect.getmembers(errors, inspect.isclass):
         at_terminal = issubclass(error, errors.EmbeddedStorageFailed)  # before there is an API
         if issubclass(error, errors.AcmeManagerError) and error is not errors.AcmeManagerError and not at_terminal:
-            assert set(error.__mro__) & set(KINDS) - {Exception}, error
+            assert set(error.__mro__) & set(PROBLEM_KINDS) - {Exception}, error
 
 
 async def test_what_the_ca_said_is_passed_on_whole() -> None:
@@ -106,7 +106,7 @@ async def test_an_unforeseen_error_is_logged_once_and_not_shown() -> None:
 
 async def test_the_address_of_a_type_explains_it() -> None:
     async with open_api() as api:
-        for kind in ALL_KINDS:
+        for kind in ALL_PROBLEM_KINDS:
             page = await api.client.get(f"/problems/{kind.slug}")
             assert page.status_code == 200
             assert kind.remedy in await page.get_data(as_text=True)
@@ -114,5 +114,5 @@ async def test_the_address_of_a_type_explains_it() -> None:
 
 
 def test_slugs_are_unique() -> None:
-    slugs = [kind.slug for kind in ALL_KINDS]
+    slugs = [kind.slug for kind in ALL_PROBLEM_KINDS]
     assert len(set(slugs)) == len(slugs)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.api.proxy_protocol import Header, read_header
+from acme_manager.api.proxy_protocol import ProxyProtocolHeader, parse_proxy_header
 
 SIGNATURE = b"\r\n\r\n\x00\r\nQUIT\n"
 V4 = bytes.fromhex("21 11 000c c0000207 0a000001 d431 01bb")
@@ -14,13 +14,13 @@ V6 = bytes.fromhex("21 21 0024 20010db8000000000000000000000007 20010db800000000
 @pytest.mark.parametrize(
     ("start", "header"),
     [
-        (b"PROXY TCP4 192.0.2.7 10.0.0.1 54321 443\r\n\x16", Header(41, ("192.0.2.7", 54321))),
-        (b"PROXY TCP6 2001:db8::7 2001:db8::1 54321 443\r\n", Header(46, ("2001:db8::7", 54321))),
-        (b"PROXY UNKNOWN\r\n", Header(15)),
-        (SIGNATURE + V4 + b"\x16\x03", Header(28, ("192.0.2.7", 54321))),
-        (SIGNATURE + V6, Header(52, ("2001:db8::7", 54321))),
-        (SIGNATURE + b"\x21\x11\x00\x10" + V4[4:] + b"\x04\x00\x01\x00", Header(32, ("192.0.2.7", 54321))),
-        (SIGNATURE + b"\x20\x00\x00\x00\x16", Header(16)),  # a health check
+        (b"PROXY TCP4 192.0.2.7 10.0.0.1 54321 443\r\n\x16", ProxyProtocolHeader(41, ("192.0.2.7", 54321))),
+        (b"PROXY TCP6 2001:db8::7 2001:db8::1 54321 443\r\n", ProxyProtocolHeader(46, ("2001:db8::7", 54321))),
+        (b"PROXY UNKNOWN\r\n", ProxyProtocolHeader(15)),
+        (SIGNATURE + V4 + b"\x16\x03", ProxyProtocolHeader(28, ("192.0.2.7", 54321))),
+        (SIGNATURE + V6, ProxyProtocolHeader(52, ("2001:db8::7", 54321))),
+        (SIGNATURE + b"\x21\x11\x00\x10" + V4[4:] + b"\x04\x00\x01\x00", ProxyProtocolHeader(32, ("192.0.2.7", 54321))),
+        (SIGNATURE + b"\x20\x00\x00\x00\x16", ProxyProtocolHeader(16)),  # a health check
         (SIGNATURE + V4[:-1], None),
         (SIGNATURE, None),
         (b"PROXY TCP4 192.0.2.7 10.0.0.1 54321", None),
@@ -32,5 +32,5 @@ V6 = bytes.fromhex("21 21 0024 20010db8000000000000000000000007 20010db800000000
         (b"", None),
     ],
 )
-def test_a_header_is_read_if_it_is_whole(start: bytes, header: Header | None) -> None:
-    assert read_header(start) == header
+def test_a_header_is_read_if_it_is_whole(start: bytes, header: ProxyProtocolHeader | None) -> None:
+    assert parse_proxy_header(start) == header

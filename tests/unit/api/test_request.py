@@ -12,9 +12,9 @@ import attrs
 import pytest
 import structlog.testing
 
-from acme_manager.config.key_rotation import Replacement
-from acme_manager.domain.times import milliseconds
-from acme_manager.domain.token import Scope, hash_secret, split_bearer
+from acme_manager.config.key_rotation import ApiKeyReplacement
+from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.domain.token import Scope, decode_bearer_token, hash_secret
 from tests.unit.api.test_audit import audited
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.world import token_wish
@@ -37,12 +37,12 @@ def places(secret: str) -> Iterator[tuple[str, str]]:
 
 async def test_a_credential_in_an_address_is_in_no_log_and_no_error() -> None:
     async with open_api() as api, audited(api):
-        _, bearer = await api.services.tokens.create(token_wish())
-        id, secret = split_bearer(bearer)
+        _, bearer = await api.services.tokens.create_token(token_wish())
+        id, secret = decode_bearer_token(bearer)
         other = base64.b64encode(b"gone:long forgotten").decode()
         key, config = "the administrator's key", api.services.settings.config
         common = attrs.evolve(config.common, api_key_hash=hash_secret(key))
-        api.services.settings.go_by(attrs.evolve(config, common=common))
+        api.services.settings.apply_config(attrs.evolve(config, common=common))
         for credential in (bearer, f"Bearer {bearer}", secret, f"{id}:{secret}", other, key):
             for method, path in places(credential):
                 for headers in ({"X-API-Key": key}, api.token(), {}):
@@ -58,7 +58,7 @@ async def test_a_credential_in_an_address_is_in_no_log_and_no_error() -> None:
 
 async def test_nor_is_one_that_was_sent_as_an_id() -> None:
     async with open_api() as api, audited(api):
-        _, bearer = await api.services.tokens.create(token_wish())
+        _, bearer = await api.services.tokens.create_token(token_wish())
         body = {"id": bearer, "username": "bob", "scope": ["read"]}
         with structlog.testing.capture_logs() as lines:
             refused = await api.client.put(LIST, json=body, headers=ADMIN)
@@ -103,8 +103,8 @@ async def test_who_uses_an_api_key_that_was_replaced_is_in_the_log() -> None:
                 assert (await api.client.get(LIST, headers=headers)).status_code == 200
             said = [(one["event"], one["program"]) for one in lines if one["log_level"] == "warning"]
             assert bool(said) == replaced
-            end = milliseconds(api.services.clock.now() + timedelta(days=1))
-            api.services.settings.replaced_keys = {hash_secret("admin"): Replacement(hash_secret("new"), end)}
+            end = to_unix_milliseconds(api.services.clock.now() + timedelta(days=1))
+            api.services.settings.replaced_keys = {hash_secret("admin"): ApiKeyReplacement(hash_secret("new"), end)}
         ((event, program),) = said
         assert event.startswith("192.0.2.7 via ")
         assert program == "curl/8.5.0"

@@ -19,15 +19,15 @@ from hypercorn.config import Config
 from hypercorn.trio import serve as stock_serve
 from trio.testing import MockClock
 
-from acme_manager.api.app import ApiSettings
+from acme_manager.api.app import ApiLimits
 from acme_manager.api.hypercorn_connection import ConnectionTimeouts
-from acme_manager.api.server import Door, limits_of, serve
-from acme_manager.api.tls import Tls
-from acme_manager.config.address import parse_address
+from acme_manager.api.server import AdditionalTlsListener, get_connection_timeouts, run_http_server
+from acme_manager.api.tls import ServerTlsManager
+from acme_manager.config.address import parse_listen_address
 from acme_manager.config.model import Flags
 from acme_manager.domain.certificate import Certificate
 from acme_manager.errors import ConfigInvalid
-from acme_manager.net.tls import any_server
+from acme_manager.net.tls import create_unverified_tls_context
 from acme_manager.util.sockets import open_listeners
 from tests.integration.site import eventually
 from tests.parts.program import free_port
@@ -106,13 +106,13 @@ async def test_a_request_with_two_lengths_is_the_last_of_its_connection() -> Non
     ],
 )
 def test_addresses_are_read_as_go_reads_them(text: str, expected: tuple[str | None, int]) -> None:
-    assert parse_address(text) == expected
+    assert parse_listen_address(text) == expected
 
 
 @pytest.mark.parametrize("text", ["", "8989", "host", "host:", ":x", ":70000", "::1:443", ":-1"])
 def test_a_bad_address_names_its_flag(text: str) -> None:
     with pytest.raises(ConfigInvalid, match=r"-server\.listen-address: '.*' is not an address such as ':8989'"):
-        parse_address(text)
+        parse_listen_address(text)
 
 
 async def test_all_addresses_of_ipv6_include_those_of_ipv4_as_for_go(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -138,17 +138,19 @@ async def test_a_port_that_is_taken_names_its_flag() -> None:
     async with open_server() as server, open_api() as api:
         flags = Flags(listen_address=server.url.partition("//")[2])
         with pytest.raises(ConfigInvalid, match=r"-server\.listen-address: can't listen on"):
-            await serve(api.app, flags, trio.Event(), tls=Tls(flags), validation=no_names)
+            await run_http_server(
+                api.app, flags, trio.Event(), tls=ServerTlsManager(flags), find_challenge_certificate=no_names
+            )
 
 
 def test_limits_come_from_the_flags_and_zero_is_none() -> None:
-    assert limits_of(Flags(http_read_timeout=900)) == ConnectionTimeouts(header=10.0, idle=900.0)
-    assert limits_of(Flags(http_read_header_timeout=0, http_read_timeout=7)).header == 7.0
-    assert limits_of(Flags(http_read_header_timeout=0, http_read_timeout=0)).idle == float("inf")
+    assert get_connection_timeouts(Flags(http_read_timeout=900)) == ConnectionTimeouts(header=10.0, idle=900.0)
+    assert get_connection_timeouts(Flags(http_read_header_timeout=0, http_read_timeout=7)).header == 7.0
+    assert get_connection_timeouts(Flags(http_read_header_timeout=0, http_read_timeout=0)).idle == float("inf")
 
 
 def test_a_connection_is_kept_for_longer_than_googles_load_balancer_keeps_it() -> None:
-    assert min(limits_of(Flags(http_read_timeout=seconds)).idle for seconds in (0, 7, 300)) > 600
+    assert min(get_connection_timeouts(Flags(http_read_timeout=seconds)).idle for seconds in (0, 7, 300)) > 600
 
 
 @pytest.mark.parametrize("sent", [b"", b"G", b"GET /health HTTP/1.1\r\nHost: x\r\n", HEALTH + b"GET /hea"])
@@ -206,7 +208,7 @@ async def test_fifty_idle_connections_do_not_hold_up_a_stop() -> None:
 async def test_a_request_that_meets_a_stop_on_a_kept_connection_is_answered_as_its_last(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("acme_manager.api.hypercorn_connection._LAST_CALL", SOON)
+    monkeypatch.setattr("acme_manager.api.hypercorn_connection._SHUTDOWN_IDLE_GRACE_SECONDS", SOON)
     async with open_server() as server:
         used, fresh = await server.connect(), await server.connect()
         await used.send_all(HEALTH)
@@ -298,7 +300,7 @@ async def test_a_client_that_hangs_up_cancels_its_read() -> None:
     "limits", [ConnectionTimeouts(write=QUICK), ConnectionTimeouts(write=60, drain=QUICK)], ids=["write", "drain"]
 )
 async def test_a_client_that_does_not_take_its_answer_is_cut(limits: ConnectionTimeouts) -> None:
-    async with open_server(limits, ApiSettings(response_timeout=60)) as server:
+    async with open_server(limits, ApiLimits(response_timeout=60)) as server:
         stream = await server.connect()
         stream.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_RCVBUF, 4096)
         await stream.send_all(b"GET /swagger/swagger-ui-bundle.js HTTP/1.1\r\nHost: x\r\n\r\n" * 20)
@@ -310,7 +312,7 @@ async def test_a_client_that_does_not_take_its_answer_is_cut(limits: ConnectionT
 
 
 async def test_a_long_list_reaches_a_slow_client_whole() -> None:
-    async with open_server(settings=ApiSettings(response_timeout=QUICK)) as server, server.client() as client:
+    async with open_server(settings=ApiLimits(response_timeout=QUICK)) as server, server.client() as client:
         for number in range(200):
             long = Certificate(owner="alice", issuer="a", domain=f"{number}.example", labels=f"note={'x' * 60_000}")
             server.api.world.state.certificates.put(long.key, long)
@@ -342,7 +344,7 @@ async def test_a_connection_that_its_client_closed_is_forgotten_at_once() -> Non
 
 
 async def test_a_body_that_is_too_large_is_refused_announced_or_not() -> None:
-    async with open_server(settings=ApiSettings(max_body=1000)) as server, server.client() as client:
+    async with open_server(settings=ApiLimits(max_body=1000)) as server, server.client() as client:
         announced = await client.post("/api/v1/token", content=b"x" * 1001, headers=ADMIN)
         assert (announced.status_code, announced.json()["type"]) == (413, "/problems/body-too-large")
         assert (await client.post("/api/v1/token", content=b"x" * 1000, headers=ADMIN)).status_code == 400
@@ -373,7 +375,7 @@ async def test_a_large_body_that_nobody_reads_does_not_keep_the_connection() -> 
 
 
 async def test_a_body_that_does_not_arrive_in_time_is_a_408() -> None:
-    async with open_server(settings=ApiSettings(body_timeout=QUICK)) as server:
+    async with open_server(settings=ApiLimits(body_timeout=QUICK)) as server:
         stream = await server.connect()
         await stream.send_all(
             b"POST /api/v1/token HTTP/1.1\r\nHost: x\r\nX-API-Key: admin\r\nContent-Length: 99\r\n\r\n{"
@@ -411,7 +413,9 @@ async def test_no_listener_changes_to_another_protocol(ca: trustme.CA) -> None:
 
     address = f"127.0.0.1:{free_port()}"
     async with open_api() as api:
-        door = Door(setting="acme_server.listen_address", address=address, app=api.app, context=present)
+        door = AdditionalTlsListener(
+            setting="acme_server.listen_address", address=address, app=api.app, get_ssl_context=present
+        )
         async with serving(api.app, more=[door]) as server:
             for url in (server.url, f"https://{address}"):
                 async with httpx.AsyncClient(verify=trust, trust_env=False, timeout=SOON) as client:
@@ -426,10 +430,10 @@ async def test_a_client_hears_in_tls_that_a_port_has_no_certificate_yet() -> Non
 
     port = free_port()
     async with open_api() as api:
-        door = Door(setting="", address=f"127.0.0.1:{port}", app=api.app, context=absent)
+        door = AdditionalTlsListener(setting="", address=f"127.0.0.1:{port}", app=api.app, get_ssl_context=absent)
         async with serving(api.app, more=[door]), await trio.open_tcp_stream("127.0.0.1", port) as stream:
             with pytest.raises(trio.BrokenResourceError) as refused:
-                await trio.SSLStream(stream, any_server()).do_handshake()
+                await trio.SSLStream(stream, create_unverified_tls_context()).do_handshake()
     assert "alert internal error" in str(refused.value.__cause__)
 
 
@@ -486,7 +490,7 @@ async def test_tls_serves_those_that_trust_it_and_survives_nonsense(ca: trustme.
 async def test_a_renewed_certificate_is_served_without_a_restart(
     ca: trustme.CA, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("acme_manager.api.tls._GLANCE", 0.01)
+    monkeypatch.setattr("acme_manager.api.tls._POLL_INTERVAL_SECONDS", 0.01)
     chain = tmp_path / "server.pem"
     async with open_server(flags=tls_flags(tmp_path)) as server:
         port = int(server.url.rpartition(":")[2])
@@ -537,7 +541,7 @@ def test_tls_files_that_can_not_be_used_name_their_flag(
     ca: trustme.CA, tmp_path: Path, change: dict[str, Any], flag: str
 ) -> None:
     with pytest.raises(ConfigInvalid, match=flag.replace(".", r"\.")):
-        Tls(attrs.evolve(tls_flags(tmp_path), **change))
+        ServerTlsManager(attrs.evolve(tls_flags(tmp_path), **change))
 
 
 async def test_under_hypercorn_s_own_worker_idle_connections_are_closed_too() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.api.server import advertised_url
+from acme_manager.api.server import compute_advertised_url
 from acme_manager.config.model import Flags
 from acme_manager.errors import ConfigInvalid
 
@@ -23,19 +23,19 @@ RING = "192.0.2.7"
     ],
 )
 def test_it_follows_from_the_flags(flags: dict[str, str], url: str) -> None:
-    assert advertised_url(Flags(**flags), RING, clustered=True, secure="tls_cert_file" in flags) == url  # type: ignore[arg-type]
+    assert compute_advertised_url(Flags(**flags), RING, is_clustered=True, uses_tls="tls_cert_file" in flags) == url  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1", "[::1]"])
 def test_a_node_of_a_cluster_is_not_hidden_behind_its_own_loopback(host: str) -> None:
     flags = Flags(listen_address=f"{host}:8989")
     with pytest.raises(ConfigInvalid, match="set -server"):
-        advertised_url(flags, RING, clustered=True, secure=False)
-    assert advertised_url(flags, RING, clustered=False, secure=False) == f"http://{host}:8989"
-    assert advertised_url(flags, "127.0.0.2", clustered=True, secure=False) == f"http://{host}:8989"
+        compute_advertised_url(flags, RING, is_clustered=True, uses_tls=False)
+    assert compute_advertised_url(flags, RING, is_clustered=False, uses_tls=False) == f"http://{host}:8989"
+    assert compute_advertised_url(flags, "127.0.0.2", is_clustered=True, uses_tls=False) == f"http://{host}:8989"
 
 
 @pytest.mark.parametrize("url", ["acme.example", "ftp://acme.example", "https://acme.example/acme", "https://"])
 def test_what_is_no_url_of_a_node_is_refused(url: str) -> None:
     with pytest.raises(ConfigInvalid, match="is not a URL such as"):
-        advertised_url(Flags(advertise_url=url), RING, clustered=True, secure=False)
+        compute_advertised_url(Flags(advertise_url=url), RING, is_clustered=True, uses_tls=False)

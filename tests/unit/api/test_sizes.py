@@ -8,18 +8,23 @@ from typing import Any
 
 import pytest
 
-from acme_manager.domain.certificate import Certificate, StoredCertificate, certificate_to_json, stored_to_json
+from acme_manager.domain.certificate import (
+    Certificate,
+    StoredCertificate,
+    certificate_to_json,
+    stored_certificate_to_json,
+)
 from acme_manager.domain.sizes import (
-    BODY,
-    CERTIFICATE_KEY,
-    CSR,
     KIB,
-    LABELS,
-    LIST,
-    LIST_TEXT,
-    NAMES,
-    NAMES_TEXT,
-    SERIALS,
+    MAX_BODY_BYTES,
+    MAX_CERTIFICATE_KEY_BYTES,
+    MAX_CSR_BYTES,
+    MAX_LABELS_BYTES,
+    MAX_LIST_BYTES,
+    MAX_LIST_ELEMENTS,
+    MAX_NAMES_BYTES,
+    MAX_NAMES_PER_CERTIFICATE,
+    MAX_SELECTED_SERIALS,
 )
 from tests.unit.api.world import ADMIN, open_api
 
@@ -31,33 +36,33 @@ MANY = ",".join(f"h{number}.example.com" for number in range(50_000))
 @pytest.mark.parametrize(
     ("path", "field", "value"),
     [
-        (CERTIFICATE, "san", ",".join(f"h{number}.example.com" for number in range(NAMES + 1))),
+        (CERTIFICATE, "san", ",".join(f"h{number}.example.com" for number in range(MAX_NAMES_PER_CERTIFICATE + 1))),
         (CERTIFICATE, "san", MANY),
         (CERTIFICATE, "san", "!," * 300_000),
-        (CERTIFICATE, "csr", "A" * (CSR + 1)),
-        (CERTIFICATE, "labels", f"note={'ü' * (LABELS // 2)}"),
+        (CERTIFICATE, "csr", "A" * (MAX_CSR_BYTES + 1)),
+        (CERTIFICATE, "labels", f"note={'ü' * (MAX_LABELS_BYTES // 2)}"),
         (CERTIFICATE, "profile", "p" * 2000),
-        (CERTIFICATE, "name", "n" * CERTIFICATE_KEY),
+        (CERTIFICATE, "name", "n" * MAX_CERTIFICATE_KEY_BYTES),
         (CERTIFICATE, "domain", "ü" * 100_000),
         (TOKEN, "username", "u" * 2000),
-        (TOKEN, "domains", ["a"] * (LIST + 1)),
+        (TOKEN, "domains", ["a"] * (MAX_LIST_ELEMENTS + 1)),
         (TOKEN, "domains", ["d" * 300] * 1000),
         (TOKEN, "domains", [f"*{number}*" for number in range(2000)]),
-        (OPERATION, "serials", ["a"] * (SERIALS + 1)),
+        (OPERATION, "serials", ["a"] * (MAX_SELECTED_SERIALS + 1)),
         (OPERATION, "names", [f"*{number}*" for number in range(2000)]),
         (OPERATION, "owners", ["o" * 300] * 1000),
     ],
 )
 async def test_too_much_is_refused_before_anything_happens(path: str, field: str, value: Any) -> None:
     async with open_api() as api:
-        before = api.world.cluster.stamp()
+        before = api.world.cluster.get_latest_stamp()
         body = {CERTIFICATE: WISH, TOKEN: {"username": "web", "scope": ["read"]}, OPERATION: {}}[path] | {field: value}
         answer = await api.client.post(path, json=body, headers=api.token() if path == CERTIFICATE else ADMIN)
         assert (answer.status_code, (await answer.get_json())["complaints"][0]["field"]) == (400, field)
         assert len(await answer.get_data(as_text=False)) < 5000
         assert api.world.ca.requests == []
         assert await api.world.storage.list("certificates") == await api.world.storage.list("tokens") == []
-        assert api.world.cluster.stamp() == before
+        assert api.world.cluster.get_latest_stamp() == before
 
 
 async def test_the_check_says_so_too() -> None:
@@ -67,13 +72,13 @@ async def test_the_check_says_so_too() -> None:
             {
                 "check": "request",
                 "ok": False,
-                "detail": f"'san' has {len(MANY)} bytes; at most {NAMES_TEXT} are allowed",
+                "detail": f"'san' has {len(MANY)} bytes; at most {MAX_NAMES_BYTES} are allowed",
             }
         ]
 
 
 async def test_an_answer_about_many_names_is_short() -> None:
-    san = ",".join(f"h{number}.example.org" for number in range(NAMES - 1))
+    san = ",".join(f"h{number}.example.org" for number in range(MAX_NAMES_PER_CERTIFICATE - 1))
     async with open_api() as api:
         limited = api.token(domains=("*.example.com",))
         refused = await api.client.post(CERTIFICATE, json=WISH | {"san": san}, headers=limited)
@@ -90,7 +95,9 @@ async def test_what_an_earlier_version_accepted_may_stay(tmp_path: Path) -> None
     large = Certificate(owner="alice", issuer="test", domain="example.com", labels=f"note={'x' * 60_000}")
     async with open_api() as api:
         key = "certificates/alice/test/example.com"
-        await api.world.storage.put(key, stored_to_json(StoredCertificate(certificate=large, cert="x")), expected=0)
+        await api.world.storage.put(
+            key, stored_certificate_to_json(StoredCertificate(certificate=large, cert="x")), expected=0
+        )
         await api.services.resync()
         assert api.world.state.certificates.get("alice/test/example.com") == large
         kept = certificate_to_json(large) | {"renewal_days": "20"}
@@ -105,22 +112,22 @@ async def test_the_limits_are_in_the_api_document_and_in_the_manual() -> None:
         schemas = (await (await api.client.get("/swagger/doc.json")).get_json())["components"]["schemas"]
     certificate, token = schemas["CertificateParams"]["properties"], schemas["TokenParams"]["properties"]
     assert {name: certificate[name]["maxLength"] for name in ("san", "csr", "labels", "profile")} == {
-        "san": NAMES_TEXT,
-        "csr": CSR,
-        "labels": LABELS,
+        "san": MAX_NAMES_BYTES,
+        "csr": MAX_CSR_BYTES,
+        "labels": MAX_LABELS_BYTES,
         "profile": KIB,
     }
-    assert f"{NAMES} elements" in certificate["san"]["description"]
-    assert token["domains"]["maxItems"] == LIST
-    assert f"{LIST_TEXT} bytes" in token["domains"]["description"]
-    assert schemas["OperationParams"]["properties"]["serials"]["maxItems"] == SERIALS
+    assert f"{MAX_NAMES_PER_CERTIFICATE} elements" in certificate["san"]["description"]
+    assert token["domains"]["maxItems"] == MAX_LIST_ELEMENTS
+    assert f"{MAX_LIST_BYTES} bytes" in token["domains"]["description"]
+    assert schemas["OperationParams"]["properties"]["serials"]["maxItems"] == MAX_SELECTED_SERIALS
     manual = (Path(__file__).parents[3] / "docs" / "api-rules.md").read_text()
     rows = dict(
         re.findall(r"^\| (.+?) \| (.+?) \|$", manual.partition("## Sizes")[2].partition("## Limits")[0], re.MULTILINE)
     )
-    assert rows["`san`"] == f"{NAMES} names, {NAMES_TEXT // KIB} KiB"
-    assert rows["`csr`"] == f"{CSR // KIB} KiB"
-    assert rows["`labels` of a certificate"] == f"{LABELS // KIB} KiB"
-    assert f"{CERTIFICATE_KEY} bytes" in rows.values()
-    assert f"{LIST:,} elements each, {LIST_TEXT // KIB} KiB" in rows.values()
-    assert f"at most {BODY // KIB // KIB} MiB" in manual
+    assert rows["`san`"] == f"{MAX_NAMES_PER_CERTIFICATE} names, {MAX_NAMES_BYTES // KIB} KiB"
+    assert rows["`csr`"] == f"{MAX_CSR_BYTES // KIB} KiB"
+    assert rows["`labels` of a certificate"] == f"{MAX_LABELS_BYTES // KIB} KiB"
+    assert f"{MAX_CERTIFICATE_KEY_BYTES} bytes" in rows.values()
+    assert f"{MAX_LIST_ELEMENTS:,} elements each, {MAX_LIST_BYTES // KIB} KiB" in rows.values()
+    assert f"at most {MAX_BODY_BYTES // KIB // KIB} MiB" in manual

@@ -8,8 +8,8 @@ import httpx
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from acme_manager.api.request import HOP
-from acme_manager.ports.storage import Versioned
+from acme_manager.api.request import HOP_HEADER
+from acme_manager.ports.storage import VersionedValue
 from tests.fakes.storage import MemoryStorage
 from tests.unit.api.served import Follower, open_server
 from tests.unit.api.world import ADMIN, open_api
@@ -21,7 +21,7 @@ METADATA = "/api/v1/certificate/metadata"
 class Slow(MemoryStorage):
     """Takes a second for each certificate."""
 
-    async def get(self, key: str, version: int | None = None) -> Versioned:
+    async def get(self, key: str, version: int | None = None) -> VersionedValue:
         if key.startswith(("certificates/alice/", "certificates/bob/")):
             await trio.sleep(1)
         return await super().get(key, version)
@@ -32,7 +32,7 @@ async def test_owners_who_wait_are_answered_before_everything_is_read(autojump_c
     async with open_world(storage) as world:
         bearers = {}
         for owner, count in owners.items():
-            _, bearers[owner] = await world.tokens.create(token_wish(username=owner))
+            _, bearers[owner] = await world.tokens.create_token(token_wish(username=owner))
             token = next(one for _, one in world.state.tokens.items() if one.username == owner)
             for number in range(count):
                 await world.certificates.request(token, wish(name=f"n{number}"))
@@ -46,10 +46,10 @@ async def test_owners_who_wait_are_answered_before_everything_is_read(autojump_c
                 assert len(await answer.get_json()) == owners[who]
 
         async def lead() -> None:
-            await api.world.reconciler.take_over()
-            api.world.state.announce_complete(api.world.cluster.stamp())
+            await api.world.reconciler.take_over_as_leader()
+            api.world.state.announce_load_complete(api.world.cluster.get_latest_stamp())
 
-        nursery.start_soon(api.world.state.catch_up, api.world.cluster)
+        nursery.start_soon(api.world.state.wait_until_caught_up, api.world.cluster)
         for owner in ("bob", "carol"):
             nursery.start_soon(ask, owner, {"Authorization": f"Bearer {bearers[owner]}"})
         nursery.start_soon(ask, "administrator", ADMIN, "/api/v1/token")
@@ -79,9 +79,9 @@ async def test_a_node_that_has_no_certificates_yet_lets_the_leader_answer_their_
 
         await there.post("/api/v1/certificate", json={"domain": "a.example", "issuer": "test"})
         state = starting.api.world.state
-        nursery.start_soon(state.catch_up, starting.api.world.cluster)
+        nursery.start_soon(state.wait_until_caught_up, starting.api.world.cluster)
         async with trio.open_nursery() as asking:
-            asking.start_soon(partial(ask, "node", **{HOP: "node-c"}))
+            asking.start_soon(partial(ask, "node", **{HOP_HEADER: "node-c"}))
             async with trio.open_nursery() as waiting:
                 waiting.start_soon(ask, "agent")
                 cluster.url = leader.url

@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from acme_manager.domain.names import parse_identifier
 from acme_manager.ports.challenges import Challenge
-from acme_manager.services.runtime.readiness import Findings, Health
+from acme_manager.services.runtime.readiness import HealthResults, NodeHealthChecker
 from tests.unit.api.world import ADMIN, open_api
 
 
@@ -27,22 +27,22 @@ async def test_ready_says_what_works_and_what_does_not() -> None:
     async def right() -> None:
         return None
 
-    async with open_api(replaced={"health": Health({"vault": wrong, "state": right})}) as api:
+    async with open_api(replaced={"health": NodeHealthChecker({"vault": wrong, "state": right})}) as api:
         answer = await api.client.get("/ready")
         assert answer.status_code == 503
         assert await answer.get_json() == {"ready": False, "parts": {"vault": "sealed", "state": "ok"}}
-    async with open_api(replaced={"health": Health({"state": right})}) as api:
+    async with open_api(replaced={"health": NodeHealthChecker({"state": right})}) as api:
         answer = await api.client.get("/ready")
         assert (answer.status_code, (await answer.get_json())["ready"]) == (200, True)
 
 
 async def test_ready_does_not_wait_for_a_part_that_hangs(autojump_clock: MockClock) -> None:
-    async def look() -> Findings:
+    async def look() -> HealthResults:
         await trio.sleep(3)
         return {"storage": "no response"}
 
-    async with open_api(replaced={"health": (health := Health({}, [look]))}) as api:
-        await health.look()
+    async with open_api(replaced={"health": (health := NodeHealthChecker({}, [look]))}) as api:
+        await health.refresh()
         with trio.fail_after(1):
             answer = await api.client.get("/ready")
         assert (answer.status_code, (await answer.get_json())["parts"]) == (200, {"storage": "no response"})
@@ -57,7 +57,7 @@ async def test_a_node_that_has_not_loaded_asks_callers_to_come_back() -> None:
 
 async def test_a_request_in_the_first_seconds_waits_for_the_state_but_not_for_ever(autojump_clock: MockClock) -> None:
     async with open_api(load=False) as api, trio.open_nursery() as nursery:
-        nursery.start_soon(api.world.state.catch_up, api.world.cluster)
+        nursery.start_soon(api.world.state.wait_until_caught_up, api.world.cluster)
         await trio.sleep(1)
         statuses: list[int] = []
 
@@ -72,7 +72,7 @@ async def test_a_request_in_the_first_seconds_waits_for_the_state_but_not_for_ev
         nursery.cancel_scope.cancel()
 
     async with open_api(load=False) as api, trio.open_nursery() as nursery:
-        nursery.start_soon(api.world.state.catch_up, api.world.cluster)
+        nursery.start_soon(api.world.state.wait_until_caught_up, api.world.cluster)
         await trio.sleep(1)
         nursery.start_soon(ask, "/api/v1/certificate/metadata")
         await trio.sleep(2)
@@ -80,7 +80,7 @@ async def test_a_request_in_the_first_seconds_waits_for_the_state_but_not_for_ev
         assert statuses[2:] == [200]
         for _, token in tuple(api.world.state.tokens.items()):
             api.world.state.tokens.publish(token.id, token)  # as a leader does: what only this node knows is dropped
-        api.world.state.announce_complete(api.world.cluster.stamp())
+        api.world.state.announce_load_complete(api.world.cluster.get_latest_stamp())
         await trio.sleep(0.1)
         assert statuses[2:] == [200, 200]
 
@@ -88,8 +88,8 @@ async def test_a_request_in_the_first_seconds_waits_for_the_state_but_not_for_ev
 async def test_challenges_are_answered_with_nothing_but_the_key_authorization() -> None:
     async with open_api() as api:
         one = Challenge(parse_identifier("a.example"), "http-01", "tok-1", "tok-1.thumb")
-        traces = await api.world.challenges.plan([one])
-        async with api.world.challenges.presented(traces):
+        traces = await api.world.challenges.plan_records([one])
+        async with api.world.challenges.present(traces):
             answer = await api.client.get("/.well-known/acme-challenge/tok-1")
             assert (answer.status_code, await answer.get_data(as_text=True)) == (200, "tok-1.thumb")
         gone = await api.client.get("/.well-known/acme-challenge/tok-1")

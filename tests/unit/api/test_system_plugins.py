@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from acme_manager.config.model import Common
+from acme_manager.config.model import CommonConfig
 from tests.fakes.plugins import plugin
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import NOW
@@ -13,7 +13,7 @@ PATH = "/api/v1/plugins"
 async def test_administrators_see_the_plugins_and_how_they_did_and_no_value_of_a_variable(tmp_path: Path) -> None:
     quiet = plugin(tmp_path, "true", "quiet", type="hook", checksum="", env={"TOKEN": "planted-1", "KEY": "planted-2"})
     refusing = plugin(tmp_path, "echo planted-output; exit 3", "refusing", type="hook")
-    async with open_api(common=Common(plugins=(quiet, refusing))) as api:
+    async with open_api(common=CommonConfig(plugins=(quiet, refusing))) as api:
         answer = await api.client.post(
             "/api/v1/certificate", headers=api.token(), json={"domain": "example.com", "issuer": "test"}
         )
@@ -44,7 +44,7 @@ async def test_administrators_see_the_plugins_and_how_they_did_and_no_value_of_a
 
 
 async def test_one_that_never_ran_has_no_run(tmp_path: Path) -> None:
-    async with open_api(common=Common(plugins=(plugin(tmp_path, "true"),))) as api:
+    async with open_api(common=CommonConfig(plugins=(plugin(tmp_path, "true"),))) as api:
         (shown,) = await (await api.client.get(PATH, headers=ADMIN)).get_json()
         assert "last_run" not in shown
 

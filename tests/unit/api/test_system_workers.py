@@ -9,9 +9,9 @@ from tests.unit.api.world import ADMIN, open_api
 async def test_the_administrator_sees_the_last_round_of_each_worker() -> None:
     async with open_api() as api:
         worker_runs = api.services.worker_runs
-        with pytest.raises(StorageUnavailable), worker_runs.noted("cleanup", 3600, leader_only=True):
+        with pytest.raises(StorageUnavailable), worker_runs.record_run("cleanup", 3600, leader_only=True):
             raise StorageUnavailable("Vault is sealed")
-        with worker_runs.noted("issuer health", 60) as figures:
+        with worker_runs.record_run("issuer health", 60) as figures:
             figures["checked"] = 2
         assert (await api.client.get("/api/v1/workers", headers=api.token())).status_code == 401
         cleanup, health = await (await api.client.get("/api/v1/workers", headers=ADMIN)).get_json()

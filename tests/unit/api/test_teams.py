@@ -33,7 +33,7 @@ async def test_old_and_new_field_names_are_equivalent():
             await api.client.delete(SHOP, headers=ADMIN)
         await put(api, NEW)
         assert await put(api, OLD | NEW | {"most_certificates": 7}) == 204  # an old program edits what GET returned
-        assert api.services.teams.get("shop").most_certificates == 7
+        assert api.services.teams.get_team("shop").most_certificates == 7
         assert await put(api, {"most_certificates": 1, "max_certificates": 2}) == 400
         for field in ("most_certificates", "max_certificates"):
             problem = await (await api.client.put(SHOP, json={field: -1}, headers=ADMIN)).get_json()
@@ -44,7 +44,7 @@ async def test_nobody_gains_rights_from_omitted_fields():
     async with open_api() as api:
         await put(api, NEW | {"names": ["*.shop.example"], "issuers": ["test"], "groups": ["shop-team"]})
         assert await put(api, {"contact": "shop@example", "names": None}) == 204
-        assert api.services.teams.get("shop") == Team(
+        assert api.services.teams.get_team("shop") == Team(
             names=("*.shop.example",),
             issuers=("test",),
             most_certificates=3,
@@ -53,7 +53,7 @@ async def test_nobody_gains_rights_from_omitted_fields():
             contact="shop@example",
         )
         await put(api, {"names": [], "issuers": [], "guards": [], "max_certificates": 0, "orders_a_week": 0})
-        assert api.services.teams.get("shop") == Team()
+        assert api.services.teams.get_team("shop") == Team()
 
 
 async def test_unknown_issuer_is_refused_unless_the_team_already_has_it():
@@ -77,10 +77,10 @@ async def test_deletion_revokes_tokens_only_on_request(query, status, token_owne
     async with open_api() as api, audited(api):
         await put(api, NEW)
         for owner in ("shop", "blog"):
-            await api.services.tokens.create(token_wish(username=owner))
+            await api.services.tokens.create_token(token_wish(username=owner))
         assert (await api.client.delete(SHOP + query, headers=ADMIN)).status_code == status
-        assert sorted(token.username for token in api.services.tokens.list()) == token_owners
-        assert ("shop" in api.services.teams.all()) == (status == 400)
+        assert sorted(token.username for token in api.services.tokens.list_tokens()) == token_owners
+        assert ("shop" in api.services.teams.list_teams()) == (status == 400)
         revocations = [entry for entry in await entries(api) if entry["action"] == "token.revoke"]
         assert len(revocations) == 2 - len(token_owners)
 
@@ -90,17 +90,17 @@ async def test_interrupted_deletion_keeps_the_limits_and_can_be_repeated(monkeyp
         await put(api, NEW)
         tokens = api.services.tokens
         for _ in range(2):
-            await tokens.create(token_wish(username="shop"))
-        revoke = tokens.revoke
+            await tokens.create_token(token_wish(username="shop"))
+        revoke = tokens.revoke_token
 
         async def fail_on_last_token(token_id):
-            if len(tokens.list()) == 1:
+            if len(tokens.list_tokens()) == 1:
                 raise StorageUnavailable("sealed")
             await revoke(token_id)
 
         with monkeypatch.context() as patch:
-            patch.setattr(tokens, "revoke", fail_on_last_token)
+            patch.setattr(tokens, "revoke_token", fail_on_last_token)
             assert (await api.client.delete(f"{SHOP}?revoke_tokens=true", headers=ADMIN)).status_code == 503
-        assert api.services.teams.get("shop").most_certificates == 3
+        assert api.services.teams.get_team("shop").most_certificates == 3
         assert (await api.client.delete(f"{SHOP}?revoke_tokens=true", headers=ADMIN)).status_code == 204
-        assert (tokens.list(), api.services.teams.all()) == ([], {})
+        assert (tokens.list_tokens(), api.services.teams.list_teams()) == ([], {})

@@ -18,11 +18,11 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
 from acme_manager.api import tls as api_tls
-from acme_manager.api.forward import open_forwarder
-from acme_manager.api.tls import Tls, shake_hands
-from acme_manager.app import own_names
+from acme_manager.api.forward import open_leader_forwarder
+from acme_manager.api.tls import ServerTlsManager, perform_in_memory_handshake
+from acme_manager.app import list_own_host_names
 from acme_manager.config.model import Config, Flags, TlsConfig
-from acme_manager.domain.keys import parse_csr, pin_of, spki
+from acme_manager.domain.keys import compute_public_key_pin, encode_public_key_info, parse_csr
 from acme_manager.domain.names import parse_identifier
 from acme_manager.domain.server_identity import ServerIdentity
 from acme_manager.errors import ConfigInvalid
@@ -62,7 +62,9 @@ def der(certificate: x509.Certificate) -> bytes:
 
 def certify(secret: bytes, *names: str) -> str:
     """What a CA makes of the server's request."""
-    csr = x509.load_der_x509_csr(parse_csr(ServerIdentity(secret).csr([parse_identifier(one) for one in names])).der)
+    csr = x509.load_der_x509_csr(
+        parse_csr(ServerIdentity(secret).build_csr([parse_identifier(one) for one in names])).der
+    )
     key, begun = ec.generate_private_key(ec.SECP256R1()), Time().at
     issuer = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "A CA")])
     names_in = csr.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -75,87 +77,90 @@ def certify(secret: bytes, *names: str) -> str:
     )
 
 
-def seen(tls: Tls, name: str | None = None) -> x509.Certificate:
-    assert tls.server is not None
-    return x509.load_der_x509_certificate(shake_hands(tls.server, client(), name))
+def seen(tls: ServerTlsManager, name: str | None = None) -> x509.Certificate:
+    assert tls.server_context is not None
+    return x509.load_der_x509_certificate(perform_in_memory_handshake(tls.server_context, client(), name))
 
 
 def test_with_a_secret_alone_the_server_has_a_certificate_of_its_own() -> None:
-    tls = Tls(Flags(), OWN, NAMES)
-    assert tls.server is not None
-    assert not tls.admits_plain
-    authority = ServerIdentity(SECRET).authority
+    tls = ServerTlsManager(Flags(), OWN, NAMES)
+    assert tls.server_context is not None
+    assert not tls.allows_plain_http
+    authority = ServerIdentity(SECRET).ca_certificate
     for name in NAMES:
-        assert shake_hands(tls.server, client(authority), name)
+        assert perform_in_memory_handshake(tls.server_context, client(authority), name)
     with pytest.raises(ssl.SSLCertVerificationError):
-        shake_hands(tls.server, client(authority), "other.example.com")
-    assert pin_of(spki(seen(tls))) == ServerIdentity(SECRET).pin
+        perform_in_memory_handshake(tls.server_context, client(authority), "other.example.com")
+    assert compute_public_key_pin(encode_public_key_info(seen(tls))) == ServerIdentity(SECRET).pin
 
 
 def test_without_secret_and_files_there_is_no_tls() -> None:
-    assert [(one.server, one.admits_plain) for one in (Tls(Flags()), Tls(Flags(), TlsConfig()))] == [(None, True)] * 2
+    assert [
+        (one.server_context, one.allows_plain_http)
+        for one in (ServerTlsManager(Flags()), ServerTlsManager(Flags(), TlsConfig()))
+    ] == [(None, True)] * 2
 
 
 def test_a_certificate_of_a_ca_is_for_those_who_ask_for_its_names() -> None:
     """Whoever trusts the server's own by its address goes on."""
-    tls = Tls(Flags(), attrs.evolve(OWN, names=(ACME, "*.apps.example.com")), NAMES)
+    tls = ServerTlsManager(Flags(), attrs.evolve(OWN, names=(ACME, "*.apps.example.com")), NAMES)
     own = seen(tls, ACME)
-    tls.show(certify(SECRET, ACME, "*.apps.example.com"))
+    tls.install_ordered_certificate(certify(SECRET, ACME, "*.apps.example.com"))
     issued = seen(tls, ACME)
     assert issued.issuer != own.issuer == seen(tls).issuer == seen(tls, "node-1").issuer
     assert issued == seen(tls, "ACME.example.com") == seen(tls, "x.apps.example.com")
     assert seen(tls, "x.y.apps.example.com") == own
-    assert spki(issued) == spki(own)
-    assert tls.certificate == der(ServerIdentity(SECRET).authority) + der(issued)
+    assert encode_public_key_info(issued) == encode_public_key_info(own)
+    assert tls.certificate == der(ServerIdentity(SECRET).ca_certificate) + der(issued)
 
 
 def test_one_with_addresses_is_for_those_who_ask_for_no_name() -> None:
-    tls = Tls(Flags(), attrs.evolve(OWN, names=("192.0.2.1",)), NAMES)
+    tls = ServerTlsManager(Flags(), attrs.evolve(OWN, names=("192.0.2.1",)), NAMES)
     own = seen(tls)
-    tls.show(certify(SECRET, "192.0.2.1"))
+    tls.install_ordered_certificate(certify(SECRET, "192.0.2.1"))
     assert seen(tls) != own
 
 
 def test_one_for_another_key_is_not_shown() -> None:
     """As after a change of the secret, until the CA has issued another."""
-    tls = Tls(Flags(), attrs.evolve(OWN, names=(ACME,)), NAMES)
-    tls.show(certify(bytes(32), ACME))
+    tls = ServerTlsManager(Flags(), attrs.evolve(OWN, names=(ACME,)), NAMES)
+    tls.install_ordered_certificate(certify(bytes(32), ACME))
     assert seen(tls, ACME) == seen(tls)
 
 
 def test_the_server_s_own_certificate_is_for_every_address_of_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also for those that other nodes don't use: programs that trust its CA come by any of them."""
     addresses = [ip_address(one) for one in ("127.0.0.1", "10.0.0.1", "192.0.2.1", "2001:db8::1")]
-    monkeypatch.setattr("acme_manager.app.addresses_here", lambda: addresses)
+    monkeypatch.setattr("acme_manager.app.list_local_addresses", lambda: addresses)
     for address, covered in ((":8989", True), ("0.0.0.0:8989", True), ("10.0.0.1:8989", False)):
         flags = Flags(listen_address=address, ring_instance_addr="10.0.0.1")
-        tls = Tls(flags, OWN, own_names(flags))
-        assert tls.server is not None
-        trusting = client(ServerIdentity(SECRET).authority)
-        assert shake_hands(tls.server, trusting, "10.0.0.1")
+        tls = ServerTlsManager(flags, OWN, list_own_host_names(flags))
+        assert tls.server_context is not None
+        trusting = client(ServerIdentity(SECRET).ca_certificate)
+        assert perform_in_memory_handshake(tls.server_context, trusting, "10.0.0.1")
         if covered:
-            assert shake_hands(tls.server, trusting, "192.0.2.1")
+            assert perform_in_memory_handshake(tls.server_context, trusting, "192.0.2.1")
         else:
             with pytest.raises(ssl.SSLCertVerificationError):
-                shake_hands(tls.server, trusting, "192.0.2.1")
+                perform_in_memory_handshake(tls.server_context, trusting, "192.0.2.1")
 
 
 async def test_settings_that_change_are_used_at_once_and_bad_ones_never(tmp_path: Path) -> None:
-    tls = Tls(Flags())
+    tls = ServerTlsManager(Flags())
     config = Config(common=None, issuers={}, vault=None)  # type: ignore[arg-type]
 
     async def change(settings: TlsConfig) -> None:
-        async with tls.prepared(config, attrs.evolve(config, tls=settings)) as switch:
+        async with tls.prepare_reconfiguration(config, attrs.evolve(config, tls=settings)) as switch:
             switch()
 
     await change(attrs.evolve(OWN, allow_plain_http=True))
-    assert tls.server is not None
-    assert tls.admits_plain
+    assert tls.server_context is not None
+    assert tls.allows_plain_http
     with pytest.raises(ConfigInvalid, match=r"tls\.cert_file: '/nowhere\.pem' can't be read"):
         await change(TlsConfig(cert_file=Path("/nowhere.pem"), key_file=Path("/nowhere.pem")))
-    assert tls.admits_plain
+    assert tls.allows_plain_http
     await change(OWN)
-    assert not tls.admits_plain
+    assert not tls.allows_plain_http
     certificate, key = self_signed(tmp_path)
     await change(TlsConfig(cert_file=certificate, key_file=key))
     assert seen(tls) == x509.load_pem_x509_certificate(certificate.read_bytes())
@@ -164,51 +169,56 @@ async def test_settings_that_change_are_used_at_once_and_bad_ones_never(tmp_path
 
 
 async def test_its_own_certificate_is_replaced_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(api_tls, "_GLANCE", 0.01)
+    monkeypatch.setattr(api_tls, "_POLL_INTERVAL_SECONDS", 0.01)
     time = Time()
-    tls, told = Tls(Flags(), OWN, NAMES, time), list[bytes]()
+    tls, told = ServerTlsManager(Flags(), OWN, NAMES, time), list[bytes]()
     first = seen(tls)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(tls.follow, lambda: told.append(tls.certificate))
+        nursery.start_soon(tls.watch_and_reload, lambda: told.append(tls.certificate))
         time.at += timedelta(days=181)
         await eventually(lambda: seen(tls) != first)
         await eventually(lambda: len(told) > 1)
         nursery.cancel_scope.cancel()
-    assert set(told) == {der(ServerIdentity(SECRET).authority)}
+    assert set(told) == {der(ServerIdentity(SECRET).ca_certificate)}
 
 
 async def test_only_nodes_with_the_same_secret_know_each_other_without_a_key_of_the_ring() -> None:
     """Whatever the names in their certificates are. With a key, the secret can be replaced on one node at a time."""
-    shown, other = Tls(Flags(), OWN, ["node-2"]), Tls(Flags(), TlsConfig(secret=bytes(32)), ["node-1"])
+    shown, other = (
+        ServerTlsManager(Flags(), OWN, ["node-2"]),
+        ServerTlsManager(Flags(), TlsConfig(secret=bytes(32)), ["node-1"]),
+    )
     async with serving(Recorder().app, tls=shown) as leader:
-        assert await looked(Telling(leader.url), Tls(Flags(), OWN, ["node-1"])) is None
+        assert await looked(Telling(leader.url), ServerTlsManager(Flags(), OWN, ["node-1"])) is None
         assert "common.ring_keys" in str(await looked(Telling(leader.url), other))
         assert await looked(Telling(leader.url, shown.certificate), other) is None
 
 
 async def test_a_node_without_tls_reaches_one_that_has_it_already() -> None:
-    shown = Tls(Flags(), OWN, NAMES)
+    shown = ServerTlsManager(Flags(), OWN, NAMES)
     async with serving(Recorder().app, tls=shown) as leader:
-        assert await looked(Telling(leader.url, shown.certificate), Tls(Flags())) is None
+        assert await looked(Telling(leader.url, shown.certificate), ServerTlsManager(Flags())) is None
 
 
 async def test_with_a_client_ca_the_nodes_still_let_each_other_in(tmp_path: Path) -> None:
     trustme.CA().cert_pem.write_to_path(str(tmp_path / "clients.pem"))
     settings = attrs.evolve(OWN, client_ca_file=tmp_path / "clients.pem")
-    async with serving(Recorder().app, tls=Tls(Flags(), settings, NAMES)) as leader:
-        assert await looked(Telling(leader.url), Tls(Flags(), settings, NAMES)) is None
-        assert await looked(Telling(leader.url), Tls(Flags(), OWN, NAMES)) is None
-        assert await looked(Telling(leader.url), Tls(Flags(), TlsConfig(secret=bytes(32)), NAMES)) is not None
+    async with serving(Recorder().app, tls=ServerTlsManager(Flags(), settings, NAMES)) as leader:
+        assert await looked(Telling(leader.url), ServerTlsManager(Flags(), settings, NAMES)) is None
+        assert await looked(Telling(leader.url), ServerTlsManager(Flags(), OWN, NAMES)) is None
+        assert (
+            await looked(Telling(leader.url), ServerTlsManager(Flags(), TlsConfig(secret=bytes(32)), NAMES)) is not None
+        )
 
 
 @pytest.mark.parametrize(("keyed", "plain", "secure"), [(True, True, True), (False, False, True), (False, True, False)])
 async def test_other_nodes_are_told_to_use_tls_once_all_of_them_can(*, keyed: bool, plain: bool, secure: bool) -> None:
     class Node(SingleNode):
-        def proven_fact(self, member: str | None, name: str) -> bytes | None:
-            return super().proven_fact(member, name) if keyed else None
+        def get_authenticated_node_attribute(self, member: str | None, name: str) -> bytes | None:
+            return super().get_authenticated_node_attribute(member, name) if keyed else None
 
-    node, tls = Node("node-a"), Tls(Flags(), attrs.evolve(OWN, allow_plain_http=plain), NAMES)
-    async with open_forwarder(node, tls):
+    node, tls = Node("node-a"), ServerTlsManager(Flags(), attrs.evolve(OWN, allow_plain_http=plain), NAMES)
+    async with open_leader_forwarder(node, tls):
         await eventually(lambda: node.tls is not None)
         assert node.tls is secure
 
@@ -220,6 +230,6 @@ def test_a_start_is_not_tried_again_with_a_file_that_has_to_be_corrected(tmp_pat
         before = wrong.read_bytes()
         wrong.unlink() if content is None else wrong.write_bytes(content)
         with pytest.raises(ConfigInvalid, match=f"-server.tls-{'key' if wrong == key else 'cert'}-file") as caught:
-            Tls(Flags(tls_cert_file=str(certificate), tls_key_file=str(key)))
-        assert caught.value.in_file is in_file
+            ServerTlsManager(Flags(tls_cert_file=str(certificate), tls_key_file=str(key)))
+        assert caught.value.is_in_file is in_file
         wrong.write_bytes(before)

@@ -9,8 +9,8 @@ import trio
 import trustme
 from trio.testing import MockClock
 
-from acme_manager.api.tls_handshake import HandshakeFailed, _Turns, secured
-from acme_manager.net.errors import NEEDS_CERTIFICATE, reason
+from acme_manager.api.tls_handshake import TlsHandshakeFailed, _HandshakeRateLimiter, accept_tls_handshake
+from acme_manager.net.errors import CLIENT_CERTIFICATE_REQUIRED_MESSAGE, describe_connection_error
 
 QUICK = 0.3  # seconds; the limit under test
 SOON = 60.0
@@ -51,7 +51,7 @@ async def test_a_client_whose_message_waits_for_a_busy_server_is_served(
     (stream, there), client = connected(), Client()
 
     async def serve() -> None:
-        await secured(there, context, SOON)
+        await accept_tls_handshake(there, context, SOON)
 
     with trio.fail_after(10 * SOON):
         async with stream, there, trio.open_nursery() as nursery:
@@ -78,8 +78,8 @@ async def test_a_client_that_does_not_finish_its_message_is_cut(context: ssl.SSL
     with trio.fail_after(SOON):
         async with stream, there, trio.open_nursery() as nursery:
             nursery.start_soon(drip)
-            with pytest.raises(HandshakeFailed):
-                await secured(there, context, QUICK)
+            with pytest.raises(TlsHandshakeFailed):
+                await accept_tls_handshake(there, context, QUICK)
             nursery.cancel_scope.cancel()
 
 
@@ -88,8 +88,8 @@ async def test_a_client_that_has_gone_meanwhile_costs_no_handshake(context: ssl.
     context.sni_callback = lambda *hello: seen.append(hello)
 
     async def serve() -> None:
-        with pytest.raises(HandshakeFailed):
-            await secured(there, context, SOON)
+        with pytest.raises(TlsHandshakeFailed):
+            await accept_tls_handshake(there, context, SOON)
 
     for goes in (True, False):
         stream, there = connected()
@@ -104,7 +104,8 @@ async def test_a_client_that_has_gone_meanwhile_costs_no_handshake(context: ssl.
 
 
 @pytest.mark.parametrize(
-    ("ends", "told"), [(None, NEEDS_CERTIFICATE), (PAST, "it refuses the client certificate, which has expired")]
+    ("ends", "told"),
+    [(None, CLIENT_CERTIFICATE_REQUIRED_MESSAGE), (PAST, "it refuses the client certificate, which has expired")],
 )
 async def test_a_client_is_told_that_it_needs_a_certificate(
     context: ssl.SSLContext, ends: datetime | None, told: str
@@ -118,8 +119,8 @@ async def test_a_client_is_told_that_it_needs_a_certificate(
     stream, there = connected()
 
     async def serve() -> None:
-        with pytest.raises(HandshakeFailed):
-            await secured(there, context, SOON)
+        with pytest.raises(TlsHandshakeFailed):
+            await accept_tls_handshake(there, context, SOON)
         await there.aclose()
 
     with trio.fail_after(SOON):
@@ -127,23 +128,23 @@ async def test_a_client_is_told_that_it_needs_a_certificate(
             nursery.start_soon(serve)
             with pytest.raises(trio.BrokenResourceError) as caught:
                 await trio.SSLStream(stream, trust).receive_some()
-    assert reason(caught.value) == told
+    assert describe_connection_error(caught.value) == told
 
 
 async def test_when_many_wait_the_newest_is_next() -> None:
-    turns, served, scopes = _Turns(), list[int](), [trio.CancelScope() for _ in range(5)]
+    turns, served, scopes = _HandshakeRateLimiter(), list[int](), [trio.CancelScope() for _ in range(5)]
 
     async def wait(number: int) -> None:
         with scopes[number]:
-            await turns.take()
+            await turns.wait_for_turn()
             served.append(number)
 
-    turns._free = 0  # a crowd is being served
+    turns._free_slots = 0  # a crowd is being served
     async with trio.open_nursery() as nursery:
         for number in range(5):
             nursery.start_soon(wait, number)
             await trio.testing.wait_all_tasks_blocked()
         scopes[3].cancel()
         await trio.testing.wait_all_tasks_blocked()
-        turns._pass_on()
-    assert (served, turns._free) == ([4, 2, 1, 0], 1)
+        turns._release_slot()
+    assert (served, turns._free_slots) == ([4, 2, 1, 0], 1)

@@ -9,10 +9,10 @@ import attrs
 import pytest
 from structlog.testing import capture_logs
 
-from acme_manager.api.tls import Tls
-from acme_manager.api.tls_order import TlsWatch
+from acme_manager.api.tls import ServerTlsManager
+from acme_manager.api.tls_order import TlsStatusMonitor
 from acme_manager.config.model import Flags, TlsConfig
-from acme_manager.services.alerts.system import troubles
+from acme_manager.services.alerts.system import compute_system_alerts
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.test_tls import certify
 from tests.unit.api.world import open_api
@@ -28,21 +28,25 @@ class Ring(SingleNode):
         super().__init__("n0")
         self.urls = urls
 
-    def members(self) -> Sequence[Mapping[str, Any]]:
+    def describe_members(self) -> Sequence[Mapping[str, Any]]:
         return [{"name": f"n{number}", "state": "ACTIVE", "url": url} for number, url in enumerate(self.urls)]
 
 
-def watch(world: World, tls: TlsConfig, ring: SingleNode | None = None, **flags: Any) -> TlsWatch:
+def watch(world: World, tls: TlsConfig, ring: SingleNode | None = None, **flags: Any) -> TlsStatusMonitor:
     settings = world.services.settings
-    settings.go_by(attrs.evolve(settings.config, tls=tls))
+    settings.apply_config(attrs.evolve(settings.config, tls=tls))
     given = Flags(**flags)
-    return TlsWatch(
-        tls=Tls(given, tls), flags=given, settings=settings, cluster=ring or Ring(), plain=world.services.plain
+    return TlsStatusMonitor(
+        tls=ServerTlsManager(given, tls),
+        flags=given,
+        settings=settings,
+        cluster=ring or Ring(),
+        plain_http=world.services.plain,
     )
 
 
 def shown(world: World) -> list[str]:
-    return [one.title for one in troubles(world.services.surroundings, {}, all=True, admin=True)]
+    return [one.title for one in compute_system_alerts(world.services.surroundings, {}, sees_all=True, is_admin=True)]
 
 
 @pytest.mark.parametrize(
@@ -61,7 +65,7 @@ async def test_an_api_that_others_can_listen_to_is_told_loudly(tls: TlsConfig, a
         watched = watch(world, tls, listen_address=address)
         with capture_logs() as logs:
             for _ in range(2):
-                assert await watched.look() == {}
+                assert await watched.check_tls_status() == {}
         assert [line["event"].partition(":")[0] for line in logs] == ["THE API IS NOT ENCRYPTED"] * exposed
         assert world.registry.get_sample_value("acme_manager_api_unencrypted") == exposed
         assert ("The API does not use TLS" in shown(world)) is exposed
@@ -71,25 +75,25 @@ async def test_a_node_that_alone_lacks_tls_says_so_at_once() -> None:
     async with open_world() as world:
         plain, secure = "http://10.0.0.1:8989", "https://10.0.0.1:8989"
         for urls, alone in (((plain, secure), True), ((plain, plain), False), ((secure, secure), False)):
-            found = await watch(world, TlsConfig(), Ring(*urls)).look()
+            found = await watch(world, TlsConfig(), Ring(*urls)).check_tls_status()
             assert ("tls" in found) is alone
-        assert await watch(world, ON, Ring(plain, secure)).look() == {}
+        assert await watch(world, ON, Ring(plain, secure)).check_tls_status() == {}
 
 
 async def test_whoever_comes_without_tls_is_named_while_both_are_served() -> None:
     async with open_api() as api:
-        await watch(api.world, attrs.evolve(ON, allow_plain_http=True)).look()
+        await watch(api.world, attrs.evolve(ON, allow_plain_http=True)).check_tls_status()
         headers = {**api.token(username="alice"), "User-Agent": "acme-manager-client/0.1"}
         await api.client.get("/api/v1/certificate/metadata", headers=headers)
         await api.client.get("/.well-known/acme-challenge/x")
         await api.client.get("/ready", headers={"X-Forwarded-Proto": "https"})
-        assert [(one.owner, one.program) for one in api.world.services.plain.callers()] == [
+        assert [(one.owner, one.program) for one in api.world.services.plain.recent_callers()] == [
             ("alice", "acme-manager-client/0.1")
         ]
         assert "The server still accepts requests without TLS" in shown(api.world)
-        with api.world.services.catalogue.following(), api.world.services.reports.following():
+        with api.world.services.catalogue.watch_state(), api.world.services.reports.subscribed():
             needs = api.world.services.alerts
-            assert needs.of(await needs.look(), None) == {}, "people are at it"
+            assert needs.compute_alerts(await needs.take_snapshot(), None) == {}, "people are at it"
 
 
 async def test_the_login_page_says_what_the_browser_has_warned_of() -> None:
@@ -100,13 +104,13 @@ async def test_the_login_page_says_what_the_browser_has_warned_of() -> None:
             return await answer.get_data(as_text=True)
 
         warned, readable = "uses a self-signed certificate", "others on the network can read"
-        await watch(api.world, TlsConfig()).look()
+        await watch(api.world, TlsConfig()).check_tls_status()
         assert readable in await page("http")
         watched = watch(api.world, attrs.evolve(ON, names=("acme.example.com",)))
-        await watched.look()
+        await watched.check_tls_status()
         assert warned in await page("https")
         assert warned in await page("https", "acme.example.com:8989")
-        watched.tls.show(certify(ON.secret, "acme.example.com"))
+        watched.tls.install_ordered_certificate(certify(ON.secret, "acme.example.com"))
         assert warned in await page("https")
         shown = await page("https", "acme.example.com:8989")
         assert warned not in shown

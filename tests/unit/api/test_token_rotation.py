@@ -6,7 +6,7 @@ import attrs
 import pytest
 
 from acme_manager.domain import formats
-from acme_manager.domain.token import NEVER, Scope, token_to_secret
+from acme_manager.domain.token import NEVER_EXPIRES, Scope, token_to_storage_record
 from tests.fakes.storage import MemoryStorage
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import ADMIN, open_api
@@ -55,16 +55,16 @@ async def test_a_new_secret_keeps_every_restriction_and_ends_all_earlier_secrets
     clock = MovableClock()
     async with open_api(storage=MemoryStorage(clock), clock=clock) as api:
         tokens = api.services.tokens
-        _, first = await tokens.create(RESTRICTED, ("bob/test/example.com",))
+        _, first = await tokens.create_token(RESTRICTED, ("bob/test/example.com",))
         clock.at += timedelta(days=50)
-        before, renewed = await tokens.renew(first)
+        before, renewed = await tokens.renew_token(first)
         clock.at += timedelta(days=10)
         bearer = (await (await new_secret(api, before)).get_json())["token"]
-        assert rights(tokens.get(before.id)) == rights(before)
+        assert rights(tokens.get_token(before.id)) == rights(before)
         assert [await works(api, secret) for secret in (first, renewed, bearer)] == [False, False, True]
 
         clock.at += timedelta(days=40)
-        assert (await tokens.renew(bearer))[1] != bearer, "it is due when the earlier secret would have been"
+        assert (await tokens.renew_token(bearer))[1] != bearer, "it is due when the earlier secret would have been"
         clock.at += timedelta(days=91)
         refused = await new_secret(api, before)
         assert (refused.status_code, "a new 'duration'" in await refused.get_data(True)) == (409, True)
@@ -80,32 +80,34 @@ async def test_a_new_secret_keeps_every_restriction_and_ends_all_earlier_secrets
         ({"purpose": "Ben", "keep_secret": True}, {"purpose": "Ben"}),
         ({"rate_limit_max_requests": 0}, {"rate_limit_max_requests": 0}),
         ({"renewable_for": ""}, {"renewal": None}),
-        ({"duration": ""}, {"duration": "", "expires": NEVER, "renewal": None}),
+        ({"duration": ""}, {"duration": "", "expires": NEVER_EXPIRES, "renewal": None}),
         ({"scope": ["update"]}, {"scope": (Scope.UPDATE,)}),
     ],
 )
 async def test_put_changes_only_the_fields_that_are_sent(sent, changed):
     async with open_api() as api:
-        before, _ = await api.services.tokens.create(RESTRICTED)
+        before, _ = await api.services.tokens.create_token(RESTRICTED)
         assert (await put(api, before, **sent)).status_code == 200
-        assert rights(api.services.tokens.get(before.id)) == rights(before) | changed
+        assert rights(api.services.tokens.get_token(before.id)) == rights(before) | changed
 
 
 async def test_rotation_is_audited_and_honours_if_match():
     async with open_api() as api, audited(api):
-        token, bearer = await api.services.tokens.create(RESTRICTED, by="oidc anna")
+        token, bearer = await api.services.tokens.create_token(RESTRICTED, by="oidc anna")
         stale = await api.client.post(f"{PATH}/{token.id}/rotate", headers=ADMIN | {"If-Match": '"other"'})
         assert (stale.status_code, await works(api, bearer)) == (412, True)
         for name, count in (("ANNA", 1), ("ben", 0)):
             assert len(await (await api.client.get(f"{PATH}?created_by={name}", headers=ADMIN)).get_json()) == count
         await rotate(api, token)
-        assert api.services.tokens.get(token.id).created_by == "API key"
+        assert api.services.tokens.get_token(token.id).created_by == "API key"
         assert ("token.rotate", token.id, 200) in {(e["action"], e["object"], e["status"]) for e in await entries(api)}
 
 
 async def test_the_creator_is_not_stored_while_older_nodes_run(monkeypatch):
     async with open_api() as api:
-        monkeypatch.setattr(api.world.cluster, "format", lambda: formats.TOKEN_CREATORS - 1)
-        token, _ = await api.services.tokens.create(RESTRICTED, by="oidc anna")
+        monkeypatch.setattr(api.world.cluster, "get_data_format", lambda: formats.TOKEN_CREATORS - 1)
+        token, _ = await api.services.tokens.create_token(RESTRICTED, by="oidc anna")
         assert (await rotate(api, token)).status_code == 200
-        assert "created_by" not in token_to_secret(token) | token_to_secret(api.services.tokens.get(token.id))
+        assert "created_by" not in token_to_storage_record(token) | token_to_storage_record(
+            api.services.tokens.get_token(token.id)
+        )

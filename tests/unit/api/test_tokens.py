@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from acme_manager.domain.token import Scope
-from acme_manager.services.access.tokens import mark
+from acme_manager.services.access.tokens import compute_secret_version
 from tests.fakes.storage import MemoryStorage
 from tests.unit.api.test_audit import audited
 from tests.unit.api.world import ADMIN, Api, open_api
@@ -145,7 +145,7 @@ async def test_a_limit_under_a_wrong_name_makes_no_token() -> None:
             answer = await api.client.post(PATH, json={**WISH, wrong: ["www.example.com"]}, headers=ADMIN)
             assert answer.status_code == 400
             assert "did you mean 'domains'?" in (await answer.get_json())["detail"]
-        assert api.services.tokens.list() == []
+        assert api.services.tokens.list_tokens() == []
         answer = await api.client.post(PATH, json={**WISH, "name": "the web server's"}, headers=ADMIN)
         assert answer.status_code == 201
 
@@ -167,7 +167,7 @@ async def test_a_replacement_or_a_revocation_can_require_the_token_that_was_read
             await client.delete(f"{PATH}/{id}", headers=ADMIN | {"If-Match": read}),
         ):
             assert (late.status_code, late.headers["ETag"]) == (412, newer)
-        assert api.services.tokens.get(id).domains == ("a.test",)
+        assert api.services.tokens.get_token(id).domains == ("a.test",)
         packed = f"W/{newer}"  # by a proxy
         assert (await client.delete(f"{PATH}/{id}", headers=ADMIN | {"If-Match": packed})).status_code == 204
 
@@ -178,7 +178,7 @@ async def test_nobody_undoes_a_change_that_has_kept_the_secret_of_a_token() -> N
         for change in ({}, {"domains": ["a.test"]}, {"rate_limit_window": "1h"}, {"rate_limit_max_requests": 5}):
             tags.append((await api.client.put(PATH, json={**wish, **change}, headers=ADMIN)).headers["ETag"])
         assert len(set(tags)) == len(tags)
-        of_earlier_release = f'"{mark(api.services.tokens.get(wish["id"]))}"'
+        of_earlier_release = f'"{compute_secret_version(api.services.tokens.get_token(wish["id"]))}"'
         for tag, status in ((tags[0], 412), (tags[-1], 200), (of_earlier_release, 200)):
             assert (await api.client.put(PATH, json=wish, headers=ADMIN | {"If-Match": tag})).status_code == status
 
@@ -209,7 +209,7 @@ async def test_a_holder_is_told_when_to_renew_its_token_and_gets_the_next_secret
         second = {"Authorization": f"Bearer {renewed['token']}"}
         own = await api.client.get(f"{PATH}/self", headers=second)
         assert "Token-Renewal" not in own.headers
-        (token,) = api.services.tokens.list()
+        (token,) = api.services.tokens.list_tokens()
         assert token.renewal is not None
         for answer in (own, *answers, await api.client.get(PATH, headers=ADMIN)):
             text = await answer.get_data(as_text=True)

@@ -11,11 +11,11 @@ import trio.testing
 from quart_trio import QuartTrio
 from quart_trio.testing import TrioClient
 
-from acme_manager.api.app import ApiSettings
-from acme_manager.api.forward import Waits, open_forwarder
-from acme_manager.api.tls import Tls
+from acme_manager.api.app import ApiLimits
+from acme_manager.api.forward import ForwardingTimeouts, open_leader_forwarder
+from acme_manager.api.tls import ServerTlsManager
 from acme_manager.config.model import Flags
-from acme_manager.domain.token import Scope, Token, bearer_value, hash_secret
+from acme_manager.domain.token import Scope, Token, encode_bearer_token, hash_secret
 from acme_manager.services.wiring import Services
 from tests.fakes.site import build_site
 from tests.unit.services.world import World, open_world
@@ -38,12 +38,12 @@ class Api:
         id = f"t-{username}-{'-'.join(scopes)}".replace(":", "")
         token = Token(id=id, token_hash=hash_secret("s"), username=username, scope=scopes or tuple(Scope), **facts)
         self.world.state.tokens.put(id, token)
-        return {"Authorization": f"Bearer {bearer_value(id, 's')}"}
+        return {"Authorization": f"Bearer {encode_bearer_token(id, 's')}"}
 
     async def settle(self) -> None:
         """Wait until all jobs have ended."""
         await trio.testing.wait_all_tasks_blocked()
-        assert self.world.jobs.running() == []
+        assert self.world.jobs.running_keys() == []
 
     def served(self, name: str, **labels: str) -> float | None:
         """The value of one metric."""
@@ -52,11 +52,11 @@ class Api:
 
 @asynccontextmanager
 async def open_api(
-    settings: ApiSettings | None = None,
+    settings: ApiLimits | None = None,
     *,
     replaced: Mapping[str, Any] | None = None,
-    tls: Tls | None = None,
-    waits: Waits | None = None,
+    tls: ServerTlsManager | None = None,
+    waits: ForwardingTimeouts | None = None,
     **world: Any,
 ) -> AsyncIterator[Api]:
     """`replaced` puts other services in the place of the real ones; `tls` is how other nodes are called."""
@@ -65,13 +65,15 @@ async def open_api(
         around = opened.services.surroundings
         seen = {name: part for name, part in replaced.items() if hasattr(around, name)}
         services = attrs.evolve(opened.services, surroundings=attrs.evolve(around, **seen), **replaced)
-        async with open_forwarder(services.cluster, tls or Tls(Flags()), lambda: waits or Waits()) as forwarder:
-            app = build_site(services, settings or ApiSettings(), forwarder)
+        async with open_leader_forwarder(
+            services.cluster, tls or ServerTlsManager(Flags()), lambda: waits or ForwardingTimeouts()
+        ) as forwarder:
+            app = build_site(services, settings or ApiLimits(), forwarder)
             with (
-                services.changes.following(),
-                services.reports.following(),
-                services.sightings.following(),
-                services.signals.following(),
-                services.catalogue.following(),
+                services.changes.subscribed(),
+                services.reports.subscribed(),
+                services.discovery.watch_shared_map(),
+                services.signals.subscribed(),
+                services.catalogue.watch_state(),
             ):
                 yield Api(world=opened, services=services, app=app)

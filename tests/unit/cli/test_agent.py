@@ -11,10 +11,10 @@ from unittest.mock import Mock
 import pytest
 import trio
 
-from acme_manager.agent.subcommands import Subcommands
+from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.cli.agent import main
 from acme_manager.errors import AcmeManagerError
-from acme_manager.util.files import user_name
+from acme_manager.util.files import get_user_name
 from tests.parts.program import find_program, free_port
 from tests.unit.agent.world import Host, host
 
@@ -120,9 +120,11 @@ def test_who_may_not_use_a_file_is_named_with_it(
     path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     refused = PermissionError(errno.EACCES, "Permission denied", "/etc/client-config.yml")
-    monkeypatch.setattr("acme_manager.agent.subcommands.load_client", Mock(side_effect=refused))
+    monkeypatch.setattr("acme_manager.agent.subcommands.load_agent_config", Mock(side_effect=refused))
     assert main(["renew", "www", f"-client.config-path={path}"]) == 1
-    assert f'err="/etc/client-config.yml: Permission denied for {user_name(os.geteuid())}"' in capfd.readouterr().err
+    assert (
+        f'err="/etc/client-config.yml: Permission denied for {get_user_name(os.geteuid())}"' in capfd.readouterr().err
+    )
 
 
 def test_what_is_meant_by_a_name(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
@@ -130,7 +132,7 @@ def test_what_is_meant_by_a_name(host: Host, capsys: pytest.CaptureFixture[str])
         {"domain": "www.example.com", "issuer": "ca"}, {"domain": "www.example.com", "issuer": "ca", "name": "web"}
     )
     trio.run(host.run)
-    subcommands = Subcommands(runner=host.runner())
+    subcommands = AgentSubcommands(runner=host.runner())
     assert trio.run(subcommands.run, "get", ["web"]) == 0
     assert capsys.readouterr().out.count("BEGIN CERTIFICATE") == 2
     assert trio.run(subcommands.run, "status", []) == 0
@@ -145,5 +147,5 @@ def test_what_is_meant_by_a_name(host: Host, capsys: pytest.CaptureFixture[str])
     ):
         with pytest.raises(AcmeManagerError, match=said):
             trio.run(subcommands.run, command, names)
-    assert trio.run(Subcommands(runner=host.runner(yes=True)).run, "revoke", ["web"]) == 0
+    assert trio.run(AgentSubcommands(runner=host.runner(yes=True)).run, "revoke", ["web"]) == 0
     assert list(host.server.kept) == ["ca/www.example.com"]

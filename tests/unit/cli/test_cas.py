@@ -2,13 +2,13 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.cli.init_questions import CAS, name_for, read_ca
+from acme_manager.cli.init_questions import CA_DIRECTORY_URLS, derive_issuer_name, parse_ca_directory_url
 
 
 @pytest.mark.parametrize(
     ("url", "name"),
     [
-        (CAS["letsencrypt-staging"], "letsencrypt-staging"),
+        (CA_DIRECTORY_URLS["letsencrypt-staging"], "letsencrypt-staging"),
         ("https://acme.sectigo.com/v2/OV", "sectigo"),
         ("https://acme-v1.corp.example/dir", "acme-v1"),
         ("https://pki.example:9000/acme/acme/directory", "ca"),
@@ -18,10 +18,10 @@ from acme_manager.cli.init_questions import CAS, name_for, read_ca
     ],
 )
 def test_a_ca_gets_a_name_that_people_recognize(url: str, name: str) -> None:
-    assert name_for(read_ca(url)) == name
+    assert derive_issuer_name(parse_ca_directory_url(url)) == name
 
 
 @pytest.mark.parametrize("text", ["letsencript", "http://ca.example/dir", "example.com/dir", "https://"])
 def test_a_ca_is_a_known_name_or_a_safe_url(text: str) -> None:
     with pytest.raises(ValueError, match="must be"):
-        read_ca(text)
+        parse_ca_directory_url(text)

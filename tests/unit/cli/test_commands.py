@@ -10,10 +10,10 @@ import tty
 
 import pytest
 
-from acme_manager.agent.subcommands import Subcommands
+from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.cli import agent, server
 from acme_manager.cli.agent_commands import AGENT
-from acme_manager.cli.commands import read_command_line
+from acme_manager.cli.commands import parse_command_line
 from acme_manager.cli.server_commands import SERVER
 
 
@@ -25,7 +25,7 @@ def command_paths(command, names=()):
 
 def run_until_exit(program, words, capsys):
     with pytest.raises(SystemExit) as exited:
-        read_command_line(program, words)
+        parse_command_line(program, words)
     return exited.value.code, *capsys.readouterr()
 
 
@@ -45,7 +45,7 @@ def test_every_command_has_its_own_help_with_valid_examples(program, capsys):
         assert command.examples
         if command.name != "help":
             for example in command.examples:
-                read_command_line(program, [*names, *shlex.split(example.partition(">")[0])])
+                parse_command_line(program, [*names, *shlex.split(example.partition(">")[0])])
 
 
 def test_help_shows_the_flags_of_the_command_and_help_all_shows_the_rest(capsys):
@@ -81,7 +81,7 @@ def test_version_is_a_command_and_a_flag(program, capsys):
     ],
 )
 def test_flags_may_come_before_or_after_the_command(program, words, command, arguments):
-    invocation = read_command_line(program, words.split())
+    invocation = parse_command_line(program, words.split())
     assert invocation.title == f"{program.name} {command}".strip()
     assert invocation.arguments == arguments
 
@@ -117,7 +117,7 @@ def test_eab_and_acme_key_are_the_same_command(monkeypatch, tmp_path):
         calls.append(names)
         return 0
 
-    monkeypatch.setattr(Subcommands, "eab", record)
+    monkeypatch.setattr(AgentSubcommands, "eab", record)
     for name in ("eab", "acme-key"):
         assert agent.main([name, "certbot", f"-client.config-path={tmp_path}/none.yml"]) == 0
     assert calls == [["certbot"], ["certbot"]]

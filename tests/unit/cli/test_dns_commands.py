@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from acme_manager.cli import dns_commands, server
-from acme_manager.config.dotenv import parse
+from acme_manager.config.dotenv import parse_dotenv
 
 
 def test_the_providers_are_listed_with_their_tier_and_the_totals(capsys: pytest.CaptureFixture[str]) -> None:
@@ -25,8 +25,8 @@ def test_all_variables_of_one_are_shown(capsys: pytest.CaptureFixture[str]) -> N
 
 
 def test_what_is_shown_of_each_can_be_pasted_into_env() -> None:
-    for one in dns_commands.all_providers().providers():
-        found = parse("\n".join(dns_commands.details(one)))
+    for one in dns_commands.build_dns_provider_registry().list_providers():
+        found = parse_dotenv("\n".join(dns_commands.format_provider_env_template(one)))
         assert found, one.name
         assert set(found) <= set(one.variables)
         assert set(found.values()) == {""}

@@ -5,11 +5,11 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from acme_manager.cli.goflags import format_value, read_or_exit
-from acme_manager.config.flag_types import FlagType, flags_of
+from acme_manager.cli.goflags import format_flag_value, parse_flags_or_exit
+from acme_manager.config.flag_types import FlagType, list_declared_flags
 from acme_manager.config.model import Flags
 
-TABLE = {flag.name: flag for flag in flags_of(Flags)}
+TABLE = {flag.name: flag for flag in list_declared_flags(Flags)}
 
 
 @pytest.mark.parametrize(
@@ -45,11 +45,11 @@ def test_every_flag_of_the_guide_is_there_in_the_short_help_with_its_default(
     name: str, kind: str, default: str
 ) -> None:
     flag = TABLE[name]
-    assert (flag.kind.value, format_value(flag.kind, flag.default), flag.common) == (kind, default, True)
+    assert (flag.kind.value, format_flag_value(flag.kind, flag.default), flag.common) == (kind, default, True)
 
 
 def test_no_name_is_used_twice() -> None:
-    assert len(TABLE) == len(flags_of(Flags))
+    assert len(TABLE) == len(list_declared_flags(Flags))
 
 
 def test_the_help_of_each_flag_is_a_sentence() -> None:
@@ -67,7 +67,7 @@ def test_a_field_has_the_type_of_its_flag() -> None:
 
 
 def test_the_gossip_flags_of_an_existing_unit_file_are_accepted() -> None:
-    flags = read_or_exit(
+    flags = parse_flags_or_exit(
         Flags,
         "acme-manager-server",
         [

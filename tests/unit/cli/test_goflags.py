@@ -6,9 +6,15 @@ from collections.abc import Mapping
 import attrs
 import pytest
 
-from acme_manager.agent.flags import ClientFlags
-from acme_manager.cli.goflags import UsageError, flag_lines, parse, read_or_exit, split_arguments
-from acme_manager.config.flag_types import Flag, FlagValue, flag, flag_group, flags_of
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.cli.goflags import (
+    UsageError,
+    format_flags_help,
+    parse_flags,
+    parse_flags_or_exit,
+    split_arguments_and_flags,
+)
+from acme_manager.config.flag_types import Flag, FlagValue, flag, flag_group, list_declared_flags
 from acme_manager.config.flags import Flags
 
 GROUP = (
@@ -27,11 +33,11 @@ class Example:
     group: Mapping[str, FlagValue] = flag_group("g.", GROUP)
 
 
-FLAGS = flags_of(Example)
+FLAGS = list_declared_flags(Example)
 
 
 def read(*arguments: str) -> Example:
-    return read_or_exit(Example, "example", arguments)
+    return parse_flags_or_exit(Example, "example", arguments)
 
 
 @pytest.mark.parametrize(
@@ -39,29 +45,29 @@ def read(*arguments: str) -> Example:
     [["-name", "x"], ["--name", "x"], ["-name=x"], ["--name=x"], ["-name=y", "-name=x"], ["-name", "x", "--"]],
 )
 def test_a_value_follows_after_an_equals_sign_or_as_the_next_word(arguments: list[str]) -> None:
-    assert parse(FLAGS, arguments) == {"name": "x"}
+    assert parse_flags(FLAGS, arguments) == {"name": "x"}
 
 
 @pytest.mark.parametrize("value", ["-x", "--", "-", "a=b", "=", ""])
 def test_the_next_word_is_the_value_whatever_it_looks_like(value: str) -> None:
-    assert parse(FLAGS, ["-name", value, "-on"]) == {"name": value, "on": True}
+    assert parse_flags(FLAGS, ["-name", value, "-on"]) == {"name": value, "on": True}
 
 
 @pytest.mark.parametrize("word", ["1", "t", "T", "true", "TRUE", "True"])
 def test_a_boolean_may_be_set_after_an_equals_sign(word: str) -> None:
-    assert parse(FLAGS, [f"-on={word}"]) == {"on": True}
+    assert parse_flags(FLAGS, [f"-on={word}"]) == {"on": True}
 
 
 @pytest.mark.parametrize("word", ["0", "f", "F", "false", "FALSE", "False"])
 def test_a_boolean_may_be_unset_after_an_equals_sign(word: str) -> None:
-    assert parse(FLAGS, [f"-kept={word}"]) == {"kept": False}
+    assert parse_flags(FLAGS, [f"-kept={word}"]) == {"kept": False}
 
 
 @pytest.mark.parametrize(
     ("text", "value"), [("10", 10), ("0x0a", 10), ("0o12", 10), ("012", 10), ("0b1_0", 2), ("1_0", 10), ("+5", 5)]
 )
 def test_integers_have_their_base_from_their_prefix(text: str, value: int) -> None:
-    assert parse(FLAGS, ["-count", text]) == {"count": value}
+    assert parse_flags(FLAGS, ["-count", text]) == {"count": value}
 
 
 def test_a_repeatable_flag_collects_its_values() -> None:
@@ -101,14 +107,16 @@ LEFT_OVER = "a flag starts with '-' and takes at most one value"
 )
 def test_a_wrong_command_line_is_refused_with_what_to_write(arguments: list[str], message: str) -> None:
     with pytest.raises(UsageError, match=f"^{re.escape(message)}$"):
-        parse(FLAGS, arguments)
+        parse_flags(FLAGS, arguments)
 
 
 def test_no_program_goes_on_to_serve_if_what_was_asked_for_is_empty() -> None:
-    asked = [one for one in (*flags_of(Flags), *flags_of(ClientFlags)) if one.help.count("then exit")]
+    asked = [
+        one for one in (*list_declared_flags(Flags), *list_declared_flags(AgentFlags)) if one.help.count("then exit")
+    ]
     for one in asked:
         with pytest.raises(UsageError, match="must"):
-            parse(asked, [f"-{one.name}="])
+            parse_flags(asked, [f"-{one.name}="])
 
 
 def test_a_wrong_command_line_exits_with_status_2_and_one_line_on_stderr(capsys: pytest.CaptureFixture[str]) -> None:
@@ -130,11 +138,11 @@ def test_a_wrong_command_line_exits_with_status_2_and_one_line_on_stderr(capsys:
     ],
 )
 def test_arguments_and_flags_may_be_mixed(words, arguments, flags):
-    assert split_arguments(Example, words.split()) == (arguments.split(), flags.split())
+    assert split_arguments_and_flags(Example, words.split()) == (arguments.split(), flags.split())
 
 
 def test_flag_help_has_type_and_default():
-    assert flag_lines(FLAGS) == (
+    assert format_flags_help(FLAGS) == (
         '  -count int\n\tA count. (default "3")\n'
         '  -every duration\n\tA period. (default "30m")\n'
         "  -g.seed string\n\tSeeds.\n"

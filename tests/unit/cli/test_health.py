@@ -15,8 +15,8 @@ import pytest
 import trio
 import trustme
 
-from acme_manager.api.tls import Tls
-from acme_manager.cli.health import check_health
+from acme_manager.api.tls import ServerTlsManager
+from acme_manager.cli.health import check_server_health
 from acme_manager.config.model import Flags, TlsConfig
 from tests.parts.program import free_port
 from tests.unit.api.served import open_server, serving
@@ -24,7 +24,7 @@ from tests.unit.api.world import open_api
 
 
 async def probe(flags: Flags, port: int | str, host: str = "127.0.0.1") -> int:
-    return await trio.to_thread.run_sync(check_health, attrs.evolve(flags, listen_address=f"{host}:{port}"))
+    return await trio.to_thread.run_sync(check_server_health, attrs.evolve(flags, listen_address=f"{host}:{port}"))
 
 
 @asynccontextmanager
@@ -66,7 +66,7 @@ async def test_one_whose_tls_is_in_its_configuration_is_healthy_too(
     """The command doesn't read that file."""
     trustme.CA().cert_pem.write_to_path(str(tmp_path / "clients.pem"))
     settings = TlsConfig(secret=bytes(32), client_ca_file=tmp_path / "clients.pem" if strict else None)
-    async with open_api() as api, serving(api.app, tls=Tls(Flags(), settings)) as server:
+    async with open_api() as api, serving(api.app, tls=ServerTlsManager(Flags(), settings)) as server:
         assert await probe(Flags(), server.url.rpartition(":")[2]) == 0
     said = capsys.readouterr().out.splitlines()[-1]
     assert said.startswith("healthy: 127.0.0.1:")
@@ -84,7 +84,7 @@ async def test_one_whose_tls_is_in_its_configuration_is_healthy_too(
 async def test_another_answer_or_none_is_not(
     answer: bytes | None, said: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("acme_manager.cli.health._PATIENCE", 0.5)
+    monkeypatch.setattr("acme_manager.cli.health._HEALTH_CHECK_TIMEOUT_SECONDS", 0.5)
     async with answering(answer) as port:
         assert await probe(Flags(), port) == 1
     printed = capsys.readouterr().out

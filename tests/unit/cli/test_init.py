@@ -15,10 +15,10 @@ import pytest
 import yaml
 
 from acme_manager.cli import init
-from acme_manager.cli.init import Files
+from acme_manager.cli.init import ServerConfigWriter
 from acme_manager.config import dotenv
 from acme_manager.domain.server_identity import ServerIdentity
-from acme_manager.setup.files import Places
+from acme_manager.setup.files import ServerInstallationPaths
 from tests.fakes.dns import MemoryLookup
 from tests.unit.services.world import unasked
 
@@ -68,7 +68,7 @@ def test_the_flags_and_the_environment_can_answer_everything(run: Run, monkeypat
         "dns_challenge": "rfc2136",
     }
     assert written["storage"]["vault"]["secret_id"] == "it's secret"
-    assert dotenv.read(Path(".env")) == {
+    assert dotenv.read_dotenv(Path(".env")) == {
         "HTTPS_PROXY": "http://proxy.example:3128",
         "RFC2136_NAMESERVER": "192.0.2.1",
         "RFC2136_TSIG_KEY": "me",
@@ -94,7 +94,7 @@ def test_people_are_asked_again_until_an_answer_is_right(run: Run) -> None:
     assert "did you mean 'letsencrypt'?" in said
     assert "did you mean 'cloudflare'?" in said
     assert content()["issuer"]["letsencrypt"]["dns_challenge"] == "cloudflare"
-    assert dotenv.read(Path(".env")) == {"CLOUDFLARE_DNS_API_TOKEN": "token"}
+    assert dotenv.read_dotenv(Path(".env")) == {"CLOUDFLARE_DNS_API_TOKEN": "token"}
 
 
 def test_of_many_variables_people_choose_those_to_set(run: Run) -> None:
@@ -102,7 +102,7 @@ def test_of_many_variables_people_choose_those_to_set(run: Run) -> None:
     code, said = run(*VAULT, answers=answers)
     assert code == 0, said
     assert "did you mean 'AZURE_TENANT_ID'?" in said
-    assert dotenv.read(Path(".env")) == {"AZURE_TENANT_ID": "t", "AZURE_CLIENT_SECRET": "c"}
+    assert dotenv.read_dotenv(Path(".env")) == {"AZURE_TENANT_ID": "t", "AZURE_CLIENT_SECRET": "c"}
 
 
 def test_without_a_terminal_a_missing_answer_is_named(run: Run) -> None:
@@ -227,9 +227,9 @@ def test_tls_can_be_switched_on_later_without_locking_anybody_out(run: Run, monk
     assert run(*VAULT, "-contact=me@example.com")[0] == 0
     text = Path("config.yml").read_text().replace("common:", "common:\n  ring_members: [192.0.2.8]")
     Path("config.yml").write_text(text[: text.index("tls:")])
-    monkeypatch.setattr(init, "has_tls", lambda host: host == "192.0.2.8")  # all nodes need the same key
+    monkeypatch.setattr(init, "is_node_serving_tls", lambda host: host == "192.0.2.8")  # all nodes need the same key
     assert "other nodes already use TLS" in run("-tls", "-check=false")[1]
-    monkeypatch.setattr(init, "has_tls", lambda _host: False)
+    monkeypatch.setattr(init, "is_node_serving_tls", lambda _host: False)
     code, said = run("-tls", "-check=false")
     assert code == 0, said
     assert "The Overview page in the web UI lists the clients that used plain HTTP" in said
@@ -244,8 +244,8 @@ def test_who_names_the_server_learns_first_whether_the_ca_finds_it_and_then_what
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     records = {f"{name}.example.com A": ["192.0.2.1"] for name in ("acme", "elsewhere")}
-    monkeypatch.setattr(init, "Lookup", lambda _config: MemoryLookup(records))
-    monkeypatch.setattr(init, "leads_here", unasked)
+    monkeypatch.setattr(init, "DnsLookup", lambda _config: MemoryLookup(records))
+    monkeypatch.setattr(init, "check_http01_reachability", unasked)
     assert run(*VAULT, "-contact=me@example.com")[0] == 0
     text = Path("config.yml").read_text().replace("common:", "common:\n  ring_members: [192.0.2.8, 127.0.0.1]")
     Path("config.yml").write_text(text)
@@ -256,7 +256,7 @@ def test_who_names_the_server_learns_first_whether_the_ca_finds_it_and_then_what
         code, said = run(f"-names={name}.example.com", "-contact=you@example.com")
         assert (code, words in said, Path("config.yml").read_text()) == (1, True, text), said
 
-    monkeypatch.setattr(Files, "works", lambda *_: True)
+    monkeypatch.setattr(ServerConfigWriter, "verify_installation", lambda *_: True)
     code, said = run("-names=acme.example.com")
     assert code == 0, said
     assert "the CA connects to 192.0.2.1 on port 80; 192.0.2.1 leads to this server" in said
@@ -269,7 +269,7 @@ def test_the_algorithm_of_a_key_is_what_bind_makes_unless_another_is_named(run: 
     answers = ("me@example.com", "", "rfc2136", "192.0.2.1", "me", "c2VjcmV0", "", "", "")
     code, said = run(*VAULT, answers=answers)
     assert code == 0, said
-    assert dotenv.read(Path(".env"))["RFC2136_TSIG_ALGORITHM"] == "hmac-sha256"
+    assert dotenv.read_dotenv(Path(".env"))["RFC2136_TSIG_ALGORITHM"] == "hmac-sha256"
 
 
 def test_a_second_run_adds_the_variables_that_are_missing(run: Run) -> None:
@@ -279,7 +279,7 @@ def test_a_second_run_adds_the_variables_that_are_missing(run: Run) -> None:
     code, said = run("-variables=secrets", "-check=false")
     assert code == 0, said
     assert "were not changed: RFC2136_TSIG_KEY\n" in said
-    assert dotenv.read(Path(".env")) == {
+    assert dotenv.read_dotenv(Path(".env")) == {
         "RFC2136_NAMESERVER": "192.0.2.1",
         "RFC2136_TSIG_KEY": "me",
         "RFC2136_TSIG_SECRET": "c2VjcmV0",
@@ -312,8 +312,8 @@ def test_it_starts_the_service_that_has_the_files_and_says_where_to_log_in(
     run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     started = list[list[str]]()
-    monkeypatch.setattr(init, "run", started.append)
-    monkeypatch.setattr(Places, "has_service", True)
+    monkeypatch.setattr(init, "run_host_command", started.append)
+    monkeypatch.setattr(ServerInstallationPaths, "has_systemd_service", True)
     answers = ("me@example.com", "", "", "", "", "", "maybe", "")
     code, said = run("-check=false", answers=answers)
     assert code == 0, said

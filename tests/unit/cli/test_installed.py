@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.agent.flags import ClientFlags
-from acme_manager.cli.installed import INSTALLED_CLIENT, INSTALLED_SERVER, InstalledPackage
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.cli.installed import INSTALLED_CLIENT, INSTALLED_SERVER, InstalledPackageDefaults
 
 
 @pytest.fixture(name="package")
-def fixture_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> InstalledPackage:
+def fixture_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> InstalledPackageDefaults:
     """One whose service has a flag and a variable; the commands run in an empty folder."""
     for name in ("etc", "here"):
         (tmp_path / name).mkdir()
@@ -19,72 +19,75 @@ def fixture_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Installe
     (tmp_path / "etc/client-config.yml").touch()
     (tmp_path / "etc/default").write_text("ACME_MANAGER_URL=https://acme.test/api/v1\nFLAGS='-client.pull-only'\n")
     files = {flag: tmp_path / "etc" / file.name for flag, file in INSTALLED_CLIENT.files.items()}
-    return InstalledPackage(files, tmp_path / "etc/default", INSTALLED_CLIENT.own)
+    return InstalledPackageDefaults(files, tmp_path / "etc/default", INSTALLED_CLIENT.opt_out_settings)
 
 
-def test_a_command_works_as_the_service_does(package: InstalledPackage) -> None:
+def test_a_command_works_as_the_service_does(package: InstalledPackageDefaults) -> None:
     environ = {"PATH": "/bin"}
     config, token = package.files.values()
     wanted = ["-client.pull-only", f"-client.config-path={config}", f"-client.token-file={token}", "-json"]
-    assert package.words(["-json"], environ) == wanted
+    assert package.add_default_flags(["-json"], environ) == wanted
     assert environ["ACME_MANAGER_URL"] == "https://acme.test/api/v1"
     named = ["-client.config-path", str(config)]
-    assert package.words(named, {}) == ["-client.pull-only", f"-client.token-file={token}", *named]
+    assert package.add_default_flags(named, {}) == ["-client.pull-only", f"-client.token-file={token}", *named]
 
 
-def test_quotes_and_dollars_are_read_like_systemd_does(package: InstalledPackage) -> None:
+def test_quotes_and_dollars_are_read_like_systemd_does(package: InstalledPackageDefaults) -> None:
     flags = "FLAGS='-client.tls-ca-file=\"/etc/my ca/root.pem\" -client.pull-only'\n"
     for value in ("http://u:pa$WORD@proxy", '"http://u:pa\\$WORD@proxy"', "'http://u:pa$WORD@proxy'"):
-        package.defaults.write_text(f"https_proxy={value}\n{flags}")
+        package.defaults_file.write_text(f"https_proxy={value}\n{flags}")
         environ = {"PATH": "/bin"}
-        assert package.words([], environ)[:2] == ["-client.tls-ca-file=/etc/my ca/root.pem", "-client.pull-only"]
+        assert package.add_default_flags([], environ)[:2] == [
+            "-client.tls-ca-file=/etc/my ca/root.pem",
+            "-client.pull-only",
+        ]
         assert environ["https_proxy"] == "http://u:pa$WORD@proxy"
 
 
-def test_who_says_what_they_want_gets_that(package: InstalledPackage) -> None:
+def test_who_says_what_they_want_gets_that(package: InstalledPackageDefaults) -> None:
     for given in (["-client.config-path=/other.yml"], ["--client.token-file", "x"], ["-client.manager-url=https://x"]):
-        assert package.words(given, {}) == given
+        assert package.add_default_flags(given, {}) == given
     for name in ("ACME_MANAGER_TOKEN", "ACME_MANAGER_URL", "CREDENTIALS_DIRECTORY"):
-        assert package.words(["-json"], {name: "x"}) == ["-json"]
+        assert package.add_default_flags(["-json"], {name: "x"}) == ["-json"]
     Path("client-config.yml").touch()
-    assert package.words([], {}) == []
+    assert package.add_default_flags([], {}) == []
 
 
-def test_without_a_package_nothing_is_added(package: InstalledPackage) -> None:
+def test_without_a_package_nothing_is_added(package: InstalledPackageDefaults) -> None:
     next(iter(package.files.values())).unlink()
-    assert package.words(["-json"], {}) == ["-json"]
+    assert package.add_default_flags(["-json"], {}) == ["-json"]
 
 
 def test_who_may_not_look_hears_that_and_not_that_there_is_nothing(
-    package: InstalledPackage, monkeypatch: pytest.MonkeyPatch
+    package: InstalledPackageDefaults, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def denied(_path: Path, **_: object) -> None:
         raise PermissionError
 
     monkeypatch.setattr(Path, "stat", denied)
     monkeypatch.setattr(Path, "exists", lambda _: False)
-    assert package.words([], {})[0].startswith("-client.config-path=")
+    assert package.add_default_flags([], {})[0].startswith("-client.config-path=")
 
 
 def test_variables_that_can_not_be_read_are_named_unless_systemd_has_passed_them_on(
-    package: InstalledPackage, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    package: InstalledPackageDefaults, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    package.defaults.write_text("FLAGS='-client.pull-only")
+    package.defaults_file.write_text("FLAGS='-client.pull-only")
     monkeypatch.delenv("FLAGS", raising=False)
     with pytest.raises(SystemExit, match="1"):
-        package.read(ClientFlags, "acme-manager-client", [])
-    assert capsys.readouterr().err == f"{package.defaults}: line 1: the value of FLAGS is missing its closing '\n"
+        package.parse_flags_with_defaults(AgentFlags, "acme-manager-client", [])
+    assert capsys.readouterr().err == f"{package.defaults_file}: line 1: the value of FLAGS is missing its closing '\n"
     monkeypatch.setenv("FLAGS", "-client.pull-only")
-    assert package.read(ClientFlags, "acme-manager-client", []).pull_only
+    assert package.parse_flags_with_defaults(AgentFlags, "acme-manager-client", []).pull_only
 
 
 def test_the_variables_beside_a_configuration_belong_to_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "here").mkdir()
     monkeypatch.chdir(tmp_path / "here")
     given = [f"-config-path={tmp_path / 'config.yml'}"]
-    assert INSTALLED_SERVER.words(given, {}) == given
+    assert INSTALLED_SERVER.add_default_flags(given, {}) == given
     (tmp_path / ".env").touch()
-    assert INSTALLED_SERVER.words(given, {}) == [f"-env-config-path={tmp_path / '.env'}", *given]
-    assert INSTALLED_SERVER.words([*given, "-env-config-path=x"], {}) == [*given, "-env-config-path=x"]
+    assert INSTALLED_SERVER.add_default_flags(given, {}) == [f"-env-config-path={tmp_path / '.env'}", *given]
+    assert INSTALLED_SERVER.add_default_flags([*given, "-env-config-path=x"], {}) == [*given, "-env-config-path=x"]
     Path(".env").touch()  # what a server has read until now
-    assert INSTALLED_SERVER.words(given, {}) == given
+    assert INSTALLED_SERVER.add_default_flags(given, {}) == given

@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
-from acme_manager.agent.flags import ClientFlags
-from acme_manager.agent.metrics import ClientMetrics
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.metrics import AgentMetrics
 from acme_manager.cli.api_key import ApiKeyFlags
-from acme_manager.cli.goflags import format_value
+from acme_manager.cli.goflags import format_flag_value
 from acme_manager.cli.init_questions import InitFlags
 from acme_manager.cli.invite import InviteFlags
 from acme_manager.cli.join import JoinFlags
 from acme_manager.cli.setup_host import SetupFlags
-from acme_manager.config.flag_types import flags_of
+from acme_manager.config.flag_types import list_declared_flags
 from acme_manager.config.model import Flags
 
 DATA = Path(__file__).parents[2] / "data"
@@ -37,12 +37,15 @@ def listed(file: str, program: str) -> list[str]:
         ("acme-manager-server init", InitFlags),
         ("acme-manager-server invite", InviteFlags),
         ("acme-manager-server join", JoinFlags),
-        ("acme-manager-client", ClientFlags),
+        ("acme-manager-client", AgentFlags),
         ("acme-manager-client setup", SetupFlags),
     ],
 )
 def test_flags_are_those_in_the_list(program: str, flags: type[Any]) -> None:
-    declared = [f"-{flag.name} {flag.kind.value} {format_value(flag.kind, flag.default)}" for flag in flags_of(flags)]
+    declared = [
+        f"-{flag.name} {flag.kind.value} {format_flag_value(flag.kind, flag.default)}"
+        for flag in list_declared_flags(flags)
+    ]
     assert sorted(line.rstrip() for line in declared) == [
         line for line in listed("flags.txt", program) if line.startswith("-")
     ]
@@ -50,6 +53,6 @@ def test_flags_are_those_in_the_list(program: str, flags: type[Any]) -> None:
 
 def test_metrics_of_the_agent_are_those_in_the_list() -> None:
     registry = CollectorRegistry()
-    ClientMetrics(registry, lambda: datetime(2026, 1, 1, tzinfo=UTC))
+    AgentMetrics(registry, lambda: datetime(2026, 1, 1, tzinfo=UTC))
     families = [(f"{one.name}_total" if one.type == "counter" else one.name, one.type) for one in registry.collect()]
     assert sorted(f"{name} {type}" for name, type in families) == listed("metrics.txt", "acme-manager-client")

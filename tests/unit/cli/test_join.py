@@ -11,8 +11,8 @@ import pytest
 from acme_manager.cli import join
 from acme_manager.config import dotenv
 from acme_manager.domain.invitation_code import InvitationCode
-from acme_manager.setup.files import Places
-from acme_manager.setup.other_node import Bundle
+from acme_manager.setup.files import ServerInstallationPaths
+from acme_manager.setup.other_node import NodeConfigBundle
 
 CONFIG = b"""
 common: {ring_members: [127.0.0.1]}
@@ -25,16 +25,18 @@ storage: {vault: {url: "http://127.0.0.1:1", role_id: r, secret_id: s, secret_en
 def test_a_service_starts_with_the_name_that_its_node_was_given(
     before: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    code, defaults, started = InvitationCode.new(), tmp_path / "defaults", list[Places]()
+    code, defaults, started = InvitationCode.generate(), tmp_path / "defaults", list[ServerInstallationPaths]()
     defaults.write_text(f"FLAGS='{before}'\n")
-    places = Places(tmp_path / "config.yml", tmp_path / ".env", tmp_path / "state", defaults)
-    bundle = Bundle(folder=str(tmp_path), config=CONFIG, env=b"", others={}, flags=["-cleanup"])
-    monkeypatch.setattr(Places, "has_service", True)
-    monkeypatch.setattr(join.JoinFlags, "places", places)
-    monkeypatch.setattr(join, "run", lambda _: "0")
-    monkeypatch.setattr(join, "start_service", lambda *_: not started.append(places))
-    monkeypatch.setattr(join.OtherNode, "members", lambda _: [])
-    monkeypatch.setattr(join.OtherNode, "take", lambda *_: code.seal(msgspec.json.encode(bundle)))
+    places = ServerInstallationPaths(tmp_path / "config.yml", tmp_path / ".env", tmp_path / "state", defaults)
+    bundle = NodeConfigBundle(folder=str(tmp_path), config=CONFIG, env=b"", others={}, flags=["-cleanup"])
+    monkeypatch.setattr(ServerInstallationPaths, "has_systemd_service", True)
+    monkeypatch.setattr(join.JoinFlags, "installation_paths", places)
+    monkeypatch.setattr(join, "run_host_command", lambda _: "0")
+    monkeypatch.setattr(join, "offer_to_start_service", lambda *_: not started.append(places))
+    monkeypatch.setattr(join.UnauthenticatedNodeClient, "fetch_live_members", lambda _: [])
+    monkeypatch.setattr(
+        join.UnauthenticatedNodeClient, "redeem_invitation", lambda *_: code.encrypt(msgspec.json.encode(bundle))
+    )
     monkeypatch.setattr("sys.stdin", io.StringIO(code.text))
     assert join.main(["127.0.0.1", "-ring.instance-id=two"]) == 0
-    assert (started, dotenv.read(defaults)) == ([places], {"FLAGS": "-cleanup -ring.instance-id=two"})
+    assert (started, dotenv.read_dotenv(defaults)) == ([places], {"FLAGS": "-cleanup -ring.instance-id=two"})

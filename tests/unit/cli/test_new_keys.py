@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.cli.api_key import make_key, with_key, with_new_hash
+from acme_manager.cli.api_key import add_api_key_to_config, generate_api_key, replace_key_hash_in_config
 from acme_manager.errors import InvalidRequest
 
 OLD, NEW = "ab" * 32, "cd" * 32
@@ -21,29 +21,29 @@ OTHER = "12" * 32
 def test_a_hash_is_replaced_where_it_is_and_all_else_stays(text: str) -> None:
     for spelt in (OLD, OLD.upper()):
         before = text.format(old=spelt, other=OTHER)
-        assert with_new_hash(before, OLD, NEW) == text.format(old=NEW, other=OTHER)
+        assert replace_key_hash_in_config(before, OLD, NEW) == text.format(old=NEW, other=OTHER)
 
 
 def test_a_hash_that_is_not_there_as_it_is_can_be_removed_by_hand() -> None:
     with pytest.raises(InvalidRequest, match="remove the key, then create one with -new"):
-        with_new_hash("common: {}\n", OLD, NEW)
+        replace_key_hash_in_config("common: {}\n", OLD, NEW)
 
 
 def test_a_further_key_is_added_below_the_others() -> None:
     before = "common:\n  api_keys:\n    # hers\n    - hash: 'x'\n      purpose: Anna\n  cert_timeout: 3\n"
-    added = with_key(before, NEW, "Ben: laptop")
+    added = add_api_key_to_config(before, NEW, "Ben: laptop")
     assert added == before.replace("  cert", f"    - {{hash: {NEW}, purpose: 'Ben: laptop'}}\n  cert")
-    assert with_key("common:\n  cert_timeout: 3\n", NEW, "Ben").splitlines()[-1] == (
+    assert add_api_key_to_config("common:\n  cert_timeout: 3\n", NEW, "Ben").splitlines()[-1] == (
         f"  api_keys: [{{hash: {NEW}, purpose: Ben}}]"
     )
 
 
 def test_keys_are_long_and_never_the_same() -> None:
-    assert len({make_key() for _ in range(3)}) == 3
-    assert len(make_key()[0]) == 43
+    assert len({generate_api_key() for _ in range(3)}) == 3
+    assert len(generate_api_key()[0]) == 43
 
 
 def test_a_key_that_can_not_be_written_is_not_left_to_be_entered_by_hand_unseen() -> None:
     with pytest.raises(InvalidRequest, match="without a YAML anchor or alias") as refused:
-        with_key("keys: &keys [{hash: aa}]\ncommon:\n  api_keys: *keys\n", NEW, "Ben")
+        add_api_key_to_config("keys: &keys [{hash: aa}]\ncommon:\n  api_keys: *keys\n", NEW, "Ben")
     assert NEW not in str(refused.value)

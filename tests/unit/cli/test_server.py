@@ -21,7 +21,7 @@ from acme_manager.cli import backup, server
 from acme_manager.cli import offline as cleanup
 from acme_manager.config.model import Config, Flags
 from acme_manager.dev import run as dev_run
-from acme_manager.errors import Complaint, ConfigInvalid, StorageUnavailable
+from acme_manager.errors import ConfigInvalid, StorageUnavailable, ValidationError
 from tests.unit.ring.test_seeds import adapter
 
 CONFIG = """
@@ -57,7 +57,7 @@ class Served:
 @pytest.fixture
 def served(monkeypatch: pytest.MonkeyPatch) -> Served:
     stand_in = Served()
-    monkeypatch.setattr(app, "serve", stand_in)
+    monkeypatch.setattr(app, "run_server_until_signal", stand_in)
     return stand_in
 
 
@@ -87,7 +87,7 @@ def test_config_check_knows_providers_that_do_not_exist_but_the_server_starts(
     assert capsys.readouterr().out == (
         "issuer.le.dns_challenge: DNS provider 'cloudflair' does not exist; did you mean 'cloudflare'? (line 3)\n"
     )
-    monkeypatch.setattr(app, "serve", served := Served())
+    monkeypatch.setattr(app, "run_server_until_signal", served := Served())
     assert server.main([]) == 0
     assert served.config is not None
 
@@ -120,7 +120,7 @@ def test_the_server_may_open_as_many_files_as_in_our_systemd_unit(
 ) -> None:
     async def serve_dev(_flags: Flags) -> None: ...
 
-    monkeypatch.setattr(dev_run, "serve_dev", serve_dev)
+    monkeypatch.setattr(dev_run, "run_dev_server", serve_dev)
     before = soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, 1024), hard))
@@ -178,8 +178,8 @@ def test_config_check_refuses_members_of_storage_without_this_node(
 def test_config_check_starts_the_program_of_a_provider(
     config: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    copy = Path(shutil.copy(plugin_runner.plugin_file("exec"), config.parent))
-    monkeypatch.setattr(plugin_runner, "_FOLDERS", (config.parent, *plugin_runner._FOLDERS))
+    copy = Path(shutil.copy(plugin_runner.locate_shipped_plugin("exec"), config.parent))
+    monkeypatch.setattr(plugin_runner, "_PLUGIN_FOLDERS", (config.parent, *plugin_runner._PLUGIN_FOLDERS))
     monkeypatch.setenv("EXEC_PATH", "/usr/bin/true")
     config.write_text(CONFIG.replace('/dir"', '/dir", dns_challenge: exec'))
     assert server.main(["-config-check"]) == 0
@@ -352,7 +352,7 @@ def test_an_error_nobody_foresaw_ends_in_one_line_with_its_traceback(
 def test_a_configuration_that_only_a_part_of_the_server_refuses_is_reported_like_any(
     config: Path, served: Served, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    served.error = ConfigInvalid("command line", [Complaint("-server.listen-address", "is taken")])
+    served.error = ConfigInvalid("command line", [ValidationError("-server.listen-address", "is taken")])
     assert server.main(["-log.format=json"]) == 1
     (line,) = lines(capsys)
     assert (line["source"], line["where"], line["err"]) == ("command line", "-server.listen-address", "is taken")
@@ -365,7 +365,7 @@ def test_systemd_learns_from_the_exit_code_that_a_restart_does_not_help(
     config: Path, served: Served, monkeypatch: pytest.MonkeyPatch, source: str, code: int
 ) -> None:
     """An address may come with time. A file has to be corrected."""
-    served.error = ConfigInvalid(source, [Complaint("", "is wrong")])
+    served.error = ConfigInvalid(source, [ValidationError("", "is wrong")])
     assert server.main([]) == 1
     monkeypatch.setenv("NOTIFY_SOCKET", "/run/systemd/notify")
     assert server.main([]) == code
@@ -385,7 +385,7 @@ def test_development_mode_needs_no_configuration(tmp_path: Path, monkeypatch: py
     async def serve_dev(flags: Flags) -> None:
         started.append(flags)
 
-    monkeypatch.setattr(dev_run, "serve_dev", serve_dev)
+    monkeypatch.setattr(dev_run, "run_dev_server", serve_dev)
     monkeypatch.chdir(tmp_path)
     assert server.main(["-dev", "-dev.data=/somewhere"]) == 0
     assert started[0].dev_data == "/somewhere"

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 import yaml
 
-from acme_manager.agent.run import RunResult
-from acme_manager.agent.server.client import HostCode
+from acme_manager.agent.run import AgentRunResult
+from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.cli import setup_host
-from acme_manager.setup.agent import AgentPlaces, SetUpFacts, kept
+from acme_manager.setup.agent import AgentInstallation, HostSetupMetadata, record_changes_for_undo
 from acme_manager.setup.web_servers import change, nginx
-from acme_manager.setup.web_servers.change import WebServer
+from acme_manager.setup.web_servers.change import WebServerDriver
 from tests.parts.program import find_program
 from tests.parts.self_signed import write_certificate
 
@@ -27,16 +27,16 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
     """Runs the command without a terminal on a host with nginx, and returns its exit code and what it says."""
     entry = {"issuer": "le", "domain": "a.test"}
     monkeypatch.setenv("ACME_MANAGER_CODE", CODE)
-    monkeypatch.setattr(setup_host, "_find_terminal", lambda: False)
-    monkeypatch.setattr(setup_host, "those_here", lambda: {"nginx": nginx.WEB_SERVER})
-    monkeypatch.setattr(setup_host, "SYSTEMD", tmp_path / "none")
-    monkeypatch.setattr(setup_host, "_EVERYWHERE", ())  # whatever this machine has there
+    monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: False)
+    monkeypatch.setattr(setup_host, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
+    monkeypatch.setattr(setup_host, "SYSTEMD_RUNTIME_DIR", tmp_path / "none")
+    monkeypatch.setattr(setup_host, "_LOOPBACK_HOSTS", ())  # whatever this machine has there
 
-    def use(_host: object, _code: str, for_good: bool = False, trouble: str = "") -> HostCode:
+    def use(_host: object, _code: str, for_good: bool = False, trouble: str = "") -> HostEnrollment:
         assert trouble or not for_good, "the code is used"
-        return HostCode("alice", ["a.test"], entry, "")
+        return HostEnrollment("alice", ["a.test"], entry, "")
 
-    monkeypatch.setattr(setup_host.ThisHost, "use", use)
+    monkeypatch.setattr(setup_host.HostEnroller, "submit_enrollment_token", use)
 
     def setup(*flags: str) -> tuple[int, str]:
         code = setup_host.main(["-server=https://acme.test", f"-root={tmp_path}", *flags])
@@ -47,7 +47,7 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
 
 
 def test_a_host_without_a_web_server_is_told_what_to_do(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(setup_host, "those_here", dict)
+    monkeypatch.setattr(setup_host, "detect_web_servers", dict)
     code, said = setup("-yes")
     assert (code, len(said.splitlines())) == (1, 1)
     assert "this host has none of nginx, Apache, HAProxy, Caddy" in said
@@ -58,23 +58,23 @@ def test_a_host_without_a_web_server_is_told_what_to_do(setup: Setup, monkeypatc
 def fixture_nginx_site(setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """nginx's only file, on a host where the set-up succeeds: only the server and nginx's commands are replaced."""
     site = tmp_path / "site"
-    monkeypatch.setattr(nginx, "run", lambda _: f"# configuration file {site}:\n")
-    monkeypatch.setattr(change, "run", lambda _: "")
-    monkeypatch.setattr(setup_host.ThisHost, "install", lambda _: RunResult())
+    monkeypatch.setattr(nginx, "run_host_command", lambda _: f"# configuration file {site}:\n")
+    monkeypatch.setattr(change, "run_host_command", lambda _: "")
+    monkeypatch.setattr(setup_host.HostEnroller, "run_agent_once", lambda _: AgentRunResult())
 
     async def is_served(*_: object) -> bool:
         return True
 
-    monkeypatch.setattr(setup_host, "is_served", is_served)
+    monkeypatch.setattr(setup_host, "is_certificate_served", is_served)
     return site
 
 
 def offer(monkeypatch: pytest.MonkeyPatch, root: Path, name: str, algorithm: str) -> Path:
     """Have the server offer a certificate for a.test, and install its file as the agent would."""
     key_type = {"RSA": "rsa2048", "ECDSA": "ec256"}[algorithm]
-    code = HostCode("alice", ["a.test"], {"issuer": "le", "domain": "a.test", "name": name}, "token", key_type)
-    monkeypatch.setattr(setup_host.ThisHost, "use", lambda *_: code)
-    file = AgentPlaces(root).certificates() / f"{name}.fullchain.pem"
+    code = HostEnrollment("alice", ["a.test"], {"issuer": "le", "domain": "a.test", "name": name}, "token", key_type)
+    monkeypatch.setattr(setup_host.HostEnroller, "submit_enrollment_token", lambda *_: code)
+    file = AgentInstallation(root).get_certificate_dir() / f"{name}.fullchain.pem"
     write_certificate(file, algorithm, ["a.test"])
     file.with_name(f"{name}.key").touch()
     return file
@@ -120,7 +120,7 @@ def test_displaced_certificate_is_no_longer_checked_and_the_other_key_type_stays
         assert code == 0, output
     assert f"{files['old']} is no longer served for a.test" in output
     assert {name for name, file in files.items() if str(file) in nginx_site.read_text()} == {"ecc", "new"}
-    entries = yaml.safe_load(AgentPlaces(tmp_path).config.read_text())["certificate"]
+    entries = yaml.safe_load(AgentInstallation(tmp_path).config.read_text())["certificate"]
     assert {entry["name"]: "check" in entry for entry in entries} == {"old": False, "ecc": True, "new": True}
 
 
@@ -129,7 +129,7 @@ def test_an_agent_whose_commands_are_switched_off_stays_as_it_is(
 ) -> None:
     site, config = tmp_path / "site", tmp_path / "etc/acme-manager/client-config.yml"
     site.write_text("server { listen 80; }\n")
-    monkeypatch.setattr(nginx, "run", lambda _: f"# configuration file {site}:\n")
+    monkeypatch.setattr(nginx, "run_host_command", lambda _: f"# configuration file {site}:\n")
     config.parent.mkdir(parents=True)
     config.write_text("common: {certificate_dir: /certs/}\n")
     code, said = setup("-yes")
@@ -145,8 +145,8 @@ def test_a_web_server_that_could_not_serve_tls_stays_as_it_is(
     """Apache accepts a port that another program has, and ends when it is reloaded; nginx, at its next start."""
     find_program("ss")
     site = tmp_path / "site"
-    monkeypatch.setattr(nginx, "run", lambda _: f"# configuration file {site}:\n")
-    monkeypatch.setattr(setup_host, "_EVERYWHERE", ["127.0.0.1"])
+    monkeypatch.setattr(nginx, "run_host_command", lambda _: f"# configuration file {site}:\n")
+    monkeypatch.setattr(setup_host, "_LOOPBACK_HOSTS", ["127.0.0.1"])
     with socket.create_server(("127.0.0.1", 0)) as other:
         site.write_text(f"server {{ listen 127.0.0.1:{other.getsockname()[1]} ssl; server_name a.test; }}\n")
         before = site.read_text()
@@ -155,8 +155,8 @@ def test_a_web_server_that_could_not_serve_tls_stays_as_it_is(
     assert "another process uses port" in said.splitlines()[-1]
     with pytest.raises(AssertionError, match="the code is used"):
         setup("-yes")
-    monkeypatch.setattr(setup_host, "SYSTEMD", tmp_path)
-    monkeypatch.setattr(WebServer, "is_running", False)
+    monkeypatch.setattr(setup_host, "SYSTEMD_RUNTIME_DIR", tmp_path)
+    monkeypatch.setattr(WebServerDriver, "is_running", False)
     assert "nginx is not running: start it" in setup("-yes")[1]
 
 
@@ -165,13 +165,15 @@ def test_a_web_server_whose_files_somebody_has_put_back_reads_them_when_the_set_
 ) -> None:
     site, applied = tmp_path / "site", list[object]()
     site.write_text("old")
-    facts = SetUpFacts(name="a.test", web_server="nginx", own=[], edited=[str(site)], uses=["new"], was_enabled=False)
-    with kept(AgentPlaces(tmp_path).kept, facts):
+    facts = HostSetupMetadata(
+        name="a.test", web_server="nginx", own=[], edited=[str(site)], uses=["new"], was_enabled=False
+    )
+    with record_changes_for_undo(AgentInstallation(tmp_path).kept, facts):
         site.write_text("new")
     site.write_text("changed, new")
-    monkeypatch.setattr(WebServer, "is_here", True)
-    monkeypatch.setattr(WebServer, "is_running", True)
-    monkeypatch.setattr(WebServer, "apply", lambda _, change: applied.append(change.edits))
+    monkeypatch.setattr(WebServerDriver, "is_installed", True)
+    monkeypatch.setattr(WebServerDriver, "is_running", True)
+    monkeypatch.setattr(WebServerDriver, "apply_config_change", lambda _, change: applied.append(change.edits))
     assert "Revert them manually" in setup("-undo", "-yes")[1]
     site.write_text("old")
     assert (setup("-undo", "-yes")[0], applied) == (0, [[]])
@@ -189,11 +191,15 @@ def test_the_web_server_stays_as_it_is_if_the_certificate_does_not_arrive(
 ) -> None:
     site = tmp_path / "site"
     site.write_text("server { listen 80; }\n")
-    monkeypatch.setattr(nginx, "run", lambda _: f"# configuration file {site}:\n")
+    monkeypatch.setattr(nginx, "run_host_command", lambda _: f"# configuration file {site}:\n")
     monkeypatch.setattr(
-        setup_host.ThisHost, "use", lambda *_: HostCode("a", ["a.test"], {"issuer": "le", "domain": "a.test"}, "t")
+        setup_host.HostEnroller,
+        "submit_enrollment_token",
+        lambda *_: HostEnrollment("a", ["a.test"], {"issuer": "le", "domain": "a.test"}, "t"),
     )
-    monkeypatch.setattr(setup_host.ThisHost, "install", lambda _: RunResult(problems=["no server answered"]))
+    monkeypatch.setattr(
+        setup_host.HostEnroller, "run_agent_once", lambda _: AgentRunResult(problems=["no server answered"])
+    )
     code, said = setup("-yes")
     assert (code, site.read_text()) == (1, "server { listen 80; }\n")
     assert said.splitlines()[-1] == "no server answered"
@@ -203,7 +209,9 @@ def test_the_name_of_a_certificate_says_nothing_to_the_web_server(
     setup: Setup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     entry = {"issuer": "le", "domain": "a.test", "name": "a; } include /tmp/x"}
-    monkeypatch.setattr(setup_host.ThisHost, "use", lambda *_: HostCode("a", ["a.test"], entry, ""))
+    monkeypatch.setattr(
+        setup_host.HostEnroller, "submit_enrollment_token", lambda *_: HostEnrollment("a", ["a.test"], entry, "")
+    )
     code, said = setup("-yes")
     assert code == 1
     assert "Request a certificate with a simpler name" in said

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 import yaml
 
-from acme_manager.config.load import load
+from acme_manager.config.load import load_config
 from acme_manager.config.model import Config
 from acme_manager.errors import ConfigInvalid
 
@@ -19,7 +19,7 @@ def read(folder: Path, section: Any) -> Config:
         "acme_server": section,
     }
     (folder / "config.yml").write_text(yaml.safe_dump(content))
-    return load(folder / "config.yml", {})
+    return load_config(folder / "config.yml", {})
 
 
 @pytest.mark.parametrize(
@@ -47,4 +47,4 @@ def test_without_the_section_it_is_off(tmp_path: Path) -> None:
 def test_mistakes_are_named(tmp_path: Path, section: Any, where: str, said: str) -> None:
     with pytest.raises(ConfigInvalid) as caught:
         read(tmp_path, section)
-    assert {one.where: said in one.message for one in caught.value.complaints} == {where: True}
+    assert {one.where: said in one.message for one in caught.value.validation_errors} == {where: True}

@@ -9,30 +9,30 @@ import pytest
 from acme_manager.config.embedded import StorageSecret
 from acme_manager.config.model import (
     AcmeServerConfig,
-    Common,
+    CommonConfig,
     Config,
     EmbeddedConfig,
     IssuerConfig,
     Plugin,
     VaultConfig,
 )
-from acme_manager.workers.config_watcher import RESTART, changes
+from acme_manager.workers.config_watcher import RESTART_REQUIRED_KEYS, diff_configs
 
 CA = IssuerConfig(name="le", ca_dir_url="https://ca.example/dir", eab=True, kid="k", hmac="first secret")
 VAULT = VaultConfig(url="https://vault", role_id="r", secret_id="s", secret_engine="kv", certificate_prefix="c")
-CONFIG = Config(common=Common(), issuers={"le": CA}, vault=VAULT, environ={"PROXY": "p", "GONE": "g"})
+CONFIG = Config(common=CommonConfig(), issuers={"le": CA}, vault=VAULT, environ={"PROXY": "p", "GONE": "g"})
 
 
 def told(**sections: Any) -> list[str]:
-    return [str(change) for change in changes(CONFIG, attrs.evolve(CONFIG, **sections))]
+    return [str(change) for change in diff_configs(CONFIG, attrs.evolve(CONFIG, **sections))]
 
 
 def test_nothing_is_told_of_what_is_equal() -> None:
-    assert told(common=Common(), issuers={"le": attrs.evolve(CA)}) == []
+    assert told(common=CommonConfig(), issuers={"le": attrs.evolve(CA)}) == []
 
 
 def test_values_that_are_no_secrets_are_told() -> None:
-    common = Common(
+    common = CommonConfig(
         cert_timeout=300,
         rootpath_account=Path("/var/lib/am"),
         http_client_debug=True,
@@ -50,7 +50,7 @@ def test_values_that_are_no_secrets_are_told() -> None:
 
 def test_secrets_are_named_and_not_told() -> None:
     found = told(
-        common=Common(api_key_hash="hash", ring_keys=("key",)),
+        common=CommonConfig(api_key_hash="hash", ring_keys=("key",)),
         issuers={"le": attrs.evolve(CA, hmac="second secret", kid="l")},
         vault=attrs.evolve(VAULT, role_id="other", secret_id="new"),
         environ={"PROXY": "other", "NEW": "n"},
@@ -70,15 +70,15 @@ def test_secrets_are_named_and_not_told() -> None:
 
 def test_whole_sections_come_and_go_by_their_names() -> None:
     plugin = Plugin(name="dns", path=Path("/bin/dns"), env={"TOKEN": "secret"})
-    assert told(issuers={"other": CA}, common=Common(plugins=(plugin,))) == [
+    assert told(issuers={"other": CA}, common=CommonConfig(plugins=(plugin,))) == [
         "common.plugins.dns: added",
         "issuer.le: removed",
         "issuer.other: added",
     ]
-    before = attrs.evolve(CONFIG, common=Common(plugins=(plugin,)))
+    before = attrs.evolve(CONFIG, common=CommonConfig(plugins=(plugin,)))
     changed = attrs.evolve(plugin, timeout=60.0, env={"TOKEN": "other"})
-    after = attrs.evolve(CONFIG, common=Common(plugins=(changed,)))
-    assert [str(one) for one in changes(before, after)] == [
+    after = attrs.evolve(CONFIG, common=CommonConfig(plugins=(changed,)))
+    assert [str(one) for one in diff_configs(before, after)] == [
         "common.plugins.dns.env: changed",
         "common.plugins.dns.timeout: 30 -> 60",
     ]
@@ -86,13 +86,13 @@ def test_whole_sections_come_and_go_by_their_names() -> None:
 
 def test_another_secret_of_embedded_storage_needs_a_restart() -> None:
     one, two = (EmbeddedConfig(secret=StorageSecret(bytes([number]) * 32)) for number in (1, 2))
-    [change] = changes(attrs.evolve(CONFIG, embedded=one), attrs.evolve(CONFIG, embedded=two))
+    [change] = diff_configs(attrs.evolve(CONFIG, embedded=one), attrs.evolve(CONFIG, embedded=two))
     assert change.needs_restart
     assert str(change).endswith(": changed")
 
 
-@pytest.mark.parametrize("path", sorted(RESTART))
+@pytest.mark.parametrize("path", sorted(RESTART_REQUIRED_KEYS))
 def test_every_key_that_needs_a_restart_exists(path: str) -> None:
     section, _, key = path.rpartition(".")
-    sections = {"common": Common, "storage.vault": VaultConfig, "acme_server": AcmeServerConfig}
+    sections = {"common": CommonConfig, "storage.vault": VaultConfig, "acme_server": AcmeServerConfig}
     assert key in attrs.fields_dict(sections[section])

@@ -9,10 +9,10 @@ import attrs
 import pytest
 import yaml
 
-from acme_manager.config.load import load
+from acme_manager.config.load import load_config
 from acme_manager.config.model import Config, DnsCredentials, DnsZone, SecretSource
 from acme_manager.errors import ConfigInvalid
-from acme_manager.workers.config_watcher import changes
+from acme_manager.workers.config_watcher import diff_configs
 
 REST = {
     "issuer": {"ca": {"ca_dir_url": "https://ca.example/dir"}},
@@ -31,7 +31,7 @@ REST = {
 def read(folder: Path, **sections: Any) -> Config:
     path = folder / "config.yml"
     path.write_text(yaml.safe_dump({**REST, **sections}))
-    return load(path, {})
+    return load_config(path, {})
 
 
 def test_a_set_is_read_with_its_sources_and_zones_in_our_spelling(tmp_path: Path) -> None:
@@ -116,7 +116,7 @@ def test_what_is_wrong_is_named_with_its_place_and_without_any_value(
 ) -> None:
     with pytest.raises(ConfigInvalid) as caught:
         read(tmp_path, **sections)
-    (complaint,) = caught.value.complaints
+    (complaint,) = caught.value.validation_errors
     assert complaint.where == where
     assert what in complaint.message
     assert "s3cret" not in str(caught.value)
@@ -127,5 +127,8 @@ def test_a_change_of_a_secret_is_named_and_not_shown(tmp_path: Path) -> None:
     old = read(tmp_path, dns_credentials={"x": entry}, dns_zones={"a.example": {"wait": 5}})
     credentials = {"x": attrs.evolve(old.dns_credentials["x"], env={"A": "new secret"})}
     new = attrs.evolve(old, dns_credentials=credentials, dns=attrs.evolve(old.dns, zones={}))
-    assert [str(one) for one in changes(old, new)] == ["dns_credentials.x.env: changed", "dns_zones.a.example: removed"]
+    assert [str(one) for one in diff_configs(old, new)] == [
+        "dns_credentials.x.env: changed",
+        "dns_zones.a.example: removed",
+    ]
     assert "secret" not in repr(old.dns_credentials)

@@ -11,11 +11,11 @@ import pytest
 import yaml
 
 from acme_manager.config import environment
-from acme_manager.config.load import load
-from acme_manager.config.model import Common
-from acme_manager.config.schema import keys_of
+from acme_manager.config.load import load_config
+from acme_manager.config.model import CommonConfig
+from acme_manager.config.schema import list_section_keys
 from acme_manager.domain import rate_limits
-from acme_manager.domain.rate_limits import PRESETS
+from acme_manager.domain.rate_limits import RATE_LIMIT_PRESETS
 from acme_manager.errors import ConfigInvalid
 from scripts.manual import blocks
 from scripts.reference import SECTIONS
@@ -33,10 +33,10 @@ def rows(heading: str) -> dict[str, list[str]]:
     return {first: others for first, *others in cells}
 
 
-@pytest.mark.parametrize("name", PRESETS)
+@pytest.mark.parametrize("name", RATE_LIMIT_PRESETS)
 def test_the_presets_of_limits_are_documented_with_their_figures(name: str) -> None:
-    preset = PRESETS[name]
-    figures = [str(preset.of(kind) or "none") for kind in rate_limits.LimitKind]
+    preset = RATE_LIMIT_PRESETS[name]
+    figures = [str(preset.get_limit(kind) or "none") for kind in rate_limits.RateLimitKind]
     assert f"| {name} | {' | '.join(figures)} | {preset.renewals_exempt} |\n" in DOCUMENT
 
 
@@ -50,14 +50,14 @@ def test_every_variable_is_documented() -> None:
 
 
 def test_the_example_is_a_configuration() -> None:
-    config = load(ROOT / "config/example.yml", {})
+    config = load_config(ROOT / "config/example.yml", {})
     assert list(config.issuers) == ["letsencrypt", "sectigo", "internal"]
 
 
 def test_the_example_says_something_about_every_key() -> None:
     said = set(re.findall(r"^[ #-]*(\w+):", EXAMPLE, re.MULTILINE))
     for section in SECTIONS["docs/reference/server-configuration.md"].values():
-        assert set(keys_of(section)) <= said
+        assert set(list_section_keys(section)) <= said
 
 
 def test_the_example_is_still_one_with_all_its_comments_taken_away(tmp_path: Path) -> None:
@@ -67,8 +67,8 @@ def test_the_example_is_still_one_with_all_its_comments_taken_away(tmp_path: Pat
     text = re.sub(r"/etc/acme-manager/\S+\.pem", str(bundle), text)
     path.write_text(text)
     with pytest.raises(ConfigInvalid) as caught:  # the plugin that it shows is not there, and it has two storages
-        load(path, {}, strict=True)
-    assert {complaint.where for complaint in caught.value.complaints} == {
+        load_config(path, {}, strict=True)
+    assert {complaint.where for complaint in caught.value.validation_errors} == {
         "common.plugins[0].path",
         "common.plugins[0].checksum",
         "storage.embedded",
@@ -76,7 +76,7 @@ def test_the_example_is_still_one_with_all_its_comments_taken_away(tmp_path: Pat
     }
     content = yaml.safe_load(text)
     shown = content["common"]
-    for field in attrs.fields(Common):
+    for field in attrs.fields(CommonConfig):
         if f"# {field.name}:" in EXAMPLE and type(field.default) in {bool, int, float, str}:
             expected = "1h" if field.name == "rate_limit_window" else field.default
             assert shown[field.name] == expected, field.name
@@ -90,5 +90,5 @@ def test_complete_example_passes_the_strict_check(tmp_path: Path, heading: str) 
     secret.write_bytes(bytes(range(32)))
     path = tmp_path / "config.yml"
     path.write_text(text.replace("/etc/acme-manager", str(tmp_path)))
-    config = load(path, {"CLOUDFLARE_DNS_API_TOKEN": "token-from-cloudflare"}, strict=True)
+    config = load_config(path, {"CLOUDFLARE_DNS_API_TOKEN": "token-from-cloudflare"}, strict=True)
     assert "letsencrypt" in config.issuers

@@ -42,26 +42,26 @@ from acme_manager.config import dotenv
     ],
 )
 def test_a_value_is_read_as_written(text: str, value: str) -> None:
-    assert dotenv.parse(text)["A"] == value
+    assert dotenv.parse_dotenv(text)["A"] == value
 
 
 @pytest.mark.parametrize("form", ["$HOST:53", "${HOST}:53", '"$HOST:53"', '"${HOST}:53"'])
 def test_a_variable_stands_for_what_the_file_has_set_further_up(form: str) -> None:
-    assert dotenv.parse(f"HOST=ns1\nA={form}")["A"] == "ns1:53"
+    assert dotenv.parse_dotenv(f"HOST=ns1\nA={form}")["A"] == "ns1:53"
 
 
 @pytest.mark.parametrize("value", ["", "a b", "it's", '"', "\\", "\\'$HOME\\$\\n", "a\nb # c", "$X", "'\""])
 def test_an_assignment_sets_exactly_its_value(value: str) -> None:
-    assert dotenv.parse(f"X=1\n{dotenv.assignment('A', value)}B=2\n") == {"X": "1", "A": value, "B": "2"}
+    assert dotenv.parse_dotenv(f"X=1\n{dotenv.format_assignment('A', value)}B=2\n") == {"X": "1", "A": value, "B": "2"}
 
 
 def test_a_variable_set_further_down_or_only_in_the_process_stands_for_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OUTSIDE", "x")
-    assert dotenv.parse("A=$LATER$OUTSIDE.\nLATER=1")["A"] == "."
+    assert dotenv.parse_dotenv("A=$LATER$OUTSIDE.\nLATER=1")["A"] == "."
 
 
 def test_several_keys_keep_apart() -> None:
-    assert dotenv.parse("A=1\nB='2'\nC=\"3\"\nexport D: 4\n") == {"A": "1", "B": "2", "C": "3", "D": "4"}
+    assert dotenv.parse_dotenv("A=1\nB='2'\nC=\"3\"\nexport D: 4\n") == {"A": "1", "B": "2", "C": "3", "D": "4"}
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_several_keys_keep_apart() -> None:
 )
 def test_a_bad_line_is_named_with_its_remedy_but_not_with_its_value(text: str, line: int, remedy: str) -> None:
     with pytest.raises(dotenv.DotenvInvalid, match=remedy) as caught:
-        dotenv.parse(text)
+        dotenv.parse_dotenv(text)
     assert caught.value.line == line
     assert f"line {line}" in str(caught.value)
     assert "hidden" not in str(caught.value)
@@ -87,18 +87,18 @@ def test_a_bad_line_is_named_with_its_remedy_but_not_with_its_value(text: str, l
 def test_a_file_may_begin_with_a_byte_order_mark(tmp_path: Path) -> None:
     file = tmp_path / ".env"
     file.write_bytes(b"\xef\xbb\xbfA=b\n")
-    assert dotenv.read(file) == {"A": "b"}
+    assert dotenv.read_dotenv(file) == {"A": "b"}
 
 
 def test_a_file_in_another_encoding_is_refused_with_the_line(tmp_path: Path) -> None:
     file = tmp_path / ".env"
     file.write_bytes(b"A=b\nC=\xe9\n")
     with pytest.raises(dotenv.DotenvInvalid, match="line 2: not valid UTF-8"):
-        dotenv.read(file)
+        dotenv.read_dotenv(file)
 
 
 def test_the_process_wins_over_the_file() -> None:
-    assert dotenv.overlay({"A": "process"}, {"A": "file", "B": "file"}) == {"A": "process", "B": "file"}
+    assert dotenv.merge_environment({"A": "process"}, {"A": "file", "B": "file"}) == {"A": "process", "B": "file"}
 
 
 def test_variables_that_kubernetes_adds_for_a_service_are_no_settings() -> None:
@@ -112,5 +112,5 @@ def test_variables_that_kubernetes_adds_for_a_service_are_no_settings() -> None:
         "INFOBLOX_PORT_443_TCP_PORT": "443",
         "INFOBLOX_PORT_443_TCP_ADDR": "10.0.0.1",
     }
-    assert dotenv.overlay(added, {"INFOBLOX_PORT": "8443"}) == {"INFOBLOX_PORT": "8443"}
-    assert dotenv.overlay({**added, "INFOBLOX_PORT": "444"}, None) == {"INFOBLOX_PORT": "444"}
+    assert dotenv.merge_environment(added, {"INFOBLOX_PORT": "8443"}) == {"INFOBLOX_PORT": "8443"}
+    assert dotenv.merge_environment({**added, "INFOBLOX_PORT": "444"}, None) == {"INFOBLOX_PORT": "444"}

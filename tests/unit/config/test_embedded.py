@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from acme_manager.config.embedded import StorageSecret
-from acme_manager.config.load import load
+from acme_manager.config.load import load_config
 from acme_manager.config.model import Config
 from acme_manager.errors import ConfigInvalid
 
@@ -21,13 +21,13 @@ VAULT = "{url: 'https://vault', role_id: r, secret_id: s, secret_engine: e, cert
 def read(folder: Path, storage: str, environ: Mapping[str, str]) -> Config:
     file = folder / "config.yml"
     file.write_text(f"issuer: {{le: {{ca_dir_url: 'https://ca/dir'}}}}\nstorage: {storage}\n")
-    return load(file, environ)
+    return load_config(file, environ)
 
 
 def complaints(folder: Path, storage: str, environ: Mapping[str, str]) -> dict[str, str]:
     with pytest.raises(ConfigInvalid) as caught:
         read(folder, storage, environ)
-    return {one.where: one.message for one in caught.value.complaints}
+    return {one.where: one.message for one in caught.value.validation_errors}
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_the_secret_can_be_in_a_file_in_a_variable_or_a_credential(tmp_path: Pat
 
 
 def test_the_check_asks_for_a_secret_that_only_a_service_may_see(tmp_path: Path) -> None:
-    [objection] = read(tmp_path, "{embedded: {}}", {}).objections
+    [objection] = read(tmp_path, "{embedded: {}}", {}).warnings
     assert objection.where == "storage.embedded.secret_file"
     assert "openssl rand" in objection.message
 
@@ -57,7 +57,7 @@ def test_the_file_with_the_secret_before_is_needed_only_while_it_changes(tmp_pat
     gone = read(
         tmp_path, f"{{embedded: {{previous_secret_file: {tmp_path}/old}}}}", {"ACME_MANAGER_STORAGE_SECRET": ENCODED}
     )
-    assert [one.where for one in gone.objections] == ["storage.embedded.previous_secret_file"]
+    assert [one.where for one in gone.warnings] == ["storage.embedded.previous_secret_file"]
 
 
 def test_two_sources_are_named(tmp_path: Path) -> None:

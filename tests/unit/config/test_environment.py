@@ -5,9 +5,14 @@ from pathlib import Path
 import attrs
 import pytest
 
-from acme_manager.config.environment import read_dns, unusable_roots, with_vault_address, with_vault_variables
+from acme_manager.config.environment import (
+    read_dns_config,
+    validate_lego_ca_certificates,
+    with_vault_address,
+    with_vault_variables,
+)
 from acme_manager.config.model import DnsConfig, VaultConfig
-from acme_manager.errors import Complaint
+from acme_manager.errors import ValidationError
 from tests.parts.tls import server_files
 
 VAULT = VaultConfig(url="https://v", role_id="r", secret_id="s", secret_engine="e", certificate_prefix="c")
@@ -15,15 +20,15 @@ PEM = "-----BEGIN CERTIFICATE-----\n"
 
 
 def dns(environ: dict[str, str]) -> DnsConfig:
-    complaints: list[Complaint] = []
-    config = read_dns(environ, complaints)
+    complaints: list[ValidationError] = []
+    config = read_dns_config(environ, complaints)
     assert complaints == []
     return config
 
 
 def wrong(environ: dict[str, str]) -> dict[str, str]:
-    complaints: list[Complaint] = []
-    read_dns(environ, complaints)
+    complaints: list[ValidationError] = []
+    read_dns_config(environ, complaints)
     return {complaint.where: complaint.message for complaint in complaints}
 
 
@@ -105,7 +110,7 @@ def test_a_value_that_can_not_be_read_is_a_complaint_not_a_silent_default(name: 
 def test_roots_for_issuers_that_can_not_be_loaded_are_complaints(tmp_path: Path) -> None:
     (tmp_path / "empty.pem").touch()
     good = server_files(tmp_path).ca
-    found = list(unusable_roots({"LEGO_CA_CERTIFICATES": f"{good}:{tmp_path}/empty.pem:/nowhere"}))
+    found = list(validate_lego_ca_certificates({"LEGO_CA_CERTIFICATES": f"{good}:{tmp_path}/empty.pem:/nowhere"}))
     assert [one.where for one in found] == ["LEGO_CA_CERTIFICATES"] * 2
     assert "empty.pem' is empty" in found[0].message
     assert "'/nowhere' can't be read: No such file" in found[1].message
@@ -122,7 +127,7 @@ def test_vault_s_own_variables_are_read_and_the_file_wins(tmp_path: Path) -> Non
     ours, theirs = tmp_path / "ours.pem", tmp_path / "theirs.pem"
     for path in (ours, theirs):
         path.write_text(PEM)
-    complaints: list[Complaint] = []
+    complaints: list[ValidationError] = []
     environ = {"VAULT_NAMESPACE": "/team/", "VAULT_CACERT": str(theirs)}
     read = with_vault_variables(VAULT, environ, complaints, [])
     assert (read.namespace, read.ca_file) == ("team", theirs)
@@ -145,10 +150,10 @@ def test_vault_s_address_is_used_if_the_file_has_none() -> None:
 
 
 def test_what_can_not_be_used_of_vault_s_variables_is_a_complaint() -> None:
-    complaints: list[Complaint] = []
+    complaints: list[ValidationError] = []
     wrong = {"CACERT": "/nonexistent", "NAMESPACE": "\u201cteam\u201d"}
     with_vault_variables(VAULT, {f"VAULT_{name}": value for name, value in wrong.items()}, complaints, [])
     assert [complaint.where for complaint in complaints] == ["VAULT_CACERT", "VAULT_NAMESPACE"]
-    objections: list[Complaint] = []
+    objections: list[ValidationError] = []
     with_vault_variables(VAULT, {f"BAO_{name}": value for name, value in wrong.items()}, [], objections)
     assert [complaint.where for complaint in objections] == ["BAO_CACERT", "BAO_NAMESPACE"]

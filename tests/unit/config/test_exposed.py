@@ -11,10 +11,10 @@ from tempfile import TemporaryDirectory
 import pytest
 import yaml
 
-from acme_manager.agent.config.load import load_client
+from acme_manager.agent.config.load import load_agent_config
 from acme_manager.config.flags import Flags
-from acme_manager.config.load import Sources
-from acme_manager.config.warnings import exposed, has_secrets
+from acme_manager.config.load import ConfigSources
+from acme_manager.config.warnings import find_world_readable_secret_files, has_secrets
 from tests.unit.config.test_warnings import CLEAN
 
 
@@ -28,7 +28,7 @@ def folder() -> Iterator[Path]:
 
 
 def told(*files: Path) -> list[str]:
-    return [one.where for one in exposed(files)]
+    return [one.where for one in find_world_readable_secret_files(files)]
 
 
 def test_a_file_is_open_if_everybody_can_read_it_and_get_there(folder: Path) -> None:
@@ -48,14 +48,14 @@ def test_after_the_remedy_only_the_server_can_read_the_file(folder: Path, monkey
     file = folder / "a secret"
     file.write_text("x")
     file.chmod(0o644)
-    (complaint,) = exposed([file], "no such group")
+    (complaint,) = find_world_readable_secret_files([file], "no such group")
     assert complaint.message.endswith(f": chmod o= '{file}'")
     daemon = grp.getgrnam("daemon")
-    (complaint,) = exposed([file], "daemon") if os.geteuid() == 0 else (complaint,)
+    (complaint,) = find_world_readable_secret_files([file], "daemon") if os.geteuid() == 0 else (complaint,)
     assert os.geteuid() or complaint.message.endswith(f": chgrp daemon '{file}' && chmod 640 '{file}'")
     monkeypatch.setattr(os, "geteuid", lambda: file.stat().st_uid + 1)  # as the service itself
     monkeypatch.setattr(os, "getegid", lambda: daemon.gr_gid)
-    (complaint,) = exposed([file])
+    (complaint,) = find_world_readable_secret_files([file])
     assert complaint.message.endswith(f": chgrp daemon '{file}' && chmod 640 '{file}'")
 
 
@@ -92,9 +92,11 @@ def test_a_server_names_each_of_its_files(folder: Path) -> None:
     for mode, open_to_all in ((0o644, files), (0o640, [])):
         for file in files:
             file.chmod(mode)
-        found = Sources.of(flags, {"CLOUDFLARE_DNS_API_TOKEN_FILE": str(token), "SSL_CERT_FILE": str(key)}).read()
-        assert [one.where for one in found.exposed] == list(map(str, open_to_all))
-        assert found.objections == ()
+        found = ConfigSources.from_flags(
+            flags, {"CLOUDFLARE_DNS_API_TOKEN_FILE": str(token), "SSL_CERT_FILE": str(key)}
+        ).load_config()
+        assert [one.where for one in found.exposed_files] == list(map(str, open_to_all))
+        assert found.warnings == ()
 
 
 def test_an_agent_warns_of_its_token(folder: Path) -> None:
@@ -103,7 +105,7 @@ def test_an_agent_warns_of_its_token(folder: Path) -> None:
     token.write_text("token")
     config.chmod(0o644)
     token.chmod(0o644)
-    loaded = load_client(config, {}, secrets=[token])
+    loaded = load_agent_config(config, {}, secret_files=[token])
     assert [one.where for one in loaded.warnings] == [str(token)]
 
 
@@ -112,4 +114,4 @@ def test_commands_from_a_file_that_everybody_can_change_are_objected_to(folder: 
     config.write_text("common: {cmd_enabled: true}\n")
     for mode, where in ((0o644, []), (0o646, ["common.cmd_enabled"])):
         config.chmod(mode)
-        assert [one.where for one in load_client(config, {}).objections] == where
+        assert [one.where for one in load_agent_config(config, {}).strict_warnings] == where

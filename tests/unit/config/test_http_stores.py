@@ -9,14 +9,14 @@ import pytest
 
 from acme_manager.config.http_stores import HttpStoreConfig, MemcachedConfig, S3Config, WebrootConfig
 from acme_manager.config.model import IssuerConfig
-from acme_manager.config.schema import structure
+from acme_manager.config.schema import parse_section
 
 LOOPBACK = ("127.0.0.1", 11211)
 
 
 def read(config: Any, **issuer: Any) -> tuple[HttpStoreConfig | None, list[str]]:
     raw = {"ca_dir_url": "https://ca.test/dir", "http_challenge_config": config, **issuer}
-    value, problems = structure(raw, IssuerConfig, name="ca")
+    value, problems = parse_section(raw, IssuerConfig, name="ca")
     return (value.http_challenge_config if value else None), [
         f"{'.'.join(map(str, steps))} {said}" for steps, said in problems
     ]

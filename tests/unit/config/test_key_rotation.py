@@ -5,26 +5,31 @@ from __future__ import annotations
 from datetime import timedelta
 from itertools import pairwise
 
-from acme_manager.config.key_rotation import Replaced, ended, valid_keys, with_replacement
+from acme_manager.config.key_rotation import (
+    ApiKeyReplacements,
+    add_key_replacement,
+    end_grace_periods,
+    list_valid_api_keys,
+)
 from acme_manager.config.model import ApiKey
 from tests.unit.services.world import NOW
 
 DAY = timedelta(days=1)
 ANNA, BEN = ApiKey(hash="a0", purpose="Anna"), ApiKey(hash="b0", purpose="Ben")
-NOTHING: Replaced = {}
+NOTHING: ApiKeyReplacements = {}
 
 
-def replaced(known: Replaced, *hashes: str, day: float = 0) -> Replaced:
+def replaced(known: ApiKeyReplacements, *hashes: str, day: float = 0) -> ApiKeyReplacements:
     """Each key by the one after it, with a day in which both are valid."""
     at = NOW + day * DAY
     for old, new in pairwise(hashes):
-        known = with_replacement(known, old=old, new=new, until=at + DAY)
+        known = add_key_replacement(known, old=old, new=new, until=at + DAY)
     return known
 
 
-def valid(known: Replaced, *hashes: str, day: float = 0) -> dict[str, str]:
+def valid(known: ApiKeyReplacements, *hashes: str, day: float = 0) -> dict[str, str]:
     """Whose keys are valid, where the file has these."""
-    keys = valid_keys([ApiKey(hash=one, purpose=f"file {one}") for one in hashes], known, NOW + day * DAY)
+    keys = list_valid_api_keys([ApiKey(hash=one, purpose=f"file {one}") for one in hashes], known, NOW + day * DAY)
     return {key.hash: key.purpose for key in keys}
 
 
@@ -33,15 +38,15 @@ def test_a_replaced_key_goes_on_for_a_while_and_all_nodes_agree_whatever_their_f
     for file in ("a0", "a1"):
         assert valid(known, file, day=0.9).keys() == {"a0", "a1"}
         assert valid(known, file, day=1).keys() == {"a1"}
-    assert valid_keys([ANNA, BEN], known, NOW + DAY) == (ApiKey(hash="a1", purpose="Anna"), BEN)
+    assert list_valid_api_keys([ANNA, BEN], known, NOW + DAY) == (ApiKey(hash="a1", purpose="Anna"), BEN)
 
 
 def test_of_a_key_that_is_replaced_again_only_the_last_one_goes_on() -> None:
     known = replaced(replaced(NOTHING, "a0", "a1"), "a0", "a2", day=0.5)  # a command on a node with the old file
     for file in ("a0", "a1", "a2"):
         assert valid(known, file, day=0.6).keys() == {"a1", "a2"}
-    assert valid(ended(known), "a0").keys() == {"a2"}, "whatever the clocks say"
-    assert valid(with_replacement(known, old="a2", new="a3", until=None), "a0").keys() == {"a3"}
+    assert valid(end_grace_periods(known), "a0").keys() == {"a2"}, "whatever the clocks say"
+    assert valid(add_key_replacement(known, old="a2", new="a3", until=None), "a0").keys() == {"a3"}
 
 
 def test_nothing_opens_the_api_that_no_file_allows() -> None:

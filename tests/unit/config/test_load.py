@@ -11,9 +11,9 @@ import pytest
 import yaml
 
 from acme_manager.config.flags import Flags
-from acme_manager.config.load import Sources, load
-from acme_manager.config.model import Common, Config, IssuerConfig, Plugin, VaultConfig
-from acme_manager.domain.rate_limits import PRESETS, Exempt, Limit
+from acme_manager.config.load import ConfigSources, load_config
+from acme_manager.config.model import CommonConfig, Config, IssuerConfig, Plugin, VaultConfig
+from acme_manager.domain.rate_limits import RATE_LIMIT_PRESETS, RenewalExemption, TokenBucketLimit
 from acme_manager.errors import ConfigInvalid
 
 MINIMAL: dict[str, Any] = {
@@ -100,12 +100,12 @@ class File:
 
     def load(self, text: str | None = None, environ: dict[str, str] | None = None, **how: bool) -> Config:
         self.path.write_text(yaml.safe_dump(self.content, sort_keys=False) if text is None else text)
-        return load(self.path, environ or {}, **how)
+        return load_config(self.path, environ or {}, **how)
 
     def complaints(self, text: str | None = None, environ: dict[str, str] | None = None, **how: bool) -> dict[str, str]:
         with pytest.raises(ConfigInvalid) as caught:
             self.load(text, environ, **{"strict": True, **how})
-        return {complaint.where: complaint.message for complaint in caught.value.complaints}
+        return {complaint.where: complaint.message for complaint in caught.value.validation_errors}
 
 
 @pytest.fixture
@@ -149,7 +149,7 @@ def test_the_guide_s_example_loads_as_it_stands(file: File, plugin: Path) -> Non
 
 def test_what_is_not_said_has_the_model_s_default(file: File) -> None:
     config = file.load()
-    assert config.common == Common(rootpath_account=Path("/accounts"))
+    assert config.common == CommonConfig(rootpath_account=Path("/accounts"))
     assert config.issuers == {"le": IssuerConfig(name="le", ca_dir_url="https://ca.example/dir")}
     assert config.vault == VaultConfig(
         url="https://vault.example",
@@ -165,7 +165,7 @@ def test_zero_and_nothing_mean_the_default(file: File) -> None:
     file.issuer.update(certificate_timeout=0, overall_request_limit=0, kid="", hmac=None)
     file.vault.update(retry_max=0, retry_wait_min=0, token_prefix="", mount_path=None)
     config = file.load()
-    assert config.common == Common(rootpath_account=Path("/accounts"))
+    assert config.common == CommonConfig(rootpath_account=Path("/accounts"))
     assert config.issuers["le"] == IssuerConfig(name="le", ca_dir_url="https://ca.example/dir")
     assert (config.vault.retry_max, config.vault.token_prefix, config.vault.mount_path) == (3, "token", "approle")
 
@@ -393,19 +393,19 @@ def test_a_wrong_limit_is_named_with_what_would_be_right(file: File, key: str, v
 )
 def test_limits_that_are_not_configured_are_those_of_the_ca(file: File, url: str, preset: str) -> None:
     file.issuer["ca_dir_url"] = url
-    assert file.load().issuers["le"].limits == PRESETS[preset]
+    assert file.load().issuers["le"].limits == RATE_LIMIT_PRESETS[preset]
 
 
 def test_limits_are_a_preset_with_or_without_figures_of_ones_own(file: File) -> None:
     file.issuer["limits"] = "letsencrypt"
-    assert file.load().issuers["le"].limits == PRESETS["letsencrypt"]
+    assert file.load().issuers["le"].limits == RATE_LIMIT_PRESETS["letsencrypt"]
     own = {"preset": "letsencrypt", "new_orders": "900/1h30m", "certificates_per_set": "none", "renewals_exempt": "ari"}
     file.issuer["limits"] = {**own, "certificates_per_domain": None}
     assert file.load().issuers["le"].limits == attrs.evolve(
-        PRESETS["letsencrypt"],
-        new_orders=Limit(900, 5400.0),
+        RATE_LIMIT_PRESETS["letsencrypt"],
+        new_orders=TokenBucketLimit(900, 5400.0),
         certificates_per_set=None,
-        renewals_exempt=Exempt.ARI,
+        renewals_exempt=RenewalExemption.ARI,
     )
 
 
@@ -474,7 +474,7 @@ def test_a_store_for_answers_without_its_settings_is_refused(file: File) -> None
 
 def test_a_server_starts_although_files_with_cas_are_gone(file: File) -> None:
     file.issuer["ca_bundle"] = "/gone.pem"
-    found = file.load(environ={"LEGO_CA_CERTIFICATES": "/gone.pem"}).objections
+    found = file.load(environ={"LEGO_CA_CERTIFICATES": "/gone.pem"}).warnings
     assert {one.where for one in found if "can't be read: No such file" in one.message} == {
         "issuer.le.ca_bundle",
         "LEGO_CA_CERTIFICATES",
@@ -536,14 +536,14 @@ def test_a_missing_file_is_named_with_the_flag_that_names_it(tmp_path: Path) -> 
     with pytest.raises(
         ConfigInvalid, match=r"nope\.yml: can't be read: No such file or directory; set the path with -config-path"
     ):
-        load(tmp_path / "nope.yml", {})
+        load_config(tmp_path / "nope.yml", {})
 
 
 def test_a_file_in_another_encoding_is_refused_with_the_line(tmp_path: Path) -> None:
     path = tmp_path / "config.yml"
     path.write_bytes(b"common:\n  a: \xe9\n")
     with pytest.raises(ConfigInvalid, match=r"is not valid UTF-8 \(line 2\)"):
-        load(path, {})
+        load_config(path, {})
 
 
 def test_a_fallback_has_to_be_another_issuer_of_the_file(file: File) -> None:
@@ -583,43 +583,43 @@ storage: {vault: {url: "https://vault", role_id: r, secret_id: s, secret_engine:
 
 
 @pytest.fixture
-def sources(tmp_path: Path) -> Sources:
+def sources(tmp_path: Path) -> ConfigSources:
     (tmp_path / "config.yml").write_text(CONFIG)
     flags = Flags(config_path=str(tmp_path / "config.yml"), env_config_path=str(tmp_path / ".env"))
-    return Sources.of(flags, {"FROM_BOTH": "process"})
+    return ConfigSources.from_flags(flags, {"FROM_BOTH": "process"})
 
 
-def test_they_are_read_anew_each_time_and_the_process_wins(sources: Sources, tmp_path: Path) -> None:
-    first = sources.read()
+def test_they_are_read_anew_each_time_and_the_process_wins(sources: ConfigSources, tmp_path: Path) -> None:
+    first = sources.load_config()
     assert first.environ == {"FROM_BOTH": "process"}
     (tmp_path / ".env").write_text("FROM_FILE=1\nFROM_BOTH=file\n")
-    second = sources.read()
+    second = sources.load_config()
     assert second.environ == {"FROM_FILE": "1", "FROM_BOTH": "process"}
     assert (second != first, second.digest) == (True, first.digest)
     (tmp_path / "config.yml").write_text(CONFIG + "# a comment\n")
-    third = sources.read()
+    third = sources.load_config()
     assert (third, third.digest != first.digest) == (second, True)
 
 
-def test_files_that_differ_in_the_secret_id_count_as_the_same(sources: Sources, tmp_path: Path) -> None:
+def test_files_that_differ_in_the_secret_id_count_as_the_same(sources: ConfigSources, tmp_path: Path) -> None:
     digests = []
     for one in ("secret_id: 0f1e-2d3c", "secret_id: 4b5a-6978", "retry_max: 5, secret_id: 4b5a-6978"):
         (tmp_path / "config.yml").write_text(CONFIG.replace("secret_id: s", one))
-        digests.append(sources.read().digest)
+        digests.append(sources.load_config().digest)
     assert digests[0] == digests[1] != digests[2]
 
 
 def test_a_file_with_variables_that_can_not_be_read_is_a_complaint_without_values(
-    sources: Sources, tmp_path: Path
+    sources: ConfigSources, tmp_path: Path
 ) -> None:
     (tmp_path / ".env").write_text("GOOD=1\nSECRET='open\n")
     with pytest.raises(ConfigInvalid) as caught:
-        sources.read()
-    (complaint,) = caught.value.complaints
+        sources.load_config()
+    (complaint,) = caught.value.validation_errors
     assert complaint.where == str(tmp_path / ".env")
     assert complaint.message.startswith("line 2: the value of SECRET is missing its closing '")
     assert "open" not in str(caught.value)
     (tmp_path / ".env").unlink()
     (tmp_path / ".env").mkdir()
     with pytest.raises(ConfigInvalid, match="can't be read"):
-        sources.read()
+        sources.load_config()

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.config.flags import without_effect
+from acme_manager.config.flags import list_ineffective_flags
 from acme_manager.config.model import Flags
 from acme_manager.errors import ConfigInvalid
 
 
 def test_what_has_no_effect_is_named_once_it_is_set() -> None:
     given = Flags().ring_memberlist
-    assert without_effect(given) == []
+    assert list_ineffective_flags(given) == []
     changed = {**given, "abort-if-join-fails": True, "gossip-nodes": 5}
-    assert without_effect(changed) == ["-ring.memberlist.abort-if-join-fails"]
+    assert list_ineffective_flags(changed) == ["-ring.memberlist.abort-if-join-fails"]
 
 
 def test_a_ring_is_not_thought_to_be_encrypted_when_it_is_not() -> None:
     with pytest.raises(ConfigInvalid, match=r"common\.ring_keys"):
-        without_effect({**Flags().ring_memberlist, "tls-enabled": True})
+        list_ineffective_flags({**Flags().ring_memberlist, "tls-enabled": True})

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import yaml
 
-from acme_manager.config.load import load
+from acme_manager.config.load import load_config
 from acme_manager.config.model import Plugin
 from acme_manager.errors import ConfigInvalid
 from acme_manager.sandbox import run
@@ -34,13 +34,13 @@ class File:
             "storage": {"vault": vault},
         }
         self.config.write_text(yaml.safe_dump(content))
-        (plugin,) = load(self.config, {}, strict=strict).common.plugins
+        (plugin,) = load_config(self.config, {}, strict=strict).common.plugins
         return plugin
 
     def complaint(self) -> tuple[str, str]:
         with pytest.raises(ConfigInvalid) as caught:
             self.load()
-        (said,) = caught.value.complaints
+        (said,) = caught.value.validation_errors
         return said.where, said.message
 
 
@@ -123,7 +123,7 @@ def test_a_host_that_can_run_no_plugins_says_what_is_missing(file: File, monkeyp
     assert where == "common.plugins"
     assert "plugins need the program prlimit, which is missing; install the package util-linux" in message
     monkeypatch.undo()
-    monkeypatch.setattr(run, "_marks", lambda: range(0))
+    monkeypatch.setattr(run, "_get_available_rlimit_markers", lambda: range(0))
     where, message = file.complaint()
     assert where == "common.plugins"
     assert "RLIMIT_MSGQUEUE" in message

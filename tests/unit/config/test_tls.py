@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 import yaml
 
-from acme_manager.config.load import load
+from acme_manager.config.load import load_config
 from acme_manager.config.model import Flags, TlsConfig
 from acme_manager.errors import ConfigInvalid
 
@@ -21,11 +21,11 @@ def read(folder: Path, section: Any) -> TlsConfig:
         "tls": section,
     }
     (folder / "config.yml").write_text(yaml.safe_dump(content))
-    return load(folder / "config.yml", {}).tls
+    return load_config(folder / "config.yml", {}).tls
 
 
 def test_without_the_section_there_is_no_tls(tmp_path: Path) -> None:
-    assert not read(tmp_path, None).is_on
+    assert not read(tmp_path, None).is_enabled
 
 
 def test_names_are_read_as_people_paste_them(tmp_path: Path) -> None:
@@ -56,7 +56,7 @@ def test_names_are_read_as_people_paste_them(tmp_path: Path) -> None:
 def test_mistakes_are_named(tmp_path: Path, section: Any, where: str, said: str) -> None:
     with pytest.raises(ConfigInvalid) as caught:
         read(tmp_path, section)
-    assert {one.where: said in one.message for one in caught.value.complaints} == {where: True}
+    assert {one.where: said in one.message for one in caught.value.validation_errors} == {where: True}
 
 
 def test_flags_win() -> None:

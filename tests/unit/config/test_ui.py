@@ -6,13 +6,13 @@ from typing import Any
 import pytest
 import yaml
 
-from acme_manager.config.load import load
+from acme_manager.config.load import load_config
 from acme_manager.config.model import Config
 from acme_manager.config.ui import OidcConfig, UiConfig
 from acme_manager.domain.session import OidcOwner
 from acme_manager.domain.token import Scope
 from acme_manager.errors import ConfigInvalid
-from acme_manager.workers.config_watcher import changes
+from acme_manager.workers.config_watcher import diff_configs
 
 OIDC = {"issuer_url": "https://login.example/realm", "client_id": "acme", "admin_groups": ["admins"]}
 UI: dict[str, Any] = {"external_url": "https://acme.example", "oidc": OIDC}
@@ -27,13 +27,13 @@ def read(folder: Path, ui: Any) -> Config:
         "ui": ui,
     }
     path.write_text(yaml.safe_dump(content))
-    return load(path, {}, strict=True)
+    return load_config(path, {}, strict=True)
 
 
 def complaints(folder: Path, ui: Any) -> dict[str, str]:
     with pytest.raises(ConfigInvalid) as caught:
         read(folder, ui)
-    return {complaint.where: complaint.message for complaint in caught.value.complaints}
+    return {complaint.where: complaint.message for complaint in caught.value.validation_errors}
 
 
 def test_without_the_section_nothing_is_public_and_nobody_logs_in_elsewhere(tmp_path: Path) -> None:
@@ -148,15 +148,15 @@ def test_changes_are_told_without_the_secret(tmp_path: Path) -> None:
     without, first = read(tmp_path, None), read(tmp_path, {**UI, "oidc": {**OIDC, "client_secret": "planted-1"}})
     owners = [{"group": "web-team", "owner": "web", "scope": ["read"]}]
     second = read(tmp_path, {**UI, "oidc": {**OIDC, "client_secret": "planted-2", "owners": owners}})
-    assert [str(change) for change in changes(without, first)] == [
+    assert [str(change) for change in diff_configs(without, first)] == [
         "ui.external_url: none -> https://acme.example",
         "ui.oidc: added",
     ]
-    assert [str(change) for change in changes(first, second)] == [
+    assert [str(change) for change in diff_configs(first, second)] == [
         "ui.oidc.client_secret: changed",
         "ui.oidc.owners: none -> web-team acts as web (read)",
     ]
-    assert [str(change) for change in changes(second, without)] == [
+    assert [str(change) for change in diff_configs(second, without)] == [
         "ui.external_url: https://acme.example -> none",
         "ui.oidc: removed",
     ]

@@ -8,7 +8,7 @@ from textwrap import indent
 import pytest
 
 from acme_manager.config.flags import Flags
-from acme_manager.config.load import Sources
+from acme_manager.config.load import ConfigSources
 from acme_manager.config.model import Config
 from acme_manager.errors import ConfigInvalid
 from tests.parts.tls import self_signed
@@ -36,16 +36,16 @@ def read(folder: Path, old: str = "", new: str = "", env: str | None = "") -> Co
     if env is not None:
         (folder / ".env").write_bytes(env.encode())
     flags = Flags(config_path=str(folder / "config.yml"), env_config_path=str(folder / ".env"))
-    return Sources.of(flags, {}).read()
+    return ConfigSources.from_flags(flags, {}).load_config()
 
 
 def test_a_clean_file_has_no_objections(tmp_path: Path) -> None:
-    assert read(tmp_path, env="A=1\nB=$A\n").objections == ()
+    assert read(tmp_path, env="A=1\nB=$A\n").warnings == ()
 
 
 @pytest.mark.parametrize("new", ["url: http://127.0.0.1", "allow_plain_http: true\n    url: http://vault.example.com"])
 def test_plain_http_is_accepted_on_this_host_and_elsewhere_if_the_file_says_so(tmp_path: Path, new: str) -> None:
-    assert read(tmp_path, "url: https://vault.example.com", new).objections == ()
+    assert read(tmp_path, "url: https://vault.example.com", new).warnings == ()
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_plain_http_is_accepted_on_this_host_and_elsewhere_if_the_file_says_so(t
 def test_what_does_not_do_what_it_says_is_objected_to(
     tmp_path: Path, old: str, new: str, where: str, said: str
 ) -> None:
-    [objection] = read(tmp_path, old, new).objections
+    [objection] = read(tmp_path, old, new).warnings
     assert objection.where == where
     assert said in objection.message
     assert "secret" not in objection.message
@@ -94,7 +94,7 @@ def test_a_group_that_acts_as_the_server_itself_is_objected_to(tmp_path: Path) -
     group = "{group: a, owner: acme-server, scope: [read]}"
     oidc = f"{{issuer_url: https://login.example.com, client_id: a, owners: [{group}]}}"
     ui = f"ui:\n  external_url: https://acme.example.com\n  oidc: {oidc}\nstorage:"
-    assert [one.where for one in read(tmp_path, "storage:", ui).objections] == ["ui.oidc.owners[0].owner"]
+    assert [one.where for one in read(tmp_path, "storage:", ui).warnings] == ["ui.oidc.owners[0].owner"]
 
 
 def test_a_limit_that_a_template_has_left_empty_is_objected_to(tmp_path: Path) -> None:
@@ -104,7 +104,7 @@ def test_a_limit_that_a_template_has_left_empty_is_objected_to(tmp_path: Path) -
         ui = f"ui:\n  external_url: https://acme.example.com\n  oidc: {oidc}\n"
         dns = f"dns_credentials:\n  main: {{provider: exec, env: {{A: b}}, owners: {empty or '[]'}}}\n"
         told = f"  notifications: [{{name: a, to: 'mailtos://a@b.example', owners: {empty}}}]\n"
-        found = read(tmp_path, CLEAN[8:], f"{told}{CLEAN[8:]}{dns}{ui}").objections
+        found = read(tmp_path, CLEAN[8:], f"{told}{CLEAN[8:]}{dns}{ui}").warnings
         limits = ["ui.oidc.owners[0].names", "common.notifications[0].owners", "dns_credentials.main.owners"]
         assert [one.where for one in found] == limits
 
@@ -129,7 +129,7 @@ def test_damaged_ca_file_gets_a_warning(tmp_path: Path, old: str, new: str, wher
     pem = file.read_text()
     for text, readable in ((pem + pem, True), (pem.strip() + pem, True), (indent(pem, "  "), True), (pem[:300], False)):
         file.write_text(text)
-        objections = read(tmp_path, old, new.format(file)).objections
+        objections = read(tmp_path, old, new.format(file)).warnings
         assert [one.where for one in objections] == ([] if readable else [where])
 
 
@@ -140,11 +140,11 @@ def test_a_tilde_is_the_home_folder_unless_there_is_a_folder_of_that_name(
     monkeypatch.setenv("HOME", "/home/alice")
     wish = "  server", "  rootpath_certificate: ~/certs\n  server"
     config = read(tmp_path, *wish)
-    assert (config.common.rootpath_certificate, config.objections) == (Path("/home/alice/certs"), ())
+    assert (config.common.rootpath_certificate, config.warnings) == (Path("/home/alice/certs"), ())
     Path("~/certs").mkdir(parents=True)
     config = read(tmp_path, *wish)
     assert config.common.rootpath_certificate == Path("~/certs")
-    assert "write the absolute path" in config.objections[0].message
+    assert "write the absolute path" in config.warnings[0].message
 
 
 @pytest.mark.parametrize(
@@ -161,13 +161,13 @@ def test_a_tilde_is_the_home_folder_unless_there_is_a_folder_of_that_name(
 )
 def test_contacts_work_as_people_write_them(tmp_path: Path, written: str, contacts: tuple[str, ...]) -> None:
     config = read(tmp_path, "you@example.com", written)
-    assert (config.issuers["letsencrypt"].contacts, config.objections) == (contacts, ())
+    assert (config.issuers["letsencrypt"].contacts, config.warnings) == (contacts, ())
 
 
 @pytest.mark.parametrize("written", ["|\n      secret", "' secret '", "secret\u00a0"])
 def test_a_secret_may_have_blanks_around_it(tmp_path: Path, written: str) -> None:
     config = read(tmp_path, "secret_id: secret", f"secret_id: {written}")
-    assert (config.vault.secret_id, config.objections) == ("secret", ())
+    assert (config.vault.secret_id, config.warnings) == ("secret", ())
 
 
 def test_any_value_may_be_a_block_of_one_line(tmp_path: Path) -> None:
@@ -191,7 +191,7 @@ def test_a_boolean_may_be_a_number(tmp_path: Path, written: str, value: bool) ->
 def test_invisible_characters_are_named(tmp_path: Path, character: str, name: str) -> None:
     with pytest.raises(ConfigInvalid) as caught:
         read(tmp_path, "  server_managed", f"{character}server_managed")
-    assert name in str(caught.value.complaints[0])
+    assert name in str(caught.value.validation_errors[0])
 
 
 def test_a_no_break_space_before_a_value_is_named_with_its_line(tmp_path: Path) -> None:
@@ -203,7 +203,7 @@ def test_a_no_break_space_before_a_value_is_named_with_its_line(tmp_path: Path) 
 
 def test_variables_that_lose_a_part_are_named_without_their_value(tmp_path: Path) -> None:
     config = read(tmp_path, env="KEY=abc$DEF123xyz==\nQUOTED=“value”\nFINE='a$B'\n")
-    assert [(one.where, one.message.split(",")[0]) for one in config.objections] == [
+    assert [(one.where, one.message.split(",")[0]) for one in config.warnings] == [
         ("KEY", "refers to $DEF123"),
         ("QUOTED", "is in typographic quotes"),
     ]
@@ -215,9 +215,9 @@ def test_a_file_of_an_old_mac_has_its_variables(tmp_path: Path) -> None:
 
 
 def test_a_file_with_variables_must_exist_unless_it_is_the_usual_one(tmp_path: Path) -> None:
-    assert read(tmp_path, env=None).objections == ()  # as `init` leaves it without a DNS provider
+    assert read(tmp_path, env=None).warnings == ()  # as `init` leaves it without a DNS provider
     flags = Flags(config_path=str(tmp_path / "config.yml"), env_config_path=str(tmp_path / "variables"))
-    [objection] = Sources.of(flags, {}).read().objections
+    [objection] = ConfigSources.from_flags(flags, {}).load_config().warnings
     assert "does not exist" in objection.message
 
 

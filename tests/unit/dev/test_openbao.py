@@ -1,10 +1,10 @@
 from __future__ import annotations
 
-from acme_manager.dev.run import ca_settings
+from acme_manager.dev.run import build_ca_config_requests
 
 
 def test_the_ca_learns_where_it_is_before_it_is_switched_on() -> None:
-    (first, cluster), (second, acme) = ca_settings(8200, ("127.0.0.1", 5300))
+    (first, cluster), (second, acme) = build_ca_config_requests(8200, ("127.0.0.1", 5300))
     assert (first, second) == ("pki/config/cluster", "pki/config/acme")
     assert cluster["path"] == "http://127.0.0.1:8200/v1/pki"
     assert acme["dns_resolver"] == "127.0.0.1:5300"

@@ -13,10 +13,16 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from trio.testing import MockClock
 
-from acme_manager.dev.folder import DevFailed, DevState, Folder
-from acme_manager.dev.run import ApiClient, OpenBao, Trail, banner, describe
+from acme_manager.dev.folder import DevDataFolder, DevModeFailed, PersistedDevState
+from acme_manager.dev.run import (
+    DevApiClient,
+    IssuanceProgressPrinter,
+    RunningOpenBao,
+    format_certificate_summary,
+    format_welcome_banner,
+)
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.ports.issuance import Step
+from acme_manager.ports.issuance import IssuanceStep
 
 OURS = CertificateId("dev", "dev", "demo.example.test")
 OTHER = CertificateId("dev", "dev", "other.example.test")
@@ -29,15 +35,21 @@ class Terminal(io.StringIO):
 
 def shown(*, kept: bool) -> str:
     acme = {"kid": "KID", "hmac_key": "HMAC", "directory": "https://localhost:3/acme/directory"}
-    state = DevState(bearer="TOKEN==", api_key="KEY")
-    return banner("http://127.0.0.1:1", state, OpenBao("http://127.0.0.1:2", 2), acme, Folder(Path("/data"), kept=kept))
+    state = PersistedDevState(bearer="TOKEN==", api_key="KEY")
+    return format_welcome_banner(
+        "http://127.0.0.1:1",
+        state,
+        RunningOpenBao("http://127.0.0.1:2", 2),
+        acme,
+        DevDataFolder(Path("/data"), kept=kept),
+    )
 
 
 def issue_two_steps(out: io.StringIO) -> str:
-    with Trail("demo.example.test", out) as shown:
-        shown.see(OURS, Step.ORDERED)
-        shown.see(OTHER, Step.ORDERED)
-        shown.see(OURS, Step.ISSUED)
+    with IssuanceProgressPrinter("demo.example.test", out) as shown:
+        shown.report_step(OURS, IssuanceStep.ORDERED)
+        shown.report_step(OTHER, IssuanceStep.ORDERED)
+        shown.report_step(OURS, IssuanceStep.ISSUED)
     return out.getvalue()
 
 
@@ -67,7 +79,7 @@ def test_the_growing_line_never_wraps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_trail_without_steps_leaves_no_empty_line() -> None:
     out = Terminal()
-    with Trail("demo.example.test", out):
+    with IssuanceProgressPrinter("demo.example.test", out):
         pass
     assert not out.getvalue()
 
@@ -100,7 +112,7 @@ def test_a_certificate_is_described_by_names_issuer_and_expiry() -> None:
         .add_extension(x509.SubjectAlternativeName([x509.DNSName("a.test"), x509.DNSName("*.a.test")]), critical=False)
         .sign(key, hashes.SHA256())
     )
-    text = describe(certificate.public_bytes(serialization.Encoding.PEM).decode())
+    text = format_certificate_summary(certificate.public_bytes(serialization.Encoding.PEM).decode())
     assert "a.test, *.a.test" in text
     assert "A root" in text
     assert "2026-02-01 03:04 UTC" in text
@@ -112,9 +124,9 @@ async def test_the_first_token_waits_for_a_leader_but_not_forever(
 ) -> None:
     answers = iter([httpx.Response(503, text="there is currently no leader")] * leaderless)
     server = httpx.MockTransport(lambda _request: next(answers, httpx.Response(201, json={"token": "new"})))
-    async with ApiClient(base_url="http://127.0.0.1:1", transport=server) as api:
+    async with DevApiClient(base_url="http://127.0.0.1:1", transport=server) as api:
         if led:
-            assert await api.token("key", "") == "new"
+            assert await api.reuse_or_create_token("key", "") == "new"
         else:
-            with pytest.raises(DevFailed, match="no leader"):
-                await api.token("key", "")
+            with pytest.raises(DevModeFailed, match="no leader"):
+                await api.reuse_or_create_token("key", "")

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.dev.zone import Zones, zone_of
+from acme_manager.dev.zone import InMemoryDnsZones, get_zone_name
 
 KEY = dns.tsig.Key("dev", "c2VjcmV0LXNlY3JldC1zZWNyZXQtc2VjcmV0", "hmac-sha256")
 OTHER = dns.tsig.Key("dev", "b3RoZXItb3RoZXItb3RoZXItb3RoZXItb3RoZXI=", "hmac-sha256")
@@ -22,13 +22,13 @@ NAME = "_acme-challenge.www.example.test."
 
 
 @pytest.fixture
-def zones() -> Zones:
-    return Zones(KEY)
+def zones() -> InMemoryDnsZones:
+    return InMemoryDnsZones(KEY)
 
 
-def ask(zones: Zones, name: str, kind: str, limit: int = 65535, **options: int) -> dns.message.Message:
+def ask(zones: InMemoryDnsZones, name: str, kind: str, limit: int = 65535, **options: int) -> dns.message.Message:
     query = dns.message.make_query(name, kind, **options)  # type: ignore[arg-type]
-    wire = zones.answer_untrusted(query.to_wire(), limit)
+    wire = zones.respond_to_dns_message(query.to_wire(), limit)
     assert wire is not None
     assert len(wire) <= limit or "payload" in options
     answer = dns.message.from_wire(wire)
@@ -43,14 +43,14 @@ def change(zone: str = "example.test.", key: dns.tsig.Key | None = KEY) -> dns.u
     return update
 
 
-def send(zones: Zones, update: dns.update.UpdateMessage) -> dns.rcode.Rcode:
-    wire = zones.answer_untrusted(update.to_wire())
+def send(zones: InMemoryDnsZones, update: dns.update.UpdateMessage) -> dns.rcode.Rcode:
+    wire = zones.respond_to_dns_message(update.to_wire())
     assert wire is not None
     keyring = {KEY.name: KEY} if update.keyring else None
     return dns.message.from_wire(wire, keyring=keyring, request_mac=update.mac or b"").rcode()
 
 
-def texts(zones: Zones, name: str = NAME) -> set[str]:
+def texts(zones: InMemoryDnsZones, name: str = NAME) -> set[str]:
     return {rdata.to_text() for rrset in ask(zones, name, "TXT").answer for rdata in rrset}
 
 
@@ -64,10 +64,10 @@ def texts(zones: Zones, name: str = NAME) -> set[str]:
     ],
 )
 def test_a_zone_is_the_last_two_labels(name: str, zone: str) -> None:
-    assert zone_of(dns.name.from_text(name)) == dns.name.from_text(zone)
+    assert get_zone_name(dns.name.from_text(name)) == dns.name.from_text(zone)
 
 
-def test_the_start_of_authority_is_in_the_answer_at_the_apex_and_beside_it_elsewhere(zones: Zones) -> None:
+def test_the_start_of_authority_is_in_the_answer_at_the_apex_and_beside_it_elsewhere(zones: InMemoryDnsZones) -> None:
     apex, below = ask(zones, "example.test.", "SOA"), ask(zones, NAME, "SOA")
     assert [rrset.rdtype for rrset in apex.answer] == [dns.rdatatype.SOA]
     assert not below.answer
@@ -75,26 +75,26 @@ def test_the_start_of_authority_is_in_the_answer_at_the_apex_and_beside_it_elsew
     assert apex.flags & below.flags & dns.flags.AA
 
 
-def test_the_zones_name_server_has_our_address(zones: Zones) -> None:
+def test_the_zones_name_server_has_our_address(zones: InMemoryDnsZones) -> None:
     [server] = ask(zones, "example.test.", "NS").answer[0]
     [address] = ask(zones, server.to_text(), "A").answer[0]
     assert address.to_text() == "127.0.0.1"
 
 
 @pytest.mark.parametrize("kind", ["AAAA", "CNAME", "MX", "CAA", "TXT"])
-def test_what_a_name_does_not_have_is_no_error(zones: Zones, kind: str) -> None:
+def test_what_a_name_does_not_have_is_no_error(zones: InMemoryDnsZones, kind: str) -> None:
     answer = ask(zones, "example.test.", kind)
     assert answer.rcode() == dns.rcode.NOERROR
     assert not answer.answer
 
 
 @pytest.mark.parametrize("name", [".", "test."])
-def test_short_names_have_zones_too(zones: Zones, name: str) -> None:
+def test_short_names_have_zones_too(zones: InMemoryDnsZones, name: str) -> None:
     assert ask(zones, name, "SOA").answer
     assert ask(zones, name, "NS").answer
 
 
-def test_a_signed_update_adds_values_and_removes_one_of_them(zones: Zones) -> None:
+def test_a_signed_update_adds_values_and_removes_one_of_them(zones: InMemoryDnsZones) -> None:
     for value in ("one", "two"):
         update = change()
         update.add(NAME, 60, "TXT", value)
@@ -107,7 +107,7 @@ def test_a_signed_update_adds_values_and_removes_one_of_them(zones: Zones) -> No
 
 
 @pytest.mark.parametrize("kinds", [(), ("TXT",)])
-def test_a_name_can_be_emptied(zones: Zones, kinds: tuple[str, ...]) -> None:
+def test_a_name_can_be_emptied(zones: InMemoryDnsZones, kinds: tuple[str, ...]) -> None:
     update = change()
     update.add(NAME, 60, "TXT", "one")
     send(zones, update)
@@ -117,20 +117,20 @@ def test_a_name_can_be_emptied(zones: Zones, kinds: tuple[str, ...]) -> None:
     assert texts(zones) == set()
 
 
-def test_removing_what_is_not_there_is_no_error(zones: Zones) -> None:
+def test_removing_what_is_not_there_is_no_error(zones: InMemoryDnsZones) -> None:
     update = change()
     update.delete(NAME, "TXT", "one")
     assert send(zones, update) == dns.rcode.NOERROR
 
 
-def test_names_are_the_same_in_any_case(zones: Zones) -> None:
+def test_names_are_the_same_in_any_case(zones: InMemoryDnsZones) -> None:
     update = change()
     update.add(NAME.upper(), 60, "TXT", "one")
     send(zones, update)
     assert texts(zones, NAME) == {'"one"'}
 
 
-def test_an_unsigned_update_is_refused(zones: Zones) -> None:
+def test_an_unsigned_update_is_refused(zones: InMemoryDnsZones) -> None:
     update = change(key=None)
     update.add(NAME, 60, "TXT", "one")
     assert send(zones, update) == dns.rcode.REFUSED
@@ -138,16 +138,16 @@ def test_an_unsigned_update_is_refused(zones: Zones) -> None:
 
 
 @pytest.mark.parametrize("key", [OTHER, dns.tsig.Key("who", KEY.secret, "hmac-sha256")])
-def test_an_update_signed_with_another_key_is_not_authorized(zones: Zones, key: dns.tsig.Key) -> None:
+def test_an_update_signed_with_another_key_is_not_authorized(zones: InMemoryDnsZones, key: dns.tsig.Key) -> None:
     update = change(key=key)
     update.add(NAME, 60, "TXT", "one")
-    wire = zones.answer_untrusted(update.to_wire())
+    wire = zones.respond_to_dns_message(update.to_wire())
     assert wire is not None
     assert dns.message.from_wire(wire).rcode() == dns.rcode.NOTAUTH
     assert texts(zones) == set()
 
 
-def test_a_change_of_anything_but_text_refuses_the_whole_update(zones: Zones) -> None:
+def test_a_change_of_anything_but_text_refuses_the_whole_update(zones: InMemoryDnsZones) -> None:
     update = change()
     update.add(NAME, 60, "TXT", "one")
     update.add("www.example.test.", 60, "A", "127.0.0.2")
@@ -155,26 +155,26 @@ def test_a_change_of_anything_but_text_refuses_the_whole_update(zones: Zones) ->
     assert texts(zones) == set()
 
 
-def test_a_prerequisite_is_refused(zones: Zones) -> None:
+def test_a_prerequisite_is_refused(zones: InMemoryDnsZones) -> None:
     update = change()
     update.present("www.example.test.")
     update.add(NAME, 60, "TXT", "one")
     assert send(zones, update) == dns.rcode.REFUSED
 
 
-def test_a_name_outside_the_updated_zone_is_refused(zones: Zones) -> None:
+def test_a_name_outside_the_updated_zone_is_refused(zones: InMemoryDnsZones) -> None:
     update = change("example.test.")
     update.add(dns.name.from_text("_acme-challenge.other.test."), 60, "TXT", "one")
     assert send(zones, update) == dns.rcode.NOTZONE
 
 
-def test_a_zone_that_is_none_of_ours_is_refused(zones: Zones) -> None:
+def test_a_zone_that_is_none_of_ours_is_refused(zones: InMemoryDnsZones) -> None:
     update = change("www.example.test.")
     update.add(NAME, 60, "TXT", "one")
     assert send(zones, update) == dns.rcode.NOTAUTH
 
 
-def test_an_answer_that_does_not_fit_is_cut_and_says_so(zones: Zones) -> None:
+def test_an_answer_that_does_not_fit_is_cut_and_says_so(zones: InMemoryDnsZones) -> None:
     for number in range(20):
         update = change()
         update.add(NAME, 60, "TXT", f"{number:0>60}")
@@ -185,23 +185,23 @@ def test_an_answer_that_does_not_fit_is_cut_and_says_so(zones: Zones) -> None:
         assert len(whole.answer[0]) == 20
 
 
-def test_whole_zones_and_other_operations_are_not_given(zones: Zones) -> None:
+def test_whole_zones_and_other_operations_are_not_given(zones: InMemoryDnsZones) -> None:
     assert ask(zones, "example.test.", "AXFR").rcode() == dns.rcode.REFUSED
     notify = dns.message.make_query("example.test.", "SOA")
     notify.set_opcode(dns.opcode.NOTIFY)
-    wire = zones.answer_untrusted(notify.to_wire())
+    wire = zones.respond_to_dns_message(notify.to_wire())
     assert wire is not None
     assert dns.message.from_wire(wire).rcode() == dns.rcode.NOTIMP
 
 
-def test_answers_are_not_answered(zones: Zones) -> None:
+def test_answers_are_not_answered(zones: InMemoryDnsZones) -> None:
     response = dns.message.make_response(dns.message.make_query("example.test.", "A"))
-    assert zones.answer_untrusted(response.to_wire()) is None
+    assert zones.respond_to_dns_message(response.to_wire()) is None
 
 
 @given(st.binary(max_size=600))
 def test_no_bytes_make_it_raise(wire: bytes) -> None:
-    answer = Zones(KEY).answer_untrusted(wire, 512)
+    answer = InMemoryDnsZones(KEY).respond_to_dns_message(wire, 512)
     assert answer is None or answer[:2] == wire[:2]
 
 
@@ -217,5 +217,5 @@ def test_no_damage_to_a_good_message_makes_it_raise(at: int, junk: bytes, update
         message.add(NAME, 60, "TXT", "one")
     wire = bytearray(message.to_wire())
     wire[at : at + len(junk)] = junk
-    answer = Zones(KEY).answer_untrusted(bytes(wire), 512)
+    answer = InMemoryDnsZones(KEY).respond_to_dns_message(bytes(wire), 512)
     assert answer is None or answer[:2] == bytes(wire[:2])

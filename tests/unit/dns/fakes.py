@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 import trio
 
-from acme_manager.dns.propagation import Timing
+from acme_manager.dns.propagation import PropagationTiming
 from acme_manager.errors import DnsFailed
 
 
@@ -22,8 +22,8 @@ class MemoryProvider:
     busiest: int = 0
 
     @property
-    def timing(self) -> Timing:
-        return Timing(timeout=5.0, interval=1.0)
+    def timing(self) -> PropagationTiming:
+        return PropagationTiming(timeout=5.0, interval=1.0)
 
     async def put_txt(self, name: str, value: str) -> None:
         await self._work("put", name, value)

@@ -14,15 +14,15 @@ from pathlib import Path
 import attrs
 
 from acme_manager import dns
-from acme_manager.dns.lego_providers import lego_providers
-from acme_manager.dns.propagation import Timing
+from acme_manager.dns.lego_providers import load_lego_providers
+from acme_manager.dns.propagation import PropagationTiming
 
 TABLE = Path(str(dns.__file__)).parent / "data" / "lego_providers.txt"
 _LOADS = re.compile(rb"\x48\x8d\x1d(.{4})\xb9(.{4})(?:\x48\xbf(.{8})|\xbf(.{4}))", re.DOTALL)
 _NAME = re.compile(rb"[A-Z0-9_]+_(?:PROPAGATION_TIMEOUT|POLLING_INTERVAL)")
 _VERSION = re.compile(rb"github\.com/go-acme/lego/v\d+\tv([0-9.]+)\t")
 _HEAD = re.compile(r"^(\S+) (\S+) [0-9]+/[0-9]+", re.MULTILINE)
-_OTHERS = Timing(timeout=60, interval=2)  # lego's, for providers without variables of their own
+_OTHERS = PropagationTiming(timeout=60, interval=2)  # lego's, for providers without variables of their own
 _LOADED, _EXECUTABLE = 1, 1
 
 
@@ -74,7 +74,7 @@ def updated(text: str, library: bytes) -> str:
     assert version is not None
 
     def timed(head: re.Match[str]) -> str:
-        prefixes = lego_providers()[head[1].split(",")[0]].prefixes
+        prefixes = load_lego_providers()[head[1].split(",")[0]].prefixes
         timeout, interval = (
             next((known[f"{one}_{name}"] for one in prefixes if f"{one}_{name}" in known), default)
             for name, default in (

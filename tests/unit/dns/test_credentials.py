@@ -13,7 +13,7 @@ from trio.testing import MockClock
 
 from acme_manager.config.model import (
     AUTO,
-    Common,
+    CommonConfig,
     Config,
     DnsConfig,
     DnsCredentials,
@@ -21,17 +21,17 @@ from acme_manager.config.model import (
     SecretSource,
     VaultConfig,
 )
-from acme_manager.dns.credentials import Choice, Secrets, choose
+from acme_manager.dns.credentials import DnsCredentialsReader, DnsProviderBinding, select_provider_bindings
 from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.providers import PatientProvider
-from acme_manager.dns.registry import Registry
-from acme_manager.dns.solver import DnsSolvers
-from acme_manager.dns.sources.builtin import BuiltIn
-from acme_manager.domain.causes import classify
+from acme_manager.dns.providers import DnsProviderWithTiming
+from acme_manager.dns.registry import DnsProviderRegistry
+from acme_manager.dns.solver import DnsSolverFactory
+from acme_manager.dns.sources.builtin import BuiltInProviderSource
+from acme_manager.domain.causes import classify_issuance_error
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import ConfigInvalid, DnsFailed, InvalidRequest
 from acme_manager.ports.challenges import Challenge
-from acme_manager.ports.storage import Versioned
+from acme_manager.ports.storage import VersionedValue
 from tests.fakes.storage import MemoryStorage
 from tests.unit.dns.fakes import MemoryProvider
 from tests.unit.services.world import FixedClock
@@ -50,15 +50,17 @@ def a_set(name: str, *zones: str, provider: str = "memory", **more: Any) -> DnsC
 @pytest.mark.parametrize(
     ("wanted", "expected"),
     [
-        ("memory", Choice("memory", "corp")),
-        (AUTO, Choice("memory", "corp")),
-        ("other", Choice("other", "other-example")),
-        ("wide", Choice("memory", "wide")),
-        ("unbound", Choice("memory", "unbound")),
-        ("third", Choice("third")),
+        ("memory", DnsProviderBinding("memory", "corp")),
+        (AUTO, DnsProviderBinding("memory", "corp")),
+        ("other", DnsProviderBinding("other", "other-example")),
+        ("wide", DnsProviderBinding("memory", "wide")),
+        ("unbound", DnsProviderBinding("memory", "unbound")),
+        ("third", DnsProviderBinding("third")),
     ],
 )
-def test_the_set_is_the_one_named_or_that_of_the_provider_for_the_longest_zone(wanted: str, expected: Choice) -> None:
+def test_the_set_is_the_one_named_or_that_of_the_provider_for_the_longest_zone(
+    wanted: str, expected: DnsProviderBinding
+) -> None:
     known = sets(
         a_set("wide", "example"),
         a_set("corp", "corp.example"),
@@ -66,57 +68,62 @@ def test_the_set_is_the_one_named_or_that_of_the_provider_for_the_longest_zone(w
         a_set("other-example", "example", provider="other"),
         a_set("unbound"),
     )
-    assert choose(known, wanted, NAME, "alice") == [expected]
+    assert select_provider_bindings(known, wanted, NAME, "alice") == [expected]
 
 
 def test_a_set_is_used_for_its_zones_and_by_its_owners_only() -> None:
     known = sets(a_set("corp", "corp.example", owners=("team-*",)), a_set("wide", "example"))
-    assert choose(known, AUTO, NAME, "team-web") == [Choice("memory", "corp")]
-    assert choose(known, AUTO, NAME, "alice") == [Choice("memory", "wide")]
+    assert select_provider_bindings(known, AUTO, NAME, "team-web") == [DnsProviderBinding("memory", "corp")]
+    assert select_provider_bindings(known, AUTO, NAME, "alice") == [DnsProviderBinding("memory", "wide")]
     with pytest.raises(
         DnsFailed, match=r"'corp' are limited to corp\.example, which does not include _acme-challenge\.b\.test"
     ):
-        choose(known, "corp", "_acme-challenge.b.test", "team-web")
+        select_provider_bindings(known, "corp", "_acme-challenge.b.test", "team-web")
     unknown = r"no DNS credentials are configured for the zone of _acme-challenge\.b\.test"
     with pytest.raises(DnsFailed, match=unknown) as caught:
-        choose(known, AUTO, "_acme-challenge.b.test", "alice")
-    assert classify(caught.value).name == "unknown_zone"
+        select_provider_bindings(known, AUTO, "_acme-challenge.b.test", "alice")
+    assert classify_issuance_error(caught.value).name == "unknown_zone"
 
 
 def test_a_mistyped_zone_is_suggested_if_the_owner_may_use_it() -> None:
     known = sets(a_set("corp", "example.com", owners=("team-*",)))
     with pytest.raises(DnsFailed, match=r"; did you mean '_acme-challenge\.example\.com'\?"):
-        choose(known, AUTO, "_acme-challenge.exmaple.com", "team-web")
+        select_provider_bindings(known, AUTO, "_acme-challenge.exmaple.com", "team-web")
     with pytest.raises(DnsFailed, match=r"dns_credentials in config\.yml$"):
-        choose(known, AUTO, "_acme-challenge.exmaple.com", "alice")
+        select_provider_bindings(known, AUTO, "_acme-challenge.exmaple.com", "alice")
 
 
 def test_a_set_does_not_exist_for_owners_who_may_not_use_it() -> None:
     known = sets(a_set("corp", owners=("bob",)), a_set("rfc2136", owners=("bob",)))
-    shared = DnsSolvers(DnsConfig(), {}, DnsMetrics(CollectorRegistry()), credentials=known)
+    shared = DnsSolverFactory(DnsConfig(), {}, DnsMetrics(CollectorRegistry()), credentials=known)
     refusals = []
     for name in ("corp", "gone"):
         with pytest.raises(InvalidRequest, match=f"DNS provider '{name}' does not exist; ") as refused:
-            shared.solver(name, "alice")
+            shared.create_solver(name, "alice")
         refusals.append(str(refused.value).replace(name, "…"))
     assert refusals[0] == refusals[1]
     with pytest.raises(InvalidRequest):  # not with the variables of the environment instead
-        shared.solver("rfc2136", "alice")
-    assert shared.solver("corp", "bob").type == "dns-01"
+        shared.create_solver("rfc2136", "alice")
+    assert shared.create_solver("corp", "bob").type == "dns-01"
 
 
 def test_owners_are_told_apart_by_case_only_if_both_exist() -> None:
     known = sets(a_set("corp", owners=("eve", "team-*")), a_set("sloppy", owners=("EVE",)))
-    shared = DnsSolvers(DnsConfig(), {}, DnsMetrics(CollectorRegistry()), credentials=known)
-    assert {shared.solver("corp", owner).type for owner in ("eve", "Eve", "team-a", "Team-A")} == {"dns-01"}
+    shared = DnsSolverFactory(DnsConfig(), {}, DnsMetrics(CollectorRegistry()), credentials=known)
+    assert {shared.create_solver("corp", owner).type for owner in ("eve", "Eve", "team-a", "Team-A")} == {"dns-01"}
     twins = {"eve": ["Eve"], "Eve": ["eve"]}
-    shared.twins = lambda owner: twins.get(owner, [])
-    assert shared.solver("corp", "eve").type == shared.solver("corp", "Team-A").type == "dns-01"
+    shared.find_confusable_owners = lambda owner: twins.get(owner, [])
+    assert shared.create_solver("corp", "eve").type == shared.create_solver("corp", "Team-A").type == "dns-01"
     with pytest.raises(InvalidRequest, match="'corp' does not exist"):
-        shared.solver("corp", "Eve")
-    assert {shared.solver("sloppy", owner).type for owner in twins} == {"dns-01"}, "nobody knows which one is meant"
+        shared.create_solver("corp", "Eve")
+    assert {shared.create_solver("sloppy", owner).type for owner in twins} == {"dns-01"}, (
+        "nobody knows which one is meant"
+    )
     zoned = sets(a_set("corp", "corp.example", owners=("eve",)), a_set("wide", "example"))
-    chosen = {owner: choose(zoned, AUTO, NAME, owner, shared.twins)[0].credentials for owner in twins}
+    chosen = {
+        owner: select_provider_bindings(zoned, AUTO, NAME, owner, shared.find_confusable_owners)[0].credentials
+        for owner in twins
+    }
     assert chosen == {"eve": "corp", "Eve": "wide"}
 
 
@@ -127,33 +134,33 @@ class Place:
     made: list[tuple[str, Mapping[str, str]]] = attrs.field(factory=list)
     providers: dict[str, MemoryProvider] = attrs.field(factory=dict)
 
-    def factory(self, name: str, environ: Mapping[str, str], _lookup: object) -> PatientProvider:
+    def factory(self, name: str, environ: Mapping[str, str], _lookup: object) -> DnsProviderWithTiming:
         self.made.append((name, environ))
         return self.providers.setdefault(environ.get("WHO", "environment"), MemoryProvider())
 
-    def solvers(self, *credentials: DnsCredentials) -> DnsSolvers:
+    def solvers(self, *credentials: DnsCredentials) -> DnsSolverFactory:
         offline = DnsConfig(follow_cname=False, ask_authoritative=False)
-        registry = Registry([BuiltIn({"memory": self.factory, "other": self.factory})])
+        registry = DnsProviderRegistry([BuiltInProviderSource({"memory": self.factory, "other": self.factory})])
         environ = {"SECRET_OF_THE_PROCESS": "p"}
-        return DnsSolvers(offline, environ, DnsMetrics(CollectorRegistry()), registry, sets(*credentials))
+        return DnsSolverFactory(offline, environ, DnsMetrics(CollectorRegistry()), registry, sets(*credentials))
 
 
 async def test_one_order_in_two_zones_is_written_with_two_sets_and_removed_by_another_process() -> None:
     place = Place()
     both = (a_set("a", "a.test", env={"WHO": "a"}), a_set("b", "b.test", env={"WHO": "b"}))
-    solver = place.solvers(*both).solver("memory", "alice")
+    solver = place.solvers(*both).create_solver("memory", "alice")
     challenges = [
         Challenge(parse_identifier(f"www.{zone}"), "dns-01", zone, f"{zone}.key") for zone in ("a.test", "b.test")
     ]
-    planned = await solver.plan(challenges)
+    planned = await solver.plan_records(challenges)
     assert [trace["credentials"] for trace in planned] == ["a", "b"]
-    async with solver.presented(planned):
+    async with solver.present(planned):
         assert [name for name, _ in place.providers["a"].records] == ["_acme-challenge.www.a.test"]
         assert [name for name, _ in place.providers["b"].records] == ["_acme-challenge.www.b.test"]
         before = {who: set(one.records) for who, one in place.providers.items()}
     for who, records in before.items():
         place.providers[who].records |= records  # as if the process had died
-    await place.solvers(*both).solver("memory", "alice").remove(planned)
+    await place.solvers(*both).create_solver("memory", "alice").remove_records(planned)
     assert {who: one.records for who, one in place.providers.items()} == {"a": set(), "b": set()}
     assert all("SECRET_OF_THE_PROCESS" not in environ for _, environ in place.made)
 
@@ -161,11 +168,11 @@ async def test_one_order_in_two_zones_is_written_with_two_sets_and_removed_by_an
 async def test_nothing_is_written_unless_every_secret_can_be_read() -> None:
     place = Place()
     broken = a_set("b", "b.test", env_from={"TOKEN": SecretSource("/nowhere/token")})
-    solver = place.solvers(a_set("a", "a.test", env={"WHO": "a"}), broken).solver("memory")
+    solver = place.solvers(a_set("a", "a.test", env={"WHO": "a"}), broken).create_solver("memory")
     challenges = [Challenge(parse_identifier(zone), "dns-01", zone, f"{zone}.key") for zone in ("a.test", "b.test")]
-    planned = await solver.plan(challenges)
+    planned = await solver.plan_records(challenges)
     with pytest.raises(DnsFailed, match="DNS credentials 'b': TOKEN from file:/nowhere/token: No such file"):
-        async with solver.presented(planned):
+        async with solver.present(planned):
             pytest.fail("not reached")
     assert place.providers["a"].calls == []
 
@@ -174,11 +181,11 @@ async def test_a_second_set_for_a_zone_that_no_longer_works_ends_no_order() -> N
     place = Place()
     good, gone = a_set("a", "a.test", env={"WHO": "a"}), a_set("b", "a.test", env={"WHO": "b"})
     unread = a_set("c", "a.test", env_from={"TOKEN": SecretSource("/nowhere/token")})
-    solver = place.solvers(good, gone, unread).solver("memory")
-    planned = await solver.plan([Challenge(parse_identifier("a.test"), "dns-01", "t", "t.key")])
+    solver = place.solvers(good, gone, unread).create_solver("memory")
+    planned = await solver.plan_records([Challenge(parse_identifier("a.test"), "dns-01", "t", "t.key")])
     place.providers["b"] = MemoryProvider(foreign={"_acme-challenge.a.test"})
     with capture_logs() as logs:
-        async with solver.presented(planned):
+        async with solver.present(planned):
             assert len(place.providers["a"].records) == 1
     told = [one["reason"] for one in logs if "additional DNS provider did not write" in one["event"]]
     assert sorted(told) == [
@@ -193,7 +200,7 @@ class Vault(MemoryStorage):
         super().__init__(FixedClock())
         self.reads: list[str] = []
 
-    async def get(self, key: str, version: int | None = None) -> Versioned:
+    async def get(self, key: str, version: int | None = None) -> VersionedValue:
         self.reads.append(key)
         return await super().get(key, version)
 
@@ -208,7 +215,7 @@ async def test_values_come_from_the_file_from_vault_and_from_the_configuration(t
         env_from={"B": SecretSource(str(tmp_path / "key")), "C": SecretSource("dns/corp", "token")},
         vault="dns/corp",
     )
-    found = await Secrets(storage).variables(credentials)
+    found = await DnsCredentialsReader(storage).read_variables(credentials)
     assert found == {"token": "t0ken", "TTL": "60", "A": "of the configuration", "B": "from a file", "C": "t0ken"}
     assert storage.reads == ["dns/corp"]
 
@@ -216,11 +223,11 @@ async def test_values_come_from_the_file_from_vault_and_from_the_configuration(t
 async def test_a_secret_is_read_again_after_five_seconds(autojump_clock: MockClock) -> None:
     storage = Vault()
     await storage.put("dns/corp", {"T": "old"}, expected=0)
-    secrets, credentials = Secrets(storage), a_set("corp", vault="dns/corp")
-    assert await secrets.variables(credentials) == {"T": "old"}
+    secrets, credentials = DnsCredentialsReader(storage), a_set("corp", vault="dns/corp")
+    assert await secrets.read_variables(credentials) == {"T": "old"}
     await storage.put("dns/corp", {"T": "new"}, expected=1)
     await trio.sleep(5)
-    assert await secrets.variables(credentials) == {"T": "new"}
+    assert await secrets.read_variables(credentials) == {"T": "new"}
 
 
 @pytest.mark.parametrize(
@@ -250,7 +257,7 @@ async def test_an_error_names_set_variable_and_place_and_no_value(more: dict[str
     storage = Vault()
     await storage.put("dns/corp", {"odd": ["s3cret"], "fine": "s3cret"}, expected=0)
     with pytest.raises(DnsFailed) as caught:
-        await Secrets(storage).variables(a_set("corp", **more))
+        await DnsCredentialsReader(storage).read_variables(a_set("corp", **more))
     assert str(caught.value) == f"DNS credentials 'corp': {message}"
 
 
@@ -258,22 +265,22 @@ async def test_a_change_of_the_configuration_that_breaks_a_set_is_refused_withou
     vault = VaultConfig(url="https://v", role_id="r", secret_id="s", secret_engine="kv", certificate_prefix="c")
     issuer = IssuerConfig(name="le", ca_dir_url="https://ca.example/dir", dns_challenge="corp")
     old = Config(
-        common=Common(),
+        common=CommonConfig(),
         issuers={"le": issuer},
         vault=vault,
         dns_credentials=sets(a_set("corp", provider="rfc2136", env={"RFC2136_NAMESERVER": "192.0.2.1"})),
     )
-    shared = DnsSolvers(old.dns, {}, DnsMetrics(CollectorRegistry()), credentials=old.dns_credentials)
+    shared = DnsSolverFactory(old.dns, {}, DnsMetrics(CollectorRegistry()), credentials=old.dns_credentials)
     bad = a_set("corp", provider="rfc2136", env={"RFC2136_NAMESERVER": "a b", "RFC2136_TSIG_SECRET": "s3cret"})
     gone = a_set("lost", provider="nope", vault="v")
     with pytest.raises(ConfigInvalid) as caught, capture_logs() as logs:
-        async with shared.prepared(old, attrs.evolve(old, dns_credentials=sets(bad, gone))):
+        async with shared.prepare_reconfiguration(old, attrs.evolve(old, dns_credentials=sets(bad, gone))):
             pytest.fail("it was taken to be ready")
-    assert sorted(one.where for one in caught.value.complaints) == [
+    assert sorted(one.where for one in caught.value.validation_errors) == [
         "dns_credentials.corp.env",
         "dns_credentials.lost.provider",
     ]
     assert "s3cret" not in str(caught.value) + str(logs)
     with pytest.raises(ConfigInvalid, match=r"issuer\.le\.dns_challenge: DNS provider 'corp' does not exist"):
-        async with shared.prepared(old, attrs.evolve(old, dns_credentials={})):
+        async with shared.prepare_reconfiguration(old, attrs.evolve(old, dns_credentials={})):
             pytest.fail("it was taken to be ready")

@@ -12,7 +12,12 @@ from pathlib import Path
 import pytest
 
 from acme_manager.config import dotenv
-from acme_manager.dns.lego_providers import lego_providers, misspelt, own_timing, own_variables
+from acme_manager.dns.lego_providers import (
+    collect_provider_variables,
+    find_misspelled_cloud_variables,
+    load_lego_providers,
+    read_propagation_timing,
+)
 from acme_manager.errors import ConfigInvalid
 from tests.unit.dns import lego
 
@@ -27,14 +32,14 @@ ASKS_THE_NETWORK = {"azure", "azuredns", "gcloud"}  # when it is set up, for cre
 
 
 def test_there_are_more_than_200_providers_and_no_name_is_used_twice() -> None:
-    table = lego_providers()
-    names = [name for one in set(table.values()) for name in (one.name, *one.also)]
+    table = load_lego_providers()
+    names = [name for one in set(table.values()) for name in (one.name, *one.aliases)]
     assert len(names) == len(set(names)) == len(table)
     assert len({one.name for one in table.values()}) > 200
 
 
 def test_lego_knows_every_name_of_the_table_and_misses_no_variable_that_the_table_lacks() -> None:
-    names = sorted(set(lego_providers()) - ASKS_THE_NETWORK)
+    names = sorted(set(load_lego_providers()) - ASKS_THE_NETWORK)
     command = [sys.executable, "-I", "-c", PROBE]
     env = {"HOME": "/nonexistent"}
     done = subprocess.run(command, input=json.dumps(names), env=env, capture_output=True, text=True, check=True)
@@ -45,7 +50,7 @@ def test_lego_knows_every_name_of_the_table_and_misses_no_variable_that_the_tabl
         name: variables
         for name, error in said.items()
         for found in re.findall(r"information are missing: ([A-Z0-9_,]+)", error)
-        if (variables := [one for one in found.split(",") if not lego_providers()[name].reads(one)])
+        if (variables := [one for one in found.split(",") if not load_lego_providers()[name].reads_variable(one)])
     }
     assert not missing
 
@@ -75,8 +80,8 @@ def test_a_env_file_of_the_go_original_gives_a_provider_its_own_variables(
     tmp_path: Path, name: str, text: str, expected: set[str]
 ) -> None:
     (tmp_path / ".env").write_text(text)
-    environ = dotenv.overlay({"PATH": "/bin", "HOME": "/root"}, dotenv.read(tmp_path / ".env"))
-    assert set(own_variables(lego_providers()[name], environ)) == expected
+    environ = dotenv.merge_environment({"PATH": "/bin", "HOME": "/root"}, dotenv.read_dotenv(tmp_path / ".env"))
+    assert set(collect_provider_variables(load_lego_providers()[name], environ)) == expected
 
 
 @pytest.mark.parametrize(
@@ -91,8 +96,8 @@ def test_a_variable_that_is_meant_for_a_provider_and_means_nothing_to_it_is_name
     name: str, variable: str, hint: str
 ) -> None:
     with pytest.raises(ConfigInvalid) as caught:
-        own_variables(lego_providers()[name], {variable: "the secret"})
-    (complaint,) = caught.value.complaints
+        collect_provider_variables(load_lego_providers()[name], {variable: "the secret"})
+    (complaint,) = caught.value.validation_errors
     assert complaint.where == variable
     assert hint in complaint.message
     assert "the secret" not in str(caught.value)
@@ -105,30 +110,34 @@ def test_a_variable_that_is_meant_for_a_provider_and_means_nothing_to_it_is_name
 def test_a_file_can_have_the_value_of_every_variable_whichever_library_reads_it(
     tmp_path: Path, name: str, variable: str
 ) -> None:
-    provider, file = lego_providers()[name], tmp_path / "secret"
+    provider, file = load_lego_providers()[name], tmp_path / "secret"
     file.write_text("made-up\n")
-    assert own_variables(provider, {f"{variable}_FILE": str(file)}) == {variable: "made-up"}
-    assert own_variables(provider, {f"{variable}_FILE": str(file), variable: "set"}) == {variable: "set"}
+    assert collect_provider_variables(provider, {f"{variable}_FILE": str(file)}) == {variable: "made-up"}
+    assert collect_provider_variables(provider, {f"{variable}_FILE": str(file), variable: "set"}) == {variable: "set"}
     with pytest.raises(ConfigInvalid, match=f"{variable}_FILE.*No such file"):
-        own_variables(provider, {f"{variable}_FILE": str(tmp_path / "missing")})
+        collect_provider_variables(provider, {f"{variable}_FILE": str(tmp_path / "missing")})
 
 
 def test_variables_that_specify_a_file_by_themselves_stay_as_they_are() -> None:
     environ = {"AWS_WEB_IDENTITY_TOKEN_FILE": "/token", "AWS_SHARED_CREDENTIALS_FILE": "/credentials"}
-    assert own_variables(lego_providers()["route53"], environ) == environ
+    assert collect_provider_variables(load_lego_providers()["route53"], environ) == environ
 
 
 def test_a_misspelt_variable_of_a_cloud_is_named_and_those_of_its_other_programs_are_not() -> None:
     others = {"AWS_STS_REGIONAL_ENDPOINTS": "regional", "AWS_ENDPOINT_URL_SQS": "http://sqs", "AWS_PAGER": "less"}
     environ = {"AWS_HOSTED_ZONEID": "Z1", "AWS_REGION": "eu-west-1", **others}
-    assert own_variables(lego_providers()["route53"], environ) == environ
-    (found,) = misspelt("route53", environ)
+    assert collect_provider_variables(load_lego_providers()["route53"], environ) == environ
+    (found,) = find_misspelled_cloud_variables("route53", environ)
     assert (found.where, found.message.rpartition("; ")[2]) == ("AWS_HOSTED_ZONEID", "did you mean AWS_HOSTED_ZONE_ID?")
-    assert misspelt("ovh", environ) == misspelt("no-such-provider", environ) == []
+    assert (
+        find_misspelled_cloud_variables("ovh", environ)
+        == find_misspelled_cloud_variables("no-such-provider", environ)
+        == []
+    )
 
 
 def test_files_have_absolute_names_since_a_plugin_runs_elsewhere() -> None:
-    found = own_variables(lego_providers()["transip"], {"TRANSIP_PRIVATE_KEY_PATH": "key.pem"})
+    found = collect_provider_variables(load_lego_providers()["transip"], {"TRANSIP_PRIVATE_KEY_PATH": "key.pem"})
     assert found == {"TRANSIP_PRIVATE_KEY_PATH": str(Path("key.pem").absolute())}
 
 
@@ -142,8 +151,10 @@ def test_the_table_has_the_version_and_the_timing_of_the_lego_that_is_installed(
 
 
 def test_a_provider_waits_as_long_as_lego_would() -> None:
-    assert own_timing(lego_providers()["namecheap"], {}).timeout == 3600
-    changed = own_timing(lego_providers()["cloudflare"], {"CF_PROPAGATION_TIMEOUT": "7", "CF_POLLING_INTERVAL": "1"})
+    assert read_propagation_timing(load_lego_providers()["namecheap"], {}).timeout == 3600
+    changed = read_propagation_timing(
+        load_lego_providers()["cloudflare"], {"CF_PROPAGATION_TIMEOUT": "7", "CF_POLLING_INTERVAL": "1"}
+    )
     assert (changed.timeout, changed.interval) == (7, 1)
     with pytest.raises(ConfigInvalid, match="OVH_PROPAGATION_TIMEOUT"):
-        own_timing(lego_providers()["ovh"], {"OVH_PROPAGATION_TIMEOUT": "soon"})
+        read_propagation_timing(load_lego_providers()["ovh"], {"OVH_PROPAGATION_TIMEOUT": "soon"})

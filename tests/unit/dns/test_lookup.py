@@ -13,16 +13,16 @@ from dns.rdatatype import RdataType
 from trio.testing import MockClock
 
 from acme_manager.config.model import DnsConfig, DnsZone
-from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.query import NoReply, Server, has_route
+from acme_manager.dns.lookup import DnsLookup
+from acme_manager.dns.query import DnsServer, NoDnsResponse, has_route
 from acme_manager.errors import DnsFailed
 from tests.fakes.clock import elapsed
 from tests.fakes.zones import ServedLookup
 
 
 def test_configured_resolvers_come_in_their_order_with_their_ports() -> None:
-    lookup = Lookup(DnsConfig(resolvers=(("192.0.2.2", 5353), ("192.0.2.1", 53))))
-    assert lookup.resolvers("example.com") == (Server("192.0.2.2", 5353), Server("192.0.2.1", 53))
+    lookup = DnsLookup(DnsConfig(resolvers=(("192.0.2.2", 5353), ("192.0.2.1", 53))))
+    assert lookup.get_resolvers("example.com") == (DnsServer("192.0.2.2", 5353), DnsServer("192.0.2.1", 53))
 
 
 def test_without_configured_resolvers_the_systems_are_used(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -30,7 +30,7 @@ def test_without_configured_resolvers_the_systems_are_used(monkeypatch: pytest.M
         nameservers = ("192.0.2.7", "2001:db8::7")
 
     monkeypatch.setattr(dns.resolver, "Resolver", System)
-    assert Lookup(DnsConfig()).resolvers("example.com") == (Server("192.0.2.7"), Server("2001:db8::7"))
+    assert DnsLookup(DnsConfig()).get_resolvers("example.com") == (DnsServer("192.0.2.7"), DnsServer("2001:db8::7"))
 
 
 def test_no_resolver_at_all_is_an_error_that_names_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -39,7 +39,7 @@ def test_no_resolver_at_all_is_an_error_that_names_the_variable(monkeypatch: pyt
 
     monkeypatch.setattr(dns.resolver, "Resolver", none)
     with pytest.raises(DnsFailed, match="or set ACME_MANAGER_DNS_RESOLVERS"):
-        _ = Lookup(DnsConfig()).resolvers("example.com")
+        _ = DnsLookup(DnsConfig()).get_resolvers("example.com")
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ _acme-challenge.one CNAME one.wild.test.
         "lost.test": "* CNAME a.circle.test.",
         "circle.test": "a CNAME b\nb CNAME a",
     }
-    assert await ServedLookup({"example.test": zone, **others}).places(name) == tuple(places)
+    assert await ServedLookup({"example.test": zone, **others}).find_txt_record_targets(name) == tuple(places)
 
 
 class HalfReached(ServedLookup):
@@ -79,9 +79,9 @@ class HalfReached(ServedLookup):
 
     lost = 0
 
-    async def ask(self, server: Server, name: str, kind: RdataType, *, recurse: bool, **more: Any) -> Message:
+    async def ask(self, server: DnsServer, name: str, kind: RdataType, *, recurse: bool, **more: Any) -> Message:
         if not recurse and ip_address(server.address).version == self.lost:
-            raise NoReply("did not respond")
+            raise NoDnsResponse("did not respond")
         return await super().ask(server, name, kind, recurse=recurse, **more)
 
 
@@ -99,30 +99,30 @@ class HalfReached(ServedLookup):
 async def test_name_servers_are_asked_at_an_address_that_this_host_can_reach(
     monkeypatch: pytest.MonkeyPatch, routed: set[int], lost: int, asked: str
 ) -> None:
-    async def has_route(server: Server) -> bool:
+    async def has_route(server: DnsServer) -> bool:
         await trio.lowlevel.checkpoint()
         return ip_address(server.address).version in routed
 
     monkeypatch.setattr("acme_manager.dns.query.has_route", has_route)
     lookup = HalfReached({"example.test": "ns AAAA 2001:db8::1"})
     lookup.lost = lost
-    servers = await lookup.authoritative("www.example.test")
+    servers = await lookup.find_authoritative_servers("www.example.test")
     assert [one.address for one in servers] == [asked]
 
 
 async def test_a_way_to_a_server_is_known_without_sending_anything() -> None:
     with trio.socket.socket(type=trio.socket.SOCK_DGRAM) as silent:
         await silent.bind(("127.0.0.1", 0))
-        assert await has_route(Server(*silent.getsockname()))
+        assert await has_route(DnsServer(*silent.getsockname()))
         with pytest.raises(trio.TooSlowError), trio.fail_after(0.05):
             await silent.recv(1)
 
 
 async def test_signatures_that_a_resolver_rejects_are_told_from_a_resolver_that_fails() -> None:
     lookup = ServedLookup({"example.test": "", "other.test": ""})
-    await lookup.check_signatures("www.example.test")
+    await lookup.check_dnssec_signatures("www.example.test")
     lookup.bogus = {"example.test"}
-    for look in (lookup.check_signatures, lookup.places):
+    for look in (lookup.check_dnssec_signatures, lookup.find_txt_record_targets):
         with pytest.raises(DnsFailed) as caught:
             await look("www.example.test")
         assert caught.value.cause == "dnssec"
@@ -130,22 +130,22 @@ async def test_signatures_that_a_resolver_rejects_are_told_from_a_resolver_that_
             "127.0.0.1:53 rejects the DNSSEC signatures (SERVFAIL, but it answers with validation disabled): "
             "signature expired (extended error 7)"
         )
-    await lookup.check_signatures("www.other.test")
+    await lookup.check_dnssec_signatures("www.other.test")
 
 
 async def test_a_resolver_that_fails_for_a_name_without_records_is_asked_for_those_above() -> None:
     lookup = ServedLookup({"example.test": "_acme-challenge.st CNAME st.auth.test.", "auth.test": ""})
     lookup.failing = {"st.example.test"}
-    assert await lookup.places("_acme-challenge.st.example.test") == ("st.auth.test",)
+    assert await lookup.find_txt_record_targets("_acme-challenge.st.example.test") == ("st.auth.test",)
     lookup.failing = {"www.example.org", "example.org", "org"}
     with pytest.raises(DnsFailed, match=r"SOA record of www\.example\.org can't .*SERVFAIL"):
-        await lookup.places("_acme-challenge.www.example.org")
+        await lookup.find_txt_record_targets("_acme-challenge.www.example.org")
 
 
 class BehindRouter(ServedLookup):
     """The resolver keeps `home.test` for its own network; the server of `test` refers to the one in the world."""
 
-    async def ask(self, server: Server, name: str, kind: RdataType, *, recurse: bool, **more: Any) -> Message:
+    async def ask(self, server: DnsServer, name: str, kind: RdataType, *, recurse: bool, **more: Any) -> Message:
         if not name.endswith("home.test") or server.name == "ns.world.test":
             return await super().ask(server, name, kind, recurse=recurse, **more)
         answer = make_response(make_query(name, kind))
@@ -159,10 +159,10 @@ class BehindRouter(ServedLookup):
 async def test_a_zone_that_the_resolver_hides_is_found_where_its_parent_says(autojump_clock: MockClock) -> None:
     lookup = BehindRouter({"test": "", "world.test": "", "home.test": ""})
     name = "_acme-challenge.nas.home.test"
-    assert await lookup.zone_of(name) == "home.test"
+    assert await lookup.find_zone(name) == "home.test"
     for _ in range(2):
-        assert [one.name for one in await lookup.authoritative(name)] == ["ns.world.test"]
-        assert [one.name for one in await lookup.guides(name)] == ["ns.world.test"]
+        assert [one.name for one in await lookup.find_authoritative_servers(name)] == ["ns.world.test"]
+        assert [one.name for one in await lookup.select_servers_for_zone_detection(name)] == ["ns.world.test"]
         await trio.sleep(301)  # what was found is forgotten
 
 
@@ -173,13 +173,13 @@ class Reported(ServedLookup):
     lost = False
 
     async def ask(
-        self, server: Server, name: str, kind: RdataType, *, recurse: bool, among: int = 1, **more: Any
+        self, server: DnsServer, name: str, kind: RdataType, *, recurse: bool, among: int = 1, **more: Any
     ) -> Message:
         if recurse:
             self.remembered.add(name)
         elif self.lost:
             await trio.sleep(10 / among)
-            raise NoReply("did not respond")
+            raise NoDnsResponse("did not respond")
         return await super().ask(server, name, kind, recurse=recurse, **more)
 
 
@@ -191,11 +191,11 @@ async def test_no_resolver_learns_that_a_record_is_missing_just_before_it_is_wri
     name, config = "_acme-challenge.www.example.test", DnsConfig(resolvers=(("127.0.0.1", 53),), propagation_wait=wait)
     lookup = Reported({"example.test": "www A 192.0.2.7"}, config)
     lookup.remembered = set()
-    assert await lookup.places(name) == (name,)
+    assert await lookup.find_txt_record_targets(name) == (name,)
     assert name not in lookup.remembered
     lookup.lost = True
     if wait:  # which is for networks that reach nothing else
-        assert await lookup.places(name) == (name,)
+        assert await lookup.find_txt_record_targets(name) == (name,)
         assert name in lookup.remembered
         assert elapsed() < 3
 
@@ -204,4 +204,4 @@ async def test_error_names_the_setting_if_a_configured_server_does_not_serve_the
     zone = DnsZone(name="example.test", servers=(("127.0.0.2", 53),))
     lookup = ServedLookup({}, DnsConfig(resolvers=(("127.0.0.1", 53),), zones={"example.test": zone}))
     with pytest.raises(DnsFailed, match=r"127\.0\.0\.2:53\. dns_zones\.example\.test\.servers .*\.resolvers instead"):
-        await lookup.places("_acme-challenge.www.example.test")
+        await lookup.find_txt_record_targets("_acme-challenge.www.example.test")

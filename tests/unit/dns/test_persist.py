@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from acme_manager.dns.challenge import challenge_name, split_method
-from acme_manager.dns.persist import PersistRecord, PersistSolver
+from acme_manager.dns.challenge import get_challenge_record_name, split_challenge_type_and_provider
+from acme_manager.dns.persist import DnsPersistGrant, DnsPersistSolver
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge
@@ -20,7 +20,7 @@ from tests.fakes.dns import MemoryLookup
 AT = datetime(2026, 1, 1, tzinfo=UTC)
 NOW = int(AT.timestamp())
 ACCOUNT = "https://ca.test/acct/1"
-GRANT = PersistRecord(issuers=("ca.test", "other.test"), account=ACCOUNT)
+GRANT = DnsPersistGrant(issuers=("ca.test", "other.test"), account=ACCOUNT)
 WIDE = replace(GRANT, wildcard=True)
 
 
@@ -66,47 +66,47 @@ def challenge(name: str, *, wildcard: bool = False, issuers: tuple[str, ...] = G
         (WIDE, f"ca.test; accounturi={ACCOUNT}; policy=all", False),
     ],
 )
-def test_what_a_record_gives(grant: PersistRecord, value: str, given: bool) -> None:
-    assert grant.given(value, AT) is given
+def test_what_a_record_gives(grant: DnsPersistGrant, value: str, given: bool) -> None:
+    assert grant.is_granted_by(value, AT) is given
 
 
 @given(value=st.text())
 def test_no_text_is_more_than_a_no(value: str) -> None:
-    assert GRANT.given(value, AT) is False
+    assert GRANT.is_granted_by(value, AT) is False
 
 
 @pytest.mark.parametrize("grant", [GRANT, WIDE])
-def test_the_record_that_is_asked_for_is_enough(grant: PersistRecord) -> None:
-    assert grant.given(grant.value(), AT)
+def test_the_record_that_is_asked_for_is_enough(grant: DnsPersistGrant) -> None:
+    assert grant.is_granted_by(grant.format_txt_value(), AT)
 
 
 async def test_all_records_that_are_missing_are_told_and_the_others_not() -> None:
     lookup = MemoryLookup({"_validation-persist.a.test TXT": [f'"ca.test; " "accounturi={ACCOUNT}"']})
-    solver = PersistSolver(lambda: lookup, At())
-    assert await solver.plan([challenge("a.test")]) == ()
+    solver = DnsPersistSolver(lambda: lookup, At())
+    assert await solver.plan_records([challenge("a.test")]) == ()
     wanted = (
         f'create: _validation-persist.a.test. IN TXT "ca.test; accounturi={ACCOUNT}; policy=wildcard",'
         f' _validation-persist.b.test. IN TXT "ca.test; accounturi={ACCOUNT}"'
     )
     with pytest.raises(DnsFailed) as caught:
-        await solver.plan([challenge("a.test", wildcard=True), challenge("b.test")])
+        await solver.plan_records([challenge("a.test", wildcard=True), challenge("b.test")])
     assert str(caught.value).endswith(wanted)
     assert caught.value.cause == "input"
 
 
 async def test_a_ca_that_does_not_say_its_name_and_an_address_are_told() -> None:
-    solver = PersistSolver(lambda: MemoryLookup({}), At())
+    solver = DnsPersistSolver(lambda: MemoryLookup({}), At())
     for one in (challenge("a.test", issuers=()), challenge("192.0.2.1")):
         with pytest.raises(DnsFailed, match="needed to create a TXT record for"):
-            await solver.plan([one])
+            await solver.plan_records([one])
 
 
 async def test_nothing_is_written_and_nothing_of_others_is_taken_for_removed() -> None:
-    solver = PersistSolver(lambda: MemoryLookup({}), At())
-    async with solver.presented(()):
-        await solver.remove(())
+    solver = DnsPersistSolver(lambda: MemoryLookup({}), At())
+    async with solver.present(()):
+        await solver.remove_records(())
     with pytest.raises(DnsFailed, match="challenge type has since changed"):
-        await solver.remove([{"type": "dns-01"}])
+        await solver.remove_records([{"type": "dns-01"}])
 
 
 def test_the_name_of_dns_account_01_is_the_draft_s() -> None:
@@ -118,8 +118,8 @@ def test_the_name_of_dns_account_01_is_the_draft_s() -> None:
         "t.k",
         account="https://example.com/acme/acct/ExampleAccount",
     )
-    assert challenge_name(one) == "_ujmmovf2vn55tgye._acme-challenge.example.org"
-    assert challenge_name(attrs.evolve(one, type="dns-01")) == "_acme-challenge.example.org"
+    assert get_challenge_record_name(one) == "_ujmmovf2vn55tgye._acme-challenge.example.org"
+    assert get_challenge_record_name(attrs.evolve(one, type="dns-01")) == "_acme-challenge.example.org"
 
 
 @pytest.mark.parametrize(
@@ -133,4 +133,4 @@ def test_the_name_of_dns_account_01_is_the_draft_s() -> None:
     ],
 )
 def test_a_dns_challenge_may_name_a_method(text: str, expected: tuple[str, str]) -> None:
-    assert split_method(text) == expected
+    assert split_challenge_type_and_provider(text) == expected

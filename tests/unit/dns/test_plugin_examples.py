@@ -12,9 +12,9 @@ import trio
 from structlog.testing import capture_logs
 
 from acme_manager.config.model import Plugin
-from acme_manager.dns.plugin import PluginProvider, read_description
+from acme_manager.dns.plugin import PluginDnsProvider, parse_plugin_description
 from acme_manager.errors import DnsFailed
-from acme_manager.util.concurrency import background
+from acme_manager.util.concurrency import run_in_background
 from scripts.manual import blocks
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.plugins import plugin, plugin_runner
@@ -28,8 +28,10 @@ def example(folder: Path, text: str, **env: str) -> Plugin:
     return plugin(folder, body, first=first, env=env)
 
 
-def provider(plugin: Plugin) -> PluginProvider:
-    return PluginProvider(plugin=plugin, runner=plugin_runner(), zone_of=MemoryLookup({}, ("example.com",)).zone_of)
+def provider(plugin: Plugin) -> PluginDnsProvider:
+    return PluginDnsProvider(
+        plugin=plugin, runner=plugin_runner(), find_zone=MemoryLookup({}, ("example.com",)).find_zone
+    )
 
 
 def test_the_examples_are_no_longer_than_they_have_to_be() -> None:
@@ -38,7 +40,7 @@ def test_the_examples_are_no_longer_than_they_have_to_be() -> None:
 
 async def test_the_example_says_what_it_is(tmp_path: Path) -> None:
     done = await plugin_runner().run(example(tmp_path, DNS, API_TOKEN="t"), "describe", ["describe"])
-    found = read_description(done.said)
+    found = parse_plugin_description(done.output)
     assert found is not None
     assert len(found.required) == 1
     with capture_logs() as logs:
@@ -57,7 +59,7 @@ async def api(status: int, asked: list[str]) -> AsyncIterator[str]:
         await stream.aclose()
 
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    async with background(partial(trio.serve_listeners, answer, [listener])):
+    async with run_in_background(partial(trio.serve_listeners, answer, [listener])):
         yield f"http://127.0.0.1:{listener.socket.getsockname()[1]}"
 
 

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from acme_manager.config.model import Plugin
-from acme_manager.dns.plugin import PluginProvider, PluginSessions
+from acme_manager.dns.plugin import DnsPluginSessions, PluginDnsProvider
 from acme_manager.errors import DnsFailed
 from tests.integration.dns.shipped import runner
 from tests.parts.program import PATIENCE
@@ -33,7 +33,7 @@ async def no_zone(_name: str) -> str:
     return "example.test"
 
 
-def provider(folder: Path, body: str, timeout: float = 20.0) -> PluginProvider:
+def provider(folder: Path, body: str, timeout: float = 20.0) -> PluginDnsProvider:
     path = folder / "plugin.py"
     path.write_text(BEGIN + body)
     path.chmod(0o755)
@@ -44,14 +44,18 @@ def provider(folder: Path, body: str, timeout: float = 20.0) -> PluginProvider:
         timeout=timeout,
         env={"ZONE_FILE": str(folder / "zone")},
     )
-    return PluginProvider(
-        plugin=plugin, runner=runner(), zone_of=no_zone, interpreter=(sys.executable, "-I"), sessions=PluginSessions()
+    return PluginDnsProvider(
+        plugin=plugin,
+        runner=runner(),
+        find_zone=no_zone,
+        interpreter=(sys.executable, "-I"),
+        sessions=DnsPluginSessions(),
     )
 
 
 async def test_a_record_is_there_until_it_is_removed(tmp_path: Path) -> None:
     holding = provider(tmp_path, "hold()")
-    async with holding.lasting():
+    async with holding.open_session_scope():
         await holding.put_txt(NAME, "one")
         await holding.put_txt(NAME, "one")
         assert (tmp_path / "zone").read_text() == "one"
@@ -62,7 +66,7 @@ async def test_a_record_is_there_until_it_is_removed(tmp_path: Path) -> None:
 async def test_an_order_that_is_given_up_still_has_its_record_removed(tmp_path: Path) -> None:
     holding = provider(tmp_path, "hold()")
     with trio.CancelScope() as order:
-        async with holding.lasting():
+        async with holding.open_session_scope():
             await holding.put_txt(NAME, "one")
             order.cancel()
             try:
@@ -76,7 +80,7 @@ async def test_an_order_that_is_given_up_still_has_its_record_removed(tmp_path: 
 async def test_what_nobody_removed_ends_with_the_block(tmp_path: Path) -> None:
     holding = provider(tmp_path, "hold()\nimport time\ntime.sleep(3600)")
     with trio.fail_after(PATIENCE):
-        async with holding.lasting():
+        async with holding.open_session_scope():
             await holding.put_txt(NAME, "one")
 
 
@@ -90,14 +94,14 @@ async def test_what_nobody_removed_ends_with_the_block(tmp_path: Path) -> None:
 )
 async def test_a_record_that_was_not_written_is_an_error(tmp_path: Path, body: str, error: str) -> None:
     holding = provider(tmp_path, body, timeout=0.5 if "sleep" in body else 20.0)
-    async with holding.lasting():
+    async with holding.open_session_scope():
         with pytest.raises(DnsFailed, match=error):
             await holding.put_txt(NAME, "one")
 
 
 async def test_a_process_that_dies_while_it_holds_is_reported_when_the_record_is_to_go(tmp_path: Path) -> None:
     holding = provider(tmp_path, "os.remove = lambda _: os.kill(os.getpid(), 9)\nhold()")
-    async with holding.lasting():
+    async with holding.open_session_scope():
         await holding.put_txt(NAME, "one")
         with pytest.raises(DnsFailed, match="failed to hold the TXT record"):
             await holding.remove_txt(NAME, "one")

@@ -10,11 +10,11 @@ import trio
 from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
-from acme_manager.dns.credentials import Choice
+from acme_manager.dns.credentials import DnsProviderBinding
 from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.registry import Registry
-from acme_manager.dns.solver import DnsSolvers
-from acme_manager.dns.sources.builtin import BuiltIn
+from acme_manager.dns.registry import DnsProviderRegistry
+from acme_manager.dns.solver import DnsSolverFactory
+from acme_manager.dns.sources.builtin import BuiltInProviderSource
 from acme_manager.errors import DnsFailed
 from tests.unit.dns.fakes import MemoryProvider
 from tests.unit.dns.test_solver import OFFLINE, traces
@@ -40,9 +40,9 @@ def provider() -> Busy:
 
 
 @pytest.fixture
-def shared(provider: Busy) -> DnsSolvers:
-    registry = Registry([BuiltIn({"memory": lambda _name, _environ, _lookup: provider})])
-    return DnsSolvers(OFFLINE, {}, DnsMetrics(CollectorRegistry()), registry)
+def shared(provider: Busy) -> DnsSolverFactory:
+    registry = DnsProviderRegistry([BuiltInProviderSource({"memory": lambda _name, _environ, _lookup: provider})])
+    return DnsSolverFactory(OFFLINE, {}, DnsMetrics(CollectorRegistry()), registry)
 
 
 def unavailable(retry_after: float | None = None) -> DnsFailed:
@@ -50,52 +50,54 @@ def unavailable(retry_after: float | None = None) -> DnsFailed:
 
 
 async def test_a_provider_that_takes_few_changes_at_once_gets_few_and_that_is_remembered(
-    shared: DnsSolvers, provider: Busy, autojump_clock: MockClock
+    shared: DnsSolverFactory, provider: Busy, autojump_clock: MockClock
 ) -> None:
     provider.refuses = lambda: unavailable() if provider.busy > 2 else None
     many = traces(*(f"v{number}" for number in range(40)))
-    async with shared.solver("memory").presented(many):
+    async with shared.create_solver("memory").present(many):
         assert len(provider.records) == 40
     assert provider.records == set()
-    assert shared.records.paces[Choice("memory")].at_once == 2
+    assert shared.record_state.rate_limiters[DnsProviderBinding("memory")].max_concurrency == 2
 
     provider.calls.clear()
-    async with shared.solver("memory").presented(many):
+    async with shared.create_solver("memory").present(many):
         pass
     assert len(provider.calls) == 80  # nothing was refused
 
     await trio.sleep(600)
-    async with shared.solver("memory").presented(many):
+    async with shared.create_solver("memory").present(many):
         pass
     assert provider.busiest == 16
-    assert shared.records.paces[Choice("memory")].at_once == 2  # 4 were tried again, and refused
+    assert (
+        shared.record_state.rate_limiters[DnsProviderBinding("memory")].max_concurrency == 2
+    )  # 4 were tried again, and refused
 
 
 async def test_an_outage_is_outlasted_for_half_of_the_time_that_the_order_has(
-    shared: DnsSolvers, provider: Busy, autojump_clock: MockClock
+    shared: DnsSolverFactory, provider: Busy, autojump_clock: MockClock
 ) -> None:
     ends = trio.current_time() + 60
     provider.refuses = lambda: unavailable() if trio.current_time() < ends else None
     with trio.fail_after(200):
-        async with shared.solver("memory").presented(traces("a", "b")):
+        async with shared.create_solver("memory").present(traces("a", "b")):
             assert len(provider.records) == 2
 
     provider.refuses = unavailable
     began = trio.current_time()
     with trio.fail_after(100), pytest.raises(DnsFailed, match="database is locked"):
-        async with shared.solver("memory").presented(traces("a", "b")):
+        async with shared.create_solver("memory").present(traces("a", "b")):
             raise AssertionError("not reached")
     assert 30 < trio.current_time() - began < 60
 
 
 async def test_a_provider_that_says_when_to_come_again_is_left_alone_by_all_orders_until_then(
-    shared: DnsSolvers, provider: Busy, autojump_clock: MockClock
+    shared: DnsSolverFactory, provider: Busy, autojump_clock: MockClock
 ) -> None:
     ends = trio.current_time() + 30
     provider.refuses = lambda: unavailable(ends - trio.current_time()) if trio.current_time() < ends else None
 
     async def order(name: str) -> None:
-        async with shared.solver("memory").presented(traces(name)):
+        async with shared.create_solver("memory").present(traces(name)):
             assert trio.current_time() >= ends
 
     async with trio.open_nursery() as nursery:
@@ -106,14 +108,14 @@ async def test_a_provider_that_says_when_to_come_again_is_left_alone_by_all_orde
 
 
 async def test_who_has_too_little_time_is_told_at_once_when_to_come_again(
-    shared: DnsSolvers, provider: Busy, autojump_clock: MockClock
+    shared: DnsSolverFactory, provider: Busy, autojump_clock: MockClock
 ) -> None:
     provider.refuses = lambda: unavailable(300)
     for after in (0, 100):
         await trio.sleep(after)
         began = trio.current_time()
         with trio.fail_after(100), pytest.raises(DnsFailed, match="database is locked") as caught:
-            async with shared.solver("memory").presented(traces("a")):
+            async with shared.create_solver("memory").present(traces("a")):
                 raise AssertionError("not reached")
         assert trio.current_time() - began < 6
         assert caught.value.retry_after == pytest.approx(300 - after, abs=10)
@@ -121,22 +123,22 @@ async def test_who_has_too_little_time_is_told_at_once_when_to_come_again(
 
 
 async def test_a_refusal_that_will_not_pass_is_told_at_once(
-    shared: DnsSolvers, provider: Busy, autojump_clock: MockClock
+    shared: DnsSolverFactory, provider: Busy, autojump_clock: MockClock
 ) -> None:
     provider.refuses = lambda: DnsFailed("the key is wrong", cause="credentials")
     with pytest.raises(DnsFailed, match="the key is wrong"):
-        async with shared.solver("memory").presented(traces("a")):
+        async with shared.create_solver("memory").present(traces("a")):
             raise AssertionError("not reached")
     assert [call[0] for call in provider.calls] == ["put"]  # there is nothing to remove
 
 
-async def test_nothing_is_ordered_while_the_provider_takes_no_records(shared: DnsSolvers, provider: Busy) -> None:
+async def test_nothing_is_ordered_while_the_provider_takes_no_records(shared: DnsSolverFactory, provider: Busy) -> None:
     provider.delay, provider.refuses = 0, lambda: unavailable(300)
     with pytest.raises(DnsFailed):
-        async with shared.solver("memory").presented(traces("a")):
+        async with shared.create_solver("memory").present(traces("a")):
             raise AssertionError("not reached")
     async with open_world() as world:
-        world.base.issuers._dns_solver = shared.solver
+        world.base.issuers._dns_solver = shared.create_solver
         with pytest.raises(DnsFailed, match="database is locked") as caught:
             await world.certificates.request(ALICE, wish(dns_challenge="memory"))
         assert caught.value.retry_after == pytest.approx(300, abs=10)

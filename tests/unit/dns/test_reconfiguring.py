@@ -4,41 +4,41 @@ import attrs
 import pytest
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import Common, Config, DnsConfig, IssuerConfig, VaultConfig
+from acme_manager.config.model import CommonConfig, Config, DnsConfig, IssuerConfig, VaultConfig
 from acme_manager.dns.challenge import TxtRecord
 from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.solver import DnsSolvers
+from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.errors import ConfigInvalid
 
 VARIABLES = {"RFC2136_NAMESERVER": "127.0.0.1:53"}
 CA = IssuerConfig(name="le", ca_dir_url="https://ca.example/dir", dns_challenge="rfc2136")
 CONFIG = Config(
-    common=Common(),
+    common=CommonConfig(),
     issuers={"le": CA},
     vault=VaultConfig(url="https://v", role_id="r", secret_id="s", secret_engine="kv", certificate_prefix="c"),
     environ=VARIABLES,
 )
 
 
-def solvers(config: Config = CONFIG) -> DnsSolvers:
-    return DnsSolvers(config.dns, config.environ, DnsMetrics(CollectorRegistry()))
+def solvers(config: Config = CONFIG) -> DnsSolverFactory:
+    return DnsSolverFactory(config.dns, config.environ, DnsMetrics(CollectorRegistry()))
 
 
 async def test_other_variables_count_from_the_step_on_and_held_records_stay_held() -> None:
     shared = solvers()
     record = TxtRecord("rfc2136", "_acme-challenge.example.com", "value")
-    shared.records.holds.take(record)
+    shared.record_state.ref_counts.add_reference(record)
     lookup = shared.lookup
     other = {**VARIABLES, "RFC2136_POLLING_INTERVAL": "7"}
-    async with shared.prepared(CONFIG, attrs.evolve(CONFIG, environ=other)) as step:
-        assert shared.provider("rfc2136").timing.interval == 2
+    async with shared.prepare_reconfiguration(CONFIG, attrs.evolve(CONFIG, environ=other)) as step:
+        assert shared.create_provider_from_environment("rfc2136").timing.interval == 2
         step()
-    assert shared.provider("rfc2136").timing.interval == 7
+    assert shared.create_provider_from_environment("rfc2136").timing.interval == 7
     assert shared.lookup is lookup
-    async with shared.prepared(CONFIG, attrs.evolve(CONFIG, dns=DnsConfig(timeout=1.0))) as step:
+    async with shared.prepare_reconfiguration(CONFIG, attrs.evolve(CONFIG, dns=DnsConfig(timeout=1.0))) as step:
         step()
     assert shared.lookup is not lookup
-    assert record in shared.records.holds
+    assert record in shared.record_state.ref_counts
 
 
 @pytest.mark.parametrize(
@@ -51,12 +51,14 @@ async def test_other_variables_count_from_the_step_on_and_held_records_stay_held
 )
 async def test_a_change_that_takes_a_provider_away_is_refused(config: Config, where: str) -> None:
     with pytest.raises(ConfigInvalid) as caught:
-        async with solvers().prepared(CONFIG, config):
+        async with solvers().prepare_reconfiguration(CONFIG, config):
             pytest.fail("it was taken to be ready")
-    assert [one.where for one in caught.value.complaints] == [where]
+    assert [one.where for one in caught.value.validation_errors] == [where]
 
 
 async def test_a_provider_that_did_not_work_before_hinders_no_other_change() -> None:
     broken = attrs.evolve(CONFIG, environ={})
-    async with solvers(broken).prepared(broken, attrs.evolve(broken, common=Common(cert_timeout=9.0))) as step:
+    async with solvers(broken).prepare_reconfiguration(
+        broken, attrs.evolve(broken, common=CommonConfig(cert_timeout=9.0))
+    ) as step:
         step()

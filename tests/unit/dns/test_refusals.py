@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.dns.providers import cause_of
+from acme_manager.dns.providers import classify_provider_error
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ from acme_manager.dns.providers import cause_of
     ],
 )
 def test_too_many_requests_are_no_refusal_whatever_the_provider_calls_them(error: str) -> None:
-    assert cause_of(error) == "unavailable"
+    assert classify_provider_error(error) == "unavailable"
 
 
 @pytest.mark.parametrize(
@@ -57,4 +57,4 @@ def test_too_many_requests_are_no_refusal_whatever_the_provider_calls_them(error
     ],
 )
 def test_other_errors_are_told_apart_by_their_words(error: str, cause: str) -> None:
-    assert cause_of(error) == cause
+    assert classify_provider_error(error) == cause

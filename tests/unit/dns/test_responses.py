@@ -7,7 +7,13 @@ import dns.rrset
 import pytest
 from dns.flags import AA
 
-from acme_manager.dns.responses import alias_of, referral, see, usable, zone_of
+from acme_manager.dns.responses import (
+    evaluate_txt_response,
+    get_cname_target,
+    get_referral_zone,
+    get_zone_from_soa,
+    is_usable_response,
+)
 
 NAME = "_acme-challenge.www.example.test"
 
@@ -35,16 +41,16 @@ SOA = "SOA ns1.example.test. host.example.test. 1 60 60 600 1"
 
 
 def test_a_record_in_two_strings_is_one_value() -> None:
-    assert see(answer(f'{NAME}. 5 IN TXT "ab" "cd"'), {"abcd"}).complete
+    assert evaluate_txt_response(answer(f'{NAME}. 5 IN TXT "ab" "cd"'), {"abcd"}).has_all_values
 
 
 def test_every_value_must_show_and_others_may() -> None:
     shown = answer(f'{NAME}. 5 IN TXT "a"\n{NAME}. 5 IN TXT "b"')
-    assert see(shown, {"a"}).complete
-    assert see(shown, {"a", "b"}).complete
-    partly = see(shown, {"a", "c"})
-    assert not partly.complete
-    assert partly.words == "returns 1 of 2 values"
+    assert evaluate_txt_response(shown, {"a"}).has_all_values
+    assert evaluate_txt_response(shown, {"a", "b"}).has_all_values
+    partly = evaluate_txt_response(shown, {"a", "c"})
+    assert not partly.has_all_values
+    assert partly.description == "returns 1 of 2 values"
 
 
 @pytest.mark.parametrize(
@@ -64,8 +70,8 @@ def test_every_value_must_show_and_others_may() -> None:
     ],
 )
 def test_what_a_server_showed_instead_is_put_in_words(message: dns.message.Message, words: str) -> None:
-    answer = see(message, {"wanted"})
-    assert (answer.complete, answer.words) == (False, words)
+    answer = evaluate_txt_response(message, {"wanted"})
+    assert (answer.has_all_values, answer.description) == (False, words)
 
 
 NOBODY = dns.flags.Flag(0)
@@ -86,38 +92,48 @@ NOBODY = dns.flags.Flag(0)
     ],
 )
 def test_only_a_server_of_the_zone_can_prove_that_a_record_is_missing(message: dns.message.Message, kind: str) -> None:
-    answer = see(message, {"wanted"})
+    answer = evaluate_txt_response(message, {"wanted"})
     assert [one for one in ("complete", "denies", "silent", "cached") if getattr(answer, one)] == [kind]
 
 
 def test_only_a_statement_about_the_name_is_usable() -> None:
-    assert usable(answer())
-    assert usable(answer(rcode=dns.rcode.NXDOMAIN))
-    assert not usable(answer(rcode=dns.rcode.SERVFAIL))
+    assert is_usable_response(answer())
+    assert is_usable_response(answer(rcode=dns.rcode.NXDOMAIN))
+    assert not is_usable_response(answer(rcode=dns.rcode.SERVFAIL))
 
 
 def test_the_zone_shows_in_an_answer_and_in_a_denial() -> None:
-    assert zone_of(answer(f"example.test. 5 IN {SOA}"), "example.test") == "example.test"
-    assert zone_of(answer(authority=f"EXAMPLE.test. 5 IN {SOA}", rcode=dns.rcode.NXDOMAIN), NAME) == "example.test"
-    assert zone_of(answer(authority=f". 5 IN {SOA}"), NAME) == ""
+    assert get_zone_from_soa(answer(f"example.test. 5 IN {SOA}"), "example.test") == "example.test"
+    assert (
+        get_zone_from_soa(answer(authority=f"EXAMPLE.test. 5 IN {SOA}", rcode=dns.rcode.NXDOMAIN), NAME)
+        == "example.test"
+    )
+    assert get_zone_from_soa(answer(authority=f". 5 IN {SOA}"), NAME) == ""
 
 
 def test_the_zone_of_an_aliass_target_is_not_taken_for_the_names_own() -> None:
-    assert zone_of(answer(f"{NAME}. 5 IN CNAME web.test.", f"test. 5 IN {SOA}"), NAME) is None
+    assert get_zone_from_soa(answer(f"{NAME}. 5 IN CNAME web.test.", f"test. 5 IN {SOA}"), NAME) is None
 
 
 def test_a_zone_elsewhere_is_not_taken_for_the_names_own() -> None:
-    assert zone_of(answer(authority=f"other.test. 5 IN {SOA}"), NAME) is None
+    assert get_zone_from_soa(answer(authority=f"other.test. 5 IN {SOA}"), NAME) is None
 
 
 def test_an_alias_is_that_of_the_name_itself() -> None:
     chain = answer(f"{NAME}. 5 IN CNAME B.test.\nb.test. 5 IN CNAME c.test.")
-    assert (alias_of(chain, NAME), alias_of(chain, "b.test"), alias_of(chain, "c.test")) == ("b.test", "c.test", None)
+    assert (get_cname_target(chain, NAME), get_cname_target(chain, "b.test"), get_cname_target(chain, "c.test")) == (
+        "b.test",
+        "c.test",
+        None,
+    )
 
 
 def test_a_referral_points_below_the_zone_and_towards_the_name() -> None:
-    assert referral(answer(authority="www.example.test. 5 IN NS ns.test."), NAME, "example.test") == "www.example.test"
-    assert referral(answer(authority="example.test. 5 IN NS ns.test."), NAME, "example.test") is None
-    assert referral(answer(authority="other.example.test. 5 IN NS ns.test."), NAME, "example.test") is None
-    assert referral(answer(authority="test. 5 IN NS ns.test."), NAME, "example.test") is None
-    assert referral(answer(authority=f"example.test. 5 IN {SOA}"), NAME, "") is None
+    assert (
+        get_referral_zone(answer(authority="www.example.test. 5 IN NS ns.test."), NAME, "example.test")
+        == "www.example.test"
+    )
+    assert get_referral_zone(answer(authority="example.test. 5 IN NS ns.test."), NAME, "example.test") is None
+    assert get_referral_zone(answer(authority="other.example.test. 5 IN NS ns.test."), NAME, "example.test") is None
+    assert get_referral_zone(answer(authority="test. 5 IN NS ns.test."), NAME, "example.test") is None
+    assert get_referral_zone(answer(authority=f"example.test. 5 IN {SOA}"), NAME, "") is None

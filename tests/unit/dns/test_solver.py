@@ -11,12 +11,17 @@ from trio.testing import MockClock
 
 from acme_manager.config.model import DnsConfig
 from acme_manager.dns.challenge import TxtRecord
-from acme_manager.dns.credentials import Use
+from acme_manager.dns.credentials import DnsProviderReference
 from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.propagation import Propagation
-from acme_manager.dns.registry import Registry
-from acme_manager.dns.solver import CLEANUP_SECONDS, REMOVAL_SECONDS, DnsSolver, DnsSolvers
-from acme_manager.dns.sources.builtin import BuiltIn
+from acme_manager.dns.propagation import DnsPropagationChecker
+from acme_manager.dns.registry import DnsProviderRegistry
+from acme_manager.dns.solver import (
+    CANCELLED_REMOVAL_TIMEOUT_SECONDS,
+    REMOVAL_TIMEOUT_SECONDS,
+    Dns01Solver,
+    DnsSolverFactory,
+)
+from acme_manager.dns.sources.builtin import BuiltInProviderSource
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed, InvalidRequest
 from acme_manager.ports.challenges import Challenge
@@ -37,47 +42,47 @@ def registry() -> CollectorRegistry:
 
 
 @pytest.fixture
-def shared(provider: MemoryProvider, registry: CollectorRegistry) -> DnsSolvers:
-    return DnsSolvers(OFFLINE, {}, DnsMetrics(registry), memory_registry(provider))
+def shared(provider: MemoryProvider, registry: CollectorRegistry) -> DnsSolverFactory:
+    return DnsSolverFactory(OFFLINE, {}, DnsMetrics(registry), memory_registry(provider))
 
 
 @pytest.fixture
-def solver(shared: DnsSolvers) -> DnsSolver:
-    return shared.solver("memory")
+def solver(shared: DnsSolverFactory) -> Dns01Solver:
+    return shared.create_solver("memory")
 
 
-def memory_registry(provider: MemoryProvider) -> Registry:
-    return Registry([BuiltIn({"memory": lambda _name, _environ, _lookup: provider})])
+def memory_registry(provider: MemoryProvider) -> DnsProviderRegistry:
+    return DnsProviderRegistry([BuiltInProviderSource({"memory": lambda _name, _environ, _lookup: provider})])
 
 
 def traces(*values: str, provider: str = "memory") -> list[Any]:
-    return [TxtRecord(provider, f"_acme-challenge.{value}.test", value).trace() for value in values]
+    return [TxtRecord(provider, f"_acme-challenge.{value}.test", value).to_challenge_record() for value in values]
 
 
-async def test_a_plan_has_a_trace_for_each_challenge_in_order(solver: DnsSolver) -> None:
+async def test_a_plan_has_a_trace_for_each_challenge_in_order(solver: Dns01Solver) -> None:
     challenges = [Challenge(parse_identifier(f"{x}.test"), "dns-01", x, f"{x}.key") for x in "abc"]
-    planned = await solver.plan(challenges)
+    planned = await solver.plan_records(challenges)
     assert [trace["name"] for trace in planned] == [f"_acme-challenge.{x}.test" for x in "abc"]
     assert {trace["provider"] for trace in planned} == {"memory"}
 
 
-async def test_an_ip_address_is_refused_in_words(solver: DnsSolver) -> None:
+async def test_an_ip_address_is_refused_in_words(solver: Dns01Solver) -> None:
     with pytest.raises(DnsFailed, match="IP address"):
-        await solver.plan([Challenge(parse_identifier("192.0.2.1"), "dns-01", "t", "t.key")])
+        await solver.plan_records([Challenge(parse_identifier("192.0.2.1"), "dns-01", "t", "t.key")])
 
 
-async def test_the_same_trace_twice_is_written_once(solver: DnsSolver, provider: MemoryProvider) -> None:
-    async with solver.presented(traces("a", "a")):
+async def test_the_same_trace_twice_is_written_once(solver: Dns01Solver, provider: MemoryProvider) -> None:
+    async with solver.present(traces("a", "a")):
         pass
     assert [call[0] for call in provider.calls] == ["put", "remove"]
 
 
 async def test_a_failing_entry_removes_what_it_had_begun_and_nothing_else(
-    solver: DnsSolver, provider: MemoryProvider
+    solver: Dns01Solver, provider: MemoryProvider
 ) -> None:
     provider.failing.add(("put", "v3"))
     with pytest.raises(DnsFailed, match="can't put v3"):
-        async with solver.presented(traces(*(f"v{number}" for number in range(40)))):
+        async with solver.present(traces(*(f"v{number}" for number in range(40)))):
             raise AssertionError("not reached")
     assert provider.records == set()
     put = {value for action, _, value in provider.calls if action == "put"}
@@ -85,19 +90,19 @@ async def test_a_failing_entry_removes_what_it_had_begun_and_nothing_else(
     assert removed == put
 
 
-async def test_several_failures_are_raised_as_one_not_as_a_group(solver: DnsSolver, provider: MemoryProvider) -> None:
+async def test_several_failures_are_raised_as_one_not_as_a_group(solver: Dns01Solver, provider: MemoryProvider) -> None:
     provider.failing = {("put", value) for value in "abc"}
     with pytest.raises(DnsFailed):
-        async with solver.presented(traces("a", "b", "c")):
+        async with solver.present(traces("a", "b", "c")):
             raise AssertionError("not reached")
 
 
 async def test_a_removal_that_fails_is_logged_and_counted_and_the_others_go_on(
-    solver: DnsSolver, provider: MemoryProvider, registry: CollectorRegistry
+    solver: Dns01Solver, provider: MemoryProvider, registry: CollectorRegistry
 ) -> None:
     provider.failing.add(("remove", "a"))
     with capture_logs() as logs:
-        async with solver.presented(traces("a", "b")):
+        async with solver.present(traces("a", "b")):
             pass
     assert provider.records == {("_acme-challenge.a.test", "a")}
     assert [entry["name"] for entry in logs] == ["_acme-challenge.a.test"]
@@ -106,10 +111,10 @@ async def test_a_removal_that_fails_is_logged_and_counted_and_the_others_go_on(
 
 
 async def test_a_defect_in_a_removal_does_not_hide_the_error_of_the_body(
-    solver: DnsSolver, provider: MemoryProvider
+    solver: Dns01Solver, provider: MemoryProvider
 ) -> None:
     async def fail_inside() -> None:
-        async with solver.presented(traces("a")):
+        async with solver.present(traces("a")):
             provider.broken = True
             raise KeyError("body")
 
@@ -118,60 +123,60 @@ async def test_a_defect_in_a_removal_does_not_hide_the_error_of_the_body(
 
 
 async def test_a_removal_that_hangs_is_given_up_and_reported(
-    solver: DnsSolver, provider: MemoryProvider, autojump_clock: MockClock
+    solver: Dns01Solver, provider: MemoryProvider, autojump_clock: MockClock
 ) -> None:
     with capture_logs() as logs:
-        async with solver.presented(traces("a")):
+        async with solver.present(traces("a")):
             provider.delay = 3600
             began = trio.current_time()
-        assert trio.current_time() - began == pytest.approx(REMOVAL_SECONDS)
+        assert trio.current_time() - began == pytest.approx(REMOVAL_TIMEOUT_SECONDS)
     assert logs[0]["reason"] == "timed out"
 
 
 async def test_a_removal_that_is_cancelled_has_some_seconds_left(
-    solver: DnsSolver, provider: MemoryProvider, autojump_clock: MockClock
+    solver: Dns01Solver, provider: MemoryProvider, autojump_clock: MockClock
 ) -> None:
     with capture_logs(), trio.move_on_after(20) as scope:
-        async with solver.presented(traces("a")):
+        async with solver.present(traces("a")):
             provider.delay = 3600
     assert scope.cancelled_caught
-    assert trio.current_time() == pytest.approx(scope.deadline + CLEANUP_SECONDS)
+    assert trio.current_time() == pytest.approx(scope.deadline + CANCELLED_REMOVAL_TIMEOUT_SECONDS)
 
 
 async def test_who_no_longer_leads_leaves_the_records_to_the_new_leader(
-    solver: DnsSolver, provider: MemoryProvider
+    solver: Dns01Solver, provider: MemoryProvider
 ) -> None:
-    async with solver.presented(traces("a")):
-        solver._shared.leads = lambda: False
+    async with solver.present(traces("a")):
+        solver._factory.is_leader = lambda: False
     assert provider.records == {("_acme-challenge.a.test", "a")}
 
 
 async def test_a_cancelled_entry_removes_what_may_have_been_written(
-    solver: DnsSolver, provider: MemoryProvider, autojump_clock: MockClock
+    solver: Dns01Solver, provider: MemoryProvider, autojump_clock: MockClock
 ) -> None:
     provider.delay = 2
     with trio.move_on_after(1) as scope:
-        async with solver.presented(traces("a", "b")):
+        async with solver.present(traces("a", "b")):
             raise AssertionError("not reached")
     assert scope.cancelled_caught
     assert sorted(call[0] for call in provider.calls) == ["put", "put", "remove", "remove"]
 
 
 async def test_changes_are_made_at_once_but_not_without_bound(
-    solver: DnsSolver, provider: MemoryProvider, autojump_clock: MockClock
+    solver: Dns01Solver, provider: MemoryProvider, autojump_clock: MockClock
 ) -> None:
     provider.delay = 1
     began = trio.current_time()
-    async with solver.presented(traces(*(str(number) for number in range(64)))):
+    async with solver.present(traces(*(str(number) for number in range(64)))):
         assert trio.current_time() - began == pytest.approx(4)
     assert provider.busiest == 16
 
 
 async def test_a_record_shared_by_two_orders_goes_with_the_last(
-    shared: DnsSolvers, provider: MemoryProvider, autojump_clock: MockClock
+    shared: DnsSolverFactory, provider: MemoryProvider, autojump_clock: MockClock
 ) -> None:
     async def order(seconds: float) -> None:
-        async with shared.solver("memory").presented(traces("a")):
+        async with shared.create_solver("memory").present(traces("a")):
             await trio.sleep(seconds)
             assert provider.records == {("_acme-challenge.a.test", "a")}
 
@@ -183,56 +188,56 @@ async def test_a_record_shared_by_two_orders_goes_with_the_last(
 
 
 async def test_an_entry_during_the_removal_of_the_same_record_ends_with_the_record_in_place(
-    shared: DnsSolvers, provider: MemoryProvider, autojump_clock: MockClock
+    shared: DnsSolverFactory, provider: MemoryProvider, autojump_clock: MockClock
 ) -> None:
     provider.delay = 1
 
     async def first() -> None:
-        async with shared.solver("memory").presented(traces("a")):
+        async with shared.create_solver("memory").present(traces("a")):
             pass  # removal lasts from 1 s to 2 s
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(first)
         await trio.sleep(1.5)
-        async with shared.solver("memory").presented(traces("a")):
+        async with shared.create_solver("memory").present(traces("a")):
             assert provider.records == {("_acme-challenge.a.test", "a")}
     assert provider.records == set()
 
 
-async def test_removal_tries_all_and_then_says_what_failed(solver: DnsSolver, provider: MemoryProvider) -> None:
+async def test_removal_tries_all_and_then_says_what_failed(solver: Dns01Solver, provider: MemoryProvider) -> None:
     provider.records = {(trace["name"], trace["value"]) for trace in traces("a", "b", "c")}
     provider.failing.add(("remove", "a"))
     with pytest.raises(DnsFailed, match="can't remove a"):
-        await solver.remove(traces("a", "b", "c"))
+        await solver.remove_records(traces("a", "b", "c"))
     assert provider.records == {("_acme-challenge.a.test", "a")}
 
 
-async def test_a_trace_of_a_provider_that_is_gone_says_so(solver: DnsSolver) -> None:
+async def test_a_trace_of_a_provider_that_is_gone_says_so(solver: Dns01Solver) -> None:
     with pytest.raises(DnsFailed, match="can't be changed: DNS provider 'gone' does not exist"):
-        await solver.remove(traces("a", provider="gone"))
+        await solver.remove_records(traces("a", provider="gone"))
 
 
-async def test_a_trace_that_is_none_is_refused(solver: DnsSolver) -> None:
+async def test_a_trace_that_is_none_is_refused(solver: Dns01Solver) -> None:
     with pytest.raises(DnsFailed, match="has no 'name'"):
-        await solver.remove([{"type": "dns-01", "provider": "memory"}])
+        await solver.remove_records([{"type": "dns-01", "provider": "memory"}])
 
 
 async def test_a_fixed_wait_replaces_looking(provider: MemoryProvider, autojump_clock: MockClock) -> None:
     config = DnsConfig(follow_cname=False, propagation_wait=90.0)
-    shared = DnsSolvers(config, {}, DnsMetrics(CollectorRegistry()), memory_registry(provider))
+    shared = DnsSolverFactory(config, {}, DnsMetrics(CollectorRegistry()), memory_registry(provider))
     began = trio.current_time()
-    async with shared.solver("memory").presented(traces("a")):
+    async with shared.create_solver("memory").present(traces("a")):
         assert trio.current_time() - began == pytest.approx(90)
 
 
 async def test_changes_are_counted_by_outcome_from_zero(
-    shared: DnsSolvers, solver: DnsSolver, provider: MemoryProvider, registry: CollectorRegistry
+    shared: DnsSolverFactory, solver: Dns01Solver, provider: MemoryProvider, registry: CollectorRegistry
 ) -> None:
-    shared.check(Use(("issuer", "test", "dns_challenge"), "memory", {}))
+    shared.validate_provider(DnsProviderReference(("issuer", "test", "dns_challenge"), "memory", {}))
     assert registry.get_sample_value("acme_manager_dns_records_left_behind_total", {"provider": "memory"}) == 0
     provider.failing.add(("put", "a"))
     with pytest.raises(DnsFailed):
-        async with solver.presented(traces("a")):
+        async with solver.present(traces("a")):
             pass
 
     def count(action: str, outcome: str) -> float | None:
@@ -242,48 +247,48 @@ async def test_changes_are_counted_by_outcome_from_zero(
     assert (count("put", "failed"), count("remove", "ok"), count("remove", "failed")) == (1, 1, 0)
 
 
-def test_an_unknown_provider_is_refused_with_those_that_exist(shared: DnsSolvers) -> None:
+def test_an_unknown_provider_is_refused_with_those_that_exist(shared: DnsSolverFactory) -> None:
     with pytest.raises(InvalidRequest, match="DNS provider 'other' does not exist; available providers: memory"):
-        shared.solver("other")
+        shared.create_solver("other")
 
 
-async def test_nothing_is_kept_about_records_once_they_are_gone(solver: DnsSolver, shared: DnsSolvers) -> None:
-    async with solver.presented(traces("a", "b")):
-        assert len(shared.records.holds) == 2
-    assert len(shared.records.holds) == 0
+async def test_nothing_is_kept_about_records_once_they_are_gone(solver: Dns01Solver, shared: DnsSolverFactory) -> None:
+    async with solver.present(traces("a", "b")):
+        assert len(shared.record_state.ref_counts) == 2
+    assert len(shared.record_state.ref_counts) == 0
 
 
 async def test_who_can_not_write_at_a_name_writes_where_the_wildcard_leads(
-    shared: DnsSolvers, provider: MemoryProvider
+    shared: DnsSolverFactory, provider: MemoryProvider
 ) -> None:
     shared.lookup = ServedLookup({"example.test": "* CNAME www.cloud.test.", "cloud.test": "www A 192.0.2.8"})
-    solver, own = shared.solver("memory"), "_acme-challenge.example.test"
-    planned = await solver.plan([Challenge(parse_identifier("example.test"), "dns-01", "t", "t.key")])
-    async with solver.presented(planned):
+    solver, own = shared.create_solver("memory"), "_acme-challenge.example.test"
+    planned = await solver.plan_records([Challenge(parse_identifier("example.test"), "dns-01", "t", "t.key")])
+    async with solver.present(planned):
         assert {name for name, _ in provider.records} == {own}
     assert provider.records == set()
 
     provider.foreign.add(own)
-    async with solver.presented(planned):
+    async with solver.present(planned):
         assert {name for name, _ in provider.records} == {"www.cloud.test"}
         assert len(provider.calls) == 4
         records = set(provider.records)
     assert provider.records == set()
 
     provider.records = records  # the process died
-    await shared.solver("memory").remove(planned)
+    await shared.create_solver("memory").remove_records(planned)
     assert provider.records == set()
-    assert shared.records.left == {}
+    assert shared.record_state.leftover_records == {}
 
     provider.foreign.add("www.cloud.test")
     with pytest.raises(DnsFailed, match=f"{own} is in no zone of ours"):
-        async with solver.presented(planned):
+        async with solver.present(planned):
             raise AssertionError("not reached")
-    assert shared.records.left == {}
+    assert shared.record_state.leftover_records == {}
 
 
 class ZonedProvider(MemoryProvider):
-    async def own_zone(self, name: str) -> str:
+    async def find_hosted_zone(self, name: str) -> str:
         await trio.lowlevel.checkpoint()
         return name.partition(".lan.")[2]
 
@@ -291,15 +296,15 @@ class ZonedProvider(MemoryProvider):
 async def test_a_record_in_another_zone_than_this_host_sees_is_told_with_the_setting_that_helps(
     registry: CollectorRegistry, autojump_clock: MockClock
 ) -> None:
-    shared = DnsSolvers(OFFLINE, {}, DnsMetrics(registry), memory_registry(ZonedProvider()))
+    shared = DnsSolverFactory(OFFLINE, {}, DnsMetrics(registry), memory_registry(ZonedProvider()))
     shared.lookup = ServedLookup({"corp.test": "", "lan.corp.test": ""})
-    shared.propagation = Propagation(shared.lookup)
-    solver = shared.solver("memory")
-    planned = await solver.plan([Challenge(parse_identifier("host.lan.corp.test"), "dns-01", "t", "t.key")])
+    shared.propagation = DnsPropagationChecker(shared.lookup)
+    solver = shared.create_solver("memory")
+    planned = await solver.plan_records([Challenge(parse_identifier("host.lan.corp.test"), "dns-01", "t", "t.key")])
     with pytest.raises(
         DnsFailed, match=r"its zone corp\.test: if the zone .* set dns_zones\.lan\.corp\.test\.resolvers"
     ):
-        async with solver.presented(planned):
+        async with solver.present(planned):
             pytest.fail("not reached")
 
 
@@ -308,13 +313,13 @@ async def test_an_expired_domain_is_named_whatever_the_provider_says(
     autojump_clock: MockClock, provider: MemoryProvider, refused: bool
 ) -> None:
     config = DnsConfig(resolvers=(("127.0.0.1", 53),))
-    shared = DnsSolvers(config, {}, DnsMetrics(CollectorRegistry()), memory_registry(provider))
+    shared = DnsSolverFactory(config, {}, DnsMetrics(CollectorRegistry()), memory_registry(provider))
     shared.lookup = ServedLookup({"co.uk": ""}, config)  # the registry has no delegation
-    shared.propagation = Propagation(shared.lookup)
+    shared.propagation = DnsPropagationChecker(shared.lookup)
     name = "_acme-challenge.www.example.co.uk"
     provider.foreign = {name} if refused else set()
     with pytest.raises(DnsFailed, match=r"the domain example\.co\.uk does not exist in DNS, or has expired") as caught:
-        async with shared.solver("memory").presented([TxtRecord("memory", name, "v").trace()]):
+        async with shared.create_solver("memory").present([TxtRecord("memory", name, "v").to_challenge_record()]):
             raise AssertionError("not reached")
     assert caught.value.cause == "zone"
     assert not provider.records
@@ -326,21 +331,21 @@ async def test_a_record_that_the_provider_has_already_is_used_if_dns_shows_it(
 ) -> None:
     """The leader that wrote it has crashed, and another one goes on with its order."""
     config = DnsConfig(resolvers=(("127.0.0.1", 53),))
-    shared = DnsSolvers(config, {}, DnsMetrics(CollectorRegistry()), memory_registry(provider))
+    shared = DnsSolverFactory(config, {}, DnsMetrics(CollectorRegistry()), memory_registry(provider))
     shared.lookup = ServedLookup({"a.test": f"_acme-challenge IN TXT {'a' if shown else 'b'}"}, config)
-    shared.propagation = Propagation(shared.lookup)
+    shared.propagation = DnsPropagationChecker(shared.lookup)
     provider.records, provider.failing = {("_acme-challenge.a.test", "a")}, {("put", "a")}
     provider.refusal = "status code: 422, DUPLICATE_RECORD: another record with the same attributes exists"
     reached = False
     with nullcontext() if shown else pytest.raises(DnsFailed, match=r"returns other values: 'b'.*DUPLICATE_RECORD"):
-        async with shared.solver("memory").presented(traces("a")):
+        async with shared.create_solver("memory").present(traces("a")):
             reached = True
     assert reached == shown
     assert provider.records == set()
 
 
 class ProviderWithoutZones(MemoryProvider):
-    async def own_zone(self, name):
+    async def find_hosted_zone(self, name):
         raise DnsFailed(f"no zone for {name}", cause="zone")
 
 
@@ -349,8 +354,8 @@ async def test_error_advises_a_cname_record_if_the_provider_does_not_host_the_zo
     provider = ProviderWithoutZones()
     provider.foreign = {name}
     config = DnsConfig(resolvers=(("127.0.0.1", 53),))
-    shared = DnsSolvers(config, {}, DnsMetrics(CollectorRegistry()), memory_registry(provider))
+    shared = DnsSolverFactory(config, {}, DnsMetrics(CollectorRegistry()), memory_registry(provider))
     shared.lookup = ServedLookup({"example.test": ""}, config)
     with pytest.raises(DnsFailed, match=f"host the zone example.test .* or add a CNAME record from {name}"):
-        async with shared.solver("memory").presented([TxtRecord("memory", name, "v").trace()]):
+        async with shared.create_solver("memory").present([TxtRecord("memory", name, "v").to_challenge_record()]):
             raise AssertionError("not reached")

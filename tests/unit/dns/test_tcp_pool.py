@@ -7,7 +7,7 @@ import attrs
 import pytest
 import trio
 
-from acme_manager.dns.tcp_pool import HostAndPort, KeptStreams
+from acme_manager.dns.tcp_pool import DnsTcpConnectionPool, HostAndPort
 from tests.parts.program import PATIENCE
 
 
@@ -40,14 +40,14 @@ async def echo() -> AsyncIterator[Echo]:
         nursery.cancel_scope.cancel()
 
 
-async def ask(streams: KeptStreams, server: Echo) -> None:
+async def ask(streams: DnsTcpConnectionPool, server: Echo) -> None:
     async def talk(stream: trio.SocketStream) -> None:
         await stream.send_all(b"?")
         if not (answer := await stream.receive_some()):
             raise ConnectionResetError
         assert answer == b"?"
 
-    await streams.use(server.place, talk)
+    await streams.run_with_connection(server.place, talk)
 
 
 async def until_closed(server: Echo) -> None:
@@ -57,9 +57,9 @@ async def until_closed(server: Echo) -> None:
 
 
 async def test_connections_are_kept_until_the_last_order_has_ended(echo: Echo) -> None:
-    streams = KeptStreams()
-    with streams.lasting():
-        with streams.lasting():
+    streams = DnsTcpConnectionPool()
+    with streams.keep_alive():
+        with streams.keep_alive():
             await ask(streams, echo)
         await ask(streams, echo)
         assert (echo.connections, echo.open) == (1, 1)
@@ -71,8 +71,8 @@ async def test_connections_are_kept_until_the_last_order_has_ended(echo: Echo) -
 
 async def test_a_connection_that_the_server_has_closed_is_not_used_again(echo: Echo) -> None:
     echo.most = 1
-    streams = KeptStreams()
-    with streams.lasting():
+    streams = DnsTcpConnectionPool()
+    with streams.keep_alive():
         for _ in range(3):
             await ask(streams, echo)
             await until_closed(echo)
@@ -80,10 +80,10 @@ async def test_a_connection_that_the_server_has_closed_is_not_used_again(echo: E
 
 
 async def test_a_connection_is_closed_after_an_error(echo: Echo) -> None:
-    streams = KeptStreams()
-    with streams.lasting():
+    streams = DnsTcpConnectionPool()
+    with streams.keep_alive():
         with pytest.raises(KeyError):
-            await streams.use(echo.place, fail)
+            await streams.run_with_connection(echo.place, fail)
         await until_closed(echo)
 
 
@@ -95,8 +95,8 @@ async def test_a_connection_that_the_server_closes_as_it_is_used_is_replaced(
     echo: Echo, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     echo.most = 1
-    streams = KeptStreams()
-    with streams.lasting():
+    streams = DnsTcpConnectionPool()
+    with streams.keep_alive():
         await ask(streams, echo)
         await until_closed(echo)
         monkeypatch.setattr("trio.socket.SocketType.is_readable", lambda _: False)  # its end has not arrived yet
@@ -105,13 +105,13 @@ async def test_a_connection_that_the_server_closes_as_it_is_used_is_replaced(
 
 
 async def test_connections_that_nobody_needs_are_closed_while_orders_go_on(echo: Echo) -> None:
-    streams = KeptStreams()
-    with streams.lasting():
+    streams = DnsTcpConnectionPool()
+    with streams.keep_alive():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask, streams, echo)
             nursery.start_soon(ask, streams, echo)
         assert echo.open == 2
-        kept = streams._idle[echo.place]
+        kept = streams._idle_streams[echo.place]
         kept[0] = (0.0, kept[0][1])  # it has been idle for too long
         await ask(streams, echo)
         assert len(kept) == 1

@@ -19,13 +19,13 @@ from trio.testing import MockClock
 from acme_manager.config.model import DnsConfig
 from acme_manager.dns.challenge import TxtRecord
 from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.propagation import Propagation
-from acme_manager.dns.query import Server
-from acme_manager.dns.registry import Registry
-from acme_manager.dns.solver import DnsSolvers
-from acme_manager.dns.sources.builtin import BuiltIn
+from acme_manager.dns.propagation import DnsPropagationChecker
+from acme_manager.dns.query import DnsServer
+from acme_manager.dns.registry import DnsProviderRegistry
+from acme_manager.dns.solver import DnsSolverFactory
+from acme_manager.dns.sources.builtin import BuiltInProviderSource
 from acme_manager.errors import DnsFailed
-from acme_manager.ports.challenges import Trace
+from acme_manager.ports.challenges import ChallengeRecord
 from tests.fakes.clock import elapsed
 from tests.fakes.zones import ServedLookup
 from tests.unit.dns.fakes import MemoryProvider
@@ -72,7 +72,7 @@ class Served(ServedLookup):
         self.provider = provider
 
     async def ask(
-        self, server: Server, name: str, kind: RdataType, *, recurse: bool, among: int = 1, validated: bool = True
+        self, server: DnsServer, name: str, kind: RdataType, *, recurse: bool, among: int = 1, validated: bool = True
     ) -> Message:
         values = self.provider.of(name)
         if kind != TXT or not values or name.endswith("frozen.test"):
@@ -83,23 +83,27 @@ class Served(ServedLookup):
         return answer
 
 
-def solvers(provider: SmallProvider) -> DnsSolvers:
-    registry = Registry([BuiltIn(dict.fromkeys(("small", "rfc2136"), lambda _name, _environ, _lookup: provider))])
-    shared = DnsSolvers(DnsConfig(), {}, DnsMetrics(CollectorRegistry()), registry)
+def solvers(provider: SmallProvider) -> DnsSolverFactory:
+    registry = DnsProviderRegistry(
+        [BuiltInProviderSource(dict.fromkeys(("small", "rfc2136"), lambda _name, _environ, _lookup: provider))]
+    )
+    shared = DnsSolverFactory(DnsConfig(), {}, DnsMetrics(CollectorRegistry()), registry)
     shared.lookup = Served(provider)
-    shared.propagation = Propagation(shared.lookup)
+    shared.propagation = DnsPropagationChecker(shared.lookup)
     return shared
 
 
-def traces(*values: str, name: str = ALIAS, provider: str = "small") -> list[Trace]:
-    return [TxtRecord(provider, name, value).trace() for value in values]
+def traces(*values: str, name: str = ALIAS, provider: str = "small") -> list[ChallengeRecord]:
+    return [TxtRecord(provider, name, value).to_challenge_record() for value in values]
 
 
-async def take_turns(shared: DnsSolvers, wanted: Sequence[Trace], looks: float = 1.0) -> list[list[str]]:
+async def take_turns(
+    shared: DnsSolverFactory, wanted: Sequence[ChallengeRecord], looks: float = 1.0
+) -> list[list[str]]:
     """Do what an order does, and return what a CA could validate in each turn."""
-    seen, solver = [], shared.solver("small")
+    seen, solver = [], shared.create_solver("small")
     while wanted:
-        async with solver.presented(wanted) as left:
+        async with solver.present(wanted) as left:
             shown = [one for one in wanted if one not in left]
             assert all(one["value"] in shared.lookup.provider.of(one["name"]) for one in shown)  # type: ignore[attr-defined]
             seen.append([one["value"] for one in shown])
@@ -134,10 +138,10 @@ async def test_what_a_provider_keeps_is_found_out_once(autojump_clock: MockClock
 
 async def test_the_next_value_is_shown_to_a_ca_once_it_has_forgotten_the_last(autojump_clock: MockClock) -> None:
     shared = solvers(SmallProvider())
-    solver, times = shared.solver("small"), []
-    left: Sequence[Trace] = traces("a", "b")
+    solver, times = shared.create_solver("small"), []
+    left: Sequence[ChallengeRecord] = traces("a", "b")
     while left:
-        async with solver.presented(left) as left:
+        async with solver.present(left) as left:
             times.append(trio.current_time())
             await trio.sleep(3)
     assert times[1] - times[0] == 3 + TTL

@@ -5,11 +5,11 @@ import re
 import pytest
 import yaml
 
-from acme_manager.domain.client_guides import acme_clients, example_name, find_client
+from acme_manager.domain.client_guides import find_acme_client_guide, load_acme_client_guides, suggest_example_domain
 
 
 def test_a_step_says_where_it_is_made_and_a_note_follows_the_last() -> None:
-    client = find_client("HAProxy")
+    client = find_acme_client_guide("HAProxy")
     assert client is not None
     in_shell, in_file = client.steps
     assert (in_shell.where, in_file.where) == ("", "/etc/haproxy/haproxy.cfg")
@@ -20,8 +20,8 @@ def test_a_step_says_where_it_is_made_and_a_note_follows_the_last() -> None:
 
 def test_only_what_stands_for_a_value_is_replaced() -> None:
     values = {"directory": "https://a.test/acme/directory", "kid": "HMAC_KEY", "hmac_key": "secret", "name": "x.test"}
-    for client in acme_clients():
-        text = "\n".join(step.text for step in client.filled_in(**values).steps)
+    for client in load_acme_client_guides():
+        text = "\n".join(step.text for step in client.fill_placeholders(**values).steps)
         assert "DIRECTORY" not in text
         assert text.count("secret") == "\n".join(step.text for step in client.steps).replace("EAB_HMAC_KEY", "").count(
             "HMAC_KEY"
@@ -30,8 +30,8 @@ def test_only_what_stands_for_a_value_is_replaced() -> None:
 
 def test_a_cron_job_is_one_line_whatever_the_issuer_is_called() -> None:
     directory = "https://a.test/acme/%C3%9C/directory"
-    for client in acme_clients():
-        filled = client.filled_in(directory=directory, kid="id", hmac_key="secret", name="x.test")
+    for client in load_acme_client_guides():
+        filled = client.fill_placeholders(directory=directory, kid="id", hmac_key="secret", name="x.test")
         for step, before in zip(filled.steps, client.steps, strict=True):
             in_cron = step.where.startswith("/etc/cron.d/")
             assert (directory in step.text) == (not in_cron and bool(re.search(r"\bDIRECTORY\b", before.text)))
@@ -40,7 +40,7 @@ def test_a_cron_job_is_one_line_whatever_the_issuer_is_called() -> None:
 
 @pytest.mark.parametrize("name", ["Traefik", "cert-manager", "Ansible"])
 def test_yaml_is_yaml(name: str) -> None:
-    client = find_client(name)
+    client = find_acme_client_guide(name)
     assert client is not None
     assert all(yaml.safe_load_all(client.steps[0].text))
 
@@ -54,7 +54,7 @@ def test_yaml_is_yaml(name: str) -> None:
     ],
 )
 def test_the_example_is_a_name_that_the_token_may_have(patterns: tuple[str, ...], name: str) -> None:
-    assert example_name(patterns) == name
+    assert suggest_example_domain(patterns) == name
 
 
 def test_names_of_clients_are_found_as_people_write_them() -> None:
@@ -64,7 +64,7 @@ def test_names_of_clients_are_found_as_people_write_them() -> None:
         ("proxmox-ve", "Proxmox VE"),
         ("lego4", "lego 4"),
     ):
-        client = find_client(name)
+        client = find_acme_client_guide(name)
         assert client is not None
         assert client.name == wanted
-    assert find_client("browser") is None
+    assert find_acme_client_guide("browser") is None

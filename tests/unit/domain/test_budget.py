@@ -5,53 +5,60 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from acme_manager.domain.budget import (
-    ACCOUNT,
-    LONGEST_PAUSE,
-    Bucket,
-    WantedOrder,
-    blamed,
-    fail,
-    failed_names,
-    outdated,
-    pause,
-    paused_until,
-    spend,
-    succeed,
-    wait,
+    ACCOUNT_BUCKET,
+    MAX_CA_PAUSE_SECONDS,
+    PlannedOrder,
+    RateLimitBucket,
+    charge_failed_validations,
+    charge_order,
+    compute_order_delay,
+    get_pause_end,
+    infer_exhausted_buckets,
+    list_expired_ledger_keys,
+    list_failed_identifiers,
+    list_keys_reset_by_validation,
+    record_ca_pause,
 )
-from acme_manager.domain.clock_skew import SKEW
+from acme_manager.domain.clock_skew import TOLERATED_CLOCK_SKEW_SECONDS
 from acme_manager.domain.names import parse_san
-from acme_manager.domain.rate_limits import Limit, LimitKind, Limits
-from acme_manager.errors import Problem
+from acme_manager.domain.rate_limits import CaRateLimits, RateLimitKind, TokenBucketLimit
+from acme_manager.errors import AcmeProblemDocument
 
 NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)
 NAMES = parse_san("a.example.com,*.b.example.com")
 PREFIX = "urn:ietf:params:acme:error:"
 DOMAIN, ONE, OTHER = (
-    Bucket(LimitKind.DOMAIN, "example.com"),
-    Bucket(LimitKind.IN_A_ROW, "a.example.com"),
-    Bucket(LimitKind.IN_A_ROW, "b.example.com"),
+    RateLimitBucket(RateLimitKind.DOMAIN, "example.com"),
+    RateLimitBucket(RateLimitKind.CONSECUTIVE_FAILURES, "a.example.com"),
+    RateLimitBucket(RateLimitKind.CONSECUTIVE_FAILURES, "b.example.com"),
 )
 
 
 @pytest.mark.parametrize(
     ("problem", "buckets"),
     [
-        (None, [ACCOUNT]),
-        (Problem("x", 'too many certificates (50) already issued for "example.com" in the last 168h'), [DOMAIN]),
-        (Problem("x", "too many new orders, see https://letsencrypt.org/example.com"), [ACCOUNT]),
-        (Problem("x", "too many failed authorizations (5) for *.b.example.com."), [OTHER]),
-        (Problem("x", "a.example.com is prevented from being issued"), [ONE]),
-        (Problem("x", "no", subproblems=(Problem("x", identifier="a.example.com"),)), [ONE]),
+        (None, [ACCOUNT_BUCKET]),
+        (
+            AcmeProblemDocument("x", 'too many certificates (50) already issued for "example.com" in the last 168h'),
+            [DOMAIN],
+        ),
+        (AcmeProblemDocument("x", "too many new orders, see https://letsencrypt.org/example.com"), [ACCOUNT_BUCKET]),
+        (AcmeProblemDocument("x", "too many failed authorizations (5) for *.b.example.com."), [OTHER]),
+        (AcmeProblemDocument("x", "a.example.com is prevented from being issued"), [ONE]),
+        (AcmeProblemDocument("x", "no", subproblems=(AcmeProblemDocument("x", identifier="a.example.com"),)), [ONE]),
     ],
 )
-def test_a_refusal_is_about_what_the_ca_names(problem: Problem | None, buckets: list[Bucket]) -> None:
-    assert blamed(problem, NAMES) == buckets
+def test_a_refusal_is_about_what_the_ca_names(
+    problem: AcmeProblemDocument | None, buckets: list[RateLimitBucket]
+) -> None:
+    assert infer_exhausted_buckets(problem, NAMES) == buckets
 
 
 def test_a_refusal_for_the_exact_set_of_names_is_about_that() -> None:
-    (found,) = blamed(Problem("x", "too many certificates for this exact set of identifiers"), NAMES)
-    assert (found.kind, found.shown) == (LimitKind.SET, "*.b.example.com and 1 more")
+    (found,) = infer_exhausted_buckets(
+        AcmeProblemDocument("x", "too many certificates for this exact set of identifiers"), NAMES
+    )
+    assert (found.kind, found.display_name) == (RateLimitKind.SET, "*.b.example.com and 1 more")
 
 
 @pytest.mark.parametrize(
@@ -59,33 +66,33 @@ def test_a_refusal_for_the_exact_set_of_names_is_about_that() -> None:
     [("dns", "*.b.example.com", 1), ("unauthorized", "b.example.com", 1), ("dns", "", 2), ("unauthorized", "", 0)],
 )
 def test_a_validation_fails_for_the_names_that_the_ca_tells_or_for_all(code: str, about: str, failed: int) -> None:
-    problem = Problem("x", subproblems=(Problem(PREFIX + code, identifier=about),))
-    assert failed_names(problem, NAMES) == list(NAMES[-failed:] if failed else ())
+    problem = AcmeProblemDocument("x", subproblems=(AcmeProblemDocument(PREFIX + code, identifier=about),))
+    assert list_failed_identifiers(problem, NAMES) == list(NAMES[-failed:] if failed else ())
 
 
 def test_who_has_to_wait_learns_why() -> None:
-    limits = Limits(preset="none", consecutive_failures=Limit(2, 7200.0))
-    renewal, ledger = WantedOrder(identifiers=NAMES, ari=True), dict[str, datetime]()
-    assert wait(limits, ledger, renewal, NOW) == (timedelta(), "")
+    limits = CaRateLimits(preset="none", consecutive_failures=TokenBucketLimit(2, 7200.0))
+    renewal, ledger = PlannedOrder(identifiers=NAMES, ari=True), dict[str, datetime]()
+    assert compute_order_delay(limits, ledger, renewal, NOW) == (timedelta(), "")
     for _ in range(2):
-        ledger |= fail(limits, ledger, NAMES[:1], NOW)
-    longest, reason = wait(limits, ledger, renewal, NOW)
+        ledger |= charge_failed_validations(limits, ledger, NAMES[:1], NOW)
+    longest, reason = compute_order_delay(limits, ledger, renewal, NOW)
     assert longest > timedelta(hours=0.9)
     assert reason == "2 consecutive failed validations per 2h for a.example.com"
-    for bucket, about in ((ACCOUNT, ""), (ONE, " (a.example.com)")):
-        paused = pause([bucket], 9000, NOW)
-        assert wait(limits, paused, renewal, NOW) == (
+    for bucket, about in ((ACCOUNT_BUCKET, ""), (ONE, " (a.example.com)")):
+        paused = record_ca_pause([bucket], 9000, NOW)
+        assert compute_order_delay(limits, paused, renewal, NOW) == (
             timedelta(seconds=9000),
             f"the CA asked this server to wait before ordering again{about}",
         )
 
 
 def test_who_can_wait_leaves_a_tenth_of_the_orders_to_people() -> None:
-    limits = Limits(preset="none", new_orders=Limit(100, 10**9))
+    limits = CaRateLimits(preset="none", new_orders=TokenBucketLimit(100, 10**9))
     for patient, most in ((True, 90), (False, 100)):
-        ledger, placed, wanted = dict[str, datetime](), 0, WantedOrder(identifiers=NAMES, patient=patient)
-        while not wait(limits, ledger, wanted, NOW)[0]:
-            ledger |= spend(limits, ledger, wanted, NOW)
+        ledger, placed, wanted = dict[str, datetime](), 0, PlannedOrder(identifiers=NAMES, can_wait=patient)
+        while not compute_order_delay(limits, ledger, wanted, NOW)[0]:
+            ledger |= charge_order(limits, ledger, wanted, NOW)
             placed += 1
         assert most - 1 <= placed <= most
 
@@ -95,13 +102,21 @@ def test_what_a_ledger_says_ends_with_its_time_or_with_a_validation() -> None:
     ledger = {
         ONE.key: later,
         DOMAIN.key: NOW,
-        ONE.pause: later,
-        ONE.pause_noted: NOW,
-        OTHER.pause: NOW,
-        OTHER.pause_noted: NOW,
-        DOMAIN.pause_noted: NOW,
+        ONE.pause_key: later,
+        ONE.pause_recorded_key: NOW,
+        OTHER.pause_key: NOW,
+        OTHER.pause_recorded_key: NOW,
+        DOMAIN.pause_recorded_key: NOW,
     }
-    for seconds, waits in ((LONGEST_PAUSE, True), (LONGEST_PAUSE + SKEW + 1, False)):  # a clock was ahead
-        assert (paused_until(pause([ONE], seconds, NOW), ONE, NOW) > NOW) is waits
-    assert outdated(ledger, NOW) == [DOMAIN.key, OTHER.pause, OTHER.pause_noted, DOMAIN.pause_noted]
-    assert succeed(ledger, NAMES) == [ONE.key]
+    for seconds, waits in (
+        (MAX_CA_PAUSE_SECONDS, True),
+        (MAX_CA_PAUSE_SECONDS + TOLERATED_CLOCK_SKEW_SECONDS + 1, False),
+    ):  # a clock was ahead
+        assert (get_pause_end(record_ca_pause([ONE], seconds, NOW), ONE, NOW) > NOW) is waits
+    assert list_expired_ledger_keys(ledger, NOW) == [
+        DOMAIN.key,
+        OTHER.pause_key,
+        OTHER.pause_recorded_key,
+        DOMAIN.pause_recorded_key,
+    ]
+    assert list_keys_reset_by_validation(ledger, NAMES) == [ONE.key]

@@ -7,17 +7,17 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.domain.bulk_operation import (
-    Operation,
-    OperationKind,
-    Selector,
-    check_selector,
-    instant_of,
-    key_type_of,
-    revocation_of,
+    BulkOperation,
+    BulkOperationKind,
+    CertificateSelector,
+    find_required_revocation_reason,
+    get_key_type,
+    parse_rfc3339_to_milliseconds,
+    validate_selector,
 )
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.renewal_plan import RenewalState
-from acme_manager.domain.request import Reason
+from acme_manager.domain.request import RevocationReason
 from acme_manager.errors import InvalidRequest
 
 ISSUED = 1_764_000_000_000
@@ -51,72 +51,96 @@ SHOP = Certificate(
     ],
 )
 def test_a_field_selects_the_certificates_that_have_what_it_says(field: str, those: Any, others: Any) -> None:
-    assert Selector(**{field: those}).matches(SHOP, RenewalState(), ISSUED)
-    assert not Selector(**{field: others}).matches(SHOP, RenewalState(), ISSUED)
+    assert CertificateSelector(**{field: those}).matches(SHOP, RenewalState(), ISSUED)
+    assert not CertificateSelector(**{field: others}).matches(SHOP, RenewalState(), ISSUED)
 
 
 def test_a_key_that_nobody_has_seen_yet_is_of_the_type_that_was_asked_for() -> None:
     new = replace(SHOP, encryption="")
-    assert [key_type_of(one) for one in (new, replace(new, key_type="RSA2048"))] == ["ec256", "rsa2048"]
+    assert [get_key_type(one) for one in (new, replace(new, key_type="RSA2048"))] == ["ec256", "rsa2048"]
 
 
 @pytest.mark.parametrize("field", ["issuers", "owners", "names", "key_types", "serials", "labels"])
 def test_a_script_whose_variable_is_empty_selects_nothing(field: str) -> None:
     with pytest.raises(InvalidRequest, match=f"'{field}' has an empty value"):
-        check_selector(Selector(**{field: ("x", " ")}))  # type: ignore[arg-type]
+        validate_selector(CertificateSelector(**{field: ("x", " ")}))  # type: ignore[arg-type]
 
 
 def test_an_instant_has_an_offset() -> None:
-    assert instant_of("", "since") == 0
-    assert instant_of("2025-11-24T17:00:00+01:00", "since") == ISSUED
+    assert parse_rfc3339_to_milliseconds("", "since") == 0
+    assert parse_rfc3339_to_milliseconds("2025-11-24T17:00:00+01:00", "since") == ISSUED
     for text in ("2025-11-24T16:00:00", "soon"):
         with pytest.raises(InvalidRequest, match="must be a time like"):
-            instant_of(text, "since")
+            parse_rfc3339_to_milliseconds(text, "since")
 
 
 def test_a_selection_has_no_patterns_that_take_too_long() -> None:
-    check_selector(Selector(all=True))
+    validate_selector(CertificateSelector(all=True))
     with pytest.raises(InvalidRequest, match="nothing is selected"):
-        check_selector(Selector())
+        validate_selector(CertificateSelector())
     with pytest.raises(InvalidRequest, match="selects everything"):
-        check_selector(Selector(all=True, names=("*",)))
+        validate_selector(CertificateSelector(all=True, names=("*",)))
     with pytest.raises(InvalidRequest):
-        check_selector(Selector(names=tuple(f"*x{number}*" for number in range(5000))))
+        validate_selector(CertificateSelector(names=tuple(f"*x{number}*" for number in range(5000))))
 
 
 def test_an_operation_that_renews_or_revokes_wants_the_old_certificate_revoked_for_its_reason() -> None:
-    def wants(**changes: Any) -> Reason | None:
+    def wants(**changes: Any) -> RevocationReason | None:
         at = ISSUED + 1
-        one = Operation(id="1", kind=OperationKind.RENEW, selector=Selector(all=True), started_at=at, total=1, since=at)
-        return revocation_of([attrs.evolve(one, **changes)], SHOP, RenewalState())
+        one = BulkOperation(
+            id="1",
+            kind=BulkOperationKind.RENEW,
+            selector=CertificateSelector(all=True),
+            started_at=at,
+            total=1,
+            since=at,
+        )
+        return find_required_revocation_reason([attrs.evolve(one, **changes)], SHOP, RenewalState())
 
     assert wants() is None
-    assert wants(revoke=True) is Reason.superseded
-    assert wants(kind=OperationKind.REVOKE, reason=Reason.keyCompromise) is Reason.keyCompromise
+    assert wants(revoke=True) is RevocationReason.superseded
+    assert wants(kind=BulkOperationKind.REVOKE, reason=RevocationReason.keyCompromise) is RevocationReason.keyCompromise
 
 
 def test_an_operation_has_the_certificates_of_acme_clients_replaced_and_then_ends_them() -> None:
     """Here it names one of two that a client uses beside the current one."""
     used = replace(SHOP, acme_account="x", others=f"a1:1:{ISSUED + 9},b2:1:{ISSUED + 9}")
-    selector = Selector(serials=("a1",), issuers=("le",))
-    renewal = Operation(id="1", kind=OperationKind.REPLACE, selector=selector, started_at=ISSUED + 1, total=1, since=0)
-    assert renewal.awaits(used, ISSUED) == renewal.awaits(replace(used, moved_to="other"), ISSUED) == {"a1"}
-    assert renewal.awaits(replace(used, acme_account=""), ISSUED) == set()
-    assert attrs.evolve(renewal, selector=Selector(all=True)).awaits(used, ISSUED) == set(), "it names none"
+    selector = CertificateSelector(serials=("a1",), issuers=("le",))
+    renewal = BulkOperation(
+        id="1", kind=BulkOperationKind.REPLACE, selector=selector, started_at=ISSUED + 1, total=1, since=0
+    )
+    assert (
+        renewal.find_serials_awaiting_renewal(used, ISSUED)
+        == renewal.find_serials_awaiting_renewal(replace(used, moved_to="other"), ISSUED)
+        == {"a1"}
+    )
+    assert renewal.find_serials_awaiting_renewal(replace(used, acme_account=""), ISSUED) == set()
+    assert (
+        attrs.evolve(renewal, selector=CertificateSelector(all=True)).find_serials_awaiting_renewal(used, ISSUED)
+        == set()
+    ), "it names none"
     elsewhere = replace(used, acme_account="")
-    assert renewal.ends(used, ISSUED) == renewal.ends(elsewhere, ISSUED) == set()
+    assert renewal.find_serials_to_revoke(used, ISSUED) == renewal.find_serials_to_revoke(elsewhere, ISSUED) == set()
     revoking = attrs.evolve(renewal, revoke=True)
-    assert (revoking.ends(used, ISSUED), revoking.ends(elsewhere, ISSUED)) == (set(), {"a1"})
-    revocation = attrs.evolve(renewal, kind=OperationKind.REVOKE)
-    assert (revocation.awaits(used, ISSUED), revocation.ends(used, ISSUED)) == (set(), {"a1"})
-    assert revocation.ends(used, ISSUED + 10) == set()
+    assert (revoking.find_serials_to_revoke(used, ISSUED), revoking.find_serials_to_revoke(elsewhere, ISSUED)) == (
+        set(),
+        {"a1"},
+    )
+    revocation = attrs.evolve(renewal, kind=BulkOperationKind.REVOKE)
+    assert (
+        revocation.find_serials_awaiting_renewal(used, ISSUED),
+        revocation.find_serials_to_revoke(used, ISSUED),
+    ) == (set(), {"a1"})
+    assert revocation.find_serials_to_revoke(used, ISSUED + 10) == set()
 
 
 def test_a_key_that_a_client_makes_stays_when_a_type_has_to_go_and_not_when_others_know_it() -> None:
-    made_there, selector = replace(SHOP, acme_account="x"), Selector(all=True)
-    one = Operation(id="1", kind=OperationKind.REPLACE, selector=selector, started_at=ISSUED + 1, total=1, since=0)
+    made_there, selector = replace(SHOP, acme_account="x"), CertificateSelector(all=True)
+    one = BulkOperation(
+        id="1", kind=BulkOperationKind.REPLACE, selector=selector, started_at=ISSUED + 1, total=1, since=0
+    )
     typed = attrs.evolve(one, new_key_type="ec256")
-    assert typed.spares(made_there)
-    assert not typed.covers(made_there, RenewalState())
-    assert typed.covers(SHOP, RenewalState())
-    assert attrs.evolve(typed, reason=Reason.keyCompromise).covers(made_there, RenewalState())
+    assert typed.should_skip_key_type_change(made_there)
+    assert not typed.is_pending_for(made_there, RenewalState())
+    assert typed.is_pending_for(SHOP, RenewalState())
+    assert attrs.evolve(typed, reason=RevocationReason.keyCompromise).is_pending_for(made_there, RenewalState())

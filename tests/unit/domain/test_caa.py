@@ -2,23 +2,31 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.domain.caa import Asker, CaaRecord, CaaSet, CaaVerdict, Grant, evaluate, parse_grant
+from acme_manager.domain.caa import (
+    CaaCheckResult,
+    CaaGrant,
+    CaaRecord,
+    CaaRecordSet,
+    CaIdentity,
+    evaluate_caa,
+    parse_caa_grant,
+)
 
 OURS = "https://ca.test/acct/1"
-ASKER = Asker(identities=("ca.test", "also.ca.test"), account=OURS, method="dns-01")
+ASKER = CaIdentity(identities=("ca.test", "also.ca.test"), account=OURS, method="dns-01")
 
 
-def caa(*records: str) -> CaaSet:
+def caa(*records: str) -> CaaRecordSet:
     """Records as zone files have them: `0 issue ca.test`."""
     split = (one.split(" ", 2) for one in records)
-    return CaaSet(
+    return CaaRecordSet(
         at="example.com",
         records=tuple(CaaRecord(flags=int(flags), tag=tag, value=value) for flags, tag, value in split),
     )
 
 
-def verdict(*records: str, wildcard: bool = False, asker: Asker = ASKER) -> CaaVerdict:
-    return evaluate(caa(*records), asker, wildcard=wildcard)
+def verdict(*records: str, wildcard: bool = False, asker: CaIdentity = ASKER) -> CaaCheckResult:
+    return evaluate_caa(caa(*records), asker, wildcard=wildcard)
 
 
 @pytest.mark.parametrize(
@@ -73,8 +81,8 @@ def test_these_allow_it(records: tuple[str, ...]) -> None:
 def test_these_forbid_it_and_say_why_and_where(records: tuple[str, ...], why: str) -> None:
     found = verdict(*records)
     assert found.allowed is False
-    assert why in found.why
-    assert "at example.com" in found.why
+    assert why in found.reason
+    assert "at example.com" in found.reason
     assert "example.com" in found.remedy
 
 
@@ -89,7 +97,7 @@ def test_these_forbid_it_and_say_why_and_where(records: tuple[str, ...], why: st
 def test_cas_differ_about_these(records: tuple[str, ...], why: str) -> None:
     found = verdict(*records)
     assert found.allowed is None
-    assert why in found.why
+    assert why in found.reason
     assert "example.com" in found.remedy
 
 
@@ -108,16 +116,16 @@ def test_without_issuewild_a_wildcard_goes_by_issue() -> None:
 
 
 def test_an_account_that_is_not_known_satisfies_no_accounturi() -> None:
-    unknown = Asker(identities=("ca.test",), method="dns-01")
+    unknown = CaIdentity(identities=("ca.test",), method="dns-01")
     for value in ("", OURS):
         assert verdict(f"0 issue ca.test; accounturi={value}", asker=unknown).allowed is False
 
 
 def test_of_a_ca_that_does_not_say_its_name_it_can_not_be_told() -> None:
-    nameless = Asker(identities=())
+    nameless = CaIdentity(identities=())
     found = verdict("0 issue ca.test", asker=nameless)
     assert found.allowed is None
-    assert 'CAA 0 issue "ca.test" at example.com' in found.why
+    assert 'CAA 0 issue "ca.test" at example.com' in found.reason
     assert verdict("0 iodef mailto:a@example.com", asker=nameless).allowed is True
     assert verdict("0 issue ;", "0 issue bad..name", asker=nameless).allowed is None
 
@@ -134,4 +142,4 @@ def test_a_record_is_shown_as_a_zone_file_has_it() -> None:
 
 
 def test_a_grant_has_its_parameters_in_their_order() -> None:
-    assert parse_grant("ca.test; b=2 ;a=1=x") == Grant(domain="ca.test", parameters=(("b", "2"), ("a", "1=x")))
+    assert parse_caa_grant("ca.test; b=2 ;a=1=x") == CaaGrant(domain="ca.test", parameters=(("b", "2"), ("a", "1=x")))

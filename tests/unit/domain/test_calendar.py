@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from acme_manager.domain.calendar import parse_calendar, parse_span, parse_zone
+from acme_manager.domain.calendar import parse_renewal_calendar, parse_time_span, parse_time_zone
 
 
 @pytest.mark.parametrize(
@@ -26,10 +26,10 @@ from acme_manager.domain.calendar import parse_calendar, parse_span, parse_zone
     ],
 )
 def test_a_span_has_the_days_and_hours_that_it_names(span: str, within: str, outside: str) -> None:
-    calendar = parse_calendar([span], [], "Europe/Berlin")
-    assert calendar.against(datetime.fromisoformat(within).replace(tzinfo=calendar.zone)) is None
+    calendar = parse_renewal_calendar([span], [], "Europe/Berlin")
+    assert calendar.describe_restriction_at(datetime.fromisoformat(within).replace(tzinfo=calendar.zone)) is None
     why = f"the renewal windows '{span}' (Europe/Berlin)"
-    assert calendar.against(datetime.fromisoformat(outside).replace(tzinfo=calendar.zone)) == why
+    assert calendar.describe_restriction_at(datetime.fromisoformat(outside).replace(tzinfo=calendar.zone)) == why
 
 
 @pytest.mark.parametrize(
@@ -50,12 +50,12 @@ def test_a_span_has_the_days_and_hours_that_it_names(span: str, within: str, out
 )
 def test_what_is_no_span_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"^(is not|has|ends) "):
-        parse_span(text)
+        parse_time_span(text)
 
 
 def test_a_time_zone_has_a_name_in_the_database() -> None:
-    assert parse_zone("UTC") is UTC
-    assert str(parse_zone("Europe/Berlin")) == "Europe/Berlin"
+    assert parse_time_zone("UTC") is UTC
+    assert str(parse_time_zone("Europe/Berlin")) == "Europe/Berlin"
     for name in ("Mars", "", "../etc"):
         with pytest.raises(ValueError, match="IANA database"):
-            parse_zone(name)
+            parse_time_zone(name)

@@ -6,9 +6,15 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager import errors
-from acme_manager.domain.causes import Cure, after_failure, backoff, classify, without_failures
+from acme_manager.domain.causes import (
+    FailureRecovery,
+    classify_issuance_error,
+    clear_renewal_failures,
+    compute_renewal_retry_delay,
+    record_renewal_failure,
+)
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.renewal_plan import NOTHING_KNOWN
+from acme_manager.domain.renewal_plan import EMPTY_RENEWAL_STATE
 
 DAY = 86400.0
 CERTIFICATE = Certificate(owner="o", issuer="i", domain="a.example")
@@ -16,65 +22,69 @@ CERTIFICATE = Certificate(owner="o", issuer="i", domain="a.example")
 
 LINK = f"https://portal.letsencrypt.org/sfe/v1/unpause?jwt={'x' * 600}"
 ELSEWHERE = {"rate_limit", "ca_unavailable", "timeout", "account", "paused"}  # what is no reason for another CA
-PAUSED = errors.Problem("urn:ietf:params:acme:error:rateLimited", f"Your account is prevented. Please visit: {LINK}")
+PAUSED = errors.AcmeProblemDocument(
+    "urn:ietf:params:acme:error:rateLimited", f"Your account is prevented. Please visit: {LINK}"
+)
 
 
 def refused(code: str, *below: str) -> errors.IssuanceFailed:
-    inner = tuple(errors.Problem(type=f"urn:ietf:params:acme:error:{one}") for one in below)
-    return errors.IssuanceFailed(code, errors.Problem(type=f"urn:ietf:params:acme:error:{code}", subproblems=inner))
+    inner = tuple(errors.AcmeProblemDocument(type=f"urn:ietf:params:acme:error:{one}") for one in below)
+    return errors.IssuanceFailed(
+        code, errors.AcmeProblemDocument(type=f"urn:ietf:params:acme:error:{code}", subproblems=inner)
+    )
 
 
 def refused_csr(detail: str) -> errors.IssuanceFailed:
-    return errors.IssuanceFailed(detail, errors.Problem("urn:ietf:params:acme:error:badCSR", detail))
+    return errors.IssuanceFailed(detail, errors.AcmeProblemDocument("urn:ietf:params:acme:error:badCSR", detail))
 
 
 @pytest.mark.parametrize(
     ("error", "name", "cure"),
     [
-        (errors.IssuerRateLimited("slow", None, 60.0), "rate_limit", Cure.ANOTHER_CA),
-        (errors.IssuerUnavailable("502"), "ca_unavailable", Cure.ANOTHER_CA),
-        (errors.IssuanceTimedOut("240 s"), "timeout", Cure.ANOTHER_CA),
-        (refused("serverInternal"), "ca_unavailable", Cure.ANOTHER_CA),
-        (refused("caa"), "caa", Cure.PERSON),
-        (refused("compound", "dns", "caa"), "caa", Cure.PERSON),
-        (refused("compound", "connection", "dns"), "challenge", Cure.TIME),
-        (refused("dns"), "dns", Cure.TIME),
-        (refused("unauthorized"), "challenge", Cure.TIME),
-        (refused("rejectedIdentifier"), "rejected", Cure.PERSON),
-        (refused("somethingNew"), "rejected", Cure.PERSON),
-        (refused_csr("no subjectKeyIdentifier"), "rejected", Cure.PERSON),
-        (refused_csr("errors=[CSR_PUBLIC_KEY_REUSE_NOT_ALLOWED]"), "key", Cure.PERSON),
-        (refused_csr("public key is forbidden"), "key", Cure.PERSON),
-        (refused("externalAccountRequired"), "account", Cure.PERSON),
-        (errors.AccountRefused("unknown EAB key", refused("unauthorized").problem), "account", Cure.PERSON),
-        (errors.IssuerRateLimited("paused", PAUSED), "paused", Cure.PERSON),
-        (errors.IssuanceFailed("the CA answered 404"), "rejected", Cure.TIME),
-        (errors.OrderLost("not what was requested"), "rejected", Cure.ANOTHER_CA),
-        (errors.DnsFailed("not visible in DNS after 60 s"), "dns", Cure.TIME),
-        (errors.DnsFailed("bad key", cause="credentials"), "credentials", Cure.PERSON),
-        (errors.DnsFailed("no such zone", cause="zone"), "unknown_zone", Cure.PERSON),
-        (errors.DnsFailed("no answer", cause="unavailable"), "dns", Cure.TIME),
-        (errors.StorageUnavailable("sealed"), "storage", Cure.TIME),
-        (errors.NoQuorum("alone"), "cluster", Cure.TIME),
-        (errors.InvalidRequest("invalid issuer"), "configuration", Cure.PERSON),
-        (errors.InvalidRequest("weak", "csr"), "key", Cure.PERSON),
-        (errors.OrderRefused("not on Fridays"), "hook", Cure.PERSON),
-        (errors.ChallengeFailed("port 80 is closed"), "response", Cure.TIME),
-        (errors.AcmeManagerError("?"), "internal", Cure.TIME),
+        (errors.IssuerRateLimited("slow", None, 60.0), "rate_limit", FailureRecovery.ANOTHER_CA),
+        (errors.IssuerUnavailable("502"), "ca_unavailable", FailureRecovery.ANOTHER_CA),
+        (errors.IssuanceTimedOut("240 s"), "timeout", FailureRecovery.ANOTHER_CA),
+        (refused("serverInternal"), "ca_unavailable", FailureRecovery.ANOTHER_CA),
+        (refused("caa"), "caa", FailureRecovery.PERSON),
+        (refused("compound", "dns", "caa"), "caa", FailureRecovery.PERSON),
+        (refused("compound", "connection", "dns"), "challenge", FailureRecovery.TIME),
+        (refused("dns"), "dns", FailureRecovery.TIME),
+        (refused("unauthorized"), "challenge", FailureRecovery.TIME),
+        (refused("rejectedIdentifier"), "rejected", FailureRecovery.PERSON),
+        (refused("somethingNew"), "rejected", FailureRecovery.PERSON),
+        (refused_csr("no subjectKeyIdentifier"), "rejected", FailureRecovery.PERSON),
+        (refused_csr("errors=[CSR_PUBLIC_KEY_REUSE_NOT_ALLOWED]"), "key", FailureRecovery.PERSON),
+        (refused_csr("public key is forbidden"), "key", FailureRecovery.PERSON),
+        (refused("externalAccountRequired"), "account", FailureRecovery.PERSON),
+        (errors.AccountRefused("unknown EAB key", refused("unauthorized").problem), "account", FailureRecovery.PERSON),
+        (errors.IssuerRateLimited("paused", PAUSED), "paused", FailureRecovery.PERSON),
+        (errors.IssuanceFailed("the CA answered 404"), "rejected", FailureRecovery.TIME),
+        (errors.OrderLost("not what was requested"), "rejected", FailureRecovery.ANOTHER_CA),
+        (errors.DnsFailed("not visible in DNS after 60 s"), "dns", FailureRecovery.TIME),
+        (errors.DnsFailed("bad key", cause="credentials"), "credentials", FailureRecovery.PERSON),
+        (errors.DnsFailed("no such zone", cause="zone"), "unknown_zone", FailureRecovery.PERSON),
+        (errors.DnsFailed("no answer", cause="unavailable"), "dns", FailureRecovery.TIME),
+        (errors.StorageUnavailable("sealed"), "storage", FailureRecovery.TIME),
+        (errors.NoQuorum("alone"), "cluster", FailureRecovery.TIME),
+        (errors.InvalidRequest("invalid issuer"), "configuration", FailureRecovery.PERSON),
+        (errors.InvalidRequest("weak", "csr"), "key", FailureRecovery.PERSON),
+        (errors.OrderRejectedByHook("not on Fridays"), "hook", FailureRecovery.PERSON),
+        (errors.ChallengeFailed("port 80 is closed"), "response", FailureRecovery.TIME),
+        (errors.AcmeManagerError("?"), "internal", FailureRecovery.TIME),
     ],
 )
 def test_a_failure_has_a_cause_and_something_that_cures_it(
-    error: errors.AcmeManagerError, name: str, cure: Cure
+    error: errors.AcmeManagerError, name: str, cure: FailureRecovery
 ) -> None:
-    cause = classify(error)
+    cause = classify_issuance_error(error)
     assert (cause.name, cause.cure, cause.sentence) == (name, cure, str(error))
-    assert cause.elsewhere == (name in ELSEWHERE or isinstance(error, errors.OrderLost))
+    assert cause.allows_fallback == (name in ELSEWHERE or isinstance(error, errors.OrderLost))
 
 
 def test_a_ca_s_figure_comes_with_the_cause_and_what_is_no_fault_of_the_certificate_does_not_count() -> None:
-    assert classify(errors.IssuerRateLimited("slow", None, 60.0)).retry_after == 60.0
-    assert classify(errors.IssuerUnavailable("502", 7.0)).counted
-    assert not classify(errors.StorageUnavailable("sealed")).counted
+    assert classify_issuance_error(errors.IssuerRateLimited("slow", None, 60.0)).retry_after == 60.0
+    assert classify_issuance_error(errors.IssuerUnavailable("502", 7.0)).counted
+    assert not classify_issuance_error(errors.StorageUnavailable("sealed")).counted
 
 
 @pytest.mark.parametrize(
@@ -97,7 +107,7 @@ def test_a_ca_s_figure_comes_with_the_cause_and_what_is_no_fault_of_the_certific
 def test_the_wait_grows_with_failures_and_shrinks_towards_expiry(
     failures: int, left: float, least: float, most: float
 ) -> None:
-    assert least <= backoff(failures, left, None, "o/i/a.example") <= most
+    assert least <= compute_renewal_retry_delay(failures, left, None, "o/i/a.example") <= most
 
 
 @pytest.mark.parametrize(
@@ -112,25 +122,30 @@ def test_the_wait_grows_with_failures_and_shrinks_towards_expiry(
     ],
 )
 def test_a_ca_can_not_put_a_renewal_off_until_it_is_too_late(left: float, retry_after: float, wait: float) -> None:
-    assert backoff(1, left, retry_after, "o/i/a.example") == wait
+    assert compute_renewal_retry_delay(1, left, retry_after, "o/i/a.example") == wait
 
 
 @pytest.mark.parametrize(
     ("left", "lifetime", "wait"), [(450, 3600, 180), (-60, 3600, 180), (30, 300, 60), (600, DAY, 900)]
 )
 def test_a_short_life_makes_the_longest_wait_shorter(left: float, lifetime: float, wait: float) -> None:
-    assert backoff(9, left, None, "o/i/a.example", lifetime) == wait
+    assert compute_renewal_retry_delay(9, left, None, "o/i/a.example", lifetime) == wait
 
 
 def test_certificates_that_fail_together_do_not_come_back_together() -> None:
-    assert len({round(backoff(4, 30 * DAY, None, f"o/i/{number}.example")) for number in range(100)}) > 90
+    assert (
+        len({round(compute_renewal_retry_delay(4, 30 * DAY, None, f"o/i/{number}.example")) for number in range(100)})
+        > 90
+    )
 
 
 def test_a_link_is_kept_whole_however_long_the_message_is() -> None:
     for names in ("a.example", ", ".join(f"{number}.example.org" for number in range(100))):
         error = errors.IssuerRateLimited(f"prevented from requesting certificates for {names}. Please visit: {LINK}")
-        waited = replace(NOTHING_KNOWN, waits_for="a limit")
-        state = after_failure(waited, CERTIFICATE, classify(error), datetime(2026, 1, 1, tzinfo=UTC))
+        waited = replace(EMPTY_RENEWAL_STATE, waits_for="a limit")
+        state = record_renewal_failure(
+            waited, CERTIFICATE, classify_issuance_error(error), datetime(2026, 1, 1, tzinfo=UTC)
+        )
         assert state.error.endswith(f" {LINK}")
         assert len(state.error) <= 501 + len(LINK)
         assert not state.waits_for, "it has been tried"
@@ -138,21 +153,23 @@ def test_a_link_is_kept_whole_however_long_the_message_is() -> None:
 
 def test_what_is_no_fault_of_a_certificate_is_soon_tried_again() -> None:
     now = datetime(2026, 11, 24, 12, tzinfo=UTC)
-    failed = replace(NOTHING_KNOWN, failures=5, noted_at=now)
-    state = after_failure(failed, CERTIFICATE, classify(errors.StorageUnavailable("sealed")), now)
+    failed = replace(EMPTY_RENEWAL_STATE, failures=5, noted_at=now)
+    state = record_renewal_failure(
+        failed, CERTIFICATE, classify_issuance_error(errors.StorageUnavailable("sealed")), now
+    )
     assert state.retry_at is not None
     assert (state.failures, 60 <= (state.retry_at - now).total_seconds() <= 72) == (5, True)
-    its_own = after_failure(failed, CERTIFICATE, classify(errors.IssuanceFailed("no")), now)
+    its_own = record_renewal_failure(failed, CERTIFICATE, classify_issuance_error(errors.IssuanceFailed("no")), now)
     assert its_own.retry_at is not None
     assert its_own.failures == 6
     assert its_own.retry_at > state.retry_at
     ending = replace(CERTIFICATE, expires="2026-11-25 12:00:00 +0000 UTC")
-    in_time = after_failure(failed, ending, classify(errors.IssuanceFailed("no")), now)
+    in_time = record_renewal_failure(failed, ending, classify_issuance_error(errors.IssuanceFailed("no")), now)
     assert in_time.retry_at == now + timedelta(days=0.1)
 
 
 def test_an_attempt_can_start_anew_without_the_failures_before_it() -> None:
     now = datetime(2026, 11, 24, 12, tzinfo=UTC)
-    failed = replace(NOTHING_KNOWN, failures=2, error="e", cause="dns", cure="wait", retry_at=now, noted_at=now)
-    assert without_failures(failed) == NOTHING_KNOWN
-    assert without_failures(replace(failed, ask_at=now)) == replace(NOTHING_KNOWN, ask_at=now, noted_at=now)
+    failed = replace(EMPTY_RENEWAL_STATE, failures=2, error="e", cause="dns", cure="wait", retry_at=now, noted_at=now)
+    assert clear_renewal_failures(failed) == EMPTY_RENEWAL_STATE
+    assert clear_renewal_failures(replace(failed, ask_at=now)) == replace(EMPTY_RENEWAL_STATE, ask_at=now, noted_at=now)

@@ -23,7 +23,13 @@ from cryptography.hazmat.primitives.serialization import pkcs12 as reader
 from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsageOID, NameOID
 
 from acme_manager.domain.certificate import Certificate, StoredCertificate
-from acme_manager.domain.chain import Parts, describe_chain, file_name, pkcs12, pkcs12_of
+from acme_manager.domain.chain import (
+    PemBundle,
+    build_download_file_name,
+    build_pkcs12,
+    describe_chain,
+    export_stored_certificate_as_pkcs12,
+)
 from acme_manager.domain.keys import key_to_pem
 from acme_manager.errors import InvalidRequest
 
@@ -154,7 +160,7 @@ STORED = StoredCertificate(
 
 
 def test_pkcs12_has_the_key_that_the_server_made_and_the_chain() -> None:
-    found = reader.load_pkcs12(pkcs12_of(STORED, "ä"), "ä".encode())
+    found = reader.load_pkcs12(export_stored_certificate_as_pkcs12(STORED, "ä"), "ä".encode())
     assert found.key is not None
     assert key_to_pem(found.key) == STORED.private_key  # type: ignore[arg-type]
     assert found.cert is not None
@@ -162,12 +168,12 @@ def test_pkcs12_has_the_key_that_the_server_made_and_the_chain() -> None:
     chain = [one.certificate.public_bytes(Encoding.PEM).decode() for one in found.additional_certs]
     assert chain == [STORED.ca_issuer]
     with pytest.raises(ValueError, match="password"):
-        reader.load_pkcs12(pkcs12_of(STORED, "x" * 256), b"wrong")
-    assert reader.load_pkcs12(pkcs12(Parts.of(STORED), "web", ""), None).key is not None
+        reader.load_pkcs12(export_stored_certificate_as_pkcs12(STORED, "x" * 256), b"wrong")
+    assert reader.load_pkcs12(build_pkcs12(PemBundle.from_stored_certificate(STORED), "web", ""), None).key is not None
 
 
 def test_openssl_sees_aes_256_and_a_sha_256_mac_in_pkcs12(tmp_path: Path) -> None:
-    (tmp_path / "it.p12").write_bytes(pkcs12_of(STORED, "secret"))
+    (tmp_path / "it.p12").write_bytes(export_stored_certificate_as_pkcs12(STORED, "secret"))
     command = ["openssl", "pkcs12", "-info", "-noout", "-in", str(tmp_path / "it.p12"), "-passin", "pass:secret"]
     told = subprocess.run(command, capture_output=True, text=True, check=True).stderr
     assert "MAC: sha256" in told
@@ -175,7 +181,7 @@ def test_openssl_sees_aes_256_and_a_sha_256_mac_in_pkcs12(tmp_path: Path) -> Non
 
 
 def test_old_windows_gets_a_file_that_it_can_read(tmp_path: Path) -> None:
-    (tmp_path / "it.p12").write_bytes(pkcs12_of(STORED, "secret", old=True))
+    (tmp_path / "it.p12").write_bytes(export_stored_certificate_as_pkcs12(STORED, "secret", legacy=True))
     command = ["openssl", "pkcs12", "-info", "-noout", "-in", str(tmp_path / "it.p12"), "-passin", "pass:secret"]
     told = subprocess.run(command, capture_output=True, text=True, check=True).stderr
     assert "MAC: sha1" in told
@@ -195,16 +201,20 @@ def test_old_windows_gets_a_file_that_it_can_read(tmp_path: Path) -> None:
 )
 def test_no_pkcs12_is_made_without_key_or_password(stored: StoredCertificate, password: str, words: str) -> None:
     with pytest.raises(InvalidRequest, match=words):
-        pkcs12_of(stored, password)
+        export_stored_certificate_as_pkcs12(stored, password)
 
 
 def test_a_full_chain_has_each_certificate_once() -> None:
     bundle = attrs.evolve(STORED, cert=STORED.cert + STORED.ca_issuer)
-    assert Parts.of(STORED).fullchain == Parts.of(bundle).fullchain == STORED.cert + STORED.ca_issuer
+    assert (
+        PemBundle.from_stored_certificate(STORED).fullchain
+        == PemBundle.from_stored_certificate(bundle).fullchain
+        == STORED.cert + STORED.ca_issuer
+    )
 
 
 def test_haproxy_gets_the_key_before_the_chain() -> None:
-    assert Parts.of(STORED).combined == STORED.private_key + STORED.cert + STORED.ca_issuer
+    assert PemBundle.from_stored_certificate(STORED).combined == STORED.private_key + STORED.cert + STORED.ca_issuer
 
 
 @pytest.mark.parametrize(
@@ -219,10 +229,10 @@ def test_haproxy_gets_the_key_before_the_chain() -> None:
     ],
 )
 def test_a_downloads_name_is_safe(domain: str, name: str, expected: str) -> None:
-    assert file_name(Certificate(domain=domain, name=name), ".p12") == expected
+    assert build_download_file_name(Certificate(domain=domain, name=name), ".p12") == expected
 
 
 def test_a_key_with_a_passphrase_is_one_that_cannot_be_read() -> None:
     key = KEY.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"x")).decode()
     with pytest.raises(ValueError, match="encrypted"):
-        _ = Parts(certificate="", chain="", key=key).private_key
+        _ = PemBundle(certificate="", chain="", key=key).private_key

@@ -5,7 +5,14 @@ from datetime import UTC, datetime, timedelta
 
 from msgspec.structs import replace
 
-from acme_manager.domain.cleanup import CleanupAction, CleanupRules, Content, Version, judge, kept_by_clients
+from acme_manager.domain.cleanup import (
+    CleanupAction,
+    CleanupRules,
+    CleanupSecretVersion,
+    VersionedCertificate,
+    find_serials_used_by_acme_clients,
+    plan_version_cleanup,
+)
 
 NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)
 DAY = timedelta(days=1)
@@ -13,36 +20,40 @@ RULES = CleanupRules(window=10 * DAY, last_version=False, issuers=frozenset({"le
 LAST_TOO = replace(RULES, last_version=True)
 
 
-def version(number: int, left: float, *, life: float = 90, serial: str = "", issuer: str = "le") -> Version:
+def version(
+    number: int, left: float, *, life: float = 90, serial: str = "", issuer: str = "le"
+) -> CleanupSecretVersion:
     """With so many days left."""
     end = NOW + left * DAY
-    content = Content(
+    content = VersionedCertificate(
         serial=serial or f"s{number}",
         issuer=issuer,
         not_before=end - life * DAY,
         not_after=end,
         renewal=end - min(20, life / 3) * DAY,
     )
-    return Version(number=number, created=end - life * DAY, content=content)
+    return CleanupSecretVersion(number=number, created=end - life * DAY, content=content)
 
 
-def deleted(number: int, age: float) -> Version:
-    return Version(number=number, created=NOW - age * DAY, deleted=True)
+def deleted(number: int, age: float) -> CleanupSecretVersion:
+    return CleanupSecretVersion(number=number, created=NOW - age * DAY, deleted=True)
 
 
-def destroyed(number: int) -> Version:
-    return Version(number=number, created=NOW, destroyed=True)
+def destroyed(number: int) -> CleanupSecretVersion:
+    return CleanupSecretVersion(number=number, created=NOW, destroyed=True)
 
 
 def actions(
-    *history: Version, rules: CleanupRules = RULES, revoked: Sequence[str] = (), served: Sequence[str] = ()
+    *history: CleanupSecretVersion, rules: CleanupRules = RULES, revoked: Sequence[str] = (), served: Sequence[str] = ()
 ) -> list[tuple[int, str]]:
-    decisions = judge(history, rules, NOW, revoked=frozenset(revoked), served=frozenset(served))
+    decisions = plan_version_cleanup(
+        history, rules, NOW, revoked_serials=frozenset(revoked), served_serials=frozenset(served)
+    )
     return [(one.version, one.action.value) for one in decisions]
 
 
 def test_an_expired_version_that_was_replaced_is_destroyed() -> None:
-    expired, _ = judge([version(1, -1), version(2, 60)], RULES, NOW)
+    expired, _ = plan_version_cleanup([version(1, -1), version(2, 60)], RULES, NOW)
     assert (expired.action, expired.reason) == (CleanupAction.DESTROY, "expired on 2026-11-23 12:00 UTC")
 
 
@@ -118,8 +129,8 @@ def test_nothing_is_decided_about_a_secret_that_has_no_versions() -> None:
 
 
 def test_one_version_of_somebody_else_makes_the_secret_theirs() -> None:
-    theirs = Version(number=2, created=NOW, foreign="has fields that ACME Manager does not write: key")
-    decided = judge([version(1, -100), theirs, version(3, 60)], RULES, NOW)
+    theirs = CleanupSecretVersion(number=2, created=NOW, foreign="has fields that ACME Manager does not write: key")
+    decided = plan_version_cleanup([version(1, -100), theirs, version(3, 60)], RULES, NOW)
     assert [(one.action, one.version) for one in decided] == [(CleanupAction.SKIP, 0)]
     assert (
         decided[0].reason
@@ -128,6 +139,8 @@ def test_one_version_of_somebody_else_makes_the_secret_theirs() -> None:
 
 
 def test_acme_clients_keep_what_none_of_them_has_replaced() -> None:
-    first = replace(version(1, 30).content, serial="1", client=True)
+    first = replace(version(1, 30).content, serial="1", has_acme_client=True)
     second = replace(first, serial="2", replaces="1")
-    assert kept_by_clients([first, second, replace(first, serial="3", client=False)]) == {"2"}
+    assert find_serials_used_by_acme_clients([first, second, replace(first, serial="3", has_acme_client=False)]) == {
+        "2"
+    }

@@ -6,7 +6,7 @@ import csv
 
 import pytest
 
-from acme_manager.domain.csv_text import csv_cell, csv_lines, readable_cell
+from acme_manager.domain.csv_text import encode_csv_rows, escape_csv_cell, escape_spreadsheet_cell
 
 
 @pytest.mark.parametrize(
@@ -20,14 +20,14 @@ from acme_manager.domain.csv_text import csv_cell, csv_lines, readable_cell
     ],
 )
 def test_no_text_is_a_formula_or_a_command(text: str, cell: str) -> None:
-    assert (csv_cell(text), readable_cell(text)) == (cell, cell)
+    assert (escape_csv_cell(text), escape_spreadsheet_cell(text)) == (cell, cell)
 
 
 def test_serial_numbers_are_not_rounded_for_people_and_as_they_are_for_programs() -> None:
     for serial in ("1234567890123456", "12e45"):
-        assert (csv_cell(serial), readable_cell(serial)) == (serial, f"'{serial}")
+        assert (escape_csv_cell(serial), escape_spreadsheet_cell(serial)) == (serial, f"'{serial}")
 
 
 def test_rows_are_read_back_as_they_were() -> None:
     rows = [["a", 'b "c", d'], ["e\r\nf", ""]]
-    assert list(csv.reader(csv_lines(rows).decode().splitlines(keepends=True))) == rows
+    assert list(csv.reader(encode_csv_rows(rows).decode().splitlines(keepends=True))) == rows

@@ -7,24 +7,24 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from acme_manager.domain.alerts import (
-    DIGEST,
-    Ledger,
-    Outcome,
-    Trouble,
-    about,
-    advance,
-    attempted,
-    caught_up,
-    digest,
-    due,
-    resting,
-    rests,
-    settled,
+    DIGEST_KEY,
+    Alert,
+    NotificationSendResult,
+    NotificationState,
+    apply_send_result,
+    build_digest_notification,
+    filter_state_by_alert,
+    is_retry_delayed,
+    iter_targets_in_backoff,
+    list_due_notifications,
+    mark_notifications_attempted,
+    prune_lagging_targets,
+    track_active_alerts,
 )
-from acme_manager.domain.condition import Tone
+from acme_manager.domain.condition import Severity
 
 MINUTE, DAY = 60.0, 86400.0
-SENT, SILENT = Outcome(reached=True), Outcome(reached=False)
+SENT, SILENT = NotificationSendResult(reached=True), NotificationSendResult(reached=False)
 
 
 @attrs.define
@@ -32,36 +32,36 @@ class Receiver:
     """Follows one receiver for whom a problem counts at once, and notes who has got which message, and when."""
 
     incidents: bool = False
-    ledger: Ledger = attrs.field(factory=Ledger)
+    ledger: NotificationState = attrs.field(factory=NotificationState)
     now: float = 1e9
     got: list[tuple[str, str]] = attrs.field(factory=list)
     ids: list[tuple[str, str]] = attrs.field(factory=list)
 
     def look(
-        self, *troubles: str, ann: bool = True, joe: Outcome = SENT, later: float = MINUTE
+        self, *troubles: str, ann: bool = True, joe: NotificationSendResult = SENT, later: float = MINUTE
     ) -> list[tuple[str, str]]:
         """Let time pass, and send what is due to Ann, who accepts it or is silent, and to Joe."""
         self.now += later
-        there = {key: Trouble(key=key, tone=Tone.BAD, title=key) for key in troubles}
-        self.ledger = caught_up(advance(self.ledger, there, self.now, 0.0))
+        there = {key: Alert(key=key, tone=Severity.BAD, title=key) for key in troubles}
+        self.ledger = prune_lagging_targets(track_active_alerts(self.ledger, there, self.now, 0.0))
         before = len(self.got)
         for target, own in {"": self.ledger, **self.ledger.apart}.items():
-            for message in due(own, there, self.now, 0.0, incidents=self.incidents):
-                outcome, to_joe = joe, target or "joe" not in resting(self.ledger, self.now)
+            for message in list_due_notifications(own, there, self.now, 0.0, incidents=self.incidents):
+                outcome, to_joe = joe, target or "joe" not in iter_targets_in_backoff(self.ledger, self.now)
                 if not target:
-                    self.ledger = attempted(self.ledger, [message], self.now)
-                    lacks = {} if joe.reached or joe.refused or not to_joe else {"joe": joe.unsure}
-                    outcome = Outcome(reached=ann or joe.reached, lacks=lacks)
+                    self.ledger = mark_notifications_attempted(self.ledger, [message], self.now)
+                    lacks = {} if joe.reached or joe.refused or not to_joe else {"joe": joe.uncertain}
+                    outcome = NotificationSendResult(reached=ann or joe.reached, missed_targets=lacks)
                 to = ["ann"] if ann and not target else []
-                to += ["joe"] if to_joe and (joe.reached or joe.unsure) else []
+                to += ["joe"] if to_joe and (joe.reached or joe.uncertain) else []
                 self.got += [(who, message.title) for who in to]
                 self.ids += [(who, message.id) for who in to]
-                self.ledger = settled(self.ledger, target, message, outcome, self.now)
+                self.ledger = apply_send_result(self.ledger, target, message, outcome, self.now)
         return self.got[before:]
 
 
 def test_who_refuses_a_message_for_good_keeps_none_from_others() -> None:
-    gone, one = Outcome(reached=False, refused=True), Receiver()
+    gone, one = NotificationSendResult(reached=False, refused=True), Receiver()
     assert one.look("a", joe=gone) == [("ann", "a")]
     assert one.look("a", "b", joe=gone) == [("ann", "b")]
     assert one.look("a", "b", joe=gone, later=DAY) == []
@@ -95,7 +95,7 @@ def test_who_is_away_gets_what_is_missing_and_the_others_get_nothing_twice() -> 
     )
 )
 def test_nobody_gets_a_message_twice_and_in_the_end_nothing_is_left_of_any(
-    looks: list[tuple[set[str], bool, Outcome, float]],
+    looks: list[tuple[set[str], bool, NotificationSendResult, float]],
 ) -> None:
     one = Receiver()
     for there, ann, joe, later in looks:
@@ -104,13 +104,13 @@ def test_nobody_gets_a_message_twice_and_in_the_end_nothing_is_left_of_any(
     assert len(set(one.ids)) == len(one.ids)
     for _ in range(4):
         one.look(later=DAY)
-    assert one.ledger == Ledger()
+    assert one.ledger == NotificationState()
 
 
 def test_what_a_ledger_has_about_one_problem_is_without_the_others() -> None:
     one = Receiver()
     one.look("a", "b", joe=SILENT)
-    found = about(one.ledger, "a")
+    found = filter_state_by_alert(one.ledger, "a")
     assert [list(ledger.problems) for ledger in (found, found.apart["joe"])] == [["a"], ["a"]]
     assert list(found.apart["joe"].attempts) == ["a"]
 
@@ -126,7 +126,7 @@ def test_what_is_over_before_somebody_could_be_told_is_not_told() -> None:
 
 
 def test_a_message_that_may_have_arrived_is_repeated_a_few_times() -> None:
-    late, one = Outcome(reached=False, unsure=True), Receiver()
+    late, one = NotificationSendResult(reached=False, uncertain=True), Receiver()
     while len(one.got) < 6:
         one.look("a", joe=late)
     assert 40 * MINUTE < one.now - 1e9 < 50 * MINUTE
@@ -147,16 +147,18 @@ def test_an_incident_ends_when_all_that_its_message_told_of_is_over() -> None:
     assert one.look(*many) == [("ann", "12 new alerts"), ("joe", "12 new alerts")]
     assert one.look(*many[:1]) == []
     (begun,) = {told.within for told in one.ledger.problems.values()}
-    there = advance(one.ledger, {}, one.now + 1, 0.0)
-    (over,) = due(there, {}, one.now + 2, 0.0, incidents=True)
+    there = track_active_alerts(one.ledger, {}, one.now + 1, 0.0)
+    (over,) = list_due_notifications(there, {}, one.now + 2, 0.0, incidents=True)
     assert over.id == f"{begun}-over"
     assert one.look() == [("ann", "Resolved: problem 0, and 11 more"), ("joe", "Resolved: problem 0, and 11 more")]
 
 
 def test_a_digest_reaches_those_who_were_away() -> None:
-    letter, before = digest("2026-12", ["all is well"], "ops"), Ledger(digest="2026-11")
-    after = settled(before, "", letter, Outcome(reached=True, lacks={"joe": False}), 1e9)
-    assert (after.digest, caught_up(after).apart["joe"].digest) == ("2026-12", "2026-11")
-    assert not caught_up(settled(after, "joe", letter, SENT, 1e9)).apart
-    failed = advance(settled(before, "", letter, SILENT, 1e9), {}, 1e9, 0.0)
-    assert [rests(failed, DIGEST, 1e9 + later) for later in (1, MINUTE)] == [True, False]
+    letter, before = build_digest_notification("2026-12", ["all is well"], "ops"), NotificationState(digest="2026-11")
+    after = apply_send_result(
+        before, "", letter, NotificationSendResult(reached=True, missed_targets={"joe": False}), 1e9
+    )
+    assert (after.digest, prune_lagging_targets(after).apart["joe"].digest) == ("2026-12", "2026-11")
+    assert not prune_lagging_targets(apply_send_result(after, "joe", letter, SENT, 1e9)).apart
+    failed = track_active_alerts(apply_send_result(before, "", letter, SILENT, 1e9), {}, 1e9, 0.0)
+    assert [is_retry_delayed(failed, DIGEST_KEY, 1e9 + later) for later in (1, MINUTE)] == [True, False]

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import attrs
 
-from acme_manager.agent.config.model import ClientConfig, CommonSection, ListedNames, WantedCertificate
-from acme_manager.agent.planning import Situation, StepKind, plan
-from acme_manager.agent.server.client import as_requested, params_of
-from acme_manager.config.schema import structure
-from acme_manager.domain.audit import AuditSearch
-from acme_manager.domain.certificate import FURTHER, certificate_from_json, certificate_to_json
-from acme_manager.domain.service_snippets import entry_of
+from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate, ListedCertificate
+from acme_manager.agent.planning import PlanInput, StepAction, plan_steps
+from acme_manager.agent.server.client import build_request_from_config, build_request_params
+from acme_manager.config.schema import parse_section
+from acme_manager.domain.audit import AuditSearchCriteria
+from acme_manager.domain.certificate import ADDITIONAL_FIELDS, certificate_from_json, certificate_to_json
+from acme_manager.domain.service_snippets import build_agent_config_entry
 from tests.unit.api.test_audit import open_audited
 from tests.unit.web.browser import administrator
 
@@ -46,22 +46,22 @@ def test_a_new_field_is_everywhere_once_records_requests_and_the_table_have_it(t
 
 async def journey() -> None:
     """Follow it from the agent's file to the server, through all that people see, and back."""
-    assert [one.name for one in FURTHER] == ["contact"]
+    assert [one.name for one in ADDITIONAL_FIELDS] == ["contact"]
     entry = {"domain": "example.com", "issuer": "test", "key_type": "ec256", "contact": "anna"}
-    wanted, problems = structure(entry, WantedCertificate)
+    wanted, problems = parse_section(entry, ConfiguredCertificate)
     assert wanted is not None, problems
-    config = ClientConfig(common=CommonSection(certificate_deploy=True), certificates=(wanted,))
+    config = AgentConfig(common=CommonSection(certificate_deploy=True), certificates=(wanted,))
     async with open_audited() as api:
         caller, url = api.token(), "/api/v1/certificate"
-        sent = as_requested(wanted, config.common)
+        sent = build_request_from_config(wanted, config.common)
         assert (await api.client.post(url, json=sent, headers=caller)).status_code == 201
         (listed,) = await (await api.client.get(f"{url}/metadata?q=anna", headers=caller)).get_json()
-        present = ListedNames(**certificate_to_json(certificate_from_json(listed)))
-        assert params_of(present)["contact"] == entry_of(present)["contact"] == "anna"
+        present = ListedCertificate(**certificate_to_json(certificate_from_json(listed)))
+        assert build_request_params(present)["contact"] == build_agent_config_entry(present)["contact"] == "anna"
 
-        other = ClientConfig(common=config.common, certificates=(attrs.evolve(wanted, contact="ben"),))
-        (step,) = plan(Situation(config=other, server={wanted.identity: present}, disk={}, record={}, now=0.0))
-        assert (step.action, step.reason) == (StepKind.CHANGE, "contact changed")
+        other = AgentConfig(common=config.common, certificates=(attrs.evolve(wanted, contact="ben"),))
+        (step,) = plan_steps(PlanInput(config=other, server={wanted.identity: present}, disk={}, record={}, now=0.0))
+        assert (step.action, step.reason) == (StepAction.CHANGE, "contact changed")
 
         admin = await administrator(api)
         place = "?owner=alice&issuer=test&domain=example.com"
@@ -71,5 +71,5 @@ async def journey() -> None:
         table = await admin.get("certificates?columns=contact&sort=contact")
         assert "Contact" in table.text
         assert "ben" in table.text
-        noted = await api.services.audit.search(AuditSearch(action="certificate.update"), limit=10)
+        noted = await api.services.audit.search(AuditSearchCriteria(action="certificate.update"), limit=10)
         assert [one.detail.endswith("contact: anna → ben") for one in noted.entries] == [True]

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from acme_manager.agent.config.load import load_client
-from acme_manager.agent.diff import differences, wish_of
-from acme_manager.agent.server.client import params_of
+from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.diff import digest_configured_settings, find_differing_fields
+from acme_manager.agent.server.client import build_request_params
 from acme_manager.config.model import IssuerConfig
-from acme_manager.config.schema import structure
+from acme_manager.config.schema import parse_section
 from acme_manager.domain.certificate import Certificate
 from acme_manager.errors import InvalidRequest
 from tests.unit.services.world import ALICE, open_world, wish
@@ -21,13 +21,15 @@ def agent_config(folder, http_challenge):
     path = folder / "client-config.yml"
     certificate = {"domain": "example.com", "issuer": "test", "http_challenge": http_challenge}
     path.write_text(yaml.safe_dump({"certificate": [certificate]}))
-    config = load_client(path, {}).config
+    config = load_agent_config(path, {}).config
     return config.common, config.certificates[0]
 
 
 @both_names
 def test_an_issuer_accepts_both_names(name):
-    issuer, problems = structure({"ca_dir_url": "https://ca.test/dir", "http_challenge": name}, IssuerConfig, name="ca")
+    issuer, problems = parse_section(
+        {"ca_dir_url": "https://ca.test/dir", "http_challenge": name}, IssuerConfig, name="ca"
+    )
     assert not problems
     assert issuer.http_challenge == "kvring"
 
@@ -51,9 +53,11 @@ async def test_a_typo_is_answered_with_the_new_name():
 def test_the_agent_sends_the_old_name_and_keeps_its_certificate(tmp_path, name):
     common, wanted = agent_config(tmp_path, name)
     stored = Certificate(domain="example.com", issuer="test", days=common.cert_days, http_challenge="kvring")
-    assert differences(common, wanted, stored) == []
-    assert params_of(wanted)["http_challenge"] == "kvring"
+    assert find_differing_fields(common, wanted, stored) == []
+    assert build_request_params(wanted)["http_challenge"] == "kvring"
 
 
 def test_the_other_name_is_no_configuration_change_for_the_agent(tmp_path):
-    assert wish_of(*agent_config(tmp_path, "builtin")) == wish_of(*agent_config(tmp_path, "kvring"))
+    assert digest_configured_settings(*agent_config(tmp_path, "builtin")) == digest_configured_settings(
+        *agent_config(tmp_path, "kvring")
+    )

@@ -20,32 +20,32 @@ from acme_manager.domain.issued import IssuedCertificate
 from acme_manager.domain.keys import (
     KeyType,
     PrivateKey,
-    asks_for_client_auth,
-    belong_together,
-    certificate_id,
-    check_csr,
-    csr_content,
-    cut_short,
-    describe,
-    fingerprint,
+    compute_ari_certificate_id,
+    compute_effective_expiry,
+    compute_public_key_pin,
+    create_csr,
+    csrs_have_same_key,
+    encode_public_key_info,
+    extract_csr_public_key,
+    extract_csr_signed_content,
+    find_limiting_issuer_expiry,
+    generate_private_key,
     has_wrong_version,
+    hash_pem_text,
     key_to_pem,
-    make_csr,
-    make_key,
+    leaf_matches_csr_key,
     parse_csr,
     parse_key_type,
-    pin_of,
-    public_key_of,
-    same_key,
-    spki,
+    parse_leaf_certificate,
+    requests_client_auth,
     split_chain,
-    usable_until,
+    validate_csr_names,
 )
 from acme_manager.domain.names import parse_identifier, parse_san
-from acme_manager.domain.sanitize import csr_as_sent
+from acme_manager.domain.sanitize import normalize_pasted_csr
 from acme_manager.errors import InvalidRequest
 
-KEY = make_key(KeyType.EC256)
+KEY = generate_private_key(KeyType.EC256)
 START = datetime(2026, 1, 1, tzinfo=UTC)
 
 
@@ -100,29 +100,29 @@ def test_other_key_types_are_refused_with_the_choice_there_is(text: str, hint: s
 
 @pytest.mark.parametrize("key_type", list(KeyType))
 def test_a_made_key_has_the_size_it_should_and_survives_being_written(key_type: KeyType) -> None:
-    key = make_key(key_type)
+    key = generate_private_key(key_type)
     assert str(key.key_size) in key_type
     assert load_pem_private_key(key_to_pem(key).encode(), None).public_key() == key.public_key()
-    assert key_type.slow is isinstance(key, rsa.RSAPrivateKey)
-    request = x509.load_der_x509_csr(make_csr(key, parse_san("a.example")))
+    assert key_type.is_slow is isinstance(key, rsa.RSAPrivateKey)
+    request = x509.load_der_x509_csr(create_csr(key, parse_san("a.example")))
     assert isinstance(request.signature_hash_algorithm, hashes.SHA384 if key_type == "EC384" else hashes.SHA256)
     assert request.is_signature_valid
 
 
 def test_a_made_request_is_one_that_we_accept() -> None:
     names = (parse_identifier("www.example.org"), *parse_san("*.example.org, 192.0.2.1, 2001:db8::1"))
-    der = make_csr(KEY, names)
+    der = create_csr(KEY, names)
     csr = parse_csr(base64.b64encode(x509.load_der_x509_csr(der).public_bytes(Encoding.PEM)).decode())
-    check_csr(csr, names)
+    validate_csr_names(csr, names)
     assert csr.der == der
     assert csr.common_name == "www.example.org"
 
 
 def test_a_csr_may_be_der_or_in_utf_16_or_lack_its_first_and_last_line() -> None:
-    der = make_csr(KEY, parse_san("a.example"))
+    der = create_csr(KEY, parse_san("a.example"))
     pem = x509.load_der_x509_csr(der).public_bytes(Encoding.PEM).decode()
     bare, powershell = pem.splitlines()[1:-1], base64.b64encode(pem.encode("utf-16")).decode()
-    assert parse_csr(csr_as_sent(powershell)).der == der
+    assert parse_csr(normalize_pasted_csr(powershell)).der == der
     for sent in (
         base64.b64encode(der).decode(),
         "\r\n".join(bare),
@@ -136,14 +136,14 @@ def test_a_csr_may_be_der_or_in_utf_16_or_lack_its_first_and_last_line() -> None
         pem.replace("-----", "\u2014\u2014-"),  # from a word processor
         pem.replace("-----END", "\n-----END"),
     ):
-        assert parse_csr(csr_as_sent(sent)).der == der
-        assert parse_csr(csr_as_sent(base64.b64encode(sent.encode()).decode())).der == der
+        assert parse_csr(normalize_pasted_csr(sent)).der == der
+        assert parse_csr(normalize_pasted_csr(base64.b64encode(sent.encode()).decode())).der == der
     for file in (pem.strip(), pem.replace("\n", " \r\n"), f"Request:\n{pem}\n\n"):  # stored by earlier releases
         sent = base64.encodebytes(file.encode()).decode()
         assert parse_csr(sent).der == der
-        assert csr_as_sent(sent) == sent
-    assert csr_as_sent("something else") == "something else"
-    assert csr_as_sent(pem) == base64.b64encode(pem.encode()).decode()
+        assert normalize_pasted_csr(sent) == sent
+    assert normalize_pasted_csr("something else") == "something else"
+    assert normalize_pasted_csr(pem) == base64.b64encode(pem.encode()).decode()
 
 
 def test_the_common_name_is_the_first_domain_that_fits() -> None:
@@ -153,7 +153,7 @@ def test_the_common_name_is_the_first_domain_that_fits() -> None:
         (f"192.0.2.1,{long}", ""),
         (long[1:], long[1:]),
     ):
-        der = make_csr(KEY, parse_san(names))
+        der = create_csr(KEY, parse_san(names))
         assert parse_csr(_pem64(der)).common_name == common
         assert x509.load_der_x509_csr(der).extensions[0].critical is not bool(common)  # RFC 5280 section 4.2.1.6
     address = x509.IPAddress(ipaddress.ip_address("192.0.2.1"))
@@ -207,9 +207,9 @@ def test_a_domain_in_latin_1_is_named_as_the_reason() -> None:
 
 def test_a_request_signed_by_another_key_is_refused() -> None:
     der = bytearray(
-        x509.load_pem_x509_csr(base64.b64decode(_csr("a.example", key=make_key(KeyType.RSA2048)))).public_bytes(
-            Encoding.DER
-        )
+        x509.load_pem_x509_csr(
+            base64.b64decode(_csr("a.example", key=generate_private_key(KeyType.RSA2048)))
+        ).public_bytes(Encoding.DER)
     )
     der[-1] ^= 1
     with pytest.raises(InvalidRequest, match="signature"):
@@ -265,49 +265,49 @@ def test_a_request_signed_with_sha_1_says_so() -> None:
 )
 def test_a_request_must_be_for_exactly_the_names_that_are_asked_for(csr: str, wanted: str, message: str) -> None:
     if not message:
-        check_csr(parse_csr(csr), parse_san(wanted))
+        validate_csr_names(parse_csr(csr), parse_san(wanted))
         return
     with pytest.raises(InvalidRequest, match=message):
-        check_csr(parse_csr(csr), parse_san(wanted))
+        validate_csr_names(parse_csr(csr), parse_san(wanted))
 
 
 def test_facts_are_spelled_as_they_are_stored() -> None:
     names = x509.DNSName("*.example.org"), x509.IPAddress(ipaddress.ip_address("2001:db8::1")), x509.RFC822Name("a@b")
-    facts = describe(_leaf(KEY, 0x0ABC, *names))
+    facts = parse_leaf_certificate(_leaf(KEY, 0x0ABC, *names))
     assert (facts.encryption, facts.serial) == ("ECDSA-256", "abc")
     assert (facts.not_before, facts.not_after) == (START, START + timedelta(days=90))
     assert [str(name) for name in facts.names] == ["*.example.org", "2001:db8::1"]
-    assert describe(_leaf(make_key(KeyType.RSA2048))).encryption == "RSA-2048"
-    assert describe(_leaf(make_key(KeyType.EC384))).encryption == "ECDSA-384"
+    assert parse_leaf_certificate(_leaf(generate_private_key(KeyType.RSA2048))).encryption == "RSA-2048"
+    assert parse_leaf_certificate(_leaf(generate_private_key(KeyType.EC384))).encryption == "ECDSA-384"
     with pytest.raises(ValueError, match="Unable to load PEM"):
-        describe("no certificate")
+        parse_leaf_certificate("no certificate")
 
 
 def test_a_chain_is_split_behind_its_leaf_and_its_fingerprint_is_of_the_text() -> None:
     leaf, other = _leaf(), _leaf(serial=7)
     assert split_chain(leaf + other) == (leaf, other)
     assert split_chain(leaf) == (leaf, "")
-    assert describe(leaf + other).serial == "abc"
-    assert fingerprint(leaf) == hashlib.sha256(leaf.encode()).hexdigest()
+    assert parse_leaf_certificate(leaf + other).serial == "abc"
+    assert hash_pem_text(leaf) == hashlib.sha256(leaf.encode()).hexdigest()
     with pytest.raises(ValueError, match="not a PEM certificate"):
         split_chain("")
 
 
 def test_a_certificate_belongs_to_the_request_that_has_its_key() -> None:
-    csr = make_csr(KEY, parse_san("a.example"))
-    assert belong_together(_leaf() + _leaf(make_key(KeyType.EC256)), csr)
-    assert not belong_together(_leaf(make_key(KeyType.EC256)), csr)
+    csr = create_csr(KEY, parse_san("a.example"))
+    assert leaf_matches_csr_key(_leaf() + _leaf(generate_private_key(KeyType.EC256)), csr)
+    assert not leaf_matches_csr_key(_leaf(generate_private_key(KeyType.EC256)), csr)
 
 
 def test_a_key_is_pinned_as_curl_does_it() -> None:
-    assert pin_of(b"") == "sha256//47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU="
+    assert compute_public_key_pin(b"") == "sha256//47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU="
 
 
 def test_a_certificate_counts_as_issued_by_our_clock_unless_that_can_not_be_right() -> None:
-    facts = describe(_leaf())
+    facts = parse_leaf_certificate(_leaf())
     for hours, ours in ((-1, False), (-0.05, True), (71, True), (73, False)):
         now = facts.not_before + timedelta(hours=hours)
-        assert facts.issued_at(now) == (now if ours else facts.not_before)
+        assert facts.estimate_issue_time(now) == (now if ours else facts.not_before)
 
 
 @pytest.mark.parametrize(
@@ -318,16 +318,16 @@ def test_a_certificate_can_be_used_until_its_issuer_expires(expires: int | None,
     """Today is the 20th day. An issuer that has expired by then is ignored, and so is what is above it."""
     issuer = _leaf(days=40, called="root") + ("" if expires is None else _leaf(days=expires))
     ends = [START + timedelta(days=one) for one in (usable, expires or 0)]
-    assert usable_until(_leaf() + issuer, START + timedelta(days=20)) == ends[0]
-    assert cut_short(_leaf() + issuer) == (ends[1] if short else None)
+    assert compute_effective_expiry(_leaf() + issuer, START + timedelta(days=20)) == ends[0]
+    assert find_limiting_issuer_expiry(_leaf() + issuer) == (ends[1] if short else None)
 
 
 def test_a_ca_knows_a_certificate_by_its_key_and_the_serial_number() -> None:
     number = x509.AuthorityKeyIdentifier(b"\x01\x02", None, None)
-    assert certificate_id(_leaf(extension=number)) == "AQI.Crw"
-    assert certificate_id(_leaf(serial=0x80, extension=number)) == "AQI.AIA"  # the sign needs a byte
+    assert compute_ari_certificate_id(_leaf(extension=number)) == "AQI.Crw"
+    assert compute_ari_certificate_id(_leaf(serial=0x80, extension=number)) == "AQI.AIA"  # the sign needs a byte
     without_key = x509.AuthorityKeyIdentifier(None, [x509.DNSName("a.example")], 1)
-    assert certificate_id(_leaf()) == certificate_id(_leaf(extension=without_key)) == ""
+    assert compute_ari_certificate_id(_leaf()) == compute_ari_certificate_id(_leaf(extension=without_key)) == ""
 
 
 @pytest.mark.parametrize(
@@ -341,7 +341,7 @@ def test_a_csr_may_ask_for_a_certificate_that_identifies_a_client(
     if usages:
         builder = builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False)
     csr = builder.sign(KEY, hashes.SHA256()).public_bytes(Encoding.DER)
-    assert asks_for_client_auth(csr) is asks
+    assert requests_client_auth(csr) is asks
     assert has_wrong_version(csr) is False
 
 
@@ -349,17 +349,21 @@ def test_a_certificate_that_is_not_the_current_one_is_shown_like_a_record() -> N
     leaf = _leaf(KEY, 0x0ABC, x509.DNSName("a.example"), x509.DNSName("b.example"))
     record = Certificate(owner="eve", issuer="le", domain="b.example", acme_account="x", acme_replaces="1f")
     stored = StoredCertificate(certificate=record, cert=leaf)
-    found = IssuedCertificate.of(stored, 3).as_stored(stored.certificate.id)
+    found = IssuedCertificate.from_stored_certificate(stored, 3).to_stored_certificate(stored.certificate.id)
     one = found.certificate
     assert (one.id, one.san, one.serial, found.cert) == (stored.certificate.id, "a.example", "abc", leaf)
     assert (one.issued_by, one.expires[:10]) == ("le", "2026-04-01")
     assert (one.acme_account, one.acme_replaces) == ("x", "1f")
-    named = IssuedCertificate.of(stored, 3).as_stored(CertificateId("eve", name="web")).certificate
+    named = (
+        IssuedCertificate.from_stored_certificate(stored, 3)
+        .to_stored_certificate(CertificateId("eve", name="web"))
+        .certificate
+    )
     assert (named.issuer, named.domain, named.san) == ("le", "a.example", "b.example")
 
 
 def test_a_csr_with_the_version_that_old_clients_write_is_read() -> None:
-    right = make_csr(KEY, parse_san("a.example"))
+    right = create_csr(KEY, parse_san("a.example"))
     wrong = right.replace(b"\x02\x01\0", b"\x02\x01\x02", 1)
     pem = (
         f"-----BEGIN CERTIFICATE REQUEST-----\n{base64.encodebytes(wrong).decode()}-----END CERTIFICATE REQUEST-----\n"
@@ -370,15 +374,19 @@ def test_a_csr_with_the_version_that_old_clients_write_is_read() -> None:
 
 
 def test_two_csrs_are_for_the_same_key_whatever_else_they_say() -> None:
-    first, second, other = _csr("a.example"), _csr("b.example"), _csr("a.example", key=make_key(KeyType.EC256))
-    assert (same_key(first, second), same_key(first, other)) == (True, False)
-    assert public_key_of(base64.b64decode(first)) == spki(KEY)
+    first, second, other = (
+        _csr("a.example"),
+        _csr("b.example"),
+        _csr("a.example", key=generate_private_key(KeyType.EC256)),
+    )
+    assert (csrs_have_same_key(first, second), csrs_have_same_key(first, other)) == (True, False)
+    assert extract_csr_public_key(base64.b64decode(first)) == encode_public_key_info(KEY)
 
 
 def test_a_csr_can_be_for_a_spiffe_id() -> None:
     names = parse_san("a.example, spiffe://a.example/web")
-    csr = parse_csr(_pem64(make_csr(KEY, names)))
-    check_csr(csr, names)
+    csr = parse_csr(_pem64(create_csr(KEY, names)))
+    validate_csr_names(csr, names)
     asked = x509.load_der_x509_csr(csr.der).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert [type(one) for one in asked] == [x509.DNSName, x509.UniformResourceIdentifier]
 
@@ -386,5 +394,9 @@ def test_a_csr_can_be_for_a_spiffe_id() -> None:
 def test_a_csr_that_is_signed_again_asks_for_the_same() -> None:
     first, second = _csr("a.example"), _csr("a.example")
     assert first != second
-    assert csr_content(first) == csr_content(second) != csr_content(_csr("b.example"))
-    assert csr_content("") == ""
+    assert (
+        extract_csr_signed_content(first)
+        == extract_csr_signed_content(second)
+        != extract_csr_signed_content(_csr("b.example"))
+    )
+    assert extract_csr_signed_content("") == ""

@@ -2,7 +2,13 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.domain.labels import check_labels, has_labels, parse_labels, relabelled, wanted_labels
+from acme_manager.domain.labels import (
+    apply_label_changes,
+    matches_label_filter,
+    parse_label_filter,
+    parse_labels,
+    validate_labels,
+)
 from acme_manager.errors import InvalidRequest
 
 
@@ -22,30 +28,30 @@ def test_labels_are_pairs(text: str, labels: dict[str, str]) -> None:
 @pytest.mark.parametrize("text", ["1a=b", "a-b=c", "__name__=x"])
 def test_a_label_that_prometheus_would_refuse_is_refused(text: str) -> None:
     with pytest.raises(InvalidRequest, match="invalid Label Name"):
-        check_labels(text)
+        validate_labels(text)
 
 
 @pytest.mark.parametrize("text", ["team:web", "team=web;env=prod", "team=web env=prod", "production", "team=web,prod"])
 def test_labels_of_a_new_request_must_have_an_effect(text: str) -> None:
     with pytest.raises(InvalidRequest, match="team=web,env=prod"):
-        check_labels(text)
+        validate_labels(text)
 
 
 def test_labels_of_a_new_request_have_one_value_each() -> None:
-    check_labels("team=web,team = web")
+    validate_labels("team=web,team = web")
     with pytest.raises(InvalidRequest, match="'team' has several values"):
-        check_labels("team=web,env=prod,team=mail")
+        validate_labels("team=web,env=prod,team=mail")
 
 
 @pytest.mark.parametrize("text", ["team=web\n", "team=\x1b[2J", "team=\u202ebew"], ids=["line", "escape", "direction"])
 def test_labels_of_a_new_request_are_plain_text(text: str) -> None:
     with pytest.raises(InvalidRequest, match="control characters"):
-        check_labels(text)
+        validate_labels(text)
 
 
 @pytest.mark.parametrize("text", ["", "team=web", " team=web , env=prod,", "note="])
 def test_labels_with_blanks_and_without_values_are_fine(text: str) -> None:
-    check_labels(text)
+    validate_labels(text)
 
 
 @pytest.mark.parametrize(
@@ -59,7 +65,7 @@ def test_labels_with_blanks_and_without_values_are_fine(text: str) -> None:
     ],
 )
 def test_other_labels_stay_as_they_are(text: str, add: list[str], remove: list[str], then: str) -> None:
-    assert relabelled(text, add, remove) == then
+    assert apply_label_changes(text, add, remove) == then
 
 
 @pytest.mark.parametrize(
@@ -74,8 +80,8 @@ def test_other_labels_stay_as_they_are(text: str, add: list[str], remove: list[s
     ],
 )
 def test_a_filter_wants_names_or_names_with_a_value(filters: list[str], found: bool) -> None:
-    assert has_labels(parse_labels("team=web,env=prod"), wanted_labels(filters)) is found
+    assert matches_label_filter(parse_labels("team=web,env=prod"), parse_label_filter(filters)) is found
 
 
 def test_labels_that_are_there_already_stay_as_they_were_written() -> None:
-    assert relabelled(" team = web", ["team=web"], ["env"]) == " team = web"
+    assert apply_label_changes(" team = web", ["team=web"], ["env"]) == " team = web"

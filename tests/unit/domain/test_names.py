@@ -5,22 +5,22 @@ import pytest
 from acme_manager.domain.names import (
     Identifier,
     IdentifierType,
-    as_stored,
-    bare_name,
-    bare_names,
-    check_one_challenge,
-    file_safe,
-    missing_domain,
-    names_at_once,
-    names_in,
+    clean_pasted_name,
+    clean_pasted_names,
+    collect_certificate_names,
+    domain_to_file_name,
+    domain_to_unicode,
+    find_unregistered_domain,
+    get_registered_domain,
+    guess_dns_zone,
+    normalize_for_search,
+    normalize_name,
     parse_identifier,
     parse_san,
-    registered_domain,
-    searchable,
-    unicode_name,
-    zone_of,
+    parse_san_leniently,
+    validate_names_share_challenge_type,
 )
-from acme_manager.domain.sizes import NAMES, NAMES_TEXT
+from acme_manager.domain.sizes import MAX_NAMES_BYTES, MAX_NAMES_PER_CERTIFICATE
 from acme_manager.errors import InvalidRequest
 
 DNS, IP = IdentifierType.DNS, IdentifierType.IP
@@ -36,7 +36,7 @@ DNS, IP = IdentifierType.DNS, IdentifierType.IP
     ],
 )
 def test_names_that_a_ca_counts_together_have_one_registered_domain(name: str, counted: str) -> None:
-    assert registered_domain(parse_identifier(name)) == counted
+    assert get_registered_domain(parse_identifier(name)) == counted
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ def test_a_text_that_is_far_too_long_is_refused_in_few_words(text: str) -> None:
     ],
 )
 def test_what_people_paste_with_a_name_does_not_count(typed: str, name: str) -> None:
-    assert parse_identifier(bare_name(typed)).value == name
+    assert parse_identifier(clean_pasted_name(typed)).value == name
     with pytest.raises(InvalidRequest):
         parse_identifier(typed if "\ufeff" not in typed else typed[1:])  # in a CSR it does
 
@@ -123,14 +123,14 @@ def test_what_people_paste_with_a_name_does_not_count(typed: str, name: str) -> 
     ["Example.COM", "*.example.com", "_dmarc.example.com", "*.straße.example", "192.0.2.1", "2001:DB8:0:0::1", "host"],
 )
 def test_a_valid_name_stays_as_it_was_typed(name: str) -> None:
-    assert (bare_name(name), bare_names(name)) == (name, name)
+    assert (clean_pasted_name(name), clean_pasted_names(name)) == (name, name)
 
 
 def test_names_may_be_separated_in_any_way() -> None:
     typed = "a.example; B.example\r\nc.example\t“d.example” , ,https://e.example/x?y,f.example.;"
-    assert bare_names(typed) == "a.example,B.example,c.example,d.example,e.example,f.example"
-    assert (bare_names(" \n"), bare_names('a.example, ""')) == ("", "a.example")
-    assert bare_names("1. a.example\n2) *.b.example\r\n * c.example\n- d.example") == (
+    assert clean_pasted_names(typed) == "a.example,B.example,c.example,d.example,e.example,f.example"
+    assert (clean_pasted_names(" \n"), clean_pasted_names('a.example, ""')) == ("", "a.example")
+    assert clean_pasted_names("1. a.example\n2) *.b.example\r\n * c.example\n- d.example") == (
         "a.example,*.b.example,c.example,d.example"
     )
 
@@ -145,13 +145,17 @@ def test_names_may_be_separated_in_any_way() -> None:
     ],
 )
 def test_names_may_be_copied_from_a_certificate_as_openssl_and_windows_show_it(shown: str) -> None:
-    assert bare_names(shown) == "a.example,*.b.example,192.0.2.1,2001:DB8:0:0:0:0:0:1"
+    assert clean_pasted_names(shown) == "a.example,*.b.example,192.0.2.1,2001:DB8:0:0:0:0:0:1"
 
 
 def test_of_more_names_than_a_request_may_have_only_the_number_counts() -> None:
-    assert bare_names("'a.example'; " * NAMES) == ",".join(["a.example"] * NAMES)
-    assert bare_names("'a.example'; " * (NAMES + 1)) == ",".join(["'a.example'"] * (NAMES + 1))
-    assert bare_names(";" * (NAMES_TEXT + 1)) == ";" * (NAMES_TEXT + 1)
+    assert clean_pasted_names("'a.example'; " * MAX_NAMES_PER_CERTIFICATE) == ",".join(
+        ["a.example"] * MAX_NAMES_PER_CERTIFICATE
+    )
+    assert clean_pasted_names("'a.example'; " * (MAX_NAMES_PER_CERTIFICATE + 1)) == ",".join(
+        ["'a.example'"] * (MAX_NAMES_PER_CERTIFICATE + 1)
+    )
+    assert clean_pasted_names(";" * (MAX_NAMES_BYTES + 1)) == ";" * (MAX_NAMES_BYTES + 1)
 
 
 @pytest.mark.parametrize(
@@ -168,13 +172,13 @@ def test_of_more_names_than_a_request_may_have_only_the_number_counts() -> None:
 )
 def test_a_mistake_is_refused_with_what_to_do(text: str, advice: str) -> None:
     with pytest.raises(InvalidRequest) as refused:
-        parse_identifier(bare_name(text))
+        parse_identifier(clean_pasted_name(text))
     assert str(refused.value).endswith(f": {advice}")
 
 
 @pytest.mark.parametrize(("name", "stored"), [("BÜCHER.example", "xn--bcher-kva.example"), ("no name", "no name")])
 def test_a_name_is_found_as_records_spell_it(name: str, stored: str) -> None:
-    assert as_stored(name) == stored
+    assert normalize_name(name) == stored
 
 
 def test_a_list_of_names_ignores_blanks_and_repeats() -> None:
@@ -187,8 +191,8 @@ def test_a_wildcard_is_validated_at_its_base() -> None:
 
 
 def test_file_names_avoid_what_shells_expand() -> None:
-    assert file_safe("*.example.com") == "_.example.com"
-    assert file_safe("2001:db8::1") == "2001-db8--1"
+    assert domain_to_file_name("*.example.com") == "_.example.com"
+    assert domain_to_file_name("2001:db8::1") == "2001-db8--1"
 
 
 @pytest.mark.parametrize(
@@ -200,23 +204,23 @@ def test_file_names_avoid_what_shells_expand() -> None:
     ],
 )
 def test_a_name_is_readable_as_far_as_possible(name: str, text: str) -> None:
-    assert unicode_name(name) == text
+    assert domain_to_unicode(name) == text
 
 
 def test_texts_are_searched_in_both_spellings_of_their_names() -> None:
-    assert searchable("alice/CA/www.Example") == "alice/ca/www.example"
-    found = searchable("alice/ca/xn--mnchen-3ya.example")
+    assert normalize_for_search("alice/CA/www.Example") == "alice/ca/www.example"
+    found = normalize_for_search("alice/ca/xn--mnchen-3ya.example")
     assert "xn--mnchen" in found
     assert "ca/münchen.example" in found
-    assert searchable("xn--99999999999") == "xn--99999999999\nxn--99999999999"
+    assert normalize_for_search("xn--99999999999") == "xn--99999999999\nxn--99999999999"
 
 
 def test_a_spiffe_id_is_a_name_for_issuers_without_challenges() -> None:
     text = "spiffe://example.org/ns/shop"
-    name = parse_identifier(bare_name(f" {text} "))
+    name = parse_identifier(clean_pasted_name(f" {text} "))
     assert (name.type, name.value) == (IdentifierType.URI, text)
     with pytest.raises(InvalidRequest, match="vault-pki"):
-        check_one_challenge([name])
+        validate_names_share_challenge_type([name])
     for wrong in (
         "spiffe://example.org",
         "spiffe://Example.org/a",
@@ -229,25 +233,25 @@ def test_a_spiffe_id_is_a_name_for_issuers_without_challenges() -> None:
 
 def test_names_that_need_different_challenges_are_for_two_certificates() -> None:
     wildcard, address, host = map(parse_identifier, ("*.example.com", "192.0.2.1", "www.example.com"))
-    check_one_challenge([wildcard, host])
-    check_one_challenge([address, host])
+    validate_names_share_challenge_type([wildcard, host])
+    validate_names_share_challenge_type([address, host])
     with pytest.raises(InvalidRequest, match="request two certificates"):
-        check_one_challenge([wildcard, host, address])
+        validate_names_share_challenge_type([wildcard, host, address])
 
 
 @pytest.mark.parametrize(
     ("zone", "missing"), [("", "example.co.uk"), ("co.uk", "example.co.uk"), ("example.co.uk", ""), ("corp", "")]
 )
 def test_a_domain_is_missing_if_dns_finds_its_names_only_in_the_zone_of_a_registry(zone: str, missing: str) -> None:
-    assert missing_domain("www.example.co.uk", zone) == missing
-    assert missing_domain("me.github.io", "github.io") == ""
+    assert find_unregistered_domain("www.example.co.uk", zone) == missing
+    assert find_unregistered_domain("me.github.io", "github.io") == ""
 
 
 def test_the_zone_of_a_name_is_probably_its_registered_domain() -> None:
-    assert [zone_of(one) for one in ("*.www.example.co.uk", "no name")] == ["example.co.uk", "no name"]
+    assert [guess_dns_zone(one) for one in ("*.www.example.co.uk", "no name")] == ["example.co.uk", "no name"]
 
 
 @pytest.mark.parametrize("domain", ["A.example", "Bücher.example"])
 def test_names_that_are_searched_quickly_are_the_same(domain: str) -> None:
-    assert names_at_once(domain, " b.example,") == names_in(f"{domain},b.example")
-    assert names_in("no name, b.example,") == {"no name", "b.example"}, "a record that another program wrote"
+    assert collect_certificate_names(domain, " b.example,") == parse_san_leniently(f"{domain},b.example")
+    assert parse_san_leniently("no name, b.example,") == {"no name", "b.example"}, "a record that another program wrote"

@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.domain.keys import SIGNS_CERTIFICATES, common_name
-from acme_manager.domain.offline_root import check_signed
+from acme_manager.domain.keys import CA_KEY_USAGE, build_x509_name
+from acme_manager.domain.offline_root import validate_offline_root_import
 from acme_manager.errors import InvalidRequest
 from tests.fakes.crl_ca import CrlCa
 from tests.unit.domain.test_private_ca import WITHOUT_LISTS, new_root, revoked_by
@@ -21,9 +21,9 @@ DAY = timedelta(days=1)
 KEY = ec.generate_private_key(ec.SECP256R1())
 
 
-def ca_certificate(subject="Root", *, days=30, path_length=None, critical=True, usage=SIGNS_CERTIFICATES, key_id=True):
+def ca_certificate(subject="Root", *, days=30, path_length=None, critical=True, usage=CA_KEY_USAGE, key_id=True):
     builder = x509.CertificateBuilder(
-        common_name("Root"), common_name(subject), KEY.public_key(), 1, NOW - 9 * DAY, NOW + days * DAY
+        build_x509_name("Root"), build_x509_name(subject), KEY.public_key(), 1, NOW - 9 * DAY, NOW + days * DAY
     )
     builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=path_length), critical)
     if usage:
@@ -34,7 +34,7 @@ def ca_certificate(subject="Root", *, days=30, path_length=None, critical=True, 
 
 
 def test_usable_root_and_crl_cause_no_warning():
-    assert check_signed("", ca_certificate() + CrlCa().crl(NOW), NOW) == []
+    assert validate_offline_root_import("", ca_certificate() + CrlCa().crl(NOW), NOW) == []
 
 
 @pytest.mark.parametrize(
@@ -51,24 +51,24 @@ def test_usable_root_and_crl_cause_no_warning():
 )
 def test_unusable_certificate_is_refused(defect, message):
     with pytest.raises(InvalidRequest, match=message):
-        check_signed("", ca_certificate(**defect), NOW)
+        validate_offline_root_import("", ca_certificate(**defect), NOW)
 
 
 def test_root_without_key_usage_that_is_already_in_use_causes_only_a_warning():
     root = ca_certificate(usage=None)
-    [warning] = check_signed(root, root, NOW)
+    [warning] = validate_offline_root_import(root, root, NOW)
     assert "Python 3.13" in warning
 
 
 def test_expired_crl_is_refused_and_a_crl_without_number_or_from_the_future_causes_a_warning():
     with pytest.raises(InvalidRequest, match="expired on"):
-        check_signed("", CrlCa().crl(NOW - 20 * DAY), NOW)
-    [without_number] = check_signed("", revoked_by(*new_root(), NOW), NOW)
+        validate_offline_root_import("", CrlCa().crl(NOW - 20 * DAY), NOW)
+    [without_number] = validate_offline_root_import("", revoked_by(*new_root(), NOW), NOW)
     assert "CRL number" in without_number
-    [early] = check_signed("", CrlCa().crl(NOW + DAY), NOW)
+    [early] = validate_offline_root_import("", CrlCa().crl(NOW + DAY), NOW)
     assert "not valid before" in early
 
 
 def test_damaged_certificate_is_refused():
     with pytest.raises(InvalidRequest, match="can't be read"):
-        check_signed("", ca_certificate().replace("MI", "AA"), NOW)
+        validate_offline_root_import("", ca_certificate().replace("MI", "AA"), NOW)

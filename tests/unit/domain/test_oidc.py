@@ -6,10 +6,16 @@ import attrs
 import pytest
 
 from acme_manager.config.ui import OidcConfig
-from acme_manager.config.ui import rights_of as rights_with_teams
-from acme_manager.domain.session import Identity, LoginRights, OidcOwner, granted_by, owner_complaint
+from acme_manager.config.ui import resolve_login_rights as rights_with_teams
+from acme_manager.domain.session import (
+    LoginPermissions,
+    OidcIdentity,
+    OidcOwner,
+    describe_invalid_owner_name,
+    merge_owner_grants,
+)
 from acme_manager.domain.team import Team
-from acme_manager.domain.token import EVERY_SCOPE, Scope
+from acme_manager.domain.token import FULL_ACCESS_SCOPES, Scope
 from acme_manager.errors import LoginDenied
 
 CONFIG = OidcConfig(
@@ -27,24 +33,27 @@ WITH_OWN = attrs.evolve(CONFIG, own_username_scope=(Scope.READ, Scope.CREATE))
 rights_of = partial(rights_with_teams, teams={})
 
 
-def alice(*groups: str, username: str = "alice") -> Identity:
-    return Identity(subject="1", username=username, groups=groups)
+def alice(*groups: str, username: str = "alice") -> OidcIdentity:
+    return OidcIdentity(subject="1", username=username, groups=groups)
 
 
 @pytest.mark.parametrize(
     ("groups", "rights"),
     [
-        (("web-team", "admins"), LoginRights(admin=True)),
-        (("web-team",), LoginRights(owner="web", scope=(Scope.READ,))),
-        (("other", "mail-team"), LoginRights(owner="mail", scope=(Scope.READ, Scope.DELETE))),
-        (("web-leads", "web-team"), LoginRights(owner="web", scope=(Scope.CREATE, Scope.READ))),  # what both may, once
+        (("web-team", "admins"), LoginPermissions(admin=True)),
+        (("web-team",), LoginPermissions(owner="web", scope=(Scope.READ,))),
+        (("other", "mail-team"), LoginPermissions(owner="mail", scope=(Scope.READ, Scope.DELETE))),
+        (
+            ("web-leads", "web-team"),
+            LoginPermissions(owner="web", scope=(Scope.CREATE, Scope.READ)),
+        ),  # what both may, once
         (
             ("web-leads", "mail-team"),
-            LoginRights(owner="mail", scope=(Scope.READ, Scope.DELETE), entries=(1, 2)),
+            LoginPermissions(owner="mail", scope=(Scope.READ, Scope.DELETE), entries=(1, 2)),
         ),  # the first of the file, and they can change to the other
     ],
 )
-def test_groups_decide_what_somebody_may(groups: tuple[str, ...], rights: LoginRights) -> None:
+def test_groups_decide_what_somebody_may(groups: tuple[str, ...], rights: LoginPermissions) -> None:
     assert rights_of(alice(*groups), CONFIG) == rights
     assert rights_of(alice(*groups), WITH_OWN) == rights
 
@@ -55,31 +64,31 @@ def test_scopes_do_not_add_up_with_names_as_that_could_allow_more_than_each_entr
     for owners, scope in (((readers, editors), everything), ((editors, readers), some)):
         config = attrs.evolve(CONFIG, owners=owners)
         assert rights_of(alice("all", "blog"), config).scope == scope
-        assert granted_by(owners, (0, 1)) == {"web": owners[0]}
+        assert merge_owner_grants(owners, (0, 1)) == {"web": owners[0]}
 
 
 def test_a_group_that_may_only_look_takes_nothing_from_a_member_of_the_team() -> None:
     rights = rights_with_teams(alice("web-team", "sellers"), CONFIG, {"web": Team(groups=("sellers",))})
-    assert rights == LoginRights(owner="web", scope=EVERY_SCOPE, groups=("sellers",))
+    assert rights == LoginPermissions(owner="web", scope=FULL_ACCESS_SCOPES, groups=("sellers",))
 
 
 @pytest.mark.parametrize(
     ("groups", "rights"),
     [
-        (("auditors",), LoginRights(auditor=True)),
-        (("auditors", "web-team"), LoginRights(auditor=True, owner="web", scope=(Scope.READ,))),
-        (("auditors", "admins"), LoginRights(admin=True)),
+        (("auditors",), LoginPermissions(auditor=True)),
+        (("auditors", "web-team"), LoginPermissions(auditor=True, owner="web", scope=(Scope.READ,))),
+        (("auditors", "admins"), LoginPermissions(admin=True)),
     ],
 )
 def test_auditors_look_and_may_still_do_what_others_of_their_groups_may(
-    groups: tuple[str, ...], rights: LoginRights
+    groups: tuple[str, ...], rights: LoginPermissions
 ) -> None:
     assert rights_of(alice(*groups), attrs.evolve(WITH_OWN, auditor_groups=("auditors",))) == rights
 
 
 @pytest.mark.parametrize("groups", [(), ("other",)])
 def test_who_is_in_no_such_group_may_be_an_owner_by_name(groups: tuple[str, ...]) -> None:
-    assert rights_of(alice(*groups), WITH_OWN) == LoginRights(owner="alice", scope=(Scope.READ, Scope.CREATE))
+    assert rights_of(alice(*groups), WITH_OWN) == LoginPermissions(owner="alice", scope=(Scope.READ, Scope.CREATE))
 
 
 def test_who_is_in_no_such_group_is_told_which_there_are_and_who_can_help() -> None:
@@ -109,7 +118,7 @@ def test_a_group_s_name_is_compared_as_it_is() -> None:
 
 @pytest.mark.parametrize("username", ["", " ", " alice", "a/b", "..", ".acme-manager", "a\nb", "\u202ealice"])
 def test_a_name_that_storage_could_not_keep_makes_no_owner(username: str) -> None:
-    assert owner_complaint(username) != ""
+    assert describe_invalid_owner_name(username) != ""
     with pytest.raises(LoginDenied, match=r"must be a name without slashes.*ui\.oidc\.owners"):
         rights_of(alice(username=username), WITH_OWN)
 

@@ -5,21 +5,24 @@ from fnmatch import fnmatchcase
 import pytest
 
 from acme_manager.domain.patterns import (
-    check_effort,
-    check_issuer_pattern,
-    check_name_pattern,
-    ending_of,
-    escaped,
-    matches,
-    outside,
+    escape_glob_pattern,
+    get_pattern_literal_suffix,
+    list_unmatched_names,
+    matches_any_pattern,
+    validate_issuer_pattern,
+    validate_name_pattern,
+    validate_pattern_complexity,
 )
 from acme_manager.errors import InvalidRequest
 
 
 def test_patterns_cover_names_with_dots_and_wildcards() -> None:
-    assert outside(["www.example.com", "a.b.example.com", "*.example.com"], ["*.example.com"]) == []
-    assert outside(["example.com", "evil-example.com"], ["*.Example.com"]) == ["example.com", "evil-example.com"]
-    assert outside(["example.com"], []) == ["example.com"]
+    assert list_unmatched_names(["www.example.com", "a.b.example.com", "*.example.com"], ["*.example.com"]) == []
+    assert list_unmatched_names(["example.com", "evil-example.com"], ["*.Example.com"]) == [
+        "example.com",
+        "evil-example.com",
+    ]
+    assert list_unmatched_names(["example.com"], []) == ["example.com"]
 
 
 @pytest.mark.parametrize(
@@ -38,18 +41,18 @@ def test_patterns_cover_names_with_dots_and_wildcards() -> None:
     ],
 )
 def test_a_pattern_matches_in_any_spelling(name: str, pattern: str) -> None:
-    assert matches(name, ("other", pattern))
+    assert matches_any_pattern(name, ("other", pattern))
 
 
 def test_spiffe_ids_are_covered_by_everything_or_by_what_begins_like_them() -> None:
     patterns = ("*", "spiffe://a.test/*", "SPIFFE://a.test/*", "*/web")
-    assert [matches("spiffe://a.test/web", (one,)) for one in patterns] == [True, True, False, False]
+    assert [matches_any_pattern("spiffe://a.test/web", (one,)) for one in patterns] == [True, True, False, False]
 
 
 def test_a_pattern_without_unicode_sees_names_as_the_ca_does() -> None:
-    assert not matches("xn--bcher-kva.example", ("b?cher.example",))
-    assert not matches("xn--bcher-kva.example", ("büro.example",))
-    assert not matches("www.example", ("bü*.example",))
+    assert not matches_any_pattern("xn--bcher-kva.example", ("b?cher.example",))
+    assert not matches_any_pattern("xn--bcher-kva.example", ("büro.example",))
+    assert not matches_any_pattern("www.example", ("bü*.example",))
 
 
 @pytest.mark.parametrize(
@@ -61,7 +64,7 @@ def test_a_pattern_without_unicode_sees_names_as_the_ca_does() -> None:
     ],
 )  # fmt: skip
 def test_a_pattern_that_can_match_is_accepted(pattern: str) -> None:
-    check_name_pattern(pattern, "domains")
+    validate_name_pattern(pattern, "domains")
 
 
 @pytest.mark.parametrize(
@@ -83,7 +86,7 @@ def test_a_pattern_that_can_match_is_accepted(pattern: str) -> None:
 )
 def test_a_pattern_that_can_never_match_is_refused_with_the_reason(pattern: str, reason: str) -> None:
     with pytest.raises(InvalidRequest) as refused:
-        check_name_pattern(pattern, "domains")
+        validate_name_pattern(pattern, "domains")
     assert str(refused.value).startswith(f"invalid 'domains' parameter: '{pattern}' can never match a name: ")
     assert reason in str(refused.value)
 
@@ -114,15 +117,19 @@ NAMES += [
 
 @pytest.mark.parametrize("pattern", PATTERNS)
 def test_prepared_patterns_cover_what_they_match_one_by_one(pattern: str) -> None:
-    assert [matches(name, (pattern,)) for name in NAMES] == [fnmatchcase(name, pattern.lower()) for name in NAMES]
-    assert [matches(name, tuple(PATTERNS[:6])) for name in NAMES] == [
+    assert [matches_any_pattern(name, (pattern,)) for name in NAMES] == [
+        fnmatchcase(name, pattern.lower()) for name in NAMES
+    ]
+    assert [matches_any_pattern(name, tuple(PATTERNS[:6])) for name in NAMES] == [
         any(fnmatchcase(name, one.lower()) for one in PATTERNS[:6]) for name in NAMES
     ]
 
 
 def test_a_text_can_be_a_pattern_for_itself_alone() -> None:
     text = "*.a?b[1].example"
-    assert [matches(one, (escaped(text),)) for one in (text, "x.a?b[1].example", "*.axb1.example")] == [
+    assert [
+        matches_any_pattern(one, (escape_glob_pattern(text),)) for one in (text, "x.a?b[1].example", "*.axb1.example")
+    ] == [
         True,
         False,
         False,
@@ -130,21 +137,25 @@ def test_a_text_can_be_a_pattern_for_itself_alone() -> None:
 
 
 def test_the_end_of_what_a_pattern_covers_is_known_in_ascii() -> None:
-    assert [ending_of(one) for one in ("*.Example.com", "a?b", "*.b\u00fccher.example")] == [".example.com", "b", ""]
+    assert [get_pattern_literal_suffix(one) for one in ("*.Example.com", "a?b", "*.b\u00fccher.example")] == [
+        ".example.com",
+        "b",
+        "",
+    ]
 
 
 def test_what_a_name_takes_does_not_grow_with_a_list_of_domains() -> None:
     domains = tuple(f"{start}customer{number}.example.com" for number in range(5000) for start in ("", "*."))
-    check_effort(domains, "domains")
+    validate_pattern_complexity(domains, "domains")
     with pytest.raises(InvalidRequest, match="too many different wildcard patterns"):
-        check_effort(tuple(f"*x{number}*" for number in range(5000)), "domains")
+        validate_pattern_complexity(tuple(f"*x{number}*" for number in range(5000)), "domains")
     with pytest.raises(InvalidRequest, match="too many different wildcard patterns"):
-        check_effort(tuple(f"*ü{number}*" for number in range(5000)), "domains")
+        validate_pattern_complexity(tuple(f"*ü{number}*" for number in range(5000)), "domains")
 
 
 def test_an_issuer_is_named_like_a_part_of_a_path() -> None:
     for pattern in ("letsencrypt", "le-*", "Our CA"):
-        check_issuer_pattern(pattern, "issuers")
+        validate_issuer_pattern(pattern, "issuers")
     for pattern in ("", "https://ca.example/dir", "a\nb"):
         with pytest.raises(InvalidRequest, match="can never match an issuer"):
-            check_issuer_pattern(pattern, "issuers")
+            validate_issuer_pattern(pattern, "issuers")

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, pkcs7
 from cryptography.x509.oid import NameOID
 
 from acme_manager.domain.keys import key_to_pem
-from acme_manager.domain.pem_files import certificates_in, leaves_in
+from acme_manager.domain.pem_files import find_leaf_certificates, iter_certificates_in_text
 
 KEY = ec.generate_private_key(ec.SECP256R1())
 BEGIN, END = datetime.datetime(2026, 11, 1, tzinfo=datetime.UTC), datetime.datetime(2027, 2, 1, tzinfo=datetime.UTC)
@@ -92,14 +92,16 @@ def scan(shown: str, *, old: bool = False) -> str:
     ids=("chain", "key", "Windows", "pkcs12", "JSON", "Kubernetes", "mail", "trusted", "DER", "bare", "p7b", "PKCS7"),
 )
 def test_a_service_s_certificate_is_found_without_those_of_its_cas(content: bytes) -> None:
-    assert [one.certificate for one in leaves_in(content)] == [LEAF]
+    assert [one.certificate for one in find_leaf_certificates(content)] == [LEAF]
 
 
 def test_a_serial_number_below_zero_as_devices_have_it_is_one() -> None:
     der = DER.replace(b"\x02\x01\x4d", b"\x02\x01\xcd", 1)
-    (found,), (in_pem,) = leaves_in(der), certificates_in(armoured(der, "CERTIFICATE"))
+    (found,), (in_pem,) = find_leaf_certificates(der), iter_certificates_in_text(armoured(der, "CERTIFICATE"))
     assert found.certificate == in_pem
-    assert len(leaves_in(DER.replace(b"\x82\x0fwww", b"\x83\x0fwww"))) == 1, "nor do names of odd kinds make a CA"
+    assert len(find_leaf_certificates(DER.replace(b"\x82\x0fwww", b"\x83\x0fwww"))) == 1, (
+        "nor do names of odd kinds make a CA"
+    )
 
 
 @pytest.mark.parametrize(
@@ -113,7 +115,7 @@ def test_a_serial_number_below_zero_as_devices_have_it_is_one() -> None:
 )
 @pytest.mark.parametrize("old", [False, True])
 def test_nmap_s_output_tells_where_a_certificate_is(change: Callable[[str], str], old: bool) -> None:
-    (found,) = leaves_in(change(scan(CHAIN, old=old)).encode())
+    (found,) = find_leaf_certificates(change(scan(CHAIN, old=old)).encode())
     assert (found.certificate, found.place, found.program) == (LEAF, "10.0.0.4:443", "nginx")
 
 
@@ -126,7 +128,7 @@ def test_nmap_s_output_tells_where_a_certificate_is(change: Callable[[str], str]
     ],
 )
 def test_nmap_may_know_less_of_a_service(there: str, other: str, place: str, program: str) -> None:
-    (found,) = leaves_in(scan(pem(LEAF)).replace(there, other).encode())
+    (found,) = find_leaf_certificates(scan(pem(LEAF)).replace(there, other).encode())
     assert (found.place, found.program) == (place, program)
 
 
@@ -135,7 +137,7 @@ def test_names_that_share_an_address_keep_their_certificates_apart() -> None:
     hosts = [scan(pem(one)).partition("<ports>") for one in (LEAF, shop)]
     asked = '<hostnames><hostname name="shop.example.com" type="user"/><hostname name="lb1" type="PTR"/></hostnames>'
     both = "".join(hosts[0]) + f"<host>{asked}<address addr='10.0.0.4'/><ports>{hosts[1][2]}</nmaprun>"
-    assert [(one.certificate, one.place) for one in leaves_in(both.encode())] == [
+    assert [(one.certificate, one.place) for one in find_leaf_certificates(both.encode())] == [
         (LEAF, "10.0.0.4:443"),
         (shop, "shop.example.com:443"),
     ]
@@ -150,11 +152,11 @@ def test_names_that_share_an_address_keep_their_certificates_apart() -> None:
     ],
 )
 def test_a_hand_made_certificate_is_no_ca(there: Sequence[x509.Certificate], kept: int) -> None:
-    assert len(leaves_in(pem(*there).encode())) == kept
+    assert len(find_leaf_certificates(pem(*there).encode())) == kept
 
 
 @pytest.mark.parametrize("between", ["</nmaprun>\n", "</nmaprun>\nNmap done\n", "<host><addr"])
 def test_all_runs_in_one_nmap_file_are_read(between: str) -> None:
     second = scan(pem(LEAF)).replace("10.0.0.4", "10.0.0.5") + "</nmaprun>\ntext after the XML"
-    found = leaves_in((scan(pem(LEAF)) + between + second).encode())
+    found = find_leaf_certificates((scan(pem(LEAF)) + between + second).encode())
     assert [leaf.place for leaf in found] == ["10.0.0.4:443", "10.0.0.5:443"]

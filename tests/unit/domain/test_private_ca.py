@@ -13,13 +13,13 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
 from acme_manager.domain.private_ca import (
-    REVOKED,
-    SPREAD,
-    authorities,
-    signing,
-    with_request,
-    with_signed,
-    with_successor,
+    CRL_PEM_BLOCK,
+    INTERMEDIATE_ACTIVATION_DELAY,
+    import_signed_intermediate,
+    prepare_intermediate_csr,
+    rotate_ca_bundle_if_due,
+    select_signing_intermediate,
+    split_ca_bundle,
 )
 from acme_manager.errors import InvalidRequest
 
@@ -42,44 +42,44 @@ def test_one_that_signs_was_known_for_a_week_and_outlives_its_certificates() -> 
     bundle, known, signers, roots = "", dict[str, datetime](), list[str](), set[str]()
     for day in range(0, 35 * 365, 30):
         now = START + day * DAY
-        bundle = with_successor(bundle, now)
-        root = authorities(bundle)[0]
+        bundle = rotate_ca_bundle_if_due(bundle, now)
+        root = split_ca_bundle(bundle)[0]
         assert root in roots or certificate(root).not_valid_before_utc == now - timedelta(hours=1)
         roots.add(root)
-        others = [one for one in authorities(bundle) if one not in roots]
+        others = [one for one in split_ca_bundle(bundle) if one not in roots]
         if (newest := others[-1]) not in known:
             known[newest] = now
             assert certificate(newest).not_valid_before_utc == now - timedelta(hours=1), "clocks may be behind"
             certificate(newest).verify_directly_issued_by(certificate(root))
-        signs = signing(bundle, now)
+        signs = select_signing_intermediate(bundle, now)
         assert certificate(signs).not_valid_after_utc > now + LONGEST
-        assert signs == others[0] or now >= known[signs] + SPREAD
+        assert signs == others[0] or now >= known[signs] + INTERMEDIATE_ACTIVATION_DELAY
         signers += [signs] if signs not in signers else []
     assert signers == others[: len(signers)]
     assert (len(roots), 15 < len(signers) < 19) == (3, True)
 
 
 def test_an_intermediate_that_a_clock_has_made_too_early_leaves_no_time_without_one() -> None:
-    bundle = with_successor(with_successor("", START), START + 1200 * DAY)
+    bundle = rotate_ca_bundle_if_due(rotate_ca_bundle_if_due("", START), START + 1200 * DAY)
     for now in (START + day * DAY for day in range(0, 1800, 30)):
-        bundle = with_successor(bundle, now)
-        signs = certificate(signing(bundle, now))
+        bundle = rotate_ca_bundle_if_due(bundle, now)
+        signs = certificate(select_signing_intermediate(bundle, now))
         assert signs.not_valid_before_utc <= now < signs.not_valid_after_utc - LONGEST
 
 
 def test_a_root_vouches_for_intermediates_and_these_for_no_other_ca() -> None:
-    found = [certificate(one) for one in authorities(with_successor("", START))]
-    found.append(x509.load_pem_x509_csr(with_request("")[1].encode()))  # type: ignore[arg-type]
+    found = [certificate(one) for one in split_ca_bundle(rotate_ca_bundle_if_due("", START))]
+    found.append(x509.load_pem_x509_csr(prepare_intermediate_csr("")[1].encode()))  # type: ignore[arg-type]
     limits = (one.extensions.get_extension_for_class(x509.BasicConstraints).value for one in found)
     assert [one.path_length for one in limits] == [1, 0, 0]
 
 
 def test_an_intermediate_whose_root_is_elsewhere_is_kept_until_people_bring_another() -> None:
-    root, intermediate = authorities(with_successor("", START))
+    root, intermediate = split_ca_bundle(rotate_ca_bundle_if_due("", START))
     offline = certificate(root).public_bytes(Encoding.PEM).decode() + intermediate
     later = START + 1000 * DAY
-    assert with_successor(offline, later) == offline
-    assert signing(offline, later) == intermediate
+    assert rotate_ca_bundle_if_due(offline, later) == offline
+    assert select_signing_intermediate(offline, later) == intermediate
 
 
 @pytest.mark.parametrize(("left", "after"), [(30, 7), (10, 5), (-3, 0)])
@@ -87,21 +87,21 @@ def test_an_intermediate_that_comes_late_signs_before_the_one_before_it_ends(lef
     (root, key), bundle = new_root(), ""
     brought = START + (1095 - left) * DAY
     for begin in (START, brought):
-        bundle, request = with_request(bundle)
-        bundle = with_signed(bundle, sign(root, key, request, begin))
-    _, first, second = authorities(bundle)
-    assert signing(bundle, brought + after * DAY) == second
-    assert after == 0 or signing(bundle, brought + (after - 1) * DAY) == first
+        bundle, request = prepare_intermediate_csr(bundle)
+        bundle = import_signed_intermediate(bundle, sign(root, key, request, begin))
+    _, first, second = split_ca_bundle(bundle)
+    assert select_signing_intermediate(bundle, brought + after * DAY) == second
+    assert after == 0 or select_signing_intermediate(bundle, brought + (after - 1) * DAY) == first
 
 
 def test_an_intermediate_that_may_not_sign_lists_gives_way_to_the_next_one_at_once() -> None:
-    (root, key), (bundle, request) = new_root(), with_request("")
+    (root, key), (bundle, request) = new_root(), prepare_intermediate_csr("")
     unfit, *_ = sign(root, key, request, START, {x509.KeyUsage: None}).partition("-----END CERTIFICATE-----\n")
     known = f"{root.public_bytes(Encoding.PEM).decode()}{bundle}{unfit}-----END CERTIFICATE-----\n"
-    assert signing(known, START) == authorities(known)[1]
-    bundle, request = with_request(known)
-    bundle = with_signed(bundle, sign(root, key, request, START + 9 * DAY))
-    assert signing(bundle, START + 9 * DAY) == authorities(bundle)[2]
+    assert select_signing_intermediate(known, START) == split_ca_bundle(known)[1]
+    bundle, request = prepare_intermediate_csr(known)
+    bundle = import_signed_intermediate(bundle, sign(root, key, request, START + 9 * DAY))
+    assert select_signing_intermediate(bundle, START + 9 * DAY) == split_ca_bundle(bundle)[2]
 
 
 def new_root() -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
@@ -139,7 +139,7 @@ def test_a_list_without_the_id_of_its_key_takes_the_place_of_the_one_before() ->
     bare = x509.CertificateRevocationListBuilder(root.subject, START, START + DAY).sign(key, SHA256())
     lists, bundle = [revoked_by(root, key, START), bare.public_bytes(Encoding.PEM).decode()], ""
     for one in (*lists, lists[0]):
-        bundle = with_signed(bundle, one)
+        bundle = import_signed_intermediate(bundle, one)
         assert bundle == one
 
 
@@ -148,26 +148,29 @@ def test_roots_that_are_elsewhere_sign_one_intermediate_after_the_other() -> Non
     first, second = new_root(), new_root()
     bundle, lists = "", dict[x509.Certificate, str]()
     for number, (root, key) in enumerate((first, first, second)):
-        bundle, request = with_request(bundle)
-        bundle, _ = with_request(bundle)  # somebody has lost the file, or thinks so
+        bundle, request = prepare_intermediate_csr(bundle)
+        bundle, _ = prepare_intermediate_csr(bundle)  # somebody has lost the file, or thinks so
         now = START + number * 1000 * DAY
-        assert with_successor(bundle, now) == bundle
+        assert rotate_ca_bundle_if_due(bundle, now) == bundle
         signed = sign(root, key, request, now)
         by_another = sign(root, ec.generate_private_key(ec.SECP256R1()), request, now)
         halves = [sign(root, key, request, now, one) for one in LACKING]
-        without_list = REVOKED.sub("", signed)
+        without_list = CRL_PEM_BLOCK.sub("", signed)
         wrongs = [signed.partition("-----END CERTIFICATE-----\n")[0], by_another, *halves]
         for wrong in wrongs if root in lists else [*wrongs, without_list]:
             with pytest.raises(InvalidRequest):
-                with_signed(bundle, wrong)
+                import_signed_intermediate(bundle, wrong)
         lists[root] = revoked_by(root, key, now)
-        before, bundle = signing(bundle, now) if number else "", with_signed(bundle, signed + lists[root])
-        known = [certificate(one) for one in authorities(bundle)]
+        before, bundle = (
+            select_signing_intermediate(bundle, now) if number else "",
+            import_signed_intermediate(bundle, signed + lists[root]),
+        )
+        known = [certificate(one) for one in split_ca_bundle(bundle)]
         assert (known[0], len(known)) == (root, number + 1 + len(lists))
-        assert REVOKED.findall(bundle) == list(lists.values())
+        assert CRL_PEM_BLOCK.findall(bundle) == list(lists.values())
         lists[root] = revoked_by(root, key, now + DAY)
-        bundle = with_signed(bundle, lists[root])
-        assert REVOKED.findall(bundle) == list(lists.values())
-        assert signing(bundle, now) == (before or authorities(bundle)[-1])
-        assert certificate(signing(bundle, now + SPREAD)) == known[-1]
+        bundle = import_signed_intermediate(bundle, lists[root])
+        assert CRL_PEM_BLOCK.findall(bundle) == list(lists.values())
+        assert select_signing_intermediate(bundle, now) == (before or split_ca_bundle(bundle)[-1])
+        assert certificate(select_signing_intermediate(bundle, now + INTERMEDIATE_ACTIVATION_DELAY)) == known[-1]
     assert bundle.count("PRIVATE KEY") == 3 * 2

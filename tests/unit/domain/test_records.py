@@ -12,7 +12,7 @@ import msgspec
 
 from acme_manager import domain
 from acme_manager.domain import formats
-from acme_manager.domain.request import Reason
+from acme_manager.domain.request import RevocationReason
 
 
 def kinds() -> Iterator[type]:
@@ -55,4 +55,4 @@ def test_a_format_keeps_its_number() -> None:
 
 
 def test_reasons_for_revocations_have_the_codes_of_rfc_5280() -> None:
-    assert list(Reason) == [0, 1, 2, 3, 4, 5, 6, 8, 9, 10]
+    assert list(RevocationReason) == [0, 1, 2, 3, 4, 5, 6, 8, 9, 10]

@@ -5,27 +5,27 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.domain.calendar import Calendar, parse_calendar
+from acme_manager.domain.calendar import RenewalCalendar, parse_renewal_calendar
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.renewal_plan import (
-    Life,
-    Policy,
+    AriRenewalWindow,
     RenewalPlan,
+    RenewalPolicy,
     RenewalState,
-    Suggestion,
-    client_due,
-    client_late,
-    draw,
-    life_of,
-    parse_window,
-    plan,
-    renewal_date,
+    ValidityPeriod,
+    compute_acme_client_due_time,
+    compute_acme_client_overdue_time,
+    compute_renewal_date,
+    get_validity_period,
+    parse_renewal_window,
+    pick_renewal_time,
+    plan_renewal,
 )
-from acme_manager.domain.times import format_time, milliseconds, parse_time
+from acme_manager.domain.times import format_go_time, parse_go_time, to_unix_milliseconds
 
 START = datetime(2026, 11, 2, 12, tzinfo=UTC)  # a Monday
 NOTHING = RenewalState()
-POLICY = Policy(window="20-30")
+POLICY = RenewalPolicy(window="20-30")
 
 
 def made(days: float, **changes: object) -> Certificate:
@@ -36,32 +36,34 @@ def made(days: float, **changes: object) -> Certificate:
         issuer="ca",
         domain="a.example",
         fingerprint="f",
-        issued_at=milliseconds(START),
-        expires=format_time(end),
+        issued_at=to_unix_milliseconds(START),
+        expires=format_go_time(end),
     )
     certificate = replace(certificate, **changes)  # type: ignore[arg-type]
     if certificate.renewal_date:
         return certificate
-    due = draw(START, end, parse_window(certificate.renewal_days or "20-30"), certificate.id.key).at
-    return replace(certificate, renewal_date=format_time(due))
+    due = pick_renewal_time(
+        START, end, parse_renewal_window(certificate.renewal_days or "20-30"), certificate.id.key
+    ).at
+    return replace(certificate, renewal_date=format_go_time(due))
 
 
 def planned(
-    certificate: Certificate, state: RenewalState = NOTHING, policy: Policy = POLICY, now: datetime = START
+    certificate: Certificate, state: RenewalState = NOTHING, policy: RenewalPolicy = POLICY, now: datetime = START
 ) -> RenewalPlan:
-    found = plan(certificate, replace(state, leaf="f"), policy, now)
+    found = plan_renewal(certificate, replace(state, leaf="f"), policy, now)
     assert found is not None
     return found
 
 
-def frozen(*freezes: str, windows: tuple[str, ...] = ()) -> Policy:
-    calendar: Calendar = parse_calendar(windows, freezes, "UTC")
-    return Policy(window="20-30", calendar=calendar)
+def frozen(*freezes: str, windows: tuple[str, ...] = ()) -> RenewalPolicy:
+    calendar: RenewalCalendar = parse_renewal_calendar(windows, freezes, "UTC")
+    return RenewalPolicy(window="20-30", calendar=calendar)
 
 
 def window_of(first: float, last: float, **more: str) -> RenewalState:
     """A CA's window, in days after START."""
-    ari = Suggestion(start=START + timedelta(days=first), end=START + timedelta(days=last), **more)
+    ari = AriRenewalWindow(start=START + timedelta(days=first), end=START + timedelta(days=last), **more)
     return RenewalState(ari=ari)
 
 
@@ -143,8 +145,8 @@ def test_a_plan_says_why_by_itself(certificate: Certificate, code: str, reason: 
 def test_the_date_in_a_record_is_the_planned_one_by_its_own_setting_or_the_default() -> None:
     for days in ("", "10"):
         certificate = made(90, renewal_days=days)
-        assert renewal_date(replace(certificate, renewal_date=""), "20-30") == certificate.renewal_date
-    assert renewal_date(replace(made(90), expires=""), "20-30") == ""
+        assert compute_renewal_date(replace(certificate, renewal_date=""), "20-30") == certificate.renewal_date
+    assert compute_renewal_date(replace(made(90), expires=""), "20-30") == ""
 
 
 def test_a_plan_says_that_a_weekend_was_avoided() -> None:
@@ -156,11 +158,11 @@ def test_a_plan_says_that_a_weekend_was_avoided() -> None:
 
 def test_an_instant_that_is_readable_by_others_is_the_one_that_counts() -> None:
     certificate = made(90)
-    assert planned(certificate).due == parse_time(certificate.renewal_date)
+    assert planned(certificate).due == parse_go_time(certificate.renewal_date)
     for day in (60.1, 69.9):  # the window begins and ends beside them
-        there = format_time(START + timedelta(days=day))
+        there = format_go_time(START + timedelta(days=day))
         found = planned(made(90, renewal_date=there))
-        assert (found.code, found.due) == ("window", parse_time(there))
+        assert (found.code, found.due) == ("window", parse_go_time(there))
 
 
 def test_a_ca_s_window_counts_when_it_is_earlier_and_when_it_is_later_but_not_too_late() -> None:
@@ -169,9 +171,9 @@ def test_a_ca_s_window_counts_when_it_is_earlier_and_when_it_is_later_but_not_to
         "the CA suggests renewal between 2026-11-12 12:00 UTC and 2026-11-14 12:00 UTC (ARI)"
     )
     assert START + timedelta(days=10) <= planned(made(90), window_of(10, 12)).due <= START + timedelta(days=12)
-    assert planned(made(90), replace(window_of(0, 0), ari=Suggestion(start=START, end=START, revoked=True))).reason == (
-        "the CA revoked the certificate at 2026-11-02 12:00 UTC"
-    )
+    assert planned(
+        made(90), replace(window_of(0, 0), ari=AriRenewalWindow(start=START, end=START, revoked=True))
+    ).reason == ("the CA revoked the certificate at 2026-11-02 12:00 UTC")
     assert planned(made(45), window_of(29, 31)).code == "ari"  # renewal_days would have it on day 15 to 25
     late = planned(made(90), window_of(85, 89))
     assert (late.code, late.due <= START + timedelta(days=70)) == ("ari_late", True)
@@ -182,8 +184,8 @@ def test_a_ca_s_window_counts_when_it_is_earlier_and_when_it_is_later_but_not_to
 
 def test_what_is_known_of_the_certificate_before_does_not_count() -> None:
     state = replace(window_of(1, 2), failures=3, retry_at=START, leaf="another")
-    assert plan(made(90), state, POLICY, START) == planned(made(90))
-    assert state.of("f") == RenewalState(leaf="f")
+    assert plan_renewal(made(90), state, POLICY, START) == planned(made(90))
+    assert state.for_fingerprint("f") == RenewalState(leaf="f")
 
 
 def test_a_try_that_failed_is_repeated_when_it_is_time() -> None:
@@ -226,7 +228,7 @@ def test_a_freeze_moves_a_renewal_behind_it_or_before_it_or_is_overridden() -> N
     failed = RenewalState(failures=1, retry_at=datetime(2027, 1, 3, tzinfo=UTC))
     assert planned(inside, failed, frozen("jan")).code == "overridden"
     overridden = planned(inside, policy=frozen("2026-11-20..2027-01-31"))  # before is the first third of its life
-    assert (overridden.code, overridden.due) == ("overridden", parse_time(inside.renewal_date))
+    assert (overridden.code, overridden.due) == ("overridden", parse_go_time(inside.renewal_date))
     why = "; overrides the renewal freeze '2026-11-20..2027-01-31' (UTC), because waiting would risk expiry"
     assert overridden.reason.endswith(why)
 
@@ -234,7 +236,7 @@ def test_a_freeze_moves_a_renewal_behind_it_or_before_it_or_is_overridden() -> N
 def test_who_finds_itself_in_a_freeze_with_the_way_before_it_missed_waits_for_its_own_time() -> None:
     inside = made(90, renewal_days="10")  # on January 21st
     now = datetime(2027, 1, 5, tzinfo=UTC)
-    assert planned(inside, policy=frozen("jan"), now=now).due == parse_time(inside.renewal_date)
+    assert planned(inside, policy=frozen("jan"), now=now).due == parse_go_time(inside.renewal_date)
 
 
 def test_what_is_overdue_waits_for_the_next_allowed_time() -> None:
@@ -268,7 +270,7 @@ def test_a_window_of_the_ca_is_not_missed_for_a_freeze() -> None:
 )
 def test_a_record_without_a_lifetime_that_makes_sense_has_no_plan(facts: dict[str, object]) -> None:
     certificate = replace(made(90), **facts)  # type: ignore[arg-type]
-    assert plan(certificate, NOTHING, POLICY, START) is None
+    assert plan_renewal(certificate, NOTHING, POLICY, START) is None
     for forced_at in (None, START):
         assert planned(certificate, RenewalState(forced="key leaked", forced_at=forced_at)).due == START
 
@@ -281,7 +283,7 @@ def test_a_certificate_that_has_just_been_renewed_is_left_alone_whatever_the_ca_
 
 
 def test_a_certificate_that_has_just_been_renewed_is_left_alone_whatever_makes_it_due() -> None:
-    yesterday = format_time(START - timedelta(days=1))
+    yesterday = format_go_time(START - timedelta(days=1))
     found = planned(made(90, renewal_count=1, renewal_date=yesterday))
     assert found.due == START + timedelta(hours=6)
     assert "just been renewed" in found.reason
@@ -312,48 +314,55 @@ def test_a_window_that_begins_soon_after_the_issuance_does_not_fit(days: float, 
 def test_an_acme_client_has_until_the_last_third_of_a_life_or_the_end_of_its_window(end: int, due: int) -> None:
     day = timedelta(days=1)
     life, window = (
-        Life(START, START + 90 * day),
+        ValidityPeriod(START, START + 90 * day),
         RenewalPlan(due=START, code="", reason="", start=START, end=START + end * day),
     )
-    assert client_due(life, window) == START + due * day
-    assert client_late(life, window) == START + (due + 1) * day
+    assert compute_acme_client_due_time(life, window) == START + due * day
+    assert compute_acme_client_overdue_time(life, window) == START + (due + 1) * day
 
 
 def test_attempts_that_a_clock_ahead_has_noted_are_forgotten_and_nothing_else() -> None:
-    ari = Suggestion(start=START, end=START)
+    ari = AriRenewalWindow(start=START, end=START)
     lasting = RenewalState(leaf="f", ari_id="a", ari=ari, forced="key leaked", forced_at=START)
     soon, later = START + timedelta(minutes=1), START + timedelta(days=3)
     for noted_at, kept in ((soon, True), (later, False)):
         failed = replace(lasting, failures=2, error="e", retry_at=later, noted_at=noted_at)
-        assert failed.at(START) == (failed if kept else lasting)
-    assert lasting.at(START) is lasting
+        assert failed.without_future_attempts(START) == (failed if kept else lasting)
+    assert lasting.without_future_attempts(START) is lasting
 
 
 def test_a_record_of_another_program_says_for_how_long_it_is_valid_or_it_is_90_days() -> None:
     end, record = START + timedelta(days=90), made(90, issued_at=0)
-    assert life_of(record) == Life(START, end)
-    assert life_of(replace(record, days=30)) == Life(START + timedelta(days=60), end)
+    assert get_validity_period(record) == ValidityPeriod(START, end)
+    assert get_validity_period(replace(record, days=30)) == ValidityPeriod(START + timedelta(days=60), end)
     for day, start in ((-5, START - timedelta(days=5)), (5, START)):
-        changed = milliseconds(START + timedelta(days=day))
-        assert life_of(replace(record, updated_at=changed)) == Life(start, end)
-    assert life_of(made(90, issued_at=milliseconds(end))) == Life(START, end), "its clock was ahead"
+        changed = to_unix_milliseconds(START + timedelta(days=day))
+        assert get_validity_period(replace(record, updated_at=changed)) == ValidityPeriod(start, end)
+    assert get_validity_period(made(90, issued_at=to_unix_milliseconds(end))) == ValidityPeriod(START, end), (
+        "its clock was ahead"
+    )
 
 
 @pytest.mark.parametrize(
     ("days", "last_moment", "safe", "backstop"), [(90, 1, 7, 22.5), (40, 1, 4, 10), (10, 0.5, 1, 2.5)]
 )
 def test_what_delays_a_renewal_has_to_leave_time(days: int, last_moment: float, safe: float, backstop: float) -> None:
-    life = Life(START, START + timedelta(days=days))
-    left = (life.end - at for at in (life.last_moment, life.safe, life.backstop))
+    life = ValidityPeriod(START, START + timedelta(days=days))
+    left = (life.end - at for at in (life.latest_first_attempt, life.calendar_deadline, life.ari_deadline))
     assert [one / timedelta(days=1) for one in left] == [last_moment, safe, backstop]
 
 
 def test_an_order_leaves_time_for_another_one_but_is_waited_for_also_when_it_is_late() -> None:
-    days = [Life(START, START + timedelta(days=90)).patience(START + timedelta(days=day)) for day in (70, 89.5, 100)]
+    days = [
+        ValidityPeriod(START, START + timedelta(days=90)).compute_order_timeout(START + timedelta(days=day))
+        for day in (70, 89.5, 100)
+    ]
     assert days == [timedelta(days=10), timedelta(days=1), timedelta(days=1)]
-    assert Life(START, START + timedelta(days=5)).patience(START + timedelta(days=5)) == timedelta(days=0.5)
+    assert ValidityPeriod(START, START + timedelta(days=5)).compute_order_timeout(
+        START + timedelta(days=5)
+    ) == timedelta(days=0.5)
 
 
 def test_a_window_of_a_ca_has_its_start_and_not_its_end() -> None:
-    window = Suggestion(start=START, end=START + timedelta(days=2))
-    assert [window.covers(START + timedelta(days=days)) for days in (-1, 0, 1, 2)] == [False, True, True, False]
+    window = AriRenewalWindow(start=START, end=START + timedelta(days=2))
+    assert [window.contains(START + timedelta(days=days)) for days in (-1, 0, 1, 2)] == [False, True, True, False]

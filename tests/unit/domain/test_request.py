@@ -4,41 +4,42 @@ import json
 
 import pytest
 
-from acme_manager.api.bodies import decode
+from acme_manager.api.bodies import decode_json_body
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.request import (
-    Finding,
     LabelParams,
     OperationParams,
-    Reason,
+    PreflightResult,
     RenewParams,
+    RevocationReason,
     TokenParams,
-    listed,
-    merged,
-    parse_reason,
+    format_truncated_name_list,
+    merge_results_by_name,
+    parse_revocation_reason,
 )
 from acme_manager.errors import InvalidRequest
 
 
 @pytest.mark.parametrize(
-    ("text", "reason"), [("", None), ("KEYcompromise", Reason.keyCompromise), ("4", Reason.superseded)]
+    ("text", "reason"),
+    [("", None), ("KEYcompromise", RevocationReason.keyCompromise), ("4", RevocationReason.superseded)],
 )
-def test_a_reason_has_a_name_and_a_number(text: str, reason: Reason | None) -> None:
-    assert parse_reason(text) is reason
+def test_a_reason_has_a_name_and_a_number(text: str, reason: RevocationReason | None) -> None:
+    assert parse_revocation_reason(text) is reason
 
 
 def test_an_unknown_reason_is_refused_with_those_that_there_are() -> None:
     with pytest.raises(InvalidRequest, match=r"keyCompromise \(1\)"):
-        parse_reason("7")
+        parse_revocation_reason("7")
 
 
 def test_a_certificate_has_a_name_or_an_issuer_and_a_domain() -> None:
-    assert RenewParams(name="n").id_for("alice") == CertificateId("alice", name="n")
-    assert RenewParams(issuer="i", domain="d").id_for("alice") == CertificateId("alice", "i", "d")
+    assert RenewParams(name="n").to_certificate_id("alice") == CertificateId("alice", name="n")
+    assert RenewParams(issuer="i", domain="d").to_certificate_id("alice") == CertificateId("alice", "i", "d")
     for lacking, where in ((RenewParams(issuer="i"), "domain"), (RenewParams(domain="d"), "issuer")):
         with pytest.raises(InvalidRequest) as caught:
-            lacking.id_for("alice")
-        assert caught.value.complaints[0].where == where
+            lacking.to_certificate_id("alice")
+        assert caught.value.validation_errors[0].where == where
 
 
 @pytest.mark.parametrize(
@@ -60,23 +61,26 @@ def test_a_certificate_has_a_name_or_an_issuer_and_a_domain() -> None:
 )
 def test_a_limit_under_a_wrong_name_is_refused(key: str, meant: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
-        decode(json.dumps({"username": "a", key: "x"}).encode(), TokenParams)
+        decode_json_body(json.dumps({"username": "a", key: "x"}).encode(), TokenParams)
     assert caught.value.where == key
     assert str(caught.value).startswith(f"unknown field '{key}'")
     assert str(caught.value).endswith(f"did you mean '{meant}'?")
 
 
 def test_a_change_of_labels_is_for_a_selection_like_any_other() -> None:
-    change = LabelParams.of(OperationParams(owners=("web",), names=("*.example",)), add=("team=web",))
+    change = LabelParams.from_selection(OperationParams(owners=("web",), names=("*.example",)), add=("team=web",))
     assert change == LabelParams(owners=("web",), names=("*.example",), add=("team=web",))
 
 
 def test_of_a_long_list_only_the_first_are_named() -> None:
-    assert listed(range(10)) == "0, 1, 2, 3, 4, 5, 6, 7, 8, 9"
-    assert listed(range(12)) == "0, 1, 2, 3, 4, 5, 6, 7, 8, 9 and 2 more"
+    assert format_truncated_name_list(range(10)) == "0, 1, 2, 3, 4, 5, 6, 7, 8, 9"
+    assert format_truncated_name_list(range(12)) == "0, 1, 2, 3, 4, 5, 6, 7, 8, 9 and 2 more"
 
 
 def test_the_same_finding_about_several_names_is_one() -> None:
-    good, bad = Finding(check="dns", ok=True, detail="fine"), Finding(check="dns", ok=False, detail="away")
-    found = merged([("a", good), ("b", bad), ("c", good)])
+    good, bad = (
+        PreflightResult(check="dns", ok=True, detail="fine"),
+        PreflightResult(check="dns", ok=False, detail="away"),
+    )
+    found = merge_results_by_name([("a", good), ("b", bad), ("c", good)])
     assert [(one.ok, one.detail) for one in found] == [(True, "a, c: fine"), (False, "b: away")]

@@ -9,10 +9,16 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager import errors
-from acme_manager.api.problem_kinds import kind_of
+from acme_manager.api.problem_kinds import get_problem_kind
 from acme_manager.domain import causes
-from acme_manager.domain.host_report import HostUse
-from acme_manager.domain.runbook import Entry, entry_of, link_to, runbook, sections
+from acme_manager.domain.host_report import HostDeploymentStatus
+from acme_manager.domain.runbook import (
+    RunbookEntry,
+    build_runbook_link,
+    get_runbook_entry,
+    load_runbook_entries,
+    load_runbook_sections,
+)
 from scripts import manual_site
 from scripts.runbook import GENERATED
 
@@ -48,58 +54,58 @@ def test_generated_file_is_current(path):
 
 def test_every_entry_has_its_own_anchor_on_the_rendered_page():
     html = (manual_site.build() / "site/operations/alert-runbooks.html").read_text()
-    for key, entry in runbook().items():
+    for key, entry in load_runbook_entries().items():
         assert html.count(f'id="{entry.anchor}"') == 1, key
-        assert link_to(key) == f"manual/operations/alert-runbooks.html#{entry.anchor}"
+        assert build_runbook_link(key) == f"manual/operations/alert-runbooks.html#{entry.anchor}"
 
 
 def test_keys_are_unique_and_texts_are_sentences():
-    assert len(runbook()) == sum(len(section.entries) for section in sections())
-    for key, entry in runbook().items():
+    assert len(load_runbook_entries()) == sum(len(section.entries) for section in load_runbook_sections())
+    for key, entry in load_runbook_entries().items():
         assert "…" not in (entry.heading or entry.title), key
         for text in (entry.advice, entry.clears, entry.user_advice):
             assert text.endswith(".") or not text, key
 
 
 def test_entry_is_found_with_any_name_in_its_key():
-    for key, entry in runbook().items():
-        assert entry_of(key.replace("…", "a b")) is entry
+    for key, entry in load_runbook_entries().items():
+        assert get_runbook_entry(key.replace("…", "a b")) is entry
 
 
 def test_unknown_key_has_no_link():
-    assert link_to("from a later release") == link_to("") == ""
+    assert build_runbook_link("from a later release") == build_runbook_link("") == ""
 
 
 def test_entry_fills_in_names_and_says_when_the_alert_clears():
-    entry = Entry(title="Issuer … and … are down", advice="Ask them.", clears="It clears in an hour.")
-    assert entry.about("le", "zero") == "Issuer le and zero are down"
-    assert entry.standing == "Ask them. It clears in an hour."
-    assert replace(entry, clears="").standing == "Ask them."
+    entry = RunbookEntry(title="Issuer … and … are down", advice="Ask them.", clears="It clears in an hour.")
+    assert entry.format_title("le", "zero") == "Issuer le and zero are down"
+    assert entry.alert_advice == "Ask them. It clears in an hour."
+    assert replace(entry, clears="").alert_advice == "Ask them."
 
 
 def test_every_cause_and_every_fault_of_a_host_has_an_entry():
-    keys = {name for name, _cure in (*causes._BY_PROBLEM.values(), *causes._BY_DNS.values())}
+    keys = {name for name, _cure in (*causes._CAUSE_BY_ACME_PROBLEM.values(), *causes._CAUSE_BY_DNS_FAILURE.values())}
     keys |= {*causes._RUNBOOK_KEY_BY_PROBLEM.values(), *causes._RUNBOOK_KEY_BY_DNS_CAUSE.values()}
-    keys |= {use for use in HostUse if use.wrong}
-    assert keys <= runbook().keys()
+    keys |= {use for use in HostDeploymentStatus if use.needs_attention}
+    assert keys <= load_runbook_entries().keys()
 
 
 def test_error_page_has_the_advice_for_the_specific_error():
-    kind = kind_of(errors.StorageLoginRefused("invalid role or secret ID"))
+    kind = get_problem_kind(errors.StorageLoginRefused("invalid role or secret ID"))
     assert kind.slug == "storage-denied"
-    assert kind.remedy == entry_of("login refused").for_everybody
+    assert kind.remedy == get_runbook_entry("login refused").combined_advice
 
 
 def test_every_entry_is_tested_or_excused():
     code = "".join((ROOT / "tests" / file).read_text() for file in FILES_THAT_CAUSE_ALERTS)
     tested = set(re.findall(r'"([^"\n]+)"', code))
     tested |= {f"{key.partition(' ')[0]} …" for key in tested}
-    assert UNTESTED.keys() <= runbook().keys()
-    assert runbook().keys() - UNTESTED.keys() <= tested
+    assert UNTESTED.keys() <= load_runbook_entries().keys()
+    assert load_runbook_entries().keys() - UNTESTED.keys() <= tested
 
 
 def test_every_key_in_the_code_has_an_entry():
     code = "".join(file.read_text() for file in (ROOT / "acme_manager").rglob("*.py"))
-    keys = set(re.findall(r'\b(?:told=|runbook_key ?= ?)"([^"]+)"', code))
+    keys = set(re.findall(r'\b(?:alerted_as=|runbook_key ?= ?)"([^"]+)"', code))
     assert len(keys) > 10
-    assert keys <= runbook().keys()
+    assert keys <= load_runbook_entries().keys()

@@ -10,13 +10,18 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PrivateFormat
 
-from acme_manager.domain.keys import KeyType, make_csr, make_key, parse_csr
+from acme_manager.domain.keys import KeyType, create_csr, generate_private_key, parse_csr
 from acme_manager.domain.names import parse_identifier
-from acme_manager.domain.sanitize import holds_private_key, refuse_private_keys, unwrapped, without_private_keys
-from acme_manager.domain.token import bearer_value
+from acme_manager.domain.sanitize import (
+    clean_pasted_secret,
+    contains_private_key,
+    refuse_private_keys,
+    remove_private_keys,
+)
+from acme_manager.domain.token import encode_bearer_token
 from acme_manager.errors import InvalidRequest
 
-SECRET = bearer_value("c0ffee00-1234-4567-89ab-0123456789ab", "xYz_-" * 8 + "123")
+SECRET = encode_bearer_token("c0ffee00-1234-4567-89ab-0123456789ab", "xYz_-" * 8 + "123")
 DAMAGE = {
     "nothing": SECRET,
     "a line break at the end": f"{SECRET}\r\n",
@@ -37,19 +42,19 @@ DAMAGE = {
 
 @pytest.mark.parametrize("text", DAMAGE.values(), ids=DAMAGE)
 def test_what_others_have_added_is_removed(text: str) -> None:
-    assert unwrapped(text) == SECRET
+    assert clean_pasted_secret(text) == SECRET
 
 
 def test_more_than_one_secret_stays_more_than_one() -> None:
-    assert unwrapped(f"{SECRET}\n{SECRET}\n") == SECRET + SECRET
-    assert unwrapped("==") == "=="
-    assert unwrapped("bearer") == "bearer"
-    assert unwrapped("a/b=c") == "a/b=c", "a label is at the beginning"
+    assert clean_pasted_secret(f"{SECRET}\n{SECRET}\n") == SECRET + SECRET
+    assert clean_pasted_secret("==") == "=="
+    assert clean_pasted_secret("bearer") == "bearer"
+    assert clean_pasted_secret("a/b=c") == "a/b=c", "a label is at the beginning"
 
 
 def test_what_is_too_long_for_a_secret_is_left_alone() -> None:
     text = " " + "a" * 5000
-    assert unwrapped(text) == text
+    assert clean_pasted_secret(text) == text
 
 
 OPEN = serialization.NoEncryption()
@@ -69,7 +74,7 @@ KEYS = {
     "PKCS #1, encrypted": RSA.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, LOCKED),
     "OpenSSH": ED.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, OPEN),
 }
-CSR_DER = make_csr(make_key(KeyType.EC256), (parse_identifier("example.com"),))
+CSR_DER = create_csr(generate_private_key(KeyType.EC256), (parse_identifier("example.com"),))
 
 
 def pem(der: bytes, label: str) -> str:
@@ -110,9 +115,9 @@ DAMAGED: dict[str, Callable[[str], str]] = {
 def test_a_key_is_noticed_wherever_it_is_and_nothing_of_it_stays(kind: str, damage: str) -> None:
     key = DAMAGED[damage](KEYS[kind].decode())
     for text in (key, f"x{key}", f"env=prod,key={key},team=web", f"{DAMAGED[damage]('ab')}{key}"):
-        assert holds_private_key(text)
-        rest = without_private_keys(text)
-        assert not holds_private_key(rest)
+        assert contains_private_key(text)
+        rest = remove_private_keys(text)
+        assert not contains_private_key(rest)
         assert len(rest) < 30, rest
 
 
@@ -129,8 +134,8 @@ def test_a_request_with_a_key_in_any_of_its_texts_is_refused() -> None:
 def test_the_lines_of_a_key_are_enough(kind: str) -> None:
     lines = KEYS[kind].decode().splitlines()[1:-1]
     for text in ("\n".join(lines), "".join(lines), f"key={''.join(lines)}", "\n".join(lines[:1])):
-        assert holds_private_key(text)
-        assert len(without_private_keys(text)) < 10
+        assert contains_private_key(text)
+        assert len(remove_private_keys(text)) < 10
 
 
 @pytest.mark.parametrize("kind", KEYS)
@@ -139,8 +144,8 @@ def test_the_csr_beside_a_key_stays(kind: str, damage: str) -> None:
     key = KEYS[kind].decode()
     headless = key.partition("-----END")[0]
     for text in (key + CSR, CSR + key, key + CSR + key, f"# mine\n{key}\n{CSR}", headless + CSR):
-        rest = without_private_keys(DAMAGED[damage](text))
-        assert not holds_private_key(rest)
+        rest = remove_private_keys(DAMAGED[damage](text))
+        assert not contains_private_key(rest)
         whole = rest if "base64" in damage else encoded(rest)
         assert parse_csr(whole).der == CSR_DER
 
@@ -161,5 +166,5 @@ def test_the_csr_beside_a_key_stays(kind: str, damage: str) -> None:
     ],
 )
 def test_what_is_no_key_stays_as_it_is(text: str) -> None:
-    assert not holds_private_key(text)
-    assert without_private_keys(text) is text
+    assert not contains_private_key(text)
+    assert remove_private_keys(text) is text

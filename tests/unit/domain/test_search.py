@@ -2,12 +2,12 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.domain.names import searchable
-from acme_manager.domain.search import fits, typed_serial, words_in
+from acme_manager.domain.names import normalize_for_search
+from acme_manager.domain.search import matches_search_terms, parse_pasted_serial, parse_search_terms
 
 SERIAL = "7e4daa0012f95c6a8b9d0e1f2a3b4c5d"
 FINGERPRINT = "0a97641b8a63d8c5b94f56a1b2c3d4e5f60718293a4b5c6d7e8f90a1b2c3d4e5"
-TEXT = searchable(
+TEXT = normalize_for_search(
     "\n".join(
         (
             "www.example.test",
@@ -41,11 +41,11 @@ def in_pairs(number: str, between: str) -> str:
     ],
 )
 def test_a_serial_number_is_read_as_people_copy_it(pasted: str) -> None:
-    assert typed_serial(pasted) == SERIAL
+    assert parse_pasted_serial(pasted) == SERIAL
 
 
 def test_eight_pairs_are_a_serial_number_and_no_address() -> None:
-    assert typed_serial("5F:FF:D7:A5:E5:71:AE:00") == "5fffd7a5e571ae00"
+    assert parse_pasted_serial("5F:FF:D7:A5:E5:71:AE:00") == "5fffd7a5e571ae00"
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_eight_pairs_are_a_serial_number_and_no_address() -> None:
     ],
 )
 def test_what_people_paste_is_found(pasted: str) -> None:
-    assert fits(words_in(pasted), TEXT), words_in(pasted)
+    assert matches_search_terms(parse_search_terms(pasted), TEXT), parse_search_terms(pasted)
 
 
 @pytest.mark.parametrize(
@@ -100,4 +100,4 @@ def test_what_people_paste_is_found(pasted: str) -> None:
     ],
 )
 def test_nothing_else_is(typed: str) -> None:
-    assert not fits(words_in(typed), TEXT), words_in(typed)
+    assert not matches_search_terms(parse_search_terms(typed), TEXT), parse_search_terms(typed)

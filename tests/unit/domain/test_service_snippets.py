@@ -1,7 +1,16 @@
 from __future__ import annotations
 
-from acme_manager.domain.certificate import Certificate, quoted
-from acme_manager.domain.service_snippets import APACHE, CADDY, HAPROXY, NGINX, TOMCAT, entry_lines, entry_of, paths_for
+from acme_manager.domain.certificate import Certificate, encode_quoted_text
+from acme_manager.domain.service_snippets import (
+    APACHE,
+    CADDY,
+    HAPROXY,
+    NGINX,
+    TOMCAT,
+    build_agent_config_entry,
+    format_config_entry_as_yaml,
+    list_certificate_file_paths,
+)
 
 
 def test_the_agent_writes_what_each_server_reads_and_lets_it_into_the_folder() -> None:
@@ -13,10 +22,13 @@ def test_the_agent_writes_what_each_server_reads_and_lets_it_into_the_folder() -
 
 
 def test_a_server_reads_the_files_that_the_agent_writes() -> None:
-    made = Certificate(owner="eve", issuer="le", domain="a.example", serial="1", quoted_csr=quoted("x"))
-    assert entry_of(made) == {"issuer": "le", "domain": "a.example"}
-    assert paths_for(TOMCAT, entry_of(made), "/etc/x/") == ["/etc/x/le/a.example.p12"]
-    assert entry_lines({"name": "büro", "domain": "a.example"}) == "  - name: büro\n    domain: a.example\n"
-    files = paths_for(CADDY, {"name": "web"}, "/etc/x/")
+    made = Certificate(owner="eve", issuer="le", domain="a.example", serial="1", quoted_csr=encode_quoted_text("x"))
+    assert build_agent_config_entry(made) == {"issuer": "le", "domain": "a.example"}
+    assert list_certificate_file_paths(TOMCAT, build_agent_config_entry(made), "/etc/x/") == ["/etc/x/le/a.example.p12"]
+    assert (
+        format_config_entry_as_yaml({"name": "büro", "domain": "a.example"})
+        == "  - name: büro\n    domain: a.example\n"
+    )
+    files = list_certificate_file_paths(CADDY, {"name": "web"}, "/etc/x/")
     assert {file.partition(".")[0] for file in files} == {"/etc/x/web"}
     assert len(files) == 2

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.domain.session import acting_for
+from acme_manager.domain.session import map_groups_to_team_owners
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import Scope
 
@@ -19,7 +19,7 @@ from acme_manager.domain.token import Scope
     ],
 )
 def test_a_team_has_a_say_about_what_it_guards_and_wildcards_that_cover_it(name: str, has: bool) -> None:
-    assert Team(guards=("pay.example", "s*.test")).has_a_say(name) is has
+    assert Team(guards=("pay.example", "s*.test")).protects_name(name) is has
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_a_team_has_a_say_about_what_it_guards_and_wildcards_that_cover_it(name:
     ],
 )
 def test_wildcard_is_protected_if_it_is_valid_for_a_protected_name(pattern, wildcard, protected):
-    assert Team(guards=(pattern,)).has_a_say(wildcard) is protected
+    assert Team(guards=(pattern,)).protects_name(wildcard) is protected
 
 
 def test_team_patterns_are_normalized_like_token_patterns():
@@ -54,6 +54,6 @@ def test_team_patterns_are_normalized_like_token_patterns():
 
 def test_members_of_a_teams_groups_act_for_it() -> None:
     teams = {"shop": Team(groups=("buyers", "sellers")), "ops": Team(groups=("admins",)), "none": Team()}
-    found = acting_for({"sellers", "others"}, teams)
+    found = map_groups_to_team_owners({"sellers", "others"}, teams)
     assert [(owner, one.group, one.owner) for owner, one in found.items()] == [("shop", "sellers", "shop")]
     assert {Scope.CREATE, Scope.READ, Scope.UPDATE, Scope.DELETE} <= set(found["shop"].scope)

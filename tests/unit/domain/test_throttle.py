@@ -2,52 +2,57 @@
 
 import pytest
 
-from acme_manager.domain.throttle import Buckets, Throttle, address_in, household
+from acme_manager.domain.throttle import (
+    FailedAuthenticationThrottle,
+    PerSourceTokenBuckets,
+    get_client_network_key,
+    normalize_client_address,
+)
 
 
 def test_a_source_may_be_wrong_so_often_and_then_has_to_wait() -> None:
-    buckets = Buckets(burst=3, refill=10)
+    buckets = PerSourceTokenBuckets(burst=3, refill=10)
     for _ in range(3):
-        assert buckets.wait("a", 100.0) == 0
-        buckets.take("a", 100.0)
-    assert buckets.wait("a", 100.0) == 10
-    assert buckets.wait("a", 107.0) == 3
-    assert buckets.wait("b", 100.0) == 0
-    assert buckets.wait("a", 110.0) == 0
+        assert buckets.compute_wait_seconds("a", 100.0) == 0
+        buckets.record_attempt("a", 100.0)
+    assert buckets.compute_wait_seconds("a", 100.0) == 10
+    assert buckets.compute_wait_seconds("a", 107.0) == 3
+    assert buckets.compute_wait_seconds("b", 100.0) == 0
+    assert buckets.compute_wait_seconds("a", 110.0) == 0
 
 
 def test_a_peer_that_invents_sources_runs_out_all_the_same() -> None:
-    throttle = Throttle()
+    throttle = FailedAuthenticationThrottle()
     for number in range(100):
-        assert throttle.wait("peer", f"client-{number}", 0.0) == 0
-        throttle.failed("peer", f"client-{number}", 0.0)
-    assert throttle.wait("peer", "another", 0.0) == 0.5
-    assert throttle.wait("another peer", "", 0.0) == 0
+        assert throttle.compute_wait_seconds("peer", f"client-{number}", 0.0) == 0
+        throttle.record_failed_attempt("peer", f"client-{number}", 0.0)
+    assert throttle.compute_wait_seconds("peer", "another", 0.0) == 0.5
+    assert throttle.compute_wait_seconds("another peer", "", 0.0) == 0
 
 
 def test_another_port_or_address_of_the_same_client_is_no_other_source() -> None:
-    throttle = Throttle()
+    throttle = FailedAuthenticationThrottle()
     for number in range(10):
-        throttle.failed("192.0.2.1", f"203.0.113.9:{50000 + number}", 0.0)
-        throttle.failed(f"2001:db8::{number}", "", 0.0)
-    assert throttle.wait("192.0.2.1", "203.0.113.9", 0.0) == 6
-    assert throttle.wait("2001:db8::ffff", "", 0.0) == 6
-    assert throttle.wait("192.0.2.1", "203.0.113.8", 0.0) == 0
+        throttle.record_failed_attempt("192.0.2.1", f"203.0.113.9:{50000 + number}", 0.0)
+        throttle.record_failed_attempt(f"2001:db8::{number}", "", 0.0)
+    assert throttle.compute_wait_seconds("192.0.2.1", "203.0.113.9", 0.0) == 6
+    assert throttle.compute_wait_seconds("2001:db8::ffff", "", 0.0) == 6
+    assert throttle.compute_wait_seconds("192.0.2.1", "203.0.113.8", 0.0) == 0
 
 
 def test_many_sources_do_not_free_the_one_that_has_to_wait() -> None:
-    buckets = Buckets(burst=2, refill=60)
+    buckets = PerSourceTokenBuckets(burst=2, refill=60)
     for _ in range(9):
-        buckets.take("guilty", 0.0)
+        buckets.record_attempt("guilty", 0.0)
     for number in range(25_000):
-        buckets.take(str(number), 1.0)
-    assert buckets.wait("guilty", 1.0) > 400
+        buckets.record_attempt(str(number), 1.0)
+    assert buckets.compute_wait_seconds("guilty", 1.0) > 400
 
 
 def test_sources_without_end_take_no_memory_without_end() -> None:
-    buckets = Buckets(burst=1, refill=60)
+    buckets = PerSourceTokenBuckets(burst=1, refill=60)
     for number in range(25_000):
-        buckets.take(str(number), float(number))
+        buckets.record_attempt(str(number), float(number))
     assert len(buckets._full_at) <= 10_000
 
 
@@ -68,9 +73,17 @@ def test_sources_without_end_take_no_memory_without_end() -> None:
     ],
 )
 def test_an_address_is_the_same_however_a_proxy_writes_it(written: str, address: str) -> None:
-    assert str(address_in(written)) == address
+    assert str(normalize_client_address(written)) == address
 
 
 def test_whoever_has_an_ipv6_address_has_its_network() -> None:
-    assert household("2001:db8::1") == household("[2001:db8::ffff:2]:443") != household("2001:db8:0:1::1")
-    assert household("203.0.113.9:1") == household("::ffff:203.0.113.9") != household("203.0.113.8")
+    assert (
+        get_client_network_key("2001:db8::1")
+        == get_client_network_key("[2001:db8::ffff:2]:443")
+        != get_client_network_key("2001:db8:0:1::1")
+    )
+    assert (
+        get_client_network_key("203.0.113.9:1")
+        == get_client_network_key("::ffff:203.0.113.9")
+        != get_client_network_key("203.0.113.8")
+    )

@@ -5,14 +5,14 @@ from datetime import UTC, datetime, timedelta, timezone
 import pytest
 
 from acme_manager.domain.times import (
+    format_approximate_duration,
     format_go_duration,
-    format_time,
-    milliseconds,
+    format_go_time,
     parse_go_duration,
+    parse_go_time,
     parse_http_date,
     parse_prometheus_duration,
-    parse_time,
-    span,
+    to_unix_milliseconds,
 )
 
 
@@ -129,8 +129,8 @@ AT = datetime(2025, 2, 9, 11, 9, 1, tzinfo=UTC)
 
 
 def test_a_time_is_written_as_go_prints_it() -> None:
-    assert format_time(AT) == "2025-02-09 11:09:01 +0000 UTC"
-    assert format_time(AT.astimezone(timezone(timedelta(hours=5, minutes=30)))) == "2025-02-09 11:09:01 +0000 UTC"
+    assert format_go_time(AT) == "2025-02-09 11:09:01 +0000 UTC"
+    assert format_go_time(AT.astimezone(timezone(timedelta(hours=5, minutes=30)))) == "2025-02-09 11:09:01 +0000 UTC"
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ def test_a_time_is_written_as_go_prints_it() -> None:
     ],
 )
 def test_every_text_the_go_program_has_written_is_read(text: str) -> None:
-    assert parse_time(text) == AT
+    assert parse_go_time(text) == AT
 
 
 @pytest.mark.parametrize(
@@ -160,11 +160,11 @@ def test_every_text_the_go_program_has_written_is_read(text: str) -> None:
 )
 def test_anything_else_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"time|day"):
-        parse_time(text)
+        parse_go_time(text)
 
 
 def test_milliseconds_are_unix_time() -> None:
-    assert milliseconds(AT) == 1739099341000
+    assert to_unix_milliseconds(AT) == 1739099341000
 
 
 @pytest.mark.parametrize("text", ["Tue, 24 Nov 2026 12:00:00 GMT", "Tue, 24 Nov 2026 12:00:00 -0000", "yesterday", ""])
@@ -187,4 +187,4 @@ def test_the_date_of_a_response_is_read_if_it_is_one(text: str) -> None:
     ],
 )
 def test_a_span_is_told_in_the_largest_unit_of_which_there_are_two(seconds: float, text: str) -> None:
-    assert span(seconds) == text
+    assert format_approximate_duration(seconds) == text

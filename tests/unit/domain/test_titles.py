@@ -4,7 +4,12 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.titles import address, of_certificate, subtitle_of, title_of
+from acme_manager.domain.titles import (
+    build_certificate_page_url,
+    build_page_url,
+    format_certificate_subtitle,
+    format_certificate_title,
+)
 
 BOOKS = "xn--bcher-kva.example"
 
@@ -27,13 +32,13 @@ BOOKS = "xn--bcher-kva.example"
 def test_names_are_shown_as_people_read_them_and_below_as_dns_has_them(
     one: Certificate, title: str, subtitle: str
 ) -> None:
-    assert (title_of(one), subtitle_of(one)) == (title, subtitle)
+    assert (format_certificate_title(one), format_certificate_subtitle(one)) == (title, subtitle)
 
 
 def test_a_page_is_about_a_certificate_by_its_name_or_by_issuer_and_domain() -> None:
     named = Certificate(owner="eve", issuer="le", domain="www.example", name="a b")
-    assert of_certificate(named) == "certificate?owner=eve&name=a+b"
-    assert of_certificate(replace(named, name=""), "change", step=["1", "", "2"], none=None) == (
+    assert build_certificate_page_url(named) == "certificate?owner=eve&name=a+b"
+    assert build_certificate_page_url(replace(named, name=""), "change", step=["1", "", "2"], none=None) == (
         "change?owner=eve&issuer=le&domain=www.example&step=1&step=2"
     )
-    assert address("teams", id=None) == "teams"
+    assert build_page_url("teams", id=None) == "teams"

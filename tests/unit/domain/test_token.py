@@ -9,32 +9,32 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.access import Access
-from acme_manager.domain.certificate import NOBODY, Certificate
-from acme_manager.domain.times import format_time, milliseconds
+from acme_manager.domain.access import CertificateAccessFilter
+from acme_manager.domain.certificate import INTERNAL_TOKEN_HASH, Certificate
+from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.domain.token import (
-    NEVER,
+    NEVER_EXPIRES,
     Scope,
     Token,
-    allowed,
-    authenticate,
-    bearer_value,
-    beginning_of,
-    end_of,
-    ends_soon,
-    expiry_text,
-    has_expired,
+    append_creator_to_purpose,
+    decode_bearer_token,
+    encode_bearer_token,
+    estimate_secret_creation_time,
+    format_token_expiry,
+    generate_token_secret,
+    get_creating_team_member,
+    has_token_expired,
     hash_secret,
-    is_due,
-    make_secret,
-    maker_of,
-    matches_hash,
-    renewed,
-    split_bearer,
+    is_credential_expiring_soon,
+    is_token_renewal_due,
+    parse_token_expiry,
+    renew_token_if_due,
+    secret_matches_hash,
+    set_token_renewal_period,
     token_from_json,
     token_to_json,
-    token_to_secret,
-    with_maker,
+    token_to_storage_record,
+    verify_token_secret,
 )
 from acme_manager.errors import NotAuthenticated
 
@@ -43,9 +43,9 @@ TOKEN = Token(id="t1", token_hash=hash_secret("s3cret"), username="alice", scope
 
 
 def test_a_bearer_value_is_base64_of_id_and_secret() -> None:
-    assert bearer_value("testuser", "testpass") == "dGVzdHVzZXI6dGVzdHBhc3M="
-    assert split_bearer("dGVzdHVzZXI6dGVzdHBhc3M=") == ("testuser", "testpass")
-    assert split_bearer("dGVzdHVzZXI6dGVzdHBhc3M") == ("testuser", "testpass")  # a double click marks no `=`
+    assert encode_bearer_token("testuser", "testpass") == "dGVzdHVzZXI6dGVzdHBhc3M="
+    assert decode_bearer_token("dGVzdHVzZXI6dGVzdHBhc3M=") == ("testuser", "testpass")
+    assert decode_bearer_token("dGVzdHVzZXI6dGVzdHBhc3M") == ("testuser", "testpass")  # a double click marks no `=`
 
 
 @pytest.mark.parametrize(
@@ -53,44 +53,47 @@ def test_a_bearer_value_is_base64_of_id_and_secret() -> None:
 )
 def test_what_is_no_bearer_value_is_refused(value: str) -> None:
     with pytest.raises(NotAuthenticated, match="invalid token format"):
-        split_bearer(value)
+        decode_bearer_token(value)
 
 
 def test_only_the_right_secret_is_accepted() -> None:
-    authenticate(TOKEN, "s3cret", NOW)
+    verify_token_secret(TOKEN, "s3cret", NOW)
     with pytest.raises(NotAuthenticated, match="invalid token"):
-        authenticate(TOKEN, "S3cret", NOW)
+        verify_token_secret(TOKEN, "S3cret", NOW)
 
 
 def test_a_sha1_that_an_early_version_stored_is_honoured() -> None:
-    assert matches_hash("testpass", "206c80413b9a96c1312cc346b7d2517b84463edd")
-    assert not matches_hash("testpas", "206c80413b9a96c1312cc346b7d2517b84463edd")
+    assert secret_matches_hash("testpass", "206c80413b9a96c1312cc346b7d2517b84463edd")
+    assert not secret_matches_hash("testpas", "206c80413b9a96c1312cc346b7d2517b84463edd")
 
 
 def test_a_token_ends_at_its_instant() -> None:
-    token = attrs.evolve(TOKEN, expires=expiry_text(NOW))
-    authenticate(token, "s3cret", NOW - timedelta(seconds=1))
+    token = attrs.evolve(TOKEN, expires=format_token_expiry(NOW))
+    verify_token_secret(token, "s3cret", NOW - timedelta(seconds=1))
     with pytest.raises(NotAuthenticated, match="token expired"):
-        authenticate(token, "s3cret", NOW)
+        verify_token_secret(token, "s3cret", NOW)
     with pytest.raises(NotAuthenticated, match="could not parse"):
-        authenticate(attrs.evolve(TOKEN, expires="soon"), "s3cret", NOW)
+        verify_token_secret(attrs.evolve(TOKEN, expires="soon"), "s3cret", NOW)
 
 
 def test_secrets_are_long_and_never_the_same() -> None:
-    assert len(make_secret()) == 43
-    assert make_secret() != make_secret()
+    assert len(generate_token_secret()) == 43
+    assert generate_token_secret() != generate_token_secret()
 
 
 def test_records_round_trip_and_hold_no_clear_value() -> None:
     token = attrs.evolve(TOKEN, domains=("*.example.com",), rate_limit_max_requests=3)
     assert token_from_json("t1", token_to_json(token)) == token
-    secret = token_to_secret(token)
+    secret = token_to_storage_record(token)
     assert token_from_json("t1", secret) == token
     assert "token" not in secret
     assert {"id", "tokenHash", "scope", "username", "expires", "duration"} <= set(secret)
     assert "id" not in token_to_json(token)
     made = attrs.evolve(token, updated_at=1)
-    assert ["updated_at" in token_to_secret(made, dated=dated) for dated in (True, False)] == [True, False]
+    assert ["updated_at" in token_to_storage_record(made, include_updated_at=dated) for dated in (True, False)] == [
+        True,
+        False,
+    ]
     assert token_from_json("t1", secret | {"renewal": {"until": "x"}}) == token, "nothing follows from no key"
 
 
@@ -99,7 +102,7 @@ def test_a_secret_of_the_go_program_is_read() -> None:
         "u-1",
         {
             "id": "u-1", "token": "clear", "tokenHash": "ab" * 32, "scope": ["read"], "username": "bob",
-            "expires": NEVER, "duration": "", "rate_limit_window": "", "rate_limit_max_requests": 0,
+            "expires": NEVER_EXPIRES, "duration": "", "rate_limit_window": "", "rate_limit_max_requests": 0,
         },
     )  # fmt: skip
     assert token == Token(id="u-1", token_hash="ab" * 32, username="bob", scope=(Scope.READ,))
@@ -125,92 +128,116 @@ def token(**changes: object) -> Token:
         token_hash=hash_secret("first"),
         username="web",
         scope=(Scope.READ,),
-        expires=expiry_text(NOW + LIFE),
+        expires=format_token_expiry(NOW + LIFE),
         duration="90d",
-        updated_at=milliseconds(NOW),
+        updated_at=to_unix_milliseconds(NOW),
     )
     return attrs.evolve(made, **changes)
 
 
 def is_valid(known: Token, secret: str, day: float) -> bool:
     try:
-        authenticate(known, secret, NOW + day * DAY)
+        verify_token_secret(known, secret, NOW + day * DAY)
     except NotAuthenticated:
         return False
     return True
 
 
-RENEWABLE = allowed(token(), NOW + LIMIT)
+RENEWABLE = set_token_renewal_period(token(), NOW + LIMIT)
 
 
 def test_it_is_renewed_in_the_second_half_of_its_life_for_as_long_as_before() -> None:
-    assert [is_due(RENEWABLE, "first", NOW + day * DAY) for day in (1, 44, 45, 89)] == [False, False, True, True]
-    assert renewed(RENEWABLE, "first", NOW + 44 * DAY) == (RENEWABLE, "first")
-    after, second = renewed(RENEWABLE, "first", NOW + 50 * DAY)
-    assert after.expires == format_time(NOW + 140 * DAY)
+    assert [is_token_renewal_due(RENEWABLE, "first", NOW + day * DAY) for day in (1, 44, 45, 89)] == [
+        False,
+        False,
+        True,
+        True,
+    ]
+    assert renew_token_if_due(RENEWABLE, "first", NOW + 44 * DAY) == (RENEWABLE, "first")
+    after, second = renew_token_if_due(RENEWABLE, "first", NOW + 50 * DAY)
+    assert after.expires == format_go_time(NOW + 140 * DAY)
     assert [is_valid(after, second, day) for day in (50, 139, 140)] == [True, True, False]
     assert [is_valid(after, "first", day) for day in (50, 89, 90)] == [True, True, False], "to its own end"
     assert attrs.evolve(after, expires="", updated_at=0, renewal=None) == token(expires="", updated_at=0)
 
 
 def test_all_who_hold_a_secret_get_the_same_next_one_however_often_they_ask() -> None:
-    after, second = renewed(RENEWABLE, "first", NOW + 50 * DAY)
-    assert is_due(after, "first", NOW + 51 * DAY), "an answer may have been lost"
-    assert not is_due(after, second, NOW + 51 * DAY)
-    assert renewed(after, "first", NOW + 51 * DAY) == renewed(after, "first", NOW + 89 * DAY) == (after, second)
+    after, second = renew_token_if_due(RENEWABLE, "first", NOW + 50 * DAY)
+    assert is_token_renewal_due(after, "first", NOW + 51 * DAY), "an answer may have been lost"
+    assert not is_token_renewal_due(after, second, NOW + 51 * DAY)
+    assert (
+        renew_token_if_due(after, "first", NOW + 51 * DAY)
+        == renew_token_if_due(after, "first", NOW + 89 * DAY)
+        == (after, second)
+    )
 
 
 def test_it_ends_where_its_administrator_says_and_goes_on_if_they_allow_it() -> None:
     known, secret, day = RENEWABLE, "first", 0
     while is_valid(known, secret, day):
-        known, secret = renewed(known, secret, NOW + day * DAY)
+        known, secret = renew_token_if_due(known, secret, NOW + day * DAY)
         day += 1
     assert day == 365
-    assert not is_due(known, secret, NOW + 364 * DAY), "the next one would end with it"
-    more = allowed(known, NOW + 2 * LIMIT)
-    assert is_due(more, secret, NOW + 364 * DAY)
-    after, following = renewed(more, secret, NOW + 364 * DAY)
+    assert not is_token_renewal_due(known, secret, NOW + 364 * DAY), "the next one would end with it"
+    more = set_token_renewal_period(known, NOW + 2 * LIMIT)
+    assert is_token_renewal_due(more, secret, NOW + 364 * DAY)
+    after, following = renew_token_if_due(more, secret, NOW + 364 * DAY)
     assert is_valid(after, following, 364 + 89)
 
 
 def test_of_a_token_whose_duration_can_not_be_read_nobody_knows_when_it_was_made() -> None:
-    assert beginning_of(token(updated_at=0), NOW + LIFE) == beginning_of(token(duration="1d"), NOW + LIFE) == NOW
-    assert ends_soon(beginning_of(token(updated_at=0, duration="soon"), NOW), NOW, NOW - DAY)
+    assert (
+        estimate_secret_creation_time(token(updated_at=0), NOW + LIFE)
+        == estimate_secret_creation_time(token(duration="1d"), NOW + LIFE)
+        == NOW
+    )
+    assert is_credential_expiring_soon(
+        estimate_secret_creation_time(token(updated_at=0, duration="soon"), NOW), NOW, NOW - DAY
+    )
 
 
 def test_only_what_lives_for_days_has_to_be_replaced_before_it_ends() -> None:
-    assert [ends_soon(NOW, NOW + life * DAY, NOW + (life - 0.1) * DAY) for life in (2.9, 3, 90)] == [False, True, True]
-    assert [ends_soon(NOW, NOW + 8 * DAY, NOW + day * DAY) for day in (5.9, 6.1)] == [False, True]
-    assert [ends_soon(NOW, NOW + 365 * DAY, NOW + day * DAY) for day in (350.9, 351.1)] == [False, True]
+    assert [is_credential_expiring_soon(NOW, NOW + life * DAY, NOW + (life - 0.1) * DAY) for life in (2.9, 3, 90)] == [
+        False,
+        True,
+        True,
+    ]
+    assert [is_credential_expiring_soon(NOW, NOW + 8 * DAY, NOW + day * DAY) for day in (5.9, 6.1)] == [False, True]
+    assert [is_credential_expiring_soon(NOW, NOW + 365 * DAY, NOW + day * DAY) for day in (350.9, 351.1)] == [
+        False,
+        True,
+    ]
 
 
 def test_without_leave_it_stays_as_it_is() -> None:
-    for known in (token(), token(expires="Never"), allowed(token(expires="Never"), NOW + LIMIT)):
-        assert not is_due(known, "first", NOW + 80 * DAY)
-        assert renewed(known, "first", NOW + 80 * DAY) == (known, "first")
+    for known in (token(), token(expires="Never"), set_token_renewal_period(token(expires="Never"), NOW + LIMIT)):
+        assert not is_token_renewal_due(known, "first", NOW + 80 * DAY)
+        assert renew_token_if_due(known, "first", NOW + 80 * DAY) == (known, "first")
 
 
 def test_when_it_may_be_renewed_no_longer_the_last_secret_goes_on_to_its_end() -> None:
-    assert allowed(RENEWABLE, None) == token()
-    after, second = renewed(RENEWABLE, "first", NOW + 50 * DAY)
-    forbidden = allowed(after, None)
+    assert set_token_renewal_period(RENEWABLE, None) == token()
+    after, second = renew_token_if_due(RENEWABLE, "first", NOW + 50 * DAY)
+    forbidden = set_token_renewal_period(after, None)
     assert [is_valid(forbidden, second, day) for day in (60, 139, 140)] == [True, True, False]
-    assert not is_due(forbidden, second, NOW + 139 * DAY)
-    assert renewed(forbidden, "first", NOW + 60 * DAY) == (forbidden, second), "who has lost the answer gets it"
+    assert not is_token_renewal_due(forbidden, second, NOW + 139 * DAY)
+    assert renew_token_if_due(forbidden, "first", NOW + 60 * DAY) == (forbidden, second), (
+        "who has lost the answer gets it"
+    )
 
 
 def test_the_end_of_an_old_secret_is_its_end_and_a_wrong_one_is_wrong() -> None:
     known, secret = RENEWABLE, "first"
     for day in (50, 100, 150):
-        known, secret = renewed(known, secret, NOW + day * DAY)
+        known, secret = renew_token_if_due(known, secret, NOW + day * DAY)
     with pytest.raises(NotAuthenticated, match="token expired"):
-        authenticate(known, "first", NOW + 150 * DAY)
+        verify_token_secret(known, "first", NOW + 150 * DAY)
     with pytest.raises(NotAuthenticated, match="invalid token"):
-        authenticate(known, "another", NOW + 150 * DAY)
+        verify_token_secret(known, "another", NOW + 150 * DAY)
 
 
 def test_its_record_comes_back_whole_and_has_no_secret() -> None:
-    after, second = renewed(RENEWABLE, "first", NOW + 50 * DAY)
+    after, second = renew_token_if_due(RENEWABLE, "first", NOW + 50 * DAY)
     for known in (RENEWABLE, after):
         record = token_to_json(known)
         assert token_from_json("t1", record) == known
@@ -227,30 +254,30 @@ Visits = Sequence[tuple[int, int, bool]]
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 44), st.booleans()), max_size=40))
 def test_no_host_that_comes_in_time_is_ever_refused(visits: Visits) -> None:
     """Four copies of a host ask in any order; some answers are lost, and each comes at least every half life."""
-    known, day = allowed(token(), NOW + 100 * LIMIT), 0
+    known, day = set_token_renewal_period(token(), NOW + 100 * LIMIT), 0
     secrets: Mapping[int, str] = dict.fromkeys(range(4), "first")
     seen = dict.fromkeys(range(4), 0)
     for host, pause, lost in visits:
         day += min(pause, 44 - max(day - one for one in seen.values()))
         for one in {host, *(other for other, last in seen.items() if day - last >= 44)}:
             assert is_valid(known, secrets[one], day)
-            known, following = renewed(known, secrets[one], NOW + day * DAY)
+            known, following = renew_token_if_due(known, secrets[one], NOW + day * DAY)
             if not lost or day - seen[one] >= 44:
                 secrets = {**secrets, one: following}
                 seen[one] = day
-        assert len([*known.hashes]) <= 3
-        assert all(known.hashes)
+        assert len([*known.secret_hashes]) <= 3
+        assert all(known.secret_hashes)
 
 
 def test_a_token_sees_what_it_can_change_and_more_if_an_earlier_release_made_it() -> None:
     one = Token(id="1", token_hash="", username="eve", scope=(Scope.CREATE,), domains=("*.example",), issuers=("le",))
-    assert one.write_access == Access("eve", ("*.example",), ("le",))
-    assert (one.read_access, one.sees_more) == (Access("eve"), True)
-    assert attrs.evolve(one, token_hash=NOBODY).read_access == Access("eve", own=True)
+    assert one.write_access == CertificateAccessFilter("eve", ("*.example",), ("le",))
+    assert (one.read_access, one.reads_beyond_write_access) == (CertificateAccessFilter("eve"), True)
+    assert attrs.evolve(one, token_hash=INTERNAL_TOKEN_HASH).read_access == CertificateAccessFilter("eve", own=True)
     assert attrs.evolve(one, certificates=("eve/web",)).write_access.keys == ("eve/web",)
     assert not attrs.evolve(one, scope=(Scope.REPORT,)).read_access.covers(Certificate(owner="eve"))
     limited = attrs.evolve(one, limits_reading=True)
-    assert (limited.read_access, limited.sees_more) == (one.write_access, False)
+    assert (limited.read_access, limited.reads_beyond_write_access) == (one.write_access, False)
 
 
 @pytest.mark.parametrize(
@@ -259,24 +286,27 @@ def test_a_token_sees_what_it_can_change_and_more_if_an_earlier_release_made_it(
 def test_acme_clients_order_with_tokens_that_can_create_and_name_domains(
     domains: tuple[str, ...], scope: Scope, can: bool
 ) -> None:
-    assert Token(id="1", token_hash="", username="eve", scope=(scope,), domains=domains).has_acme_key is can
+    assert Token(id="1", token_hash="", username="eve", scope=(scope,), domains=domains).has_eab_credentials is can
 
 
 def test_whoever_may_do_anything_may_report_and_nothing_else_follows() -> None:
     for scopes, rights in (((), ""), ((Scope.REPORT,), "report"), ((Scope.READ, Scope.DELETE), "read delete report")):
-        assert " ".join(one for one in Scope if one.given_by(scopes)) == rights
+        assert " ".join(one for one in Scope if one.is_granted_by(scopes)) == rights
 
 
 def test_the_purpose_of_a_token_tells_who_has_made_it() -> None:
-    assert maker_of(token(purpose=with_maker("laptop", "Anna"))) == "Anna"
-    assert with_maker("laptop, made by Anna", "Ben") == "laptop, made by Ben"
+    assert get_creating_team_member(token(purpose=append_creator_to_purpose("laptop", "Anna"))) == "Anna"
+    assert append_creator_to_purpose("laptop, made by Anna", "Ben") == "laptop, made by Ben"
     assert token(purpose="laptop, made by Anna").creator == "oidc Anna"
-    assert maker_of(token(purpose="laptop")) == ""
+    assert get_creating_team_member(token(purpose="laptop")) == ""
 
 
 def test_a_token_has_expired_at_its_end_if_it_has_one() -> None:
     end = datetime(2026, 11, 24, 12, tzinfo=UTC)
-    one = Token(id="1", token_hash="", username="eve", expires=format_time(end))
-    assert (has_expired(one, end - timedelta(seconds=1)), has_expired(one, end + timedelta(seconds=1))) == (False, True)
-    assert not any(has_expired(attrs.evolve(one, expires=text), end) for text in (NEVER, "soon"))
-    assert end_of("soon") < end_of(one.expires) == end < end_of(NEVER)
+    one = Token(id="1", token_hash="", username="eve", expires=format_go_time(end))
+    assert (has_token_expired(one, end - timedelta(seconds=1)), has_token_expired(one, end + timedelta(seconds=1))) == (
+        False,
+        True,
+    )
+    assert not any(has_token_expired(attrs.evolve(one, expires=text), end) for text in (NEVER_EXPIRES, "soon"))
+    assert parse_token_expiry("soon") < parse_token_expiry(one.expires) == end < parse_token_expiry(NEVER_EXPIRES)

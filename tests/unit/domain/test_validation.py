@@ -9,12 +9,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.domain.keys import KeyType, make_csr, make_key
+from acme_manager.domain.keys import KeyType, create_csr, generate_private_key
 from acme_manager.domain.names import parse_san
-from acme_manager.domain.validation import unrequested_identities, validate_certificate
+from acme_manager.domain.validation import list_unrequested_identities, validate_issued_certificate
 from acme_manager.errors import CertificateRejected
 
-KEY = make_key(KeyType.EC256)
+KEY = generate_private_key(KeyType.EC256)
 NAMES = parse_san("a.example.com")
 
 
@@ -30,14 +30,14 @@ def certificate(subject="", *names, key=KEY, extension=None):
 
 
 def validate(chain, names=NAMES, **options):
-    return validate_certificate(chain, make_csr(KEY, names), names, **options)
+    return validate_issued_certificate(chain, create_csr(KEY, names), names, **options)
 
 
 @pytest.mark.parametrize("private_ca", [True, False])
 @pytest.mark.parametrize(
     ("chain", "message"),
     [
-        (certificate("", "a.example.com", key=make_key(KeyType.EC256)), "different key"),
+        (certificate("", "a.example.com", key=generate_private_key(KeyType.EC256)), "different key"),
         (certificate("CN=a.example.com"), "does not cover a.example.com"),
         ("nonsense", "can't be read"),
     ],
@@ -66,12 +66,12 @@ def test_only_acme_cas_may_add_names():
     ],
 )
 def test_subject_may_have_requested_names_and_attributes_of_the_role(subject, expected):
-    assert unrequested_identities(certificate(subject), parse_san("bücher.example")) == expected
+    assert list_unrequested_identities(certificate(subject), parse_san("bücher.example")) == expected
 
 
 def test_ca_certificate_is_an_unrequested_identity():
     authority = certificate(extension=x509.BasicConstraints(ca=True, path_length=None))
-    assert unrequested_identities(authority, NAMES) == ["CA:TRUE"]
+    assert list_unrequested_identities(authority, NAMES) == ["CA:TRUE"]
 
 
 @pytest.mark.parametrize("private_ca", [True, False])

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from acme_manager.errors import ChallengeNotFound
-from acme_manager.http01.reachability import leads_here
+from acme_manager.http01.reachability import check_http01_reachability
 
 NAME = "www.example.test"
 ADDRESS = f"127.{os.getpid() >> 16 & 127 | 64}.{os.getpid() >> 8 & 255}.{os.getpid() & 127 | 2}"
@@ -58,7 +58,7 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="listens on port 80")
 )
 async def test_who_answers_is_told(status: str, body: str, headers: tuple[str], ok: bool | None, words: str) -> None:
     async with web_server(status, body, *headers) as asked:
-        found, told = await leads_here(NAME, [ADDRESS])
+        found, told = await check_http01_reachability(NAME, [ADDRESS])
     assert (found, words in told, ADDRESS in told) == (ok, True, True), told
     assert asked[0].startswith(f"GET /.well-known/acme-challenge/is-this-acme-manager HTTP/1.1\r\nHost: {NAME}\r\n")
 
@@ -66,10 +66,10 @@ async def test_who_answers_is_told(status: str, body: str, headers: tuple[str], 
 @needs_root
 async def test_one_address_that_leads_elsewhere_is_enough_and_silence_is_not() -> None:
     async with web_server("404 Not Found", "nginx"):
-        assert (await leads_here(NAME, [f"{ADDRESS.rpartition('.')[0]}.250", ADDRESS]))[0] is False
-    assert (await leads_here(NAME, [ADDRESS]))[0] is None
+        assert (await check_http01_reachability(NAME, [f"{ADDRESS.rpartition('.')[0]}.250", ADDRESS]))[0] is False
+    assert (await check_http01_reachability(NAME, [ADDRESS]))[0] is None
 
 
 async def test_addresses_that_no_ca_reaches_are_not_asked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("acme_manager.http01.reachability.KeptConnections", None)  # whoever asks fails before that
-    assert await leads_here(NAME, ["fe80::1"]) == (None, "a CA can't connect to the address fe80::1")
+    monkeypatch.setattr("acme_manager.http01.reachability.HttpConnectionPool", None)  # whoever asks fails before that
+    assert await check_http01_reachability(NAME, ["fe80::1"]) == (None, "a CA can't connect to the address fe80::1")

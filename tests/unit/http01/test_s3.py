@@ -12,7 +12,7 @@ from trio.testing import MockClock
 
 from acme_manager.config.http_stores import S3Config
 from acme_manager.errors import ChallengeFailed
-from acme_manager.http01.s3 import S3, S3Credentials, escaped, settled, signed
+from acme_manager.http01.s3 import S3ChallengeStore, S3Credentials, apply_s3_defaults, escape_s3_path, sign_s3_request
 from acme_manager.util.clock import SystemClock
 
 KEY = S3Credentials("AKIAIOSFODNN7EXAMPLE", "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY")
@@ -21,7 +21,9 @@ HOST = "examplebucket.s3.amazonaws.com"
 
 
 def signature(method: str, path: str, headers: dict[str, str], body: bytes = b"") -> str:
-    sent = signed(method, HOST, escaped(path), headers, body, region="us-east-1", credentials=KEY, at=AT)
+    sent = sign_s3_request(
+        method, HOST, escape_s3_path(path), headers, body, region="us-east-1", credentials=KEY, at=AT
+    )
     return sent["authorization"].rpartition("Signature=")[2]
 
 
@@ -38,7 +40,7 @@ def test_put_of_an_object_with_a_character_that_is_escaped() -> None:
 
 def test_a_session_token_is_sent_and_signed_and_no_secret_is_shown() -> None:
     session = S3Credentials("id", "the secret", "the token")
-    sent = signed("GET", HOST, "/", {}, b"", region="eu-central-1", credentials=session, at=AT)
+    sent = sign_s3_request("GET", HOST, "/", {}, b"", region="eu-central-1", credentials=session, at=AT)
     assert sent["x-amz-security-token"] == "the token"
     assert "x-amz-security-token" in sent["authorization"]
     assert "secret" not in f"{session!r}{sent}"
@@ -49,7 +51,7 @@ def test_every_region_of_aws_has_its_own_endpoint() -> None:
     for partition in botocore.session.get_session().get_data("partitions")["partitions"]:
         for region in (name for name in partition["regions"] if not name.startswith("aws-")):
             expected = f"https://s3.{region}.{partition['outputs']['dnsSuffix']}"
-            assert settled(S3Config(bucket="b", region=region), {}).endpoint == expected
+            assert apply_s3_defaults(S3Config(bucket="b", region=region), {}).endpoint == expected
 
 
 @pytest.mark.parametrize(
@@ -65,16 +67,16 @@ async def test_a_store_that_is_overloaded_is_asked_again(
 ) -> None:
     left, document = iter(statuses), "<Error><Code>SlowDown</Code></Error>"
     wire = httpx.MockTransport(lambda _: httpx.Response(next(left), text=document))
-    monkeypatch.setattr("acme_manager.http01.s3.Connections", lambda *_, **__: wire)
+    monkeypatch.setattr("acme_manager.http01.s3.ProxyAwareHttpTransport", lambda *_, **__: wire)
     environ = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"}
     store, before = (
-        S3(config=settled(S3Config(bucket="b"), {}), environ=environ, clock=SystemClock()),
+        S3ChallengeStore(config=apply_s3_defaults(S3Config(bucket="b"), {}), environ=environ, clock=SystemClock()),
         trio.current_time(),
     )
     if stored:
-        await store.put("token", "answer")
+        await store.put_response("token", "answer")
     else:
         with pytest.raises(ChallengeFailed, match=f"status {statuses[-1]} SlowDown"):
-            await store.put("token", "answer")
+            await store.put_response("token", "answer")
     assert list(left) == []
     assert trio.current_time() - before == pytest.approx(seconds)

@@ -14,7 +14,7 @@ import trio
 
 from acme_manager.errors import ChallengeFailed
 from acme_manager.http01 import webroot
-from acme_manager.http01.webroot import Webroot
+from acme_manager.http01.webroot import WebrootChallengeStore
 
 
 @pytest.fixture
@@ -29,22 +29,22 @@ def file_of(root: Path, token: str = "token") -> Path:
 
 
 async def test_everybody_may_read_an_answer_whatever_our_umask_is(tmp_path: Path, private: None) -> None:
-    store = Webroot((tmp_path,))
-    await store.put("token", "first")
-    await store.put("token", "answer")
+    store = WebrootChallengeStore((tmp_path,))
+    await store.put_response("token", "first")
+    await store.put_response("token", "answer")
     assert file_of(tmp_path).read_text() == "answer"
     assert file_of(tmp_path).stat().st_mode & 0o777 == 0o644
     for folder in file_of(tmp_path).parents[:2]:
         assert folder.stat().st_mode & 0o777 == 0o755
     assert [one.name for one in file_of(tmp_path).parent.iterdir()] == ["token"]  # no temporary file stays
-    await store.remove("token")
-    await store.remove("token")
+    await store.remove_response("token")
+    await store.remove_response("token")
     assert list(file_of(tmp_path).parent.iterdir()) == []
 
 
 async def test_folders_that_are_there_keep_their_mode(tmp_path: Path) -> None:
     (tmp_path / ".well-known").mkdir(mode=0o750)
-    await Webroot((tmp_path,)).put("token", "answer")
+    await WebrootChallengeStore((tmp_path,)).put_response("token", "answer")
     assert (tmp_path / ".well-known").stat().st_mode & 0o777 == 0o750
 
 
@@ -55,11 +55,11 @@ async def test_links_below_the_root_are_not_followed(tmp_path: Path, link: str) 
         folder.mkdir(exist_ok=True)
     (root / link).symlink_to(elsewhere)
     (elsewhere / "token").write_text("ours")
-    store = Webroot((root,))
+    store = WebrootChallengeStore((root,))
     with pytest.raises(ChallengeFailed, match="not be symbolic links"):
-        await store.put("token", "answer")
+        await store.put_response("token", "answer")
     with pytest.raises(ChallengeFailed, match="not be symbolic links"):
-        await store.remove("token")
+        await store.remove_response("token")
     assert [(one.name, one.read_text()) for one in elsewhere.iterdir()] == [("token", "ours")]
 
 
@@ -68,16 +68,16 @@ async def test_a_link_in_the_place_of_an_answer_is_replaced_and_its_target_stays
     precious.write_text("ours")
     file_of(tmp_path).parent.mkdir(parents=True)
     file_of(tmp_path).symlink_to(precious)
-    await Webroot((tmp_path,)).put("token", "answer")
+    await WebrootChallengeStore((tmp_path,)).put_response("token", "answer")
     assert (precious.read_text(), file_of(tmp_path).read_text()) == ("ours", "answer")
     assert not file_of(tmp_path).is_symlink()
 
 
 async def test_a_root_that_is_not_there_is_named_and_the_others_are_cleaned_up(tmp_path: Path) -> None:
-    store = Webroot((tmp_path / "gone", tmp_path))
+    store = WebrootChallengeStore((tmp_path / "gone", tmp_path))
     with pytest.raises(ChallengeFailed, match=r"webroot .*/gone: No such file or directory"):
-        await store.put("token", "answer")
-    await store.remove("token")  # there is no such folder, so there is no such file
+        await store.put_response("token", "answer")
+    await store.remove_response("token")  # there is no such folder, so there is no such file
     assert not file_of(tmp_path).exists()
 
 
@@ -91,11 +91,11 @@ async def test_a_root_whose_host_is_off_keeps_nobody_from_a_certificate_unless_i
             raise OSError(errno.ETIMEDOUT, "it does not respond")
         do(root)
 
-    monkeypatch.setattr(webroot, "in_folder", in_folder)
-    await Webroot((tmp_path / "off", tmp_path)).put("token", "answer")
+    monkeypatch.setattr(webroot, "run_folder_io_in_thread", in_folder)
+    await WebrootChallengeStore((tmp_path / "off", tmp_path)).put_response("token", "answer")
     assert file_of(tmp_path).read_text() == "answer"
     with pytest.raises(ChallengeFailed, match="off: it does not respond"):
-        await Webroot((tmp_path / "off",)).put("token", "answer")
+        await WebrootChallengeStore((tmp_path / "off",)).put_response("token", "answer")
 
 
 async def test_a_root_that_only_the_service_can_not_write_to_has_a_remedy(
@@ -106,7 +106,7 @@ async def test_a_root_that_only_the_service_can_not_write_to_has_a_remedy(
 
     monkeypatch.setattr(os, "mkdir", refuse)
     with pytest.raises(ChallengeFailed, match=r"Read-only .*systemctl edit .*ReadWritePaths=-/") as caught:
-        await Webroot((tmp_path,)).put("token", "answer")
+        await WebrootChallengeStore((tmp_path,)).put_response("token", "answer")
     command = re.findall("as root: (.*?);", str(caught.value))[0]
     monkeypatch.undo()
     await trio.run_process(shlex.split(command))

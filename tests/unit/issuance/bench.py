@@ -10,15 +10,15 @@ from pathlib import Path
 import attrs
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import Common, IssuerConfig
+from acme_manager.config.model import CommonConfig, IssuerConfig
 from acme_manager.domain import formats
-from acme_manager.domain.keys import KeyType, PrivateKey, make_csr, make_key
+from acme_manager.domain.keys import KeyType, PrivateKey, create_csr, generate_private_key
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed
-from acme_manager.issuance.account_store import AccountPlace
-from acme_manager.issuance.issuer import AcmeIssuer, open_issuer
-from acme_manager.ports.challenges import Challenge, Trace
-from acme_manager.ports.issuance import IssuedChain, OrderRequest, PlacedOrder, Step
+from acme_manager.issuance.account_store import AccountStorageLocation
+from acme_manager.issuance.issuer import AcmeIssuer, open_acme_issuer
+from acme_manager.ports.challenges import Challenge, ChallengeRecord
+from acme_manager.ports.issuance import IssuanceStep, IssuedChain, OrderRequest, PlacedOrder
 from acme_manager.ports.storage import Storage
 from tests.fakes.order import obtain
 from tests.fakes.storage import MemoryStorage
@@ -31,7 +31,7 @@ class FixedClock:
     def now(self) -> datetime:
         return NOW
 
-    def passed(self) -> datetime:
+    def certainly_passed_time(self) -> datetime:
         return NOW
 
 
@@ -43,31 +43,31 @@ class MemorySolver:
     fails_to_plan: bool = False
     fails_to_present: bool = False
     fails_to_remove: bool = False
-    visible: list[Trace] = attrs.field(factory=list)
+    visible: list[ChallengeRecord] = attrs.field(factory=list)
     seen: list[str] = attrs.field(factory=list)
 
-    async def plan(self, challenges: Sequence[Challenge]) -> Sequence[Trace]:
+    async def plan_records(self, challenges: Sequence[Challenge]) -> Sequence[ChallengeRecord]:
         if self.fails_to_plan:
             raise DnsFailed("no zone")
         self.seen += [one.key_authorization for one in challenges]
         return [{"name": one.identifier.base, "value": one.key_authorization} for one in challenges]
 
     @asynccontextmanager
-    async def presented(self, traces: Sequence[Trace]) -> AsyncIterator[Sequence[Trace]]:
+    async def present(self, records: Sequence[ChallengeRecord]) -> AsyncIterator[Sequence[ChallengeRecord]]:
         if self.fails_to_present:
             raise DnsFailed("server refuses")
-        self.visible += traces
+        self.visible += records
         try:
             yield ()
         finally:
-            self._drop(traces)
+            self._drop(records)
 
-    async def remove(self, traces: Sequence[Trace]) -> None:
+    async def remove_records(self, records: Sequence[ChallengeRecord]) -> None:
         if self.fails_to_remove:
             raise DnsFailed("server is away")
-        self._drop(traces)
+        self._drop(records)
 
-    def _drop(self, traces: Sequence[Trace]) -> None:
+    def _drop(self, traces: Sequence[ChallengeRecord]) -> None:
         self.visible = [one for one in self.visible if one not in traces]
 
 
@@ -76,20 +76,20 @@ def opened(
     folder: Path | None = None,
     *,
     registry: CollectorRegistry | None = None,
-    common: Common | None = None,
+    common: CommonConfig | None = None,
     storage: Storage | None = None,
     format: Sequence[int] = (formats.NEWEST,),
     **settings: object,
 ) -> AbstractAsyncContextManager[AcmeIssuer]:
     config = {"name": "ca", "ca_dir_url": f"{BASE}/dir", "overall_request_limit": 1000} | settings
-    return open_issuer(
+    return open_acme_issuer(
         IssuerConfig(**config),  # type: ignore[arg-type]
-        common or Common(rootpath_account=folder),
+        common or CommonConfig(rootpath_account=folder),
         {},
         registry or CollectorRegistry(),
         FixedClock(),
-        AccountPlace(storage or MemoryStorage(FixedClock()), ACCOUNT, lambda: format[0]),
-        wire=ca,
+        AccountStorageLocation(storage or MemoryStorage(FixedClock()), ACCOUNT, lambda: format[0]),
+        http_transport=ca,
     )
 
 
@@ -99,7 +99,7 @@ def make_request(
     identifiers = tuple(parse_identifier(name) for name in names or ("www.example.org",))
     return OrderRequest(
         identifiers=identifiers,
-        csr=make_csr(key or make_key(KeyType.EC256), identifiers),
+        csr=create_csr(key or generate_private_key(KeyType.EC256), identifiers),
         days=days,
         profile=profile,
         replaces=replaces,
@@ -121,7 +121,7 @@ async def issue(
     async def keep(told: PlacedOrder) -> None:
         kept.append(told)
 
-    def ignore(_step: Step) -> None:
+    def ignore(_step: IssuanceStep) -> None:
         pass
 
     return await obtain(

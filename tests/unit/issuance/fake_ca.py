@@ -20,8 +20,8 @@ from josepy.b64 import b64encode
 from josepy.jwa import JWASignature
 from josepy.jwk import JWK
 
-from acme_manager.domain.keys import encryption
-from acme_manager.domain.times import rfc3339
+from acme_manager.domain.keys import describe_public_key
+from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import IssuerRateLimited
 from tests.fakes.clock import elapsed
 from tests.fakes.limits import LetsEncrypt
@@ -90,7 +90,10 @@ class FakeCa(httpx.AsyncBaseTransport):
         habits = CAS[name]
         ca = cls(habits=habits, meta=dict(habits.meta))
         if habits.renewal_info:
-            window = {"start": rfc3339(NOW + timedelta(days=60)), "end": rfc3339(NOW + timedelta(days=62))}
+            window = {
+                "start": format_rfc3339(NOW + timedelta(days=60)),
+                "end": format_rfc3339(NOW + timedelta(days=62)),
+            }
             ca.renewal_info = httpx.Response(200, json={"suggestedWindow": window})
         return ca
 
@@ -378,7 +381,7 @@ class FakeCa(httpx.AsyncBaseTransport):
         if refused is not None:
             return refused
         csr = x509.load_der_x509_csr(_decode(payload["csr"]))
-        if self.habits.keys and encryption(csr.public_key()) not in self.habits.keys:
+        if self.habits.keys and describe_public_key(csr.public_key()) not in self.habits.keys:
             return problem("badCSR", detail="unsupported key type")
         self._certificates[number] = certify(
             csr, self.today, foreign_key=self.foreign_key, depth=self.depth, public=self.public

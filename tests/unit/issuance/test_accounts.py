@@ -21,12 +21,12 @@ from acme_manager.errors import (
     StorageUnavailable,
 )
 from acme_manager.issuance.account_store import (
-    AccountFiles,
-    AccountRecord,
-    Registration,
-    new_key,
-    record_from_json,
-    record_to_json,
+    AccountRegistration,
+    CaAccountRecord,
+    LocalAccountFiles,
+    account_record_from_json,
+    account_record_to_json,
+    generate_account_key,
 )
 from tests.fakes.storage import MemoryStorage
 from tests.unit.issuance.bench import ACCOUNT, FixedClock, issue, opened
@@ -39,26 +39,26 @@ def new_storage() -> MemoryStorage:
     return MemoryStorage(FixedClock())
 
 
-async def _kept(storage: MemoryStorage) -> AccountRecord:
+async def _kept(storage: MemoryStorage) -> CaAccountRecord:
     value = (await storage.get(ACCOUNT)).value
     assert value is not None
     assert value["owner"] == ".acme-manager"
-    return record_from_json(value)
+    return account_record_from_json(value)
 
 
 async def _account_used(ca: FakeCa, storage: MemoryStorage, folder: Path | None = None) -> str:
     async with opened(ca, folder, storage=storage) as issuer:
-        await issuer.check()
-        return (await issuer.facts()).account
+        await issuer.check_account()
+        return (await issuer.fetch_metadata()).account
 
 
 def test_a_record_comes_back_as_it_was() -> None:
-    registration = Registration("a@example.org", "https://ca.test/account/1", {"status": "valid"})
+    registration = AccountRegistration("a@example.org", "https://ca.test/account/1", {"status": "valid"})
     for record in (
-        AccountRecord(key=new_key()),
-        AccountRecord(key=new_key(), next_key=new_key(), registration=registration),
+        CaAccountRecord(key=generate_account_key()),
+        CaAccountRecord(key=generate_account_key(), next_key=generate_account_key(), registration=registration),
     ):
-        assert record_from_json(record_to_json(record)) == record
+        assert account_record_from_json(account_record_to_json(record)) == record
         assert record.key not in repr(record)
 
 
@@ -97,10 +97,10 @@ async def test_an_account_in_the_folder_is_put_into_storage_by_whoever_starts_fi
         (two / "ca").rename(one / "ca")
         (tmp_path / "x").rename(two / "ca")
         accounts.reverse()
-    ours = AccountFiles(one / "ca").load()
+    ours = LocalAccountFiles(one / "ca").load_account()
     assert await _account_used(ca, storage, one) == accounts[0]
     assert await _account_used(ca, storage, two) == accounts[0]
-    assert await _kept(storage) == ours == AccountFiles(two / "ca").load()
+    assert await _kept(storage) == ours == LocalAccountFiles(two / "ca").load_account()
     assert len(list((two / "ca").glob("private_key.?*.pem"))) == 1
 
 
@@ -134,7 +134,11 @@ async def test_a_folder_that_can_not_be_read_or_written_matters_only_where_stora
 
 
 async def test_what_storage_has_and_is_no_account_is_named_and_left_alone(autojump_clock: MockClock) -> None:
-    for value in ({"x": 1}, {"private_key": "precious"}, {"private_key": new_key(), "next_private_key": 7}):
+    for value in (
+        {"x": 1},
+        {"private_key": "precious"},
+        {"private_key": generate_account_key(), "next_private_key": 7},
+    ):
         storage = new_storage()
         await storage.put(ACCOUNT, value, expected=0)
         with pytest.raises(IssuanceFailed, match=f"'{ACCOUNT}' in storage is not a valid ACME account") as caught:
@@ -154,7 +158,7 @@ async def test_without_storage_an_account_that_is_known_is_used_and_another_wait
         with pytest.raises(type(error)):
             await issue(new)
         await issue(knows)
-        await knows.check()
+        await knows.check_account()
         ca.faults = [lambda _: problem("unauthorized", 403)]
         with pytest.raises(IssuanceFailed, match="denied authorization"):  # most likely it isn't about the account
             await issue(knows)
@@ -192,14 +196,14 @@ async def test_a_roll_over_that_dies_between_any_two_steps_leaves_every_node_an_
             completed = False
             with suppress(_Died):
                 async with opened(ca, storage=storage) as issuer:
-                    await issuer.check()
+                    await issuer.check_account()
                     with _dying_at(step, ca, storage, done=bool(done)):
-                        await issuer.accounts.roll_over()
+                        await issuer.accounts.rotate_account_key()
                     completed = True
             await issue(running)  # it knows the old key only
             async with opened(ca, storage=storage) as another:
                 await issue(another)
-                await another.accounts.roll_over()
+                await another.accounts.rotate_account_key()
             await issue(running)
         after = await _kept(storage)
         assert after.key != before.key
@@ -244,14 +248,14 @@ class _dying_at:  # noqa: N801 it reads as a verb
 async def test_a_new_key_that_the_ca_refuses_is_not_kept(autojump_clock: MockClock, code: str, kept: bool) -> None:
     ca, storage = FakeCa(), new_storage()
     async with opened(ca, storage=storage) as issuer:
-        await issuer.check()
+        await issuer.check_account()
         before = await _kept(storage)
         ca.faults = [lambda _: problem(code, 429 if kept else 400, {"Retry-After": "86400"})]
         with pytest.raises(IssuanceFailed):
-            await issuer.accounts.roll_over()
+            await issuer.accounts.rotate_account_key()
         after = await _kept(storage)
         assert (after.key, bool(after.next_key)) == (before.key, kept)
-        await issuer.accounts.roll_over()
+        await issuer.accounts.rotate_account_key()
         assert (await _kept(storage)).key != before.key
 
 
@@ -260,21 +264,21 @@ async def test_a_roll_over_that_storage_did_not_hear_the_end_of_is_finished_by_t
 ) -> None:
     ca, storage = FakeCa(), new_storage()
     async with opened(ca, storage=storage) as issuer:
-        await issuer.check()
+        await issuer.check_account()
 
         def away(_request: object) -> None:
             storage.down = AWAY  # once the CA has been asked, and has done as it was told
 
         ca.faults = [away]
         with pytest.raises(StorageUnavailable):
-            await issuer.accounts.roll_over()
+            await issuer.accounts.rotate_account_key()
         half = await _kept_when_back(storage)
         assert half.next_key
         await issue(issuer)
-    assert (await _kept(storage)) == half.adopted(half.next_key)
+    assert (await _kept(storage)) == half.with_next_key_promoted(half.next_key)
 
 
-async def _kept_when_back(storage: MemoryStorage) -> AccountRecord:
+async def _kept_when_back(storage: MemoryStorage) -> CaAccountRecord:
     storage.down = None
     return await _kept(storage)
 
@@ -287,8 +291,8 @@ async def test_unregister_removes_it_everywhere_and_each_node_may_ask_for_it(
         await _account_used(ca, storage, folder)
     for folder in (one, two):
         async with opened(ca, folder, storage=storage, unregister=True) as issuer:
-            await issuer.check()
-            assert await issuer.accounts.unregister() is False
+            await issuer.check_account()
+            assert await issuer.accounts.deactivate_account() is False
         assert list((folder / "ca").iterdir()) == []
         ca.faults = [lambda _: None] * 2 + [lambda _: problem("unauthorized", 403, detail="it is deactivated")]
     assert (await storage.get(ACCOUNT)).version == 0
@@ -300,9 +304,9 @@ async def test_an_account_of_a_ca_that_is_away_is_not_forgotten(autojump_clock: 
     async with opened(ca, storage=storage, unregister=True) as issuer:
         ca.faults = [lambda _: problem("serverInternal", 503, {"Retry-After": "3600"})]
         with pytest.raises(IssuerUnavailable):
-            await issuer.accounts.unregister()
+            await issuer.accounts.deactivate_account()
         ca.faults = [lambda _: None] * 2 + [lambda _: problem("malformed")]
         with pytest.raises(AcmeManagerError):
-            await issuer.accounts.unregister()
+            await issuer.accounts.deactivate_account()
     ca.faults = []
     assert await _account_used(ca, storage) == used

@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.domain.keys import certificate_id
+from acme_manager.domain.keys import compute_ari_certificate_id
 from acme_manager.errors import IssuanceFailed, IssuerRateLimited, IssuerUnavailable
-from acme_manager.issuance.documents import UnreadableResponse, read_renewal_info
+from acme_manager.issuance.documents import UnreadableResponse, parse_renewal_info
 from acme_manager.ports.issuance import RenewalInfo
 from tests.unit.issuance.bench import issue, make_request, opened
 from tests.unit.issuance.fake_ca import FakeCa, problem
@@ -58,29 +58,31 @@ def _leaf(serial: int, extension: x509.ExtensionType | None) -> str:
 
 
 def test_the_rfcs_own_certificate_has_the_rfcs_own_name() -> None:
-    assert certificate_id(LEAF) == NAME
+    assert compute_ari_certificate_id(LEAF) == NAME
 
 
 @pytest.mark.parametrize(
     ("serial", "name"), [(1, "AQ"), (0x7F, "fw"), (0x80, "AIA"), (0xFF, "AP8"), (0x100, "AQA"), (0x8000, "AIAA")]
 )
 def test_a_serial_that_would_look_negative_has_a_zero_before_it(serial: int, name: str) -> None:
-    assert certificate_id(_leaf(serial, x509.AuthorityKeyIdentifier(b"\xfb\xef", None, None))) == f"--8.{name}"
+    assert (
+        compute_ari_certificate_id(_leaf(serial, x509.AuthorityKeyIdentifier(b"\xfb\xef", None, None))) == f"--8.{name}"
+    )
 
 
 def test_a_certificate_that_does_not_name_its_issuers_key_has_no_name() -> None:
     by_serial = x509.AuthorityKeyIdentifier(None, [x509.DNSName("ca.test")], 7)
-    assert certificate_id(_leaf(1, None)) == certificate_id(_leaf(1, by_serial)) == ""
+    assert compute_ari_certificate_id(_leaf(1, None)) == compute_ari_certificate_id(_leaf(1, by_serial)) == ""
 
 
 def test_an_answer_is_read() -> None:
     told = RenewalInfo(start=START, end=END, explanation="https://acme.example.com/docs/ari", ask_again=21600)
-    assert read_renewal_info(ANSWER, 21600) == told
+    assert parse_renewal_info(ANSWER, 21600) == told
 
 
 @pytest.mark.parametrize(("asked", "pause"), [(None, 21600), (0, 60), (59, 60), (61, 61), (86400, 86400), (1e9, 86400)])
 def test_the_pause_that_a_ca_asks_for_is_kept_within_bounds(asked: float | None, pause: float) -> None:
-    assert read_renewal_info(ANSWER, asked).ask_again == pause
+    assert parse_renewal_info(ANSWER, asked).ask_again == pause
 
 
 @pytest.mark.parametrize(
@@ -88,12 +90,12 @@ def test_the_pause_that_a_ca_asks_for_is_kept_within_bounds(asked: float | None,
 )
 def test_every_spelling_of_rfc_3339_is_read(text: str) -> None:
     window = {"start": text, "end": "2025-01-03T04:00:00Z"}
-    assert read_renewal_info({"suggestedWindow": window}, None).start == START
+    assert parse_renewal_info({"suggestedWindow": window}, None).start == START
 
 
 @pytest.mark.parametrize("url", ["javascript:alert(1)", "data:text/html,x", 7, None, "https://ca.test/" + "x" * 2000])
 def test_an_explanation_that_is_no_link_is_left_out(url: object) -> None:
-    assert read_renewal_info(ANSWER | {"explanationURL": url}, None).explanation == ""
+    assert parse_renewal_info(ANSWER | {"explanationURL": url}, None).explanation == ""
 
 
 @pytest.mark.parametrize(
@@ -112,7 +114,7 @@ def test_an_explanation_that_is_no_link_is_left_out(url: object) -> None:
 )
 def test_an_answer_that_can_not_be_used_says_why(window: object, complaint: str) -> None:
     with pytest.raises(UnreadableResponse, match=complaint):
-        read_renewal_info({"suggestedWindow": window}, None)
+        parse_renewal_info({"suggestedWindow": window}, None)
 
 
 def _told(status: int = 200, document: Any = ANSWER, retry_after: str | None = None) -> httpx.Response:
@@ -123,7 +125,7 @@ def _told(status: int = 200, document: Any = ANSWER, retry_after: str | None = N
 async def test_a_ca_is_asked_without_a_signature_or_an_account(autojump_clock: MockClock) -> None:
     ca = FakeCa(renewal_info=_told(retry_after="3600"))
     async with opened(ca) as issuer:
-        info = await issuer.renewal_info(NAME)
+        info = await issuer.fetch_renewal_info(NAME)
     assert info == RenewalInfo(start=START, end=END, explanation=ANSWER["explanationURL"], ask_again=3600)  # type: ignore[arg-type]
     assert ca.requests == [("GET", "/dir"), ("GET", f"/renewalInfo/{NAME}")]
 
@@ -132,11 +134,11 @@ async def test_there_is_nothing_to_hear_from_a_ca_without_such_a_thing_or_about_
     autojump_clock: MockClock,
 ) -> None:
     async with opened(FakeCa()) as issuer:
-        assert await issuer.renewal_info(NAME) is None
+        assert await issuer.fetch_renewal_info(NAME) is None
     ca = FakeCa(renewal_info=problem("malformed", 404))
     async with opened(ca) as issuer:
-        assert await issuer.renewal_info(NAME) is None
-        assert await issuer.renewal_info(NAME) is None
+        assert await issuer.fetch_renewal_info(NAME) is None
+        assert await issuer.fetch_renewal_info(NAME) is None
     assert [path for _, path in ca.requests] == ["/dir", *[f"/renewalInfo/{NAME}"] * 2]
 
 
@@ -154,7 +156,7 @@ async def test_what_is_no_answer_is_an_error_with_the_cas_own_retry_after(
 ) -> None:
     async with opened(FakeCa(renewal_info=answer)) as issuer:
         with pytest.raises(error) as caught:
-            await issuer.renewal_info(NAME)
+            await issuer.fetch_renewal_info(NAME)
     assert caught.value.retry_after == retry_after
 
 

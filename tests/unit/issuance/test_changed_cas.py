@@ -9,9 +9,14 @@ from josepy.b64 import b64encode
 from trio.testing import MockClock
 
 from acme_manager.domain import formats
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import AccountRefused
-from acme_manager.issuance.account_store import AccountRecord, Registration, new_key, record_to_json
+from acme_manager.issuance.account_store import (
+    AccountRegistration,
+    CaAccountRecord,
+    account_record_to_json,
+    generate_account_key,
+)
 from acme_manager.ports.issuance import PlacedOrder
 from tests.fakes.storage import MemoryStorage
 from tests.unit.issuance.bench import ACCOUNT, FixedClock, issue, opened
@@ -29,9 +34,9 @@ def new_storage() -> MemoryStorage:
 async def used(ca: FakeCa, storage: MemoryStorage, folder: Path | None = None, **settings: object) -> str:
     """Get a certificate, as a node does after its start. Return the account."""
     async with opened(ca, folder, storage=storage, **settings) as issuer:  # type: ignore[arg-type]
-        await issuer.check()
+        await issuer.check_account()
         await issue(issuer)
-        return (await issuer.facts()).account
+        return (await issuer.fetch_metadata()).account
 
 
 def registrations(ca: FakeCa) -> int:
@@ -56,15 +61,15 @@ async def test_only_a_ca_that_did_not_know_us_counts_as_another(autojump_clock: 
 
     async def since(ca: FakeCa, **settings: object) -> int:
         async with opened(ca, storage=storage, **settings) as issuer:  # type: ignore[arg-type]
-            return (await issuer.facts()).new_ca_since
+            return (await issuer.fetch_metadata()).new_ca_since
 
     assert await since(ca) == 0
     ca.habits = Habits(directory="/real")
     assert await since(ca, **REAL) == 0
     another = FakeCa(habits=Habits(directory="/another"))
     for _ in range(2):
-        assert await since(another, ca_dir_url=f"{BASE}/another") == milliseconds(NOW)
-    assert await since(another, ca_dir_url=f"{BASE}/another", **NEW) == milliseconds(NOW)
+        assert await since(another, ca_dir_url=f"{BASE}/another") == to_unix_milliseconds(NOW)
+    assert await since(another, ca_dir_url=f"{BASE}/another", **NEW) == to_unix_milliseconds(NOW)
 
 
 async def test_a_ca_with_a_new_name_finds_the_account_that_it_has(autojump_clock: MockClock) -> None:
@@ -88,9 +93,9 @@ async def test_a_new_contract_gets_an_account_of_its_own_and_the_old_one_stays(
 async def test_what_an_earlier_account_has_ordered_can_be_revoked(autojump_clock: MockClock) -> None:
     storage, ca = new_storage(), FakeCa()
     async with opened(ca, storage=storage, **OLD) as issuer:
-        issued, account = await issue(issuer), (await issuer.facts()).account
+        issued, account = await issue(issuer), (await issuer.fetch_metadata()).account
     async with opened(ca, storage=storage, **NEW) as issuer:
-        assert await issuer.revoke(issued.chain, 1)
+        assert await issuer.revoke_certificate(issued.chain, 1)
     assert [one["kid"] for one in ca.revoked] == [account]
 
 
@@ -116,7 +121,7 @@ async def test_an_account_from_before_is_taken_over_and_marked_once_all_nodes_re
     autojump_clock: MockClock,
 ) -> None:
     storage, ca = new_storage(), FakeCa()
-    first = await used(ca, storage, **OLD, format=[formats.PICTURE])
+    first = await used(ca, storage, **OLD, format=[formats.INDEX_SNAPSHOT])
     before = (await storage.get(ACCOUNT)).value
     assert before is not None
     assert before.keys() == {"owner", "private_key", "account"}
@@ -126,18 +131,20 @@ async def test_an_account_from_before_is_taken_over_and_marked_once_all_nodes_re
 
 
 async def test_a_node_marks_its_account_while_it_runs(autojump_clock: MockClock) -> None:
-    storage, ca, version = new_storage(), FakeCa(), [formats.PICTURE]
+    storage, ca, version = new_storage(), FakeCa(), [formats.INDEX_SNAPSHOT]
     async with opened(ca, storage=storage, **OLD, format=version) as issuer:
-        await issuer.check()
+        await issuer.check_account()
         version[0] = formats.ORIGINS
-        await issuer.check()
+        await issuer.check_account()
     assert (await storage.get(ACCOUNT)).value["kid"] == "old"  # type: ignore[index]
 
 
 async def test_an_older_record_with_the_account_of_another_ca_has_only_its_key_used(autojump_clock: MockClock) -> None:
     storage, ca = new_storage(), FakeCa()
-    elsewhere = AccountRecord(key=new_key(), registration=Registration("", "https://test.example/account/7"))
-    await storage.put(ACCOUNT, {"owner": ".acme-manager", **record_to_json(elsewhere)}, expected=0)
+    elsewhere = CaAccountRecord(
+        key=generate_account_key(), registration=AccountRegistration("", "https://test.example/account/7")
+    )
+    await storage.put(ACCOUNT, {"owner": ".acme-manager", **account_record_to_json(elsewhere)}, expected=0)
     assert (await used(ca, storage)).startswith(BASE)
 
 
@@ -145,8 +152,8 @@ async def test_to_give_up_one_account_leaves_the_others_and_does_not_bring_it_ba
     storage, test, real = new_storage(), FakeCa(), FakeCa(habits=Habits(directory="/real"))
     first, second = await used(test, storage), await used(real, storage, **REAL)
     async with opened(test, storage=storage, unregister=True) as issuer:
-        assert await issuer.accounts.unregister()
-        assert not await issuer.accounts.unregister()
+        assert await issuer.accounts.deactivate_account()
+        assert not await issuer.accounts.deactivate_account()
     assert await used(real, storage, **REAL) == second
     assert await used(test, storage) != first
 

@@ -10,14 +10,14 @@ import trio
 from trio.testing import MockClock
 
 from acme_manager.domain import rate_limits
-from acme_manager.domain.rate_limits import Speed, speed_for
+from acme_manager.domain.rate_limits import CaRequestRates, get_ca_request_rates
 from tests.unit.issuance.bench import issue, make_request, opened
 from tests.unit.issuance.fake_ca import FakeCa
 
 
 @pytest.fixture
 def few_revocations(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(rate_limits._SPEEDS, "ca.test", Speed(100, 100, {"revokeCert": 2}))
+    monkeypatch.setitem(rate_limits._REQUEST_RATES_BY_HOST, "ca.test", CaRequestRates(100, 100, {"revokeCert": 2}))
 
 
 @pytest.mark.usefixtures("few_revocations")
@@ -28,7 +28,7 @@ async def test_revocations_keep_to_their_limit_and_orders_go_on_meanwhile(autoju
         began = trio.current_time()
         async with trio.open_nursery() as nursery:
             for _ in range(40):
-                nursery.start_soon(issuer.revoke, leaf)
+                nursery.start_soon(issuer.revoke_certificate, leaf)
             await trio.testing.wait_all_tasks_blocked()
             await issue(issuer)
             assert trio.current_time() - began < 2
@@ -52,17 +52,21 @@ async def test_a_refused_revocation_or_question_about_a_renewal_does_not_slow_do
             return httpx.Response(503, headers={"Retry-After": "1"})
 
         ca.always = busy
-        before = issuer._client.transport._all.pace.rate
-        assert await (issuer.revoke(leaf) if path == "/revokeCert" else issuer.renewal_info("id"))
+        before = issuer._client.transport._overall_group.limiter.rate
+        assert await (issuer.revoke_certificate(leaf) if path == "/revokeCert" else issuer.fetch_renewal_info("id"))
         assert left == [0]
-        assert issuer._client.transport._all.pace.rate >= before
+        assert issuer._client.transport._overall_group.limiter.rate >= before
 
 
 async def test_many_orders_at_once_ask_for_no_more_nonces_than_lets_encrypt_gives(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
-    known = speed_for("acme-v02.api.letsencrypt.org")
-    monkeypatch.setitem(rate_limits._SPEEDS, "ca.test", Speed(known.most, known.most, known.apart))
+    known = get_ca_request_rates("acme-v02.api.letsencrypt.org")
+    monkeypatch.setitem(
+        rate_limits._REQUEST_RATES_BY_HOST,
+        "ca.test",
+        CaRequestRates(known.max_rate, known.max_rate, known.max_by_resource),
+    )
     ca, asked = FakeCa(), Counter[int]()
 
     def count(request: httpx.Request) -> None:

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.keys import spki
+from acme_manager.domain.keys import encode_public_key_info
 from acme_manager.errors import IssuerUnavailable
 from acme_manager.issuance import crl
 
@@ -26,7 +26,10 @@ def _answer(request: httpx.Request) -> httpx.Response:
 
 
 async def test_a_crl_is_fetched_over_http_too() -> None:
-    assert await crl.fetch_crl("http://ca.test/list", CONFIG, {}, wire=httpx.MockTransport(_answer)) == b"the list"
+    assert (
+        await crl.fetch_crl("http://ca.test/list", CONFIG, {}, http_transport=httpx.MockTransport(_answer))
+        == b"the list"
+    )
 
 
 @pytest.mark.parametrize(
@@ -43,9 +46,9 @@ async def test_a_crl_is_fetched_over_http_too() -> None:
 async def test_whatever_else_a_certificate_names_is_refused(
     url: str, told: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(crl, "LARGEST", 5)
+    monkeypatch.setattr(crl, "MAX_CRL_BYTES", 5)
     with pytest.raises(IssuerUnavailable, match=told):
-        await crl.fetch_crl(url, CONFIG, {}, wire=httpx.MockTransport(_answer))
+        await crl.fetch_crl(url, CONFIG, {}, http_transport=httpx.MockTransport(_answer))
 
 
 @pytest.mark.parametrize(
@@ -68,6 +71,8 @@ def test_a_crl_counts_if_the_ca_has_signed_it_with_whatever_key(key: Any) -> Non
     signed = builder.sign(key, hash)
     der = signed.public_bytes(Encoding.DER)
     for form in (der, signed.public_bytes(Encoding.PEM), b"\n" + signed.public_bytes(Encoding.PEM)):
-        assert crl.revoked_in(form, spki(key), {7, 77}, NOW) == {7: crl.Revocation(NOW, leaked=False)}
+        assert crl.find_revoked_serials(form, encode_public_key_info(key), {7, 77}, NOW) == {
+            7: crl.CrlRevocation(NOW, key_compromised=False)
+        }
     with pytest.raises(ValueError, match="not signed by the issuer"):
-        crl.revoked_in(der.replace(b"\x02\x01\x07", b"\x02\x01\x4d"), spki(key), {77}, NOW)
+        crl.find_revoked_serials(der.replace(b"\x02\x01\x07", b"\x02\x01\x4d"), encode_public_key_info(key), {77}, NOW)

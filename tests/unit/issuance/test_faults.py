@@ -16,11 +16,11 @@ from josepy import decode_b64jose
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.config.model import Common
-from acme_manager.domain.keys import belong_together, split_chain
+from acme_manager.config.model import CommonConfig
+from acme_manager.domain.keys import leaf_matches_csr_key, split_chain
 from acme_manager.errors import (
+    AcmeDirectoryUnavailable,
     AcmeManagerError,
-    DirectoryUnavailable,
     IssuanceFailed,
     IssuerRateLimited,
     IssuerUnavailable,
@@ -45,7 +45,7 @@ async def test_all_goes_well_when_the_ca_does(tmp_path: Path, autojump_clock: Mo
     ca, request, solver = FakeCa(), make_request(), MemorySolver()
     async with opened(ca, tmp_path) as issuer:
         issued = await issue(issuer, request, solver)
-    assert belong_together(issued.chain, request.csr)
+    assert leaf_matches_csr_key(issued.chain, request.csr)
     assert issued.url == f"{BASE}/certificate/1"
     assert solver.visible == []
 
@@ -77,7 +77,7 @@ async def test_a_retry_after_beyond_the_deadline_is_told_at_once(
     status = 429 if code == "rateLimited" else 503
     ca = FakeCa()
     async with opened(ca, tmp_path) as issuer:
-        await issuer.check()
+        await issuer.check_account()
         ca.faults = [lambda _: problem(code, status, {"Retry-After": "3600"}, detail="too many certificates")]
         start = trio.current_time()
         with trio.fail_after(240), pytest.raises(error, match="too many certificates") as caught:
@@ -129,7 +129,7 @@ async def test_pauses_double_up_to_the_longest_and_end_after_the_last_retry(
     async with opened(ca, tmp_path) as issuer:
         start = trio.current_time()
         with pytest.raises(IssuerUnavailable, match=r"GET https://ca\.test/dir: connection refused"):
-            await issuer.check()
+            await issuer.check_account()
     assert len(ca.requests) == 6
     assert trio.current_time() - start == pytest.approx(1 + 2 + 4 + 8 + 10)
 
@@ -138,18 +138,18 @@ async def test_a_connection_that_was_closed_meanwhile_costs_no_pause(tmp_path: P
     ca = FakeCa(faults=[_closed])
     async with opened(ca, tmp_path) as issuer:
         start = trio.current_time()
-        await issuer.check()
+        await issuer.check_account()
         assert trio.current_time() == start
 
 
 async def test_a_configured_status_is_retried_too(tmp_path: Path, autojump_clock: MockClock) -> None:
-    common = Common(rootpath_account=tmp_path, http_client_retry_status_code=(418,))
+    common = CommonConfig(rootpath_account=tmp_path, http_client_retry_status_code=(418,))
     ca = FakeCa(faults=[lambda _: httpx.Response(418)])
     async with opened(ca, tmp_path, common=common) as issuer:
-        await issuer.check()
+        await issuer.check_account()
     async with opened(FakeCa(faults=[lambda _: httpx.Response(418)]), tmp_path) as issuer:
-        with pytest.raises(DirectoryUnavailable, match="418"):
-            await issuer.check()
+        with pytest.raises(AcmeDirectoryUnavailable, match="418"):
+            await issuer.check_account()
 
 
 async def test_each_retry_is_signed_anew(tmp_path: Path, autojump_clock: MockClock) -> None:
@@ -163,7 +163,7 @@ async def test_each_retry_is_signed_anew(tmp_path: Path, autojump_clock: MockClo
 
     ca = FakeCa()
     async with opened(ca, tmp_path) as issuer:
-        await issuer.check()
+        await issuer.check_account()
         ca.faults = [busy, busy]
         await issue(issuer)
     assert len(set(bodies)) == 2
@@ -174,7 +174,7 @@ async def test_a_refused_nonce_is_replaced_by_the_one_that_comes_with_the_refusa
 ) -> None:
     ca = FakeCa()
     async with opened(ca, tmp_path) as issuer:
-        await issuer.check()
+        await issuer.check_account()
         before = len(ca.requests)
         ca.faults = [lambda _: problem("badNonce")] * 10
         await issue(issuer)
@@ -188,7 +188,7 @@ async def test_an_answer_that_gets_lost_does_no_harm(tmp_path: Path, autojump_cl
     async with opened(ca, tmp_path) as issuer:
         issued = await issue(issuer, request)
     assert ca.lost == []
-    assert belong_together(issued.chain, request.csr)
+    assert leaf_matches_csr_key(issued.chain, request.csr)
 
 
 async def test_a_certificate_that_does_not_come_in_time_names_the_setting(
@@ -252,7 +252,7 @@ async def test_a_refused_order_says_what_is_wrong_with_each_name(tmp_path: Path,
     ]
     ca = FakeCa()
     async with opened(ca, tmp_path) as issuer:
-        await issuer.check()
+        await issuer.check_account()
         ca.faults = [lambda _: problem("compound", 400, detail="2 names", subproblems=below)]
         with pytest.raises(IssuanceFailed, match=r"bank\.example: .*high risk; b\.example: CAA records.*") as caught:
             await issue(issuer)
@@ -276,8 +276,8 @@ async def test_a_ca_can_not_send_us_to_plain_http(tmp_path: Path, autojump_clock
 async def test_a_redirect_is_not_followed_but_told(tmp_path: Path, autojump_clock: MockClock) -> None:
     moved = httpx.Response(301, headers={"Location": "https://elsewhere.test/dir"})
     async with opened(FakeCa(faults=[lambda _: moved]), tmp_path) as issuer:
-        with pytest.raises(DirectoryUnavailable, match=r"redirects to https://elsewhere\.test/dir"):
-            await issuer.check()
+        with pytest.raises(AcmeDirectoryUnavailable, match=r"redirects to https://elsewhere\.test/dir"):
+            await issuer.check_account()
 
 
 @pytest.mark.parametrize("body", [b"", b"<html>", b"[]", b"{", b"[" * 100_000, b'{"status": 7}', b"\xff"])
@@ -286,7 +286,7 @@ async def test_an_answer_that_makes_no_sense_is_an_error_of_the_ca(
 ) -> None:
     ca = FakeCa()
     async with opened(ca, tmp_path) as issuer:
-        await issuer.check()
+        await issuer.check_account()
         ca.faults = [_on("/newOrder", httpx.Response(201, content=body, headers={"Location": f"{BASE}/order/1"}))]
         with pytest.raises(IssuerUnavailable, match="the CA's response"):
             await issue(issuer)
@@ -295,13 +295,13 @@ async def test_an_answer_that_makes_no_sense_is_an_error_of_the_ca(
 async def test_an_answer_without_end_is_cut_off(tmp_path: Path, autojump_clock: MockClock) -> None:
     async with opened(FakeCa(faults=[lambda _: httpx.Response(200, content=b" " * 2_000_000)]), tmp_path) as issuer:
         with pytest.raises(IssuerUnavailable, match="more than 1048576 bytes"):
-            await issuer.check()
+            await issuer.check_account()
 
 
 async def test_a_page_that_is_no_directory_points_at_the_setting(tmp_path: Path, autojump_clock: MockClock) -> None:
     async with opened(FakeCa(faults=[lambda _: httpx.Response(200, json={"hello": 1})]), tmp_path) as issuer:
-        with pytest.raises(DirectoryUnavailable, match="ca_dir_url"):
-            await issuer.check()
+        with pytest.raises(AcmeDirectoryUnavailable, match="ca_dir_url"):
+            await issuer.check_account()
 
 
 async def test_a_ca_gets_no_private_key(tmp_path: Path, autojump_clock: MockClock) -> None:
@@ -358,7 +358,7 @@ async def test_requests_keep_to_the_limit_per_second(tmp_path: Path, autojump_cl
 
 async def test_the_debug_log_has_the_exchange_and_no_secret(tmp_path: Path, autojump_clock: MockClock) -> None:
     ca = FakeCa()
-    common = Common(rootpath_account=tmp_path, http_client_debug=True)
+    common = CommonConfig(rootpath_account=tmp_path, http_client_debug=True)
     with capture_logs() as logs:
         async with opened(ca, tmp_path, common=common, eab=True, kid="k", hmac="c2VjcmV0LXNlY3JldC1zZWNyZXQ") as issuer:
             await issue(issuer)

@@ -10,8 +10,8 @@ from acme.jws import JWS
 from cryptography.hazmat.primitives.asymmetric import dsa, ec, ed25519, rsa
 from josepy.jwk import JWK, JWKOct
 
-from acme_manager.domain.encoding import b64
-from acme_manager.issuance.jws import AccountKey, bind_external_account
+from acme_manager.domain.encoding import encode_base64url
+from acme_manager.issuance.jws import AccountKey, build_external_account_binding
 
 KEYS = {
     "RS256": rsa.generate_private_key(65537, 2048),
@@ -23,19 +23,21 @@ KEYS = {
 
 @pytest.mark.parametrize("alg", KEYS)
 def test_a_message_is_what_josepy_accepts(alg: str) -> None:
-    key = AccountKey.of(KEYS[alg])
-    message = JWS.json_loads(key.sign("https://ca.test/x", b'{"a":1}', nonce="bm9uY2Uy").decode())
+    key = AccountKey.from_private_key(KEYS[alg])
+    message = JWS.json_loads(key.sign_jws("https://ca.test/x", b'{"a":1}', nonce="bm9uY2Uy").decode())
     public: Any = JWK.from_json(key.jwk)
     assert message.verify(public)
     assert message.payload == b'{"a":1}'
     assert key.alg == alg
-    assert b64(public.thumbprint()) == key.thumbprint
-    assert key.key_authorization("token") == f"token.{key.thumbprint}"
+    assert encode_base64url(public.thumbprint()) == key.thumbprint
+    assert key.compute_key_authorization("token") == f"token.{key.thumbprint}"
 
 
 def test_with_the_accounts_url_the_key_stays_at_home() -> None:
-    key = AccountKey.of(KEYS["ES256"])
-    protected = JWS.json_loads(key.sign("https://ca.test/x", b"", nonce="bm9uY2Uy", kid="https://ca.test/a").decode())
+    key = AccountKey.from_private_key(KEYS["ES256"])
+    protected = JWS.json_loads(
+        key.sign_jws("https://ca.test/x", b"", nonce="bm9uY2Uy", kid="https://ca.test/a").decode()
+    )
     header = json.loads(protected.signature.protected)
     assert header == {"alg": "ES256", "kid": "https://ca.test/a", "nonce": "bm9uY2Uy", "url": "https://ca.test/x"}
 
@@ -43,24 +45,24 @@ def test_with_the_accounts_url_the_key_stays_at_home() -> None:
 def test_ed25519_signs_as_rfc_8037_says() -> None:
     # RFC 8037 appendix A.
     seed = bytes.fromhex("9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60")
-    key = AccountKey.of(ed25519.Ed25519PrivateKey.from_private_bytes(seed))
+    key = AccountKey.from_private_key(ed25519.Ed25519PrivateKey.from_private_bytes(seed))
     assert key.jwk["x"] == "11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"
     assert key.thumbprint == "kPrK_qmxVWaYVA9wwBF6Iuo3vVzz7TxHCTwXBygrS4k"
-    assert json.loads(key.sign("https://ca.test/x", b""))["signature"]
+    assert json.loads(key.sign_jws("https://ca.test/x", b""))["signature"]
 
 
 def test_other_keys_are_refused() -> None:
     for key in (ec.generate_private_key(ec.SECP256K1()), dsa.generate_private_key(1024), "text"):
         with pytest.raises(ValueError, match="must be RSA, ECDSA"):
-            AccountKey.of(key)
+            AccountKey.from_private_key(key)
 
 
 def test_a_binding_is_signed_with_the_cas_key() -> None:
-    key, text = AccountKey.of(KEYS["ES256"]), "-_-_AAAAAAAAAAAAAAAAAAAAAA"
-    binding = JWS.from_json(bind_external_account(key, "https://ca.test/newAccount", "kid-1", text))
+    key, text = AccountKey.from_private_key(KEYS["ES256"]), "-_-_AAAAAAAAAAAAAAAAAAAAAA"
+    binding = JWS.from_json(build_external_account_binding(key, "https://ca.test/newAccount", "kid-1", text))
     assert binding.verify(JWKOct(key=b"\xfb\xff\xbf" + bytes(16)))
     assert json.loads(binding.payload) == key.jwk
 
 
 def test_a_key_shows_nothing_of_itself() -> None:
-    assert "signature" not in repr(AccountKey.of(KEYS["ES256"]))
+    assert "signature" not in repr(AccountKey.from_private_key(KEYS["ES256"]))

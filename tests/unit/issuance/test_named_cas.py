@@ -13,9 +13,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.domain.causes import Cure, classify
-from acme_manager.domain.keys import belong_together, certificate_id
-from acme_manager.domain.rate_limits import speed_for
+from acme_manager.domain.causes import FailureRecovery, classify_issuance_error
+from acme_manager.domain.keys import compute_ari_certificate_id, leaf_matches_csr_key
+from acme_manager.domain.rate_limits import get_ca_request_rates
 from acme_manager.errors import AccountRefused, AcmeManagerError, IssuanceFailed, IssuerRateLimited, IssuerUnavailable
 from tests.fakes.csr import for_clients
 from tests.fakes.storage import MemoryStorage
@@ -35,27 +35,27 @@ async def test_a_whole_life_at_each_ca(autojump_clock: MockClock, name: str) -> 
     methods = ("http-01", "dns-01") if ca.habits.validated else ca.habits.challenges
     async with opened(ca, **settings) as issuer:
         for _ in range(2):  # register, and find the account in order
-            await issuer.check()
+            await issuer.check_account()
 
         issued = [await issue(issuer, make_request(f"{one}.example.org"), MemorySolver(one)) for one in methods]
         leaf = issued[-1].chain
-        assert (await issuer.renewal_info(certificate_id(leaf)) is not None) is ca.habits.renewal_info
+        assert (await issuer.fetch_renewal_info(compute_ari_certificate_id(leaf)) is not None) is ca.habits.renewal_info
         renewal = make_request(f"{methods[-1]}.example.org", replaces=leaf)
         issued.append(await issue(issuer, renewal, MemorySolver(methods[-1])))
         assert len({one.url for one in issued}) == len(ca.placed) == ca.count("finalize") == len(methods) + 1
 
-        await issuer.revoke(leaf)
+        await issuer.revoke_certificate(leaf)
         assert len(ca.revoked) == 1
 
         if "keyChange" in {*ca.habits.says, *ca.habits.lacks}:
             with pytest.raises(AcmeManagerError):
-                await issuer.accounts.roll_over()
+                await issuer.accounts.rotate_account_key()
         else:
-            await issuer.accounts.roll_over()
+            await issuer.accounts.rotate_account_key()
         await issue(issuer, make_request("later.example.org"), MemorySolver(methods[0]))
 
         assert ca.accounts == 1
-        assert await issuer.accounts.unregister()
+        assert await issuer.accounts.deactivate_account()
         assert ca.accounts == 0
 
 
@@ -76,35 +76,35 @@ async def test_a_refused_registration_names_the_setting_and_uses_up_no_binding(
     ca = FakeCa.like(name)
     async with opened(ca, **settings) as issuer:
         with pytest.raises(AccountRefused, match=advice):
-            await issuer.check()
+            await issuer.check_account()
     async with opened(ca, **BOUND, **CONTACT) as issuer:
-        await issuer.check()
+        await issuer.check_account()
 
 
 @pytest.mark.parametrize(
     ("name", "request_", "said", "cause", "cure"),
     [
-        ("Let's Encrypt", {"days": 30}, "remove 'days'", "rejected", Cure.PERSON),
-        ("step-ca", {"days": 30}, "remove 'days'", "rejected", Cure.PERSON),
+        ("Let's Encrypt", {"days": 30}, "remove 'days'", "rejected", FailureRecovery.PERSON),
+        ("step-ca", {"days": 30}, "remove 'days'", "rejected", FailureRecovery.PERSON),
         (
             "Let's Encrypt",
             {"profile": "tlsclient"},
             "choose one of: classic, shortlived, tlsserver",
             "rejected",
-            Cure.PERSON,
+            FailureRecovery.PERSON,
         ),
-        ("Let's Encrypt", {}, "Please visit: https://ca.test/sfe/v1/unpause?jwt=x", "paused", Cure.PERSON),
+        ("Let's Encrypt", {}, "Please visit: https://ca.test/sfe/v1/unpause?jwt=x", "paused", FailureRecovery.PERSON),
     ],
 )
 async def test_a_refused_order_says_what_to_change_and_who_can(
-    autojump_clock: MockClock, name: str, request_: dict[str, Any], said: str, cause: str, cure: Cure
+    autojump_clock: MockClock, name: str, request_: dict[str, Any], said: str, cause: str, cure: FailureRecovery
 ) -> None:
     ca = FakeCa.like(name)
     ca.paused = {"www.example.org": f"{BASE}/sfe/v1/unpause?jwt=x"}
     async with opened(ca, **CONTACT) as issuer:
         with pytest.raises(AcmeManagerError, match=re.escape(said)) as caught:
             await issue(issuer, make_request(**request_))
-    found = classify(caught.value)
+    found = classify_issuance_error(caught.value)
     assert (found.name, found.cure) == (cause, cure)
     assert ca.count("newOrder") <= 1
     assert ca.count("finalize") <= 2
@@ -118,8 +118,8 @@ async def test_nodes_that_start_together_share_an_account_although_its_binding_i
 
     async def node() -> None:
         async with opened(ca, storage=storage, **BOUND, **CONTACT) as issuer:
-            await issuer.check()
-            used.add((await issuer.facts()).account)
+            await issuer.check_account()
+            used.add((await issuer.fetch_metadata()).account)
 
     async with trio.open_nursery() as nursery:
         for _ in range(3):
@@ -143,7 +143,7 @@ async def test_an_account_whose_contact_can_not_be_changed_is_used_all_the_same(
 async def test_urls_in_headers_may_be_relative(autojump_clock: MockClock) -> None:
     ca = FakeCa(relative=True)
     async with opened(ca) as issuer:
-        assert (await issuer.facts()).account.startswith(f"{BASE}/account/")
+        assert (await issuer.fetch_metadata()).account.startswith(f"{BASE}/account/")
         await issue(issuer)
 
 
@@ -154,14 +154,14 @@ async def test_a_limit_of_lets_encrypt_is_passed_on_with_when_it_ends(autojump_c
             await issue(issuer)
         with pytest.raises(IssuerRateLimited, match="exact set of identifiers") as caught:
             await issue(issuer)
-        assert classify(caught.value).name == "rate_limit"
+        assert classify_issuance_error(caught.value).name == "rate_limit"
         assert caught.value.retry_after == pytest.approx(7 * 86400 / 5, rel=0.01)
         await issue(issuer, make_request("other.example.org"))
 
 
 async def test_many_orders_at_once_keep_to_what_a_ca_accepts(autojump_clock: MockClock) -> None:
     ca, issued = FakeCa.like("ZeroSSL"), []
-    limit = speed_for("acme.zerossl.com").most
+    limit = get_ca_request_rates("acme.zerossl.com").max_rate
     async with opened(ca, **BOUND, **CONTACT, overall_request_limit=limit) as issuer:
 
         async def order(number: int) -> None:
@@ -185,7 +185,7 @@ async def test_certificates_with_the_same_names_and_other_keys_are_issued_at_onc
 
         for number in range(3):
             nursery.start_soon(order, number)
-    assert [belong_together(issued[number], one.csr) for number, one in enumerate(requests)] == [True] * 3
+    assert [leaf_matches_csr_key(issued[number], one.csr) for number, one in enumerate(requests)] == [True] * 3
     assert len(ca.placed) == ca.count("finalize") == 3
 
 

@@ -17,7 +17,7 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.domain.keys import KeyType, belong_together, make_key, split_chain
+from acme_manager.domain.keys import KeyType, generate_private_key, leaf_matches_csr_key, split_chain
 from acme_manager.errors import IssuanceFailed, IssuerUnavailable
 from acme_manager.ports.issuance import PlacedOrder
 from tests.fakes.clock import elapsed
@@ -63,7 +63,7 @@ async def test_a_broken_alternate_chain_costs_no_certificate(autojump_clock: Moc
     async with opened(ca, preferred_chain="Another Root") as issuer:
         with capture_logs() as logs, trio.fail_after(20):
             issued = await issue(issuer, request)
-    assert belong_together(issued.chain, request.csr)
+    assert leaf_matches_csr_key(issued.chain, request.csr)
     assert issued.url == f"{BASE}/certificate/1"
     assert (len(ca.placed), finalized(ca)) == (1, 1)
     assert any("does not offer the preferred chain" in line["event"] for line in logs)
@@ -92,7 +92,10 @@ async def test_a_chain_in_another_order_is_put_in_order(
 async def test_people_hear_of_a_certificate_that_clients_refuse_as_its_issuers_or_timestamps_are_missing(
     autojump_clock: MockClock, tmp_path: Path
 ) -> None:
-    key, name = make_key(KeyType.EC256), x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "Fake Root")])
+    key, name = (
+        generate_private_key(KeyType.EC256),
+        x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "Fake Root")]),
+    )
     root = x509.CertificateBuilder(name, name, key.public_key(), 1, NOW, NOW + timedelta(days=90))
     root = root.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
     bundle = tmp_path / "root.pem"
@@ -129,7 +132,7 @@ async def test_a_refusal_that_passes_is_asked_again(
     async with opened(ca) as issuer:
         with trio.fail_after(60):
             issued = await issue(issuer, request)
-    assert belong_together(issued.chain, request.csr)
+    assert leaf_matches_csr_key(issued.chain, request.csr)
     assert len(ca.placed) == 1
     assert finalized(ca) == (4 if path == "/finalize/1" else 1)
 
@@ -139,7 +142,7 @@ async def test_a_replica_that_has_not_seen_the_validation_yet_costs_no_order(aut
     ca.always = answering("/finalize/1", problem("orderNotReady", 403), times=2)  # dogtagpki/pki pull request 4562
     async with opened(ca) as issuer:
         issued = await issue(issuer, request)
-    assert belong_together(issued.chain, request.csr)
+    assert leaf_matches_csr_key(issued.chain, request.csr)
     assert (len(ca.placed), finalized(ca)) == (1, 3)
 
 
@@ -211,7 +214,7 @@ async def test_a_slow_ca_gets_its_time_and_one_csr(
 
     async with opened(ca) as issuer:
         issued = await issue(issuer, request, late=late)
-    assert belong_together(issued.chain, request.csr)
+    assert leaf_matches_csr_key(issued.chain, request.csr)
     assert (len(ca.placed), finalized(ca)) == (1, 1)
     assert trio.current_time() - start <= takes + 3601
     assert bool(told) == (takes > 30) or (headers and takes > 9)
@@ -287,7 +290,7 @@ async def test_a_ca_that_takes_few_requests_gets_as_few_and_no_order_fails(autoj
     async with opened(ca, overall_request_limit=0) as issuer:
 
         async def order() -> None:
-            async with issuer.slot():
+            async with issuer.acquire_order_slot():
                 await issue(issuer)
 
         async with trio.open_nursery() as nursery:
@@ -331,7 +334,7 @@ async def test_an_order_in_a_state_of_the_cas_own_is_told_as_that(autojump_clock
 
 async def test_a_directory_may_say_nothing_about_the_ca(autojump_clock: MockClock) -> None:
     async with opened(FakeCa(meta=None)) as issuer:  # type: ignore[arg-type]
-        await issuer.check()
+        await issuer.check_account()
         await issue(issuer)
 
 

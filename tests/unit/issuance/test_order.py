@@ -13,9 +13,9 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.domain.keys import KeyType, belong_together, key_to_pem, make_key
+from acme_manager.domain.keys import KeyType, generate_private_key, key_to_pem, leaf_matches_csr_key
 from acme_manager.errors import AccountRefused, DnsFailed, IssuanceFailed, IssuerRateLimited, IssuerUnavailable
-from acme_manager.ports.issuance import IssuerFacts, PlacedOrder
+from acme_manager.ports.issuance import IssuerMetadata, PlacedOrder
 from tests.unit.issuance.bench import MemorySolver, issue, make_request, opened
 from tests.unit.issuance.fake_ca import BASE, FakeCa, as_response, problem
 from tests.unit.issuance.habits import Answer, Habits, refusal
@@ -51,7 +51,7 @@ async def test_an_order_that_is_cancelled_stays_resumable(tmp_path: Path, autoju
         assert ca.given_up == []
         ca.validates = True
         issued = await issue(issuer, request, solver, resume=placed[0])
-    assert belong_together(issued.chain, request.csr)
+    assert leaf_matches_csr_key(issued.chain, request.csr)
     assert len(ca.placed) == 1
 
 
@@ -62,7 +62,7 @@ async def test_traces_that_could_not_be_removed_are_remembered_with_the_new_orde
     async with opened(ca, tmp_path) as issuer:
         with capture_logs() as logs:
             resume = PlacedOrder(f"{BASE}/order/unknown", (OLD,))
-            await issuer.check()
+            await issuer.check_account()
             ca.faults = [lambda _: problem("malformed", 404)]
             await issue(issuer, solver=solver, placed=placed, resume=resume)
     assert OLD in placed[0].traces
@@ -72,7 +72,7 @@ async def test_traces_that_could_not_be_removed_are_remembered_with_the_new_orde
 async def test_old_traces_go_even_when_the_new_order_fails(tmp_path: Path, autojump_clock: MockClock) -> None:
     ca, solver = FakeCa(), MemorySolver(visible=[OLD])
     async with opened(ca, tmp_path) as issuer:
-        await issuer.check()
+        await issuer.check_account()
         ca.faults = [lambda _: problem("malformed", 404), lambda _: problem("rejectedIdentifier", 400)]
         with pytest.raises(IssuanceFailed, match="does not issue for the name"):
             await issue(issuer, solver=solver, resume=PlacedOrder(f"{BASE}/order/9", (OLD,)))
@@ -99,7 +99,7 @@ async def test_an_account_is_registered_again_if_the_ca_only_says_of_its_key_tha
 ) -> None:
     ca = FakeCa(habits=Habits(says={"unknown account": said}))
     async with opened(ca) as issuer:
-        for use in (issuer.check, partial(issue, issuer)):
+        for use in (issuer.check_account, partial(issue, issuer)):
             await issue(issuer)
             ca.forget_accounts()
             await use()
@@ -137,7 +137,7 @@ async def test_a_directory_says_more_than_urls(
             await issue(issuer)  # what isn't asked for does no harm
             return
         with pytest.raises(IssuanceFailed, match=message):
-            await issuer.check()
+            await issuer.check_account()
 
 
 @pytest.mark.parametrize(
@@ -155,7 +155,7 @@ async def test_every_order_is_counted_by_its_outcome(
     ca, registry, labels = FakeCa(), CollectorRegistry(), {"issuer": "ca", "outcome": outcome}
     async with opened(ca, tmp_path, registry=registry) as issuer:
         assert registry.get_sample_value("acme_manager_issuer_orders_total", labels) == 0
-        await issuer.check()
+        await issuer.check_account()
         ca.faults = [lambda _: answer]
         if answer is None:
             await issue(issuer)
@@ -180,29 +180,31 @@ async def test_an_expired_certificate_is_not_revoked_again(tmp_path: Path, autoj
     async with opened(ca, tmp_path) as issuer:
         issued = await issue(issuer)
         ca.faults = [lambda _: problem("badRevocationReason"), lambda _: problem("alreadyRevoked")]
-        await issuer.revoke(issued.chain, 4)
+        await issuer.revoke_certificate(issued.chain, 4)
         assert ca.faults == []
         ca.faults = [lambda _: problem("badRevocationReason")]
         with pytest.raises(IssuanceFailed, match="revoke"):
-            await issuer.revoke(issued.chain)
+            await issuer.revoke_certificate(issued.chain)
 
 
 async def test_a_certificate_can_be_revoked_with_its_own_key_and_then_needs_no_account(
     autojump_clock: MockClock,
 ) -> None:
-    ca, key = FakeCa(), make_key(KeyType.EC256)
+    ca, key = FakeCa(), generate_private_key(KeyType.EC256)
     async with opened(ca) as issuer:
         issued = await issue(issuer, make_request(key=key))
-        await issuer.revoke(issued.chain, 1)
+        await issuer.revoke_certificate(issued.chain, 1)
     async with opened(ca, unregister=True) as issuer:
-        await issuer.revoke(issued.chain, 1, private_key=key_to_pem(key))
+        await issuer.revoke_certificate(issued.chain, 1, private_key=key_to_pem(key))
         ca.faults = [lambda _: problem("badPublicKey", detail="public key is forbidden")]
         with pytest.raises(IssuanceFailed, match=r"does not accept the key: .* forbidden; .* revokes all certificates"):
-            await issuer.revoke(issued.chain, 1, private_key=key_to_pem(key))
+            await issuer.revoke_certificate(issued.chain, 1, private_key=key_to_pem(key))
         with pytest.raises(IssuanceFailed, match="does not belong to the certificate"):
-            await issuer.revoke(issued.chain, 1, private_key=key_to_pem(make_key(KeyType.EC256)))
+            await issuer.revoke_certificate(
+                issued.chain, 1, private_key=key_to_pem(generate_private_key(KeyType.EC256))
+            )
         with pytest.raises(IssuanceFailed, match="not revoked") as caught:
-            await issuer.revoke(issued.chain, 1, private_key="precious")
+            await issuer.revoke_certificate(issued.chain, 1, private_key="precious")
         assert "precious" not in str(caught.value)
     by_account, by_key = ca.revoked
     assert by_account["kid"].startswith(f"{BASE}/account/")
@@ -212,13 +214,13 @@ async def test_a_certificate_can_be_revoked_with_its_own_key_and_then_needs_no_a
 async def test_what_a_ca_says_about_itself_is_read_as_far_as_it_makes_sense(autojump_clock: MockClock) -> None:
     meta = {"caaIdentities": ["ca.test", 7], "profiles": {"classic": "https://ca.test/classic", "short": None}}
     async with opened(FakeCa(meta=meta, renewal_info=httpx.Response(404))) as issuer:
-        facts = await issuer.facts()
+        facts = await issuer.fetch_metadata()
     assert facts.account.startswith(f"{BASE}/account/")
-    assert facts == IssuerFacts(
+    assert facts == IssuerMetadata(
         caa_identities=("ca.test",),
         profiles={"classic": "https://ca.test/classic", "short": ""},
         renewal_info=True,
         account=facts.account,
     )
     async with opened(FakeCa(meta={"caaIdentities": 7, "profiles": []}), unregister=True) as issuer:
-        assert await issuer.facts() == IssuerFacts()
+        assert await issuer.fetch_metadata() == IssuerMetadata()

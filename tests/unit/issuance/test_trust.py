@@ -9,11 +9,11 @@ import pytest
 import trustme
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import Common, IssuerConfig
+from acme_manager.config.model import CommonConfig, IssuerConfig
 from acme_manager.errors import ConfigInvalid, IssuanceFailed, IssuerUnavailable
-from acme_manager.issuance.account_store import AccountPlace
-from acme_manager.issuance.issuer import open_issuer
-from acme_manager.issuance.transport import check_url, tls_context
+from acme_manager.issuance.account_store import AccountStorageLocation
+from acme_manager.issuance.issuer import open_acme_issuer
+from acme_manager.issuance.transport import create_ca_tls_context, validate_ca_url
 from tests.fakes.storage import MemoryStorage
 from tests.unit.issuance.bench import FixedClock
 
@@ -22,7 +22,7 @@ from tests.unit.issuance.bench import FixedClock
     "url", ["https://ca.example/dir", "http://127.0.0.1:4000/d", "http://[::1]/d", "http://localhost:8200/v1/pki"]
 )
 def test_tls_or_this_very_machine_is_what_a_directory_needs(url: str) -> None:
-    assert str(check_url("ca", url)) == url
+    assert str(validate_ca_url("ca", url)) == url
 
 
 @pytest.mark.parametrize(
@@ -31,19 +31,19 @@ def test_tls_or_this_very_machine_is_what_a_directory_needs(url: str) -> None:
 )
 def test_any_other_directory_is_refused(url: str) -> None:
     with pytest.raises(IssuanceFailed, match="https://"):
-        check_url("ca", url)
+        validate_ca_url("ca", url)
 
 
 def test_a_password_in_a_url_is_not_repeated() -> None:
     with pytest.raises(IssuanceFailed) as caught:
-        check_url("ca", "https://me:hush@ca.example/dir")
+        validate_ca_url("ca", "https://me:hush@ca.example/dir")
     assert "hush" not in str(caught.value)
 
 
 @pytest.mark.parametrize("url", ["http://127.0.0.1/x", "http://ca.example/x", "//ca.example/x", "file:///etc/passwd"])
 def test_a_ca_under_tls_can_not_send_us_elsewhere(url: str) -> None:
     with pytest.raises(IssuanceFailed, match="a URL from the CA"):
-        check_url("ca", url, httpx.URL("https://ca.example/dir"))
+        validate_ca_url("ca", url, httpx.URL("https://ca.example/dir"))
 
 
 def test_bundles_add_to_the_systems_roots_and_legos_variable_replaces_them(tmp_path: Path) -> None:
@@ -51,26 +51,33 @@ def test_bundles_add_to_the_systems_roots_and_legos_variable_replaces_them(tmp_p
     ours.write_bytes(trustme.CA(organization_name="ours").cert_pem.bytes())
     theirs.write_bytes(trustme.CA(organization_name="theirs").cert_pem.bytes())
     config = IssuerConfig(name="ca", ca_dir_url="https://ca.example", ca_bundle=ours)
-    system = len(tls_context(IssuerConfig(name="ca", ca_dir_url="https://ca.example"), {}).get_ca_certs())
+    system = len(create_ca_tls_context(IssuerConfig(name="ca", ca_dir_url="https://ca.example"), {}).get_ca_certs())
     lego = {"LEGO_CA_CERTIFICATES": f"{theirs}"}
-    assert len(tls_context(config, {}).get_ca_certs()) == system + 1
-    assert len(tls_context(config, lego).get_ca_certs()) == 2
+    assert len(create_ca_tls_context(config, {}).get_ca_certs()) == system + 1
+    assert len(create_ca_tls_context(config, lego).get_ca_certs()) == 2
     for word in ("true", "Yes", "1"):
-        assert len(tls_context(config, lego | {"LEGO_CA_SYSTEM_CERT_POOL": word}).get_ca_certs()) == system + 2
+        assert (
+            len(create_ca_tls_context(config, lego | {"LEGO_CA_SYSTEM_CERT_POOL": word}).get_ca_certs()) == system + 2
+        )
 
 
 async def test_an_address_that_can_not_work_is_told_when_the_issuer_is_opened() -> None:
     config = IssuerConfig(name="ca", ca_dir_url="http://ca.example")
-    accounts = AccountPlace(MemoryStorage(FixedClock()), "ca")
+    accounts = AccountStorageLocation(MemoryStorage(FixedClock()), "ca")
     with pytest.raises(ConfigInvalid, match=r"issuer\.ca\.ca_dir_url"):
-        async with open_issuer(config, Common(), {}, CollectorRegistry(), FixedClock(), accounts):
+        async with open_acme_issuer(config, CommonConfig(), {}, CollectorRegistry(), FixedClock(), accounts):
             pass
 
 
 async def test_a_proxy_that_can_not_be_used_is_the_reason_why_a_ca_is_unavailable() -> None:
     config, environ = IssuerConfig(name="ca", ca_dir_url="https://ca.example"), {"ALL_PROXY": "socks5://p:1"}
-    async with open_issuer(
-        config, Common(), environ, CollectorRegistry(), FixedClock(), AccountPlace(MemoryStorage(FixedClock()), "ca")
+    async with open_acme_issuer(
+        config,
+        CommonConfig(),
+        environ,
+        CollectorRegistry(),
+        FixedClock(),
+        AccountStorageLocation(MemoryStorage(FixedClock()), "ca"),
     ) as issuer:
         with pytest.raises(IssuerUnavailable, match=r"issuer 'ca': GET \S+: ALL_PROXY specifies a SOCKS proxy"):
-            await issuer.check()
+            await issuer.check_account()

@@ -16,7 +16,7 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.domain.keys import KeyType, general_name, make_csr, make_key
+from acme_manager.domain.keys import KeyType, create_csr, generate_private_key, identifier_to_general_name
 from acme_manager.domain.names import parse_san
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.metrics import IssuanceMetrics
@@ -24,18 +24,18 @@ from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.ports.issuance import OrderRequest
 from acme_manager.util.clock import SystemClock
 
-KEY, NAME = make_key(KeyType.EC256), x509.Name([])
+KEY, NAME = generate_private_key(KeyType.EC256), x509.Name([])
 
 
 def issuer_of(engine: AsyncMock) -> PkiIssuer:
     config = IssuerConfig(name="house", type=VAULT_PKI, role="clients")
-    return PkiIssuer(config, engine, IssuanceMetrics.on(CollectorRegistry()), SystemClock(), AsyncMock())
+    return PkiIssuer(config, engine, IssuanceMetrics.for_registry(CollectorRegistry()), SystemClock(), AsyncMock())
 
 
 async def test_a_record_that_can_not_be_read_is_refused_as_by_other_cas_and_not_sent_to_the_engine() -> None:
     engine = AsyncMock()
     with pytest.raises(IssuanceFailed, match="issuer 'house': the data is not a certificate"):
-        await issuer_of(engine).revoke("nonsense")
+        await issuer_of(engine).revoke_certificate("nonsense")
     engine.ask.assert_not_called()
 
 
@@ -64,10 +64,10 @@ async def test_what_clients_refuse_because_of_its_root_is_not_issued(
     wanted: str, permitted: list[x509.GeneralName] | None, excluded: list[x509.GeneralName] | None, wrong: str
 ) -> None:
     names, engine = parse_san(wanted), AsyncMock()
-    leaf = signed(x509.SubjectAlternativeName([general_name(one) for one in names]))
+    leaf = signed(x509.SubjectAlternativeName([identifier_to_general_name(one) for one in names]))
     root = signed(x509.NameConstraints(permitted, excluded) if permitted or excluded else x509.OCSPNoCheck())
     engine.ask.return_value = {"certificate": leaf, "ca_chain": [root]}
-    await check(engine, OrderRequest(identifiers=names, csr=make_csr(KEY, names)), wrong)
+    await check(engine, OrderRequest(identifiers=names, csr=create_csr(KEY, names)), wrong)
 
 
 async def test_an_address_that_is_written_as_a_domain_is_refused_in_new_certificates_only() -> None:
@@ -75,7 +75,7 @@ async def test_an_address_that_is_written_as_a_domain_is_refused_in_new_certific
     names, engine = parse_san("10.1.2.3"), AsyncMock()
     leaf = signed(x509.SubjectAlternativeName([x509.DNSName("10.1.2.3")]))
     engine.ask.return_value = {"certificate": leaf, "issuing_ca": signed(x509.OCSPNoCheck())}
-    request = OrderRequest(identifiers=names, csr=make_csr(KEY, names))
+    request = OrderRequest(identifiers=names, csr=create_csr(KEY, names))
     await check(engine, request, "with IP:10.1.2.3 in subjectAltName")
     with capture_logs() as logs:
         await check(
@@ -86,9 +86,9 @@ async def test_an_address_that_is_written_as_a_domain_is_refused_in_new_certific
 
 async def check(engine: AsyncMock, request: OrderRequest, wrong: str) -> None:
     issuer = issuer_of(engine)
-    order = await issuer.place(request, math.inf)
+    order = await issuer.place_order(request, math.inf)
     if not wrong:
-        assert (await issuer.finalize(order, request, math.inf)).certificate
+        assert (await issuer.finalize_order(order, request, math.inf)).certificate
         return
     with pytest.raises(IssuanceFailed, match=wrong):
-        await issuer.finalize(order, request, math.inf)
+        await issuer.finalize_order(order, request, math.inf)

@@ -13,7 +13,7 @@ import httpx
 import pytest
 import trio
 
-from acme_manager.net.pool import Connections, KeptConnections, body_of
+from acme_manager.net.pool import HttpConnectionPool, ProxyAwareHttpTransport, read_response_body
 
 
 @attrs.define
@@ -59,7 +59,7 @@ async def saying(answer: bytes, step: int = 1000) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def connections(environ: Mapping[str, str]) -> AsyncIterator[httpx.AsyncClient]:
-    wire = Connections(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), environ, most=2, idle=5)
+    wire = ProxyAwareHttpTransport(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), environ, max_connections=2, idle_timeout=5)
     async with httpx.AsyncClient(transport=wire) as client:
         yield client
 
@@ -81,7 +81,7 @@ async def test_each_request_takes_the_way_of_its_own_address() -> None:
 async def test_a_connection_is_used_again_but_not_for_ever(
     monkeypatch: pytest.MonkeyPatch, longest: float, needed: int
 ) -> None:
-    monkeypatch.setattr("acme_manager.net.pool._LONGEST_USE", longest)
+    monkeypatch.setattr("acme_manager.net.pool._MAX_CONNECTION_AGE_SECONDS", longest)
     async with answering() as server, connections({}) as client:
         for _ in range(3):
             await client.get(server.url)
@@ -89,15 +89,15 @@ async def test_a_connection_is_used_again_but_not_for_ever(
 
 
 async def test_connections_that_nobody_needs_are_closed_while_others_are_used() -> None:
-    wire = KeptConnections(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), most=5, idle=5)
+    wire = HttpConnectionPool(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), max_connections=5, idle_timeout=5)
     async with answering() as server, httpx.AsyncClient(transport=wire) as client:
         async with trio.open_nursery() as nursery:
             for _ in range(3):
                 nursery.start_soon(client.get, server.url)
-        assert len(wire._idle) == 3
-        wire._idle[0]._expires = wire._idle[1]._expires = 0.0
+        assert len(wire._idle_connections) == 3
+        wire._idle_connections[0]._idle_deadline = wire._idle_connections[1]._idle_deadline = 0.0
         await client.get(server.url)
-        assert len(wire._idle) == 1
+        assert len(wire._idle_connections) == 1
         assert server.connections == 3
 
 
@@ -218,11 +218,11 @@ async def test_connection_is_reused_only_after_an_unambiguous_response(method, a
 
 
 async def test_body_over_the_limit_is_dropped_without_waiting_for_more():
-    pool = KeptConnections(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), most=1, idle=5)
+    pool = HttpConnectionPool(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), max_connections=1, idle_timeout=5)
     async with answering() as server, pool:
         for limit, body in ((1, None), (2, b"ok")):
             response = await pool.handle_async_request(httpx.Request("GET", server.url))
-            assert await body_of(response, limit) == body
+            assert await read_response_body(response, limit) == body
 
 
 async def test_whitespace_around_a_header_value_is_removed():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.net.proxy_config import ProxyUnusable, proxy_for
+from acme_manager.net.proxy_config import ProxyUnusable, select_proxy_for_url
 
 PROXY = {"http_proxy": "http://p:1", "https_proxy": "http://p:1"}
 
@@ -27,7 +27,7 @@ PROXY = {"http_proxy": "http://p:1", "https_proxy": "http://p:1"}
 def test_the_variable_for_the_scheme_comes_before_that_for_all(
     url: str, environ: dict[str, str], proxy: str | None
 ) -> None:
-    found = proxy_for(url, environ)
+    found = select_proxy_for_url(url, environ)
     assert (found and found.url) == proxy
     assert found is None or environ[found.variable]
 
@@ -41,7 +41,7 @@ def test_the_variable_for_the_scheme_comes_before_that_for_all(
 )
 def test_no_proxy_is_asked_for_a_server_on_this_machine(host: str) -> None:
     for scheme in ("http", "https"):
-        assert proxy_for(f"{scheme}://{host}:8989/api/v1", {**PROXY, "no_proxy": "other"}) is None
+        assert select_proxy_for_url(f"{scheme}://{host}:8989/api/v1", {**PROXY, "no_proxy": "other"}) is None
 
 
 @pytest.mark.parametrize(
@@ -78,14 +78,14 @@ def test_no_proxy_is_asked_for_a_server_on_this_machine(host: str) -> None:
 def test_hosts_in_no_proxy_are_reached_directly(entry: str, direct: list[str], by_proxy: list[str]) -> None:
     for name in ("no_proxy", "NO_PROXY"):
         environ = {**PROXY, name: entry}
-        assert [host for host in direct if proxy_for(f"https://{host}/x", environ)] == []
-        assert [host for host in by_proxy if not proxy_for(f"https://{host}/x", environ)] == []
+        assert [host for host in direct if select_proxy_for_url(f"https://{host}/x", environ)] == []
+        assert [host for host in by_proxy if not select_proxy_for_url(f"https://{host}/x", environ)] == []
 
 
 def test_of_two_lists_of_exceptions_the_one_that_counts_is_named() -> None:
-    found = proxy_for("https://b.test", {**PROXY, "no_proxy": "a.test", "NO_PROXY": "b.test"})
+    found = select_proxy_for_url("https://b.test", {**PROXY, "no_proxy": "a.test", "NO_PROXY": "b.test"})
     assert found is not None
-    assert found.exceptions == "no_proxy"
+    assert found.no_proxy_variable == "no_proxy"
 
 
 @pytest.mark.parametrize(
@@ -106,9 +106,9 @@ def test_of_two_lists_of_exceptions_the_one_that_counts_is_named() -> None:
 def test_a_proxy_that_can_not_be_used_is_told_with_its_variable_and_only_if_it_would_be_used(value: str) -> None:
     environ = {"ALL_PROXY": value, "NO_PROXY": "corp.test"}
     with pytest.raises(ProxyUnusable, match=r"^ALL_PROXY ") as caught:
-        proxy_for("https://ca.example", environ)
+        select_proxy_for_url("https://ca.example", environ)
     assert "hu" not in str(caught.value)
-    assert proxy_for("https://corp.test", environ) is None
-    assert proxy_for("http://127.0.0.1:8989", environ) is None
-    usable = proxy_for("https://ca.example", {**environ, "https_proxy": "http://p:1"})
+    assert select_proxy_for_url("https://corp.test", environ) is None
+    assert select_proxy_for_url("http://127.0.0.1:8989", environ) is None
+    usable = select_proxy_for_url("https://ca.example", {**environ, "https_proxy": "http://p:1"})
     assert usable == ("http://p:1", "https_proxy", "NO_PROXY")

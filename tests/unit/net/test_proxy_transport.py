@@ -14,13 +14,13 @@ import pytest
 import trio
 import trustme
 
-from acme_manager.agent.server.client import foreign
-from acme_manager.net.errors import causes
-from acme_manager.net.pool import Connections
+from acme_manager.agent.server.client import describe_unexpected_response
+from acme_manager.net.errors import iter_error_chain
+from acme_manager.net.pool import ProxyAwareHttpTransport
 from acme_manager.net.proxy_config import ProxyUnusable
-from acme_manager.net.proxy_transport import _password
-from acme_manager.net.tls import FollowedTrust, client_tls
-from acme_manager.util.files import replace_text
+from acme_manager.net.proxy_transport import _get_proxy_auth_state
+from acme_manager.net.tls import ReloadingSslContext, create_client_tls_context
+from acme_manager.util.files import write_text_atomically
 
 WRONG = "407 Proxy Authentication Required"
 
@@ -66,7 +66,7 @@ async def ask(
     environ: Mapping[str, str], url: str = "https://ca.example/dir", tls: ssl.SSLContext | None = None
 ) -> str:
     """Return why there is no answer. Each caller has connections of its own, as our parts do."""
-    wire = Connections(tls or client_tls(), environ, most=2, idle=5)
+    wire = ProxyAwareHttpTransport(tls or create_client_tls_context(), environ, max_connections=2, idle_timeout=5)
     with pytest.raises(httpx.ProxyError) as caught:
         async with httpx.AsyncClient(transport=wire) as client:
             await client.get(url)
@@ -86,7 +86,7 @@ async def test_a_password_that_the_proxy_refuses_is_sent_once_whoever_needs_it_a
         await ask(proxy.variable("svc-acme:another@"))
         assert proxy.passwords == 2
 
-        _password(proxy.variable()["HTTPS_PROXY"]).refused_until = trio.current_time()
+        _get_proxy_auth_state(proxy.variable()["HTTPS_PROXY"]).rejected_until = trio.current_time()
         await ask(proxy.variable())
         assert proxy.passwords == 3
 
@@ -123,10 +123,12 @@ async def test_what_the_proxy_refuses_is_told_as_its_refusal(status: str, told: 
 @pytest.mark.parametrize("status", ["403 Forbidden", "503 Service Unavailable"])
 async def test_an_agent_without_tls_learns_that_the_answer_may_be_the_proxy_s(status: str) -> None:
     async with company(status) as proxy:
-        wire = Connections(client_tls(), proxy.variable(""), most=1, idle=5)
+        wire = ProxyAwareHttpTransport(
+            create_client_tls_context(), proxy.variable(""), max_connections=1, idle_timeout=5
+        )
         async with httpx.AsyncClient(transport=wire) as client:
             answer = await client.get("http://acme.example/api/v1/token/self")
-    assert foreign(answer) == (
+    assert describe_unexpected_response(answer) == (
         f"http://acme.example/api/v1/token/self answered with nothing (HTTP status {status[:3]}); http_proxy specifies "
         f"the proxy localhost:{proxy.port}, which may have answered itself; list acme.example in NO_PROXY if it can be "
         "reached directly"
@@ -164,16 +166,20 @@ async def test_a_proxy_s_new_ca_is_trusted_without_a_restart_once_its_root_is_in
 ) -> None:
     ca, server, roots = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), tmp_path / "roots"
     ca.issue_cert("localhost").configure_cert(server)
-    replace_text(roots, trustme.CA().cert_pem.bytes().decode())
+    write_text_atomically(roots, trustme.CA().cert_pem.bytes().decode())
     if whose == "the system's":
         monkeypatch.setenv("SSL_CERT_FILE", str(roots))
-    tls = client_tls() if whose == "the system's" else FollowedTrust(partial(client_tls, roots), roots)
+    tls = (
+        create_client_tls_context()
+        if whose == "the system's"
+        else ReloadingSslContext(partial(create_client_tls_context, roots), roots)
+    )
     async with company("403 Forbidden", server) as proxy:
-        wire = Connections(tls, proxy.variable("", "https"), most=1, idle=0)
+        wire = ProxyAwareHttpTransport(tls, proxy.variable("", "https"), max_connections=1, idle_timeout=0)
         async with httpx.AsyncClient(transport=wire) as client:
             with pytest.raises(httpx.ProxyError, match="is not trusted"):
                 await client.get("https://ca.example")
-            replace_text(roots, ca.cert_pem.bytes().decode())
+            write_text_atomically(roots, ca.cert_pem.bytes().decode())
             with pytest.raises(httpx.ProxyError, match="denies access"):
                 await client.get("https://ca.example")
 
@@ -183,11 +189,15 @@ async def test_the_certificate_of_a_proxy_is_not_taken_for_that_of_the_server() 
     trustme.CA().issue_cert("localhost").configure_cert(server)
     async with (
         company("403 Forbidden", server) as proxy,
-        httpx.AsyncClient(transport=Connections(client_tls(), proxy.variable("", "https"), most=1, idle=0)) as client,
+        httpx.AsyncClient(
+            transport=ProxyAwareHttpTransport(
+                create_client_tls_context(), proxy.variable("", "https"), max_connections=1, idle_timeout=0
+            )
+        ) as client,
     ):
         with pytest.raises(httpx.ProxyError) as caught:
             await client.get("https://ca.example")
-    assert not [one for one in causes(caught.value) if isinstance(one, ssl.SSLError)]
+    assert not [one for one in iter_error_chain(caught.value) if isinstance(one, ssl.SSLError)]
 
 
 async def test_a_proxy_that_looks_into_tls_is_trusted_with_its_ca() -> None:
@@ -211,12 +221,18 @@ async def test_a_proxy_that_looks_into_tls_is_trusted_with_its_ca() -> None:
     async with trio.open_nursery() as nursery:
         listeners = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
         environ = Company(port=listeners[0].socket.getsockname()[1]).variable()
-        async with httpx.AsyncClient(transport=Connections(client_tls(), environ, most=1, idle=0)) as client:
+        async with httpx.AsyncClient(
+            transport=ProxyAwareHttpTransport(create_client_tls_context(), environ, max_connections=1, idle_timeout=0)
+        ) as client:
             with pytest.raises(httpx.ConnectError, match=r"^its TLS certificate is not trusted \(unable to get"):
                 await client.get("https://ca.example/dir")
-        async with httpx.AsyncClient(transport=Connections(trusting, environ, most=1, idle=0)) as client:
+        async with httpx.AsyncClient(
+            transport=ProxyAwareHttpTransport(trusting, environ, max_connections=1, idle_timeout=0)
+        ) as client:
             assert (await client.get("https://ca.example/dir")).text == "ok"
-        named = FollowedTrust(lambda: trusting, server_name="ca.example")
-        async with httpx.AsyncClient(transport=Connections(named, environ, most=1, idle=0)) as client:
+        named = ReloadingSslContext(lambda: trusting, server_name="ca.example")
+        async with httpx.AsyncClient(
+            transport=ProxyAwareHttpTransport(named, environ, max_connections=1, idle_timeout=0)
+        ) as client:
             assert (await client.get("https://alias.example/dir")).text == "ok"
         nursery.cancel_scope.cancel()

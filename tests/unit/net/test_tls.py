@@ -17,16 +17,16 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import NameOID
 from structlog.testing import capture_logs
 
-from acme_manager.agent.flags import ClientFlags
-from acme_manager.agent.server.credentials import access
-from acme_manager.api.tls import new_server_context, shake_hands
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.server.credentials import build_connection_settings
+from acme_manager.api.tls import create_empty_server_ssl_context, perform_in_memory_handshake
 from acme_manager.config.model import IssuerConfig
 from acme_manager.config.ui import OidcConfig
 from acme_manager.http01 import s3
-from acme_manager.issuance.transport import tls_context
-from acme_manager.net.tls import client_tls
+from acme_manager.issuance.transport import create_ca_tls_context
+from acme_manager.net.tls import create_client_tls_context
 from acme_manager.oidc import provider
-from acme_manager.util.files import replace_text
+from acme_manager.util.files import write_text_atomically
 
 NOW = datetime.now(UTC)  # noqa: TID251
 
@@ -63,67 +63,71 @@ def python(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def _issuer(root: Path) -> ssl.SSLContext:
-    return tls_context(IssuerConfig(name="ca", ca_dir_url="https://ca.example", ca_bundle=root), {})
+    return create_ca_tls_context(IssuerConfig(name="ca", ca_dir_url="https://ca.example", ca_bundle=root), {})
 
 
 def _lego(root: Path) -> ssl.SSLContext:
-    return tls_context(IssuerConfig(name="ca", ca_dir_url="https://ca.example"), {"LEGO_CA_CERTIFICATES": str(root)})
+    return create_ca_tls_context(
+        IssuerConfig(name="ca", ca_dir_url="https://ca.example"), {"LEGO_CA_CERTIFICATES": str(root)}
+    )
 
 
 def _oidc(root: Path) -> ssl.SSLContext:
-    return provider.tls_context(OidcConfig(issuer_url="https://id.example", client_id="x", ca_file=root))
+    return provider.create_provider_tls_context(
+        OidcConfig(issuer_url="https://id.example", client_id="x", ca_file=root)
+    )
 
 
 def _agent(root: Path) -> ssl.SSLContext:
-    flags = ClientFlags(tls_ca_file=str(root), manager_url="https://localhost/api/v1", manager_token="x")
-    found = access(flags, {}).tls
+    flags = AgentFlags(tls_ca_file=str(root), manager_url="https://localhost/api/v1", manager_token="x")
+    found = build_connection_settings(flags, {}).tls
     assert found is not None
     return found
 
 
 @pytest.mark.usefixtures("python")
-@pytest.mark.parametrize("context", [client_tls, _issuer, _lego, _oidc, _agent, s3._trust])
+@pytest.mark.parametrize("context", [create_client_tls_context, _issuer, _lego, _oidc, _agent, s3._get_tls_context])
 def test_the_root_that_a_user_names_is_enough_also_if_it_is_of_an_older_kind(
     house: Path, context: Callable[[Path], ssl.SSLContext]
 ) -> None:
-    server = new_server_context()
+    server = create_empty_server_ssl_context()
     server.load_cert_chain(house / "server", house / "key")
-    assert shake_hands(server, context(house / "ca"), "localhost")
+    assert perform_in_memory_handshake(server, context(house / "ca"), "localhost")
     with pytest.raises(ssl.SSLCertVerificationError, match="Hostname mismatch"):
-        shake_hands(server, context(house / "ca"), "elsewhere.example")
+        perform_in_memory_handshake(server, context(house / "ca"), "elsewhere.example")
 
 
-@pytest.mark.parametrize("context", [_issuer, _lego, s3._trust])
+@pytest.mark.parametrize("context", [_issuer, _lego, s3._get_tls_context])
 def test_a_file_with_roots_counts_from_the_next_connection_after_its_replacement(
     house: Path, context: Callable[[Path], ssl.SSLContext]
 ) -> None:
-    server, roots = new_server_context(), house / "roots"
+    server, roots = create_empty_server_ssl_context(), house / "roots"
     server.load_cert_chain(house / "server", house / "key")
     ca, other = (house / "ca").read_text(), trustme.CA().cert_pem.bytes().decode()
     with capture_logs() as log:
         kept = context(roots)
     assert "No such file" in log[0]["error"]
     with pytest.raises(ssl.SSLCertVerificationError):
-        shake_hands(server, kept, "localhost")
-    replace_text(roots, other)
+        perform_in_memory_handshake(server, kept, "localhost")
+    write_text_atomically(roots, other)
     with pytest.raises(ssl.SSLCertVerificationError):
-        shake_hands(server, kept, "localhost")
-    replace_text(roots, ca)
-    assert shake_hands(server, kept, "localhost")
-    replace_text(roots, "no certificate")
+        perform_in_memory_handshake(server, kept, "localhost")
+    write_text_atomically(roots, ca)
+    assert perform_in_memory_handshake(server, kept, "localhost")
+    write_text_atomically(roots, "no certificate")
     with capture_logs() as log:
-        assert shake_hands(server, kept, "localhost")
+        assert perform_in_memory_handshake(server, kept, "localhost")
     assert [one["event"].partition(";")[0] for one in log] == ["can't read the changed CA bundle"]
-    replace_text(roots, other)
+    write_text_atomically(roots, other)
     with pytest.raises(ssl.SSLCertVerificationError):
-        shake_hands(server, kept, "localhost")
+        perform_in_memory_handshake(server, kept, "localhost")
 
 
 @pytest.mark.usefixtures("python")
 def test_clients_of_an_older_private_ca_are_accepted(house: Path) -> None:
-    server, client = new_server_context(), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server, client = create_empty_server_ssl_context(), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     for context in (server, client):
         context.load_cert_chain(house / "server", house / "key")
         context.load_verify_locations(house / "ca")
     server.verify_mode = ssl.CERT_REQUIRED
-    assert shake_hands(server, client, "localhost")
+    assert perform_in_memory_handshake(server, client, "localhost")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from markdown_it import MarkdownIt
 
-from acme_manager.notifiers.apprise_program import escaped, inert
-from acme_manager.notifiers.send import MessageFailed, masked, signature
+from acme_manager.notifiers.apprise_program import escape_markdown, neutralize_mentions_and_links
+from acme_manager.notifiers.send import NotificationFailed, compute_webhook_signature, mask_url_secrets
 
 
 @pytest.mark.parametrize(
@@ -21,7 +21,7 @@ from acme_manager.notifiers.send import MessageFailed, masked, signature
     ],
 )
 def test_errors_have_no_part_of_an_address_that_may_be_secret(url: str, said: str, shown: str) -> None:
-    assert masked(said, url) == shown
+    assert mask_url_secrets(said, url) == shown
 
 
 def test_the_signature_is_that_of_standard_webhooks() -> None:
@@ -29,12 +29,12 @@ def test_the_signature_is_that_of_standard_webhooks() -> None:
     body = b'{"test": 2432232314}'
     secret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
     expected = "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE="
-    assert signature(secret, "msg_p5jXN8AQM9LWM0D4loKWxJek", 1614265330, body) == expected
+    assert compute_webhook_signature(secret, "msg_p5jXN8AQM9LWM0D4loKWxJek", 1614265330, body) == expected
 
 
 def test_a_secret_that_is_not_one_is_refused_with_what_makes_one() -> None:
-    with pytest.raises(MessageFailed, match="openssl rand"):
-        signature("whsec_no base64", "id", 0, b"")
+    with pytest.raises(NotificationFailed, match="openssl rand"):
+        compute_webhook_signature("whsec_no base64", "id", 0, b"")
 
 
 NAMES = (
@@ -54,7 +54,11 @@ NAMES = (
 
 @pytest.mark.parametrize("name", NAMES)
 def test_a_name_is_text_where_a_service_reads_markdown(name: str) -> None:
-    blocks = MarkdownIt("commonmark", {"html": False}).enable("strikethrough").parse(escaped(inert(name)))
+    blocks = (
+        MarkdownIt("commonmark", {"html": False})
+        .enable("strikethrough")
+        .parse(escape_markdown(neutralize_mentions_and_links(name)))
+    )
     assert [one.type for one in blocks] == ["paragraph_open", "inline", "paragraph_close"]
     parts = blocks[1].children or []
     assert {one.type for one in parts} <= {"text", "text_special"}
@@ -63,13 +67,16 @@ def test_a_name_is_text_where_a_service_reads_markdown(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["@everyone", "(@here)", "<!channel>", "<@U123>", "<users/all>", "[a](https://b)"])
 def test_nothing_that_services_look_for_is_left_in_a_name(name: str) -> None:
-    assert name.strip("()") not in inert(name)
+    assert name.strip("()") not in neutralize_mentions_and_links(name)
 
 
 def test_mattermost_makes_no_link_of_what_slack_would_take_for_one() -> None:
-    assert escaped(inert("<https://x.example|log in>")) == "<\u200bhttps://x.example\\|log in>"
+    assert (
+        escape_markdown(neutralize_mentions_and_links("<https://x.example|log in>"))
+        == "<\u200bhttps://x.example\\|log in>"
+    )
 
 
 def test_addresses_stay_as_they_are() -> None:
     said = "Details: https://acme.example.com/ui/certificate?owner=a_b&name=*.example.com, ask joe@example.com, 1 < 2"
-    assert escaped(inert(said)) == said
+    assert escape_markdown(neutralize_mentions_and_links(said)) == said

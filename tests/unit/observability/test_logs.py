@@ -17,7 +17,7 @@ import requests
 import structlog
 from structlog.testing import capture_logs
 
-from acme_manager.errors import COMMAND_LINE, wrong_flag, wrong_setting
+from acme_manager.errors import COMMAND_LINE_SOURCE, make_flag_error, make_setting_error
 from acme_manager.observability import logs
 
 
@@ -45,7 +45,7 @@ def out() -> Any:
 
 
 def test_a_logfmt_line_begins_with_time_caller_level_and_message(out: Any) -> None:
-    logs.configure("info", "logfmt", out)
+    logs.configure_logging("info", "logfmt", out)
     structlog.get_logger("x").info("server ready", url="http://127.0.0.1:8989", count=2)
     assert re.fullmatch(
         r"ts=\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d+Z caller=x level=info "
@@ -55,7 +55,7 @@ def test_a_logfmt_line_begins_with_time_caller_level_and_message(out: Any) -> No
 
 
 def test_a_json_line_has_the_same_fields(out: Any) -> None:
-    logs.configure("info", "json", out)
+    logs.configure_logging("info", "json", out)
     structlog.get_logger().warning("slow", seconds=1.5, names=["a"], cause=ValueError("x"))
     line = json.loads(out.last)
     assert list(line) == ["ts", "caller", "level", "msg", "seconds", "names", "cause"]
@@ -91,27 +91,27 @@ def test_a_json_line_has_the_same_fields(out: Any) -> None:
     ],
 )
 def test_a_value_is_quoted_when_it_could_be_misread(out: Any, value: object, shown: str) -> None:
-    logs.configure("info", "logfmt", out)
+    logs.configure_logging("info", "logfmt", out)
     structlog.get_logger().info("x", value=value)
     assert out.last.rstrip("\n").partition(" value=")[2] == shown
 
 
 @pytest.mark.parametrize("format", ["logfmt", "json"])
 def test_times_are_as_in_rfc_3339(out: Any, format: str) -> None:
-    logs.configure("info", format, out)
+    logs.configure_logging("info", format, out)
     structlog.get_logger().info("?", at=datetime(2026, 2, 9, 11, 9, 1, 250000, UTC))
     assert "2026-02-09T11:09:01+00:00" in out.last
 
 
 def test_a_key_can_not_break_a_line(out: Any) -> None:
-    logs.configure("info", "logfmt", out)
+    logs.configure_logging("info", "logfmt", out)
     structlog.get_logger().info("x", **{"a b=\n": 1})
     assert out.last.endswith(" a_b__=1\n")
 
 
 @pytest.mark.parametrize("format", ["logfmt", "json"])
 def test_an_exception_is_one_field_of_one_line(out: Any, format: str) -> None:
-    logs.configure("info", format, out)
+    logs.configure_logging("info", format, out)
     try:
         raise ExceptionGroup("both", [ValueError("one"), KeyError("two")])
     except ExceptionGroup:
@@ -123,7 +123,7 @@ def test_an_exception_is_one_field_of_one_line(out: Any, format: str) -> None:
 
 
 def test_records_of_libraries_take_the_same_way(out: Any) -> None:
-    logs.configure("info", "logfmt", out)
+    logs.configure_logging("info", "logfmt", out)
     try:
         raise ValueError("inside")
     except ValueError:
@@ -136,14 +136,14 @@ def test_records_of_libraries_take_the_same_way(out: Any) -> None:
 def test_a_record_that_can_not_be_formatted_does_not_end_the_program(
     out: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    logs.configure("info", "logfmt", out)
+    logs.configure_logging("info", "logfmt", out)
     logging.getLogger("library").warning("%d", "not a number")
     assert out.writes == []
     assert "Logging error" in capsys.readouterr().err
 
 
 def test_libraries_that_log_each_request_are_quiet_below_warning(out: Any) -> None:
-    logs.configure("debug", "logfmt", out)
+    logs.configure_logging("debug", "logfmt", out)
     logging.getLogger("httpx").info("HTTP Request: GET https://…")
     assert out.writes == []
     logging.getLogger("httpx").warning("odd")
@@ -162,7 +162,7 @@ def test_libraries_that_log_each_request_are_quiet_below_warning(out: Any) -> No
     ],
 )
 def test_the_level_decides_what_is_shown(out: Any, level: str, shown: list[str]) -> None:
-    logs.configure(level, "logfmt", out)
+    logs.configure_logging(level, "logfmt", out)
     for name in ("debug", "info", "warning", "error"):
         getattr(structlog.get_logger(), name)(name)
         logging.getLogger("library").log(getattr(logging, name.upper()), name)
@@ -171,7 +171,7 @@ def test_the_level_decides_what_is_shown(out: Any, level: str, shown: list[str])
 
 
 def test_any_format_but_json_is_logfmt(out: Any) -> None:
-    logs.configure("info", "xml", out)
+    logs.configure_logging("info", "xml", out)
     structlog.get_logger().info("x")
     assert out.last.startswith("ts=")
 
@@ -181,7 +181,7 @@ def test_any_format_but_json_is_logfmt(out: Any) -> None:
 )
 @pytest.mark.parametrize("format", ["logfmt", "json"])
 def test_the_value_of_a_key_that_names_a_secret_is_masked(out: Any, key: str, format: str) -> None:
-    logs.configure("info", format, out)
+    logs.configure_logging("info", format, out)
     structlog.contextvars.bind_contextvars(**{key: "planted-1"})
     structlog.get_logger().info("x", headers={key: "planted-2", "inner": {key: "planted-3"}, "host": "shown"})
     structlog.get_logger().bind(**{key: "planted-4"}).info("x")
@@ -192,14 +192,14 @@ def test_the_value_of_a_key_that_names_a_secret_is_masked(out: Any, key: str, fo
 
 
 def test_context_variables_are_fields(out: Any) -> None:
-    logs.configure("info", "logfmt", out)
+    logs.configure_logging("info", "logfmt", out)
     with structlog.contextvars.bound_contextvars(request_id="req_1"):
         structlog.get_logger().info("x")
     assert " request_id=req_1" in out.last
 
 
 def test_a_line_that_is_filtered_out_reaches_no_processor(out: Any) -> None:
-    logs.configure("info", "logfmt", out)
+    logs.configure_logging("info", "logfmt", out)
 
     class Costly:
         def __str__(self) -> str:
@@ -211,7 +211,7 @@ def test_a_line_that_is_filtered_out_reaches_no_processor(out: Any) -> None:
 
 def test_a_real_stream_gets_whole_lines(out: Any) -> None:
     stream = io.BytesIO()
-    logs.configure("info", "logfmt", stream)
+    logs.configure_logging("info", "logfmt", stream)
     structlog.get_logger().info("one")
     structlog.get_logger().info("two")
     assert [line.partition(b"msg=")[2] for line in stream.getvalue().splitlines()] == [b"one", b"two"]
@@ -224,7 +224,7 @@ def test_the_journal_knows_the_level_of_each_line(format: str, tmp_path: Path, m
         for reader, marks in ((f"{status.st_dev}:{status.st_ino}", ["<7>", "<4>", "<3>", "<3>"]), ("1:2", [""] * 4)):
             journal.truncate(0)
             monkeypatch.setenv("JOURNAL_STREAM", reader)
-            logs.configure("debug", format, journal)
+            logs.configure_logging("debug", format, journal)
             log = structlog.get_logger()
             log.debug("it")
             log.warning("it")
@@ -239,13 +239,13 @@ def test_a_reader_that_has_gone_does_not_end_what_was_going_on(out: Any) -> None
         def flush(self) -> None:
             raise BrokenPipeError
 
-    logs.configure("info", "logfmt", Gone())  # type: ignore[arg-type]
+    logs.configure_logging("info", "logfmt", Gone())  # type: ignore[arg-type]
     structlog.get_logger().info("x")
     logging.getLogger("library").warning("x")
 
 
 def test_a_value_that_json_can_not_hold_does_not_end_what_was_going_on(out: Any) -> None:
-    logs.configure("info", "json", out)
+    logs.configure_logging("info", "json", out)
     structlog.get_logger().info("x", value=[{("a", 1): 2, "b": {1}}])
     assert json.loads(out.last)["value"] == [{"b": "{1}"}]
 
@@ -269,7 +269,7 @@ def _by_requests(value: str) -> None:
 def test_a_header_that_a_library_can_not_send_is_masked_wherever_its_error_is_logged(
     out: Any, send: Callable[[str], None], value: str
 ) -> None:
-    logs.configure("info", "logfmt", out)
+    logs.configure_logging("info", "logfmt", out)
     log = structlog.get_logger()
     with pytest.raises(Exception, match="hush") as caught:
         send(value)
@@ -284,11 +284,11 @@ def test_a_header_that_a_library_can_not_send_is_masked_wherever_its_error_is_lo
 def test_a_wrong_flag_of_a_service_is_told_with_the_place_of_its_flags(monkeypatch: pytest.MonkeyPatch) -> None:
     def sources() -> list[str]:
         with capture_logs() as found:
-            for error in (wrong_flag("-x", "is wrong"), wrong_setting("common.x", "is wrong")):
-                logs.log_complaints(structlog.get_logger(), error)
+            for error in (make_flag_error("-x", "is wrong"), make_setting_error("common.x", "is wrong")):
+                logs.log_config_errors(structlog.get_logger(), error)
         return [one["source"] for one in found]
 
     monkeypatch.delenv("FLAGS", raising=False)
-    assert sources() == [COMMAND_LINE, "config.yml"]
+    assert sources() == [COMMAND_LINE_SOURCE, "config.yml"]
     monkeypatch.setenv("FLAGS", "-x")
-    assert sources() == [f"{COMMAND_LINE} (FLAGS in /etc/default)", "config.yml"]
+    assert sources() == [f"{COMMAND_LINE_SOURCE} (FLAGS in /etc/default)", "config.yml"]

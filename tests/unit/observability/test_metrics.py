@@ -4,12 +4,14 @@ from prometheus_client import CollectorRegistry, Counter, generate_latest
 from prometheus_client.exposition import choose_encoder
 
 from acme_manager import __version__
-from acme_manager.observability.metrics import ExactCounter, new_registry
+from acme_manager.observability.metrics import ExactNameCounter, create_metrics_registry
 
 
 def test_the_registry_tells_the_version_under_the_label_names_that_dashboards_know() -> None:
     (sample,) = next(
-        family.samples for family in new_registry("server").collect() if family.name == "acme_manager_server_build_info"
+        family.samples
+        for family in create_metrics_registry("server").collect()
+        if family.name == "acme_manager_server_build_info"
     )
     assert sample.value == 1
     assert sample.labels["version"] == __version__
@@ -19,7 +21,7 @@ def test_the_registry_tells_the_version_under_the_label_names_that_dashboards_kn
 
 def test_registries_are_independent_and_counters_are_one_series_each() -> None:
     for _ in range(2):
-        registry = new_registry("client")
+        registry = create_metrics_registry("client")
         Counter("acme_manager_x", "x", registry=registry).inc()
         text = generate_latest(registry).decode()
         assert "process_resident_memory_bytes" in text
@@ -29,7 +31,7 @@ def test_registries_are_independent_and_counters_are_one_series_each() -> None:
 
 def test_an_exact_counter_keeps_its_name_in_both_formats() -> None:
     registry = CollectorRegistry()
-    counter = ExactCounter("acme_manager_x_created", "x", registry)
+    counter = ExactNameCounter("acme_manager_x_created", "x", registry)
     counter.inc()
     for accept in ("text/plain", "application/openmetrics-text; version=1.0.0"):
         encoder, _ = choose_encoder(accept)

@@ -15,11 +15,11 @@ from joserfc.jwk import ECKey, OctKey, OKPKey, RSAKey
 from trio.testing import MockClock
 
 from acme_manager.config.ui import OidcConfig
-from acme_manager.domain.session import Identity
-from acme_manager.errors import LoginFailed, ProviderUnavailable
-from acme_manager.oidc.attempt import LoginAttempt, new_attempt
-from acme_manager.oidc.provider import OpenIdProvider, tls_context
-from acme_manager.oidc.providers import OpenIdProviders
+from acme_manager.domain.session import OidcIdentity
+from acme_manager.errors import IdentityProviderUnavailable, LoginFailed
+from acme_manager.oidc.attempt import OidcLoginAttempt, generate_login_attempt
+from acme_manager.oidc.provider import OidcClient, create_provider_tls_context
+from acme_manager.oidc.providers import OidcClientCache
 from tests.fakes.oidc import CLIENT_ID, CLIENT_SECRET, ISSUER, NOW, REDIRECT_URI, FakeProvider, FixedClock
 
 CONFIG = OidcConfig(issuer_url=ISSUER, client_id=CLIENT_ID, client_secret=CLIENT_SECRET)
@@ -32,20 +32,22 @@ class Bench:
 
     fake: FakeProvider = attrs.field(factory=lambda: FakeProvider(key=P256))
     config: OidcConfig = CONFIG
-    attempt: LoginAttempt = attrs.field(factory=new_attempt)
-    provider: OpenIdProvider = attrs.field(init=False)
+    attempt: OidcLoginAttempt = attrs.field(factory=generate_login_attempt)
+    provider: OidcClient = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.provider = OpenIdProvider(self.config, {}, FixedClock(), self.fake)
+        self.provider = OidcClient(self.config, {}, FixedClock(), self.fake)
 
     async def link(self) -> str:
         one = self.attempt
-        return await self.provider.authorization_url(one.state, one.nonce, one.challenge, REDIRECT_URI)
+        return await self.provider.build_authorization_url(one.state, one.nonce, one.challenge, REDIRECT_URI)
 
-    async def log_in(self, *, verifier: str = "") -> Identity:
+    async def log_in(self, *, verifier: str = "") -> OidcIdentity:
         code = self.fake.authorize(await self.link())
         one = self.attempt
-        return (await self.provider.exchange(code, verifier or one.verifier, REDIRECT_URI, one.nonce))[0]
+        return (
+            await self.provider.exchange_code_for_identity(code, verifier or one.verifier, REDIRECT_URI, one.nonce)
+        )[0]
 
 
 @pytest.fixture
@@ -58,7 +60,7 @@ def bench() -> Bench:
 
 async def test_somebody_who_logs_in_is_known_by_name_and_groups(bench: Bench) -> None:
     identity = await bench.log_in()
-    assert identity == Identity(
+    assert identity == OidcIdentity(
         subject="alice-1",
         username="alice",
         groups=("web-team", "admins"),
@@ -191,14 +193,14 @@ async def test_a_header_with_more_in_it_than_we_know_is_read(bench: Bench) -> No
 
 
 async def test_logging_out_goes_to_the_provider_where_it_offers_that(bench: Bench) -> None:
-    url = await bench.provider.logout_url("https://acme.example/ui/")
+    url = await bench.provider.build_logout_url("https://acme.example/ui/")
     assert url is not None
     assert httpx.URL(url).path == "/realm/logout"
     expected = {"client_id": CLIENT_ID, "post_logout_redirect_uri": "https://acme.example/ui/"}
     assert dict(httpx.URL(url).params) == expected
-    with_hint = await bench.provider.logout_url("https://acme.example/ui/", "e30.e30.x")
+    with_hint = await bench.provider.build_logout_url("https://acme.example/ui/", "e30.e30.x")
     assert dict(httpx.URL(str(with_hint)).params) == expected | {"id_token_hint": "e30.e30.x"}
-    assert await Bench(FakeProvider(metadata={"end_session_endpoint": None})).provider.logout_url("x") is None
+    assert await Bench(FakeProvider(metadata={"end_session_endpoint": None})).provider.build_logout_url("x") is None
 
 
 # --- what is kept ------------------------------------------------------------------------------------------------
@@ -242,11 +244,11 @@ async def test_a_key_that_is_not_published_is_looked_for_once(bench: Bench) -> N
 
 
 async def test_another_configuration_means_another_provider() -> None:
-    providers = OpenIdProviders(FixedClock(), FakeProvider())
-    first = providers.of(CONFIG, {})
-    assert providers.of(attrs.evolve(CONFIG), {}) is first
-    assert providers.of(attrs.evolve(CONFIG, label="new"), {}) is not first
-    assert providers.of(CONFIG, {"HTTPS_PROXY": "p"}) is not providers.of(CONFIG, {})
+    providers = OidcClientCache(FixedClock(), FakeProvider())
+    first = providers.get_client(CONFIG, {})
+    assert providers.get_client(attrs.evolve(CONFIG), {}) is first
+    assert providers.get_client(attrs.evolve(CONFIG, label="new"), {}) is not first
+    assert providers.get_client(CONFIG, {"HTTPS_PROXY": "p"}) is not providers.get_client(CONFIG, {})
 
 
 # --- ID tokens that are refused ----------------------------------------------------------------------------------
@@ -363,7 +365,7 @@ async def test_a_code_is_good_for_who_has_asked_for_it_only(bench: Bench) -> Non
     with pytest.raises(
         LoginFailed, match=r"its page was loaded twice: log in again \(invalid_grant: no such"
     ) as caught:
-        await bench.log_in(verifier=new_attempt().verifier)
+        await bench.log_in(verifier=generate_login_attempt().verifier)
     assert_no_secret(bench, str(caught.value))
     assert "code-0" not in str(caught.value)
 
@@ -409,7 +411,7 @@ async def test_a_provider_that_is_not_there_is_named(
 ) -> None:
     bench.fake.claims = {"groups": None}
     bench.fake.answers[last] = answer
-    with pytest.raises(ProviderUnavailable, match=message) as caught:
+    with pytest.raises(IdentityProviderUnavailable, match=message) as caught:
         await bench.log_in()
     assert "https://login.example/realm/" in str(caught.value)
     assert_no_secret(bench, str(caught.value))
@@ -417,7 +419,7 @@ async def test_a_provider_that_is_not_there_is_named(
 
 async def test_a_provider_that_is_too_slow_is_not_waited_for(bench: Bench, autojump_clock: MockClock) -> None:
     bench.fake.delay = 3600
-    with pytest.raises(ProviderUnavailable, match="did not respond within 10 s"):
+    with pytest.raises(IdentityProviderUnavailable, match="did not respond within 10 s"):
         await bench.link()
 
 
@@ -444,13 +446,15 @@ async def test_a_provider_that_is_too_slow_is_not_waited_for(bench: Bench, autoj
 async def test_a_provider_that_says_something_unusable_of_itself_is_not_used(
     metadata: dict[str, Any], message: str
 ) -> None:
-    with pytest.raises(ProviderUnavailable, match=re.escape(message)):
+    with pytest.raises(IdentityProviderUnavailable, match=re.escape(message)):
         await Bench(FakeProvider(metadata=metadata)).link()
 
 
 async def test_a_provider_of_another_address_is_told_that_way(bench: Bench) -> None:
     bench.fake.answers["openid-configuration"] = httpx.Response(404, text="not here")
-    with pytest.raises(ProviderUnavailable, match=r"returned status 404 for GET .*: check ui\.oidc\.issuer_url"):
+    with pytest.raises(
+        IdentityProviderUnavailable, match=r"returned status 404 for GET .*: check ui\.oidc\.issuer_url"
+    ):
         await bench.link()
 
 
@@ -460,29 +464,31 @@ async def test_a_proxy_that_refuses_the_way_to_a_provider_is_quoted(bench: Bench
     with pytest.raises(LoginFailed, match=told):
         await bench.log_in()
     fresh = Bench(FakeProvider(answers={"openid-configuration": page}))
-    with pytest.raises(ProviderUnavailable, match=told):
+    with pytest.raises(IdentityProviderUnavailable, match=told):
         await fresh.link()
 
 
 async def test_userinfo_that_is_a_token_is_called_that() -> None:
     signed = httpx.Response(200, text="eyJhbGciOiJSUzI1NiJ9.eyJzdWIiOiJhIn0.c2ln")
     bench = Bench(FakeProvider(claims={"groups": None}, answers={"userinfo": signed}))
-    with pytest.raises(ProviderUnavailable, match="signed or encrypted token: configure the provider to send userinfo"):
+    with pytest.raises(
+        IdentityProviderUnavailable, match="signed or encrypted token: configure the provider to send userinfo"
+    ):
         await bench.log_in()
 
 
 def test_the_roots_to_trust_are_the_system_s_and_those_of_ca_file(tmp_path: Path) -> None:
     path = tmp_path / "ca.pem"
     trustme.CA(organization_name="Login").cert_pem.write_to_path(str(path))
-    with_file = tls_context(attrs.evolve(CONFIG, ca_file=path)).get_ca_certs()
-    without = tls_context(CONFIG).get_ca_certs()
+    with_file = create_provider_tls_context(attrs.evolve(CONFIG, ca_file=path)).get_ca_certs()
+    without = create_provider_tls_context(CONFIG).get_ca_certs()
     assert len(with_file) == len(without) + 1
 
 
 async def test_a_file_of_roots_that_has_gone_is_named(tmp_path: Path) -> None:
-    provider = OpenIdProvider(attrs.evolve(CONFIG, ca_file=tmp_path / "gone.pem"), {}, FixedClock())
-    with pytest.raises(ProviderUnavailable, match="No such file"):
-        await provider.logout_url("x")
+    provider = OidcClient(attrs.evolve(CONFIG, ca_file=tmp_path / "gone.pem"), {}, FixedClock())
+    with pytest.raises(IdentityProviderUnavailable, match="No such file"):
+        await provider.build_logout_url("x")
 
 
 def assert_no_secret(bench: Bench, text: str) -> None:
@@ -496,5 +502,7 @@ async def test_a_provider_that_is_not_trusted_may_be_behind_a_proxy() -> None:
     untrusted.verify_code, untrusted.verify_message = 20, "unable to get local issuer certificate"
     error.__cause__ = untrusted
     bench = Bench(FakeProvider(answers={"openid-configuration": error}))
-    with pytest.raises(ProviderUnavailable, match=r"set ui\.oidc\.ca_file to a file with that CA's root certificate$"):
+    with pytest.raises(
+        IdentityProviderUnavailable, match=r"set ui\.oidc\.ca_file to a file with that CA's root certificate$"
+    ):
         await bench.log_in()

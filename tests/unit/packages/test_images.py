@@ -9,10 +9,10 @@ from pathlib import Path
 
 import yaml
 
-from acme_manager.cli.goflags import read_or_exit
+from acme_manager.cli.goflags import parse_flags_or_exit
 from acme_manager.config.flags import Flags
 from acme_manager.storage.embedded import supervisor
-from acme_manager.workers.process import STOP_BUDGET
+from acme_manager.workers.process import SHUTDOWN_TIMEOUT_SECONDS
 from scripts.packages import images
 
 CONFIG = Path(__file__).parents[3] / "config"
@@ -60,16 +60,16 @@ def test_three_containers_find_each_other() -> None:
     services = yaml.safe_load((CONFIG / "containers/compose.yaml").read_text())["services"].values()
     addresses = [service["networks"]["ring"]["ipv4_address"] for service in services]
     for service in services:
-        flags = read_or_exit(Flags, "acme-manager-server", service["command"])
+        flags = parse_flags_or_exit(Flags, "acme-manager-server", service["command"])
         assert flags.ring_join_members.split(",") == [f"{address}:7946" for address in addresses]
 
 
 def test_the_pods_command_line_is_understood() -> None:
     documents = yaml.safe_load_all((CONFIG / "kubernetes/acme-manager.yaml").read_text())
     (pod,) = [one["spec"]["template"]["spec"] for one in documents if one["kind"] == "StatefulSet"]
-    flags = read_or_exit(Flags, "acme-manager-server", pod["containers"][0]["args"])
+    flags = parse_flags_or_exit(Flags, "acme-manager-server", pod["containers"][0]["args"])
     assert flags.ring_join_members == "acme-manager-ring:7946"
     serves_on = pod["containers"][0]["lifecycle"]["preStop"]["sleep"]["seconds"]
-    assert 0 < serves_on <= pod["terminationGracePeriodSeconds"] - STOP_BUDGET
+    assert 0 < serves_on <= pod["terminationGracePeriodSeconds"] - SHUTDOWN_TIMEOUT_SECONDS
     first = pod["containers"][0]["startupProbe"]  # until it succeeds, the others don't begin
-    assert first["periodSeconds"] * first["failureThreshold"] > 10 * supervisor._PATIENCE
+    assert first["periodSeconds"] * first["failureThreshold"] > 10 * supervisor._STARTUP_TIMEOUT_SECONDS

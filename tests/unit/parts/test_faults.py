@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from acme_manager.util.concurrency import background
+from acme_manager.util.concurrency import run_in_background
 from tests.parts import tls
 from tests.parts.faults import Answer, Cut, Delay, FaultProxy, HangUp, Hold, Reply, SpoilNonce, busy, fault_proxy
 from tests.parts.program import PATIENCE
@@ -55,7 +55,7 @@ async def upstream() -> AsyncIterator[Upstream]:
     async def serve() -> None:
         await trio.serve_listeners(server.answer, listeners)
 
-    async with background(serve):
+    async with run_in_background(serve):
         yield server
 
 
@@ -127,7 +127,7 @@ async def test_a_delay_without_end_never_answers(
         forward_clock.jump(PATIENCE)
 
     proxy.plan(Delay())
-    async with background(lose_patience):
+    async with run_in_background(lose_patience):
         with pytest.raises(httpx.ReadTimeout):
             await client.get("/a")
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from acme_manager.plugin_runner import plugin_file
+from acme_manager.plugin_runner import locate_shipped_plugin
 from tests.parts.preloaded import preloaded
 from tests.unit.plugins import helpers
 
@@ -19,8 +19,12 @@ def quick_starts(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
         yield
         return
     with (
-        preloaded(tmp_path_factory.mktemp(name), plugin_file(name), "import acme_manager.shipped_plugin") as script,
+        preloaded(
+            tmp_path_factory.mktemp(name), locate_shipped_plugin(name), "import acme_manager.shipped_plugin"
+        ) as script,
         pytest.MonkeyPatch.context() as patched,
     ):
-        patched.setattr(helpers, "plugin_file", lambda wanted: script if wanted == name else plugin_file(wanted))
+        patched.setattr(
+            helpers, "locate_shipped_plugin", lambda wanted: script if wanted == name else locate_shipped_plugin(wanted)
+        )
         yield

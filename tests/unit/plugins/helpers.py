@@ -10,7 +10,7 @@ from typing import Any
 import attrs
 import trio
 
-from acme_manager.plugin_runner import plugin_file
+from acme_manager.plugin_runner import locate_shipped_plugin
 
 NAME = "_acme-challenge.www.example.test."
 VALUE = "v" * 43
@@ -39,7 +39,7 @@ async def run(
 ) -> Outcome:
     """Run a plugin with this environment and no other. Whatever it does, it shows no secret."""
     done = await trio.run_process(
-        [sys.executable, "-I", str(plugin_file(plugin)), action, *arguments],
+        [sys.executable, "-I", str(locate_shipped_plugin(plugin)), action, *arguments],
         env=dict(env),
         stdin=json.dumps(stdin or {}).encode(),
         capture_stdout=True,

@@ -7,7 +7,7 @@ from pathlib import Path
 import attrs
 import pytest
 
-from acme_manager.util.concurrency import together
+from acme_manager.util.concurrency import map_concurrently
 from tests.parts.dns_apis import AcmeDns, acme_dns
 from tests.parts.faults import Answer, FaultProxy
 from tests.unit.plugins.helpers import NAME, VALUE, Outcome, Zones, good, run
@@ -66,7 +66,7 @@ async def test_a_new_domain_gets_an_account_and_its_administrator_a_line_for_the
 
 async def test_domains_that_register_at_once_all_stay_in_the_file(server: Server) -> None:
     domains = [f"h{number}.example.test" for number in range(5)]
-    await together(
+    await map_concurrently(
         lambda domain: run("acmedns", "present", f"_acme-challenge.{domain}.", VALUE, env=server.env()), domains
     )
     assert sorted(json.loads(server.file.read_text())) == domains

@@ -7,17 +7,17 @@ from collections.abc import Callable, Iterable
 
 import attrs
 
-from acme_manager.ring.election.fence import Candidate, Fence
-from acme_manager.ring.election.leadership import Leadership
+from acme_manager.ring.election.fence import ElectionPeer, FenceRecord
+from acme_manager.ring.election.leadership import ElectionStateMachine
 from acme_manager.ring.election.leases import LeaseConfig
 from acme_manager.ring.election.messages import (
     Effect,
+    FenceWriteOutcome,
     LeaderChanged,
     LostLeadership,
     ReadFence,
-    Send,
+    SendElectionMessage,
     WriteFence,
-    Written,
 )
 from acme_manager.ring.types import MemberStatus
 
@@ -30,24 +30,24 @@ class Script:
     """`down` nodes hear and do nothing; `away` storage answers nothing good. `log` has every effect but packets."""
 
     names: list[str]
-    fence: Fence | None = None
+    fence: FenceRecord | None = None
     version: int = 0
     now: float = 0.0
     away: bool = False
     down: set[str] = attrs.field(factory=set)
     statuses: dict[str, MemberStatus] = attrs.field(factory=dict)
     log: list[tuple[float, str, Effect]] = attrs.field(factory=list)
-    write: Callable[[WriteFence], Written] | None = None
-    cores: dict[str, Leadership] = attrs.field(factory=dict)
+    write: Callable[[WriteFence], FenceWriteOutcome] | None = None
+    cores: dict[str, ElectionStateMachine] = attrs.field(factory=dict)
 
     def __attrs_post_init__(self) -> None:
         for name in self.names:
             self.start(name)
 
-    def start(self, name: str) -> Leadership:
+    def start(self, name: str) -> ElectionStateMachine:
         self.down.discard(name)
         self.statuses[name] = MemberStatus.ALIVE
-        self.cores[name] = Leadership(CONFIG, name, random.Random(f"{name} {self.now}"), self.now)
+        self.cores[name] = ElectionStateMachine(CONFIG, name, random.Random(f"{name} {self.now}"), self.now)
         self.tell_members()
         return self.cores[name]
 
@@ -58,11 +58,11 @@ class Script:
 
     def tell_members(self) -> None:
         peers = [
-            Candidate(name=name, status=status, since=self.now, joined=float(name[-1]))
+            ElectionPeer(name=name, status=status, since=self.now, joined_at=float(name[-1]))
             for name, status in self.statuses.items()
         ]
         for name in self.up():
-            self.do(name, self.cores[name].members_changed(peers, self.now))
+            self.do(name, self.cores[name].update_members(peers, self.now))
 
     def up(self) -> list[str]:
         return [name for name in self.cores if name not in self.down]
@@ -71,7 +71,7 @@ class Script:
         """Do what is due, when it is due, for so long."""
         end = self.now + seconds
         while True:
-            due, name = min((self.cores[name].deadline(), name) for name in self.up())
+            due, name = min((self.cores[name].next_deadline(), name) for name in self.up())
             if due > end:
                 break
             self.now = max(self.now, due)
@@ -80,33 +80,35 @@ class Script:
 
     def do(self, name: str, effects: Iterable[Effect]) -> None:
         for effect in effects:
-            if not isinstance(effect, Send):
+            if not isinstance(effect, SendElectionMessage):
                 self.log.append((self.now, name, effect))
             match effect:
-                case Send():
+                case SendElectionMessage():
                     if effect.to in self.up() and name in self.up():
-                        self.do(effect.to, self.cores[effect.to].receive(name, effect.message, self.now))
+                        self.do(effect.to, self.cores[effect.to].handle_message(name, effect.message, self.now))
                 case ReadFence():
                     self.answer_read(name)
                 case WriteFence():
                     outcome = (self.write or self.put)(effect)
-                    self.do(name, self.cores[name].fence_written(effect, outcome, self.now))
+                    self.do(name, self.cores[name].on_fence_written(effect, outcome, self.now))
 
     def answer_read(self, name: str) -> None:
         core = self.cores[name]
-        found = core.fence_unreadable(self.now) if self.away else core.fence_read(self.fence, self.version, self.now)
+        found = (
+            core.on_fence_read_failed(self.now) if self.away else core.on_fence_read(self.fence, self.version, self.now)
+        )
         self.do(name, found)
 
-    def put(self, write: WriteFence) -> Written:
+    def put(self, write: WriteFence) -> FenceWriteOutcome:
         if self.away:
-            return Written.UNKNOWN
-        if write.expected != self.version:
-            return Written.STALE
+            return FenceWriteOutcome.UNKNOWN
+        if write.expected_version != self.version:
+            return FenceWriteOutcome.STALE
         self.fence, self.version = write.fence, self.version + 1
-        return Written.OK
+        return FenceWriteOutcome.OK
 
     def leader(self) -> str | None:
-        return next((name for name in self.up() if self.cores[name].leads(self.now) is not None), None)
+        return next((name for name in self.up() if self.cores[name].get_leader_term(self.now) is not None), None)
 
     def voters(self) -> tuple[str, ...]:
         return self.fence.voters if self.fence is not None else ()

@@ -7,9 +7,18 @@ from collections.abc import Iterable
 from typing import Any
 
 from acme_manager.ring.config import RingConfig
-from acme_manager.ring.members.membership import Membership
+from acme_manager.ring.members.membership import SwimMembership
 from acme_manager.ring.members.state import BroadcastQueue
-from acme_manager.ring.protocol.messages import Ack, Alive, Dead, Message, Ping, PushNode, Suspect, parse_untrusted
+from acme_manager.ring.protocol.messages import (
+    Ack,
+    AliveMessage,
+    DeadMessage,
+    Message,
+    Ping,
+    PushPullNodeState,
+    SuspectMessage,
+    parse_packet_untrusted,
+)
 from acme_manager.ring.types import Address, Effect, Member, MemberStatus, SendPacket
 
 HERE: Address = ("10.0.0.1", 7946)
@@ -18,36 +27,40 @@ ELSEWHERE: Address = ("10.0.0.9", 7946)
 VSN = RingConfig().vsn
 
 
-def core(now: float = 0.0, meta: bytes = b"ours", **knobs: Any) -> Membership:
+def core(now: float = 0.0, meta: bytes = b"ours", **knobs: Any) -> SwimMembership:
     """A node called "a" that knows nobody."""
-    return Membership(RingConfig(**knobs), "a", HERE, meta, random.Random(1), now)
+    return SwimMembership(RingConfig(**knobs), "a", HERE, meta, random.Random(1), now)
 
 
-def alive(node: str = "b", incarnation: int = 1, address: Address = THERE, **more: Any) -> Alive:
+def alive(node: str = "b", incarnation: int = 1, address: Address = THERE, **more: Any) -> AliveMessage:
     """A claim of life."""
-    return Alive(incarnation=incarnation, node=node, address=address, **({"vsn": VSN} | more))
+    return AliveMessage(incarnation=incarnation, node=node, address=address, **({"vsn": VSN} | more))
 
 
-def suspect(node: str = "b", incarnation: int = 1, by: str = "c") -> Suspect:
+def suspect(node: str = "b", incarnation: int = 1, by: str = "c") -> SuspectMessage:
     """An accusation."""
-    return Suspect(incarnation=incarnation, node=node, by=by)
+    return SuspectMessage(incarnation=incarnation, node=node, by=by)
 
 
-def dead(node: str = "b", incarnation: int = 1, by: str = "c") -> Dead:
+def dead(node: str = "b", incarnation: int = 1, by: str = "c") -> DeadMessage:
     """News of a death, or a goodbye if `by` is `node`."""
-    return Dead(incarnation=incarnation, node=node, by=by)
+    return DeadMessage(incarnation=incarnation, node=node, by=by)
 
 
-def push(name: str = "b", incarnation: int = 1, status: MemberStatus = MemberStatus.ALIVE, **more: Any) -> PushNode:
+def push(
+    name: str = "b", incarnation: int = 1, status: MemberStatus = MemberStatus.ALIVE, **more: Any
+) -> PushPullNodeState:
     """One line of a full state."""
-    return PushNode(name=name, incarnation=incarnation, status=status, **({"address": THERE, "vsn": VSN} | more))
+    return PushPullNodeState(
+        name=name, incarnation=incarnation, status=status, **({"address": THERE, "vsn": VSN} | more)
+    )
 
 
-def knowing(count: int, now: float = 0.0, **knobs: Any) -> Membership:
+def knowing(count: int, now: float = 0.0, **knobs: Any) -> SwimMembership:
     """A core that knows members "b", "c" … at 10.0.0.2, .3 …"""
     ring = core(now, **knobs)
     for number in range(count):
-        ring.receive(alive(chr(ord("b") + number), address=address(number)), address(number), now)
+        ring.handle_message(alive(chr(ord("b") + number), address=address(number)), address(number), now)
     quiet(ring)
     return ring
 
@@ -57,23 +70,23 @@ def address(number: int) -> Address:
     return f"10.0.0.{number + 2}", 7946
 
 
-def quiet(ring: Membership) -> None:
+def quiet(ring: SwimMembership) -> None:
     """Forget what it wanted to gossip."""
-    queues = ring._common.broadcasts
-    queues.members, queues.user = (BroadcastQueue(one._limit) for one in (queues.members, queues.user))
-    ring._common.timers.cancel("gossip")
+    queues = ring._state.broadcasts
+    queues.members, queues.user = (BroadcastQueue(one._max_items) for one in (queues.members, queues.user))
+    ring._state.timers.cancel("gossip")
 
 
-def member(ring: Membership, name: str = "b") -> Member:
+def member(ring: SwimMembership, name: str = "b") -> Member:
     """A member that must be known."""
-    found = ring.member(name)
+    found = ring.get_member(name)
     assert found is not None
     return found
 
 
-def status(ring: Membership, name: str = "b") -> MemberStatus | None:
+def status(ring: SwimMembership, name: str = "b") -> MemberStatus | None:
     """What the core holds of a member; None if it is unknown."""
-    found = ring.member(name)
+    found = ring.get_member(name)
     return found.status if found else None
 
 
@@ -83,24 +96,24 @@ def sent(effects: Iterable[Effect], to: Address | None = None) -> list[Message]:
         message
         for effect in effects
         if isinstance(effect, SendPacket) and to in (None, effect.to)
-        for message in parse_untrusted(effect.payload)
+        for message in parse_packet_untrusted(effect.payload)
     ]
 
 
-def queued(ring: Membership) -> list[Message]:
+def queued(ring: SwimMembership) -> list[Message]:
     """What waits to be gossiped of members."""
-    items = ring._common.broadcasts.members._items.values()
-    return [message for item in items for message in parse_untrusted(item.message)]
+    items = ring._state.broadcasts.members._items.values()
+    return [message for item in items for message in parse_packet_untrusted(item.message)]
 
 
-def run(ring: Membership, start: float, seconds: float, *, answering: bool = False) -> list[tuple[float, Effect]]:
+def run(ring: SwimMembership, start: float, seconds: float, *, answering: bool = False) -> list[tuple[float, Effect]]:
     """Let time pass, on the point, and collect what it does, with the times. `answering`: every probe succeeds."""
     happened: list[tuple[float, Effect]] = []
-    while ring.deadline() <= start + seconds:
-        now = max(ring.deadline(), start)
+    while ring.next_deadline() <= start + seconds:
+        now = max(ring.next_deadline(), start)
         effects = ring.tick(now)
         happened += [(now, effect) for effect in effects]
         for message in sent(effects):
             if answering and isinstance(message, Ping):
-                ring.receive(Ack(sequence=message.sequence), THERE, now)
+                ring.handle_message(Ack(sequence=message.sequence), THERE, now)
     return happened

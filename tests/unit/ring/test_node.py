@@ -18,9 +18,9 @@ from acme_manager.domain import formats
 from acme_manager.errors import Conflict, InvalidRequest, NoQuorum, NotFound, NotLeader, StorageDenied, Unavailable
 from acme_manager.ring.config import RingConfig
 from acme_manager.ring.node import Ring, open_ring
-from acme_manager.ring.protocol.envelope import Envelope, Keyring
+from acme_manager.ring.protocol.envelope import GossipEnvelope, Keyring
 from acme_manager.ring.settings import RingAddress, RingSettings
-from acme_manager.ring.shared_map.entries import MAX_VALUE
+from acme_manager.ring.shared_map.entries import MAX_VALUE_BYTES
 from acme_manager.ring.types import Address
 from tests.fakes.clock import virtual_clock
 from tests.fakes.fences import MemoryFence
@@ -38,9 +38,9 @@ def the_others_have(world: World, key: str, value: bytes | None) -> Callable[[],
 def test_three_nodes_form_a_ring_elect_one_leader_and_share_what_it_writes(seed: int) -> None:
     async def story(world: World) -> None:
         await world.cluster()
-        assert sum(node.ring.leads() for node in world.nodes.values()) == 1
+        assert sum(node.ring.is_leader() for node in world.nodes.values()) == 1
         leader = await world.agreed()
-        assert [member["state"] for member in leader.ring.members()] == ["ACTIVE"] * 3
+        assert [member["state"] for member in leader.ring.describe_members()] == ["ACTIVE"] * 3
         leader.ring.put("certificate/a", b"1")
         await until(the_others_have(world, "certificate/a", b"1"), 1.0)
         leader.ring.remove("certificate/a")
@@ -54,8 +54,8 @@ def test_a_node_alone_leads_within_a_second_and_is_ready_at_once() -> None:
         node = await world.start(1)
         with trio.fail_after(1.0):
             await node.ring.ready.wait()
-        await until(node.ring.leads, 1.0)
-        assert node.ring.leader_url() == "http://10.0.0.1:8989"
+        await until(node.ring.is_leader, 1.0)
+        assert node.ring.get_leader_url() == "http://10.0.0.1:8989"
 
     virtually(story)
 
@@ -68,7 +68,7 @@ def test_only_the_leader_writes() -> None:
         with pytest.raises(NotLeader) as caught:
             follower.ring.put("certificate/a", b"1")
         assert caught.value.leader == leader.name
-        assert follower.ring.leader_url() == f"http://{leader.host}:8989"
+        assert follower.ring.get_leader_url() == f"http://{leader.host}:8989"
         with pytest.raises(InvalidRequest):
             leader.ring.put("member/n9/node", b"1")
         with pytest.raises(InvalidRequest):
@@ -103,7 +103,7 @@ def test_what_the_leader_has_replicated_outlives_its_death_at_that_moment() -> N
         for number in range(5):
             old.ring.put(f"certificate/{number}", b"x")
         with trio.fail_after(1.0):
-            await old.ring.replicated()
+            await old.ring.wait_until_replicated()
         world.kill(old)
         new = await world.agreed()
         await until(lambda: len(list(new.ring.items("certificate/"))) == 5, 1.0)
@@ -120,12 +120,12 @@ def test_a_minority_reads_and_does_not_write_and_is_back_after_the_partition() -
         majority = world.followers()
         world.network.partition({old.host}, {node.host for node in majority})
         new = await world.agreed(*majority, instead=old)
-        assert not old.ring.leads()
+        assert not old.ring.is_leader()
         with pytest.raises(Unavailable):
             old.ring.put("certificate/b", b"lost")
 
         def says_no_quorum() -> bool:
-            return isinstance(old.ring.why_not(), NoQuorum)
+            return isinstance(old.ring.explain_why_not_writable(), NoQuorum)
 
         await until(says_no_quorum, 10.0)
         with pytest.raises(NoQuorum, match=r"1 of 3"):
@@ -139,7 +139,7 @@ def test_a_minority_reads_and_does_not_write_and_is_back_after_the_partition() -
             await until(the_others_have(world, key, value), 30.0)
         assert old.ring.get("certificate/b") is None
         assert await world.agreed() is new
-        await until(lambda: [member["state"] for member in old.ring.members()] == ["ACTIVE"] * 3, 30.0)
+        await until(lambda: [member["state"] for member in old.ring.describe_members()] == ["ACTIVE"] * 3, 30.0)
 
     virtually(story)
 
@@ -158,7 +158,7 @@ def test_a_leader_that_stops_hands_over_in_less_than_a_second(seed: int) -> None
         with trio.fail_after(3.0):
             await old.ended.wait()
         await until(lambda: all(state(node, old.name) == "LEAVING" for node in rest), 1.0)
-        term, since = new.ring.election.term(), new.ring.statistics()["leader_since"]
+        term, since = new.ring.election.leader_term(), new.ring.get_statistics()["leader_since"]
         assert since
         await until(lambda: {told_of_leader(node) for node in rest} == {(term, since)}, 5.0)
 
@@ -174,20 +174,20 @@ def test_the_last_of_three_leads_on_when_the_others_have_stopped_one_after_anoth
             await trio.sleep(5)
             node.stop.set()
             await node.ended.wait()
-        await until(lambda: last.ring.statistics()["voters"] == [last.name], 2.0)
+        await until(lambda: last.ring.get_statistics()["voters"] == [last.name], 2.0)
         await trio.sleep(10)
-        assert last.ring.leads()
+        assert last.ring.is_leader()
 
     virtually(story, seed)
 
 
 def told_of_leader(node: Running) -> tuple[int | None, str | None]:
-    figures = node.ring.statistics()
+    figures = node.ring.get_statistics()
     return figures["leader_term"], figures["leader_since"]
 
 
 def state(node: Running, name: str) -> str | None:
-    return next((member["state"] for member in node.ring.members() if member["name"] == name), None)
+    return next((member["state"] for member in node.ring.describe_members() if member["name"] == name), None)
 
 
 def test_a_node_that_is_not_kept_after_its_stop_is_shown_no_more() -> None:
@@ -203,7 +203,7 @@ OLD = {"reads": formats.FIRST}
 
 
 async def all_write(world: World, format: int, within: float) -> None:
-    await until(lambda: {node.ring.format() for node in world.nodes.values()} == {format}, within)
+    await until(lambda: {node.ring.get_data_format() for node in world.nodes.values()} == {format}, within)
 
 
 async def upgrade(world: World, number: int) -> None:
@@ -225,7 +225,7 @@ def test_a_new_format_is_written_once_every_node_reads_it_and_from_then_on_for_g
         await trio.sleep(5)
         again = [await world.start(1), await world.start(2), await world.start(3, **OLD)]
         await world.agreed(*again[:2])
-        assert all(node.ring.format() == formats.NEWEST for node in again[:2])
+        assert all(node.ring.get_data_format() == formats.NEWEST for node in again[:2])
 
     virtually(story)
 
@@ -251,15 +251,15 @@ def test_a_node_that_does_not_read_what_is_in_storage_says_so_and_does_not_lead(
         world.kill(world.nodes["n3"])
         with capture_logs() as logs:
             old = await world.start(3, **OLD)
-            await until(lambda: list(world.nodes["n1"].ring.statistics()["voters"]) == ["n1", "n2"], 10)
-            await until(lambda: old.ring.leader() is not None, 5)
+            await until(lambda: list(world.nodes["n1"].ring.get_statistics()["voters"]) == ["n1", "n2"], 10)
+            await until(lambda: old.ring.get_leader_name() is not None, 5)
             for number in (1, 2):
                 world.kill(world.nodes[f"n{number}"])
             await trio.sleep(60)
-        assert not old.ring.leads()
+        assert not old.ring.is_leader()
         [said] = [entry["error"] for entry in logs if "can't become leader or write" in entry["event"]]
         assert said.endswith("this release reads only up to version 1. Upgrade ACME Manager on this node")
-        assert said == str(old.ring.why_not())
+        assert said == str(old.ring.explain_why_not_writable())
 
     virtually(story)
 
@@ -270,23 +270,23 @@ def test_a_member_that_will_not_come_back_is_given_up() -> None:
         leader = await world.agreed()
         gone, other = world.followers()
         with pytest.raises(Conflict):
-            leader.ring.forget(gone.name)
+            leader.ring.forget_member(gone.name)
         with pytest.raises(NotFound):
-            leader.ring.forget("n9")
+            leader.ring.forget_member("n9")
         world.kill(gone)
         await until(lambda: state(leader, gone.name) == "Unhealthy", 60.0)
         await until(lambda: status(leader, gone.name) == "dead", 60.0)
         with pytest.raises(NotLeader):
-            other.ring.forget(gone.name)
-        leader.ring.forget(gone.name)
-        await until(lambda: leader.ring.statistics()["voters"] == sorted([leader.name, other.name]), 5.0)
+            other.ring.forget_member(gone.name)
+        leader.ring.forget_member(gone.name)
+        await until(lambda: leader.ring.get_statistics()["voters"] == sorted([leader.name, other.name]), 5.0)
         await until(lambda: status(other, gone.name) == "left", 5.0)
 
     virtually(story)
 
 
 def status(node: Running, name: str) -> str | None:
-    return next((member["status"] for member in node.ring.members() if member["name"] == name), None)
+    return next((member["status"] for member in node.ring.describe_members() if member["name"] == name), None)
 
 
 def test_a_node_that_starts_gets_its_state_from_a_peer() -> None:
@@ -301,7 +301,7 @@ def test_a_node_that_starts_gets_its_state_from_a_peer() -> None:
         await late.ring.ready.wait()
         assert trio.current_time() - began < 2.0
         assert len(list(late.ring.items("certificate/"))) == 3000
-        await until(lambda: len(leader.ring.statistics()["voters"]) == 4, 10.0)
+        await until(lambda: len(leader.ring.get_statistics()["voters"]) == 4, 10.0)
 
     virtually(story)
 
@@ -324,17 +324,17 @@ def test_a_follower_waits_until_its_copy_has_a_write_even_if_gossip_is_lost() ->
         for number in range(5):
             leader.ring.put("certificate/a", bytes([number]))
             with trio.fail_after(1.0):
-                await follower.ring.wait_for(leader.ring.stamp())
+                await follower.ring.wait_for_stamp(leader.ring.get_latest_stamp())
             assert follower.ring.get("certificate/a") == bytes([number])
         world.network.weather = attrs.evolve(world.network.weather, loss=0.9)
         leader.ring.put("certificate/b", b"1")
         leader.ring.put("certificate/c", b"2")
-        stamp = leader.ring.stamp()
+        stamp = leader.ring.get_latest_stamp()
         with trio.fail_after(2.0):
-            await follower.ring.wait_for(stamp)
+            await follower.ring.wait_for_stamp(stamp)
         assert (follower.ring.get("certificate/b"), follower.ring.get("certificate/c")) == (b"1", b"2")
         with pytest.raises(InvalidRequest):
-            await follower.ring.wait_for("nonsense")
+            await follower.ring.wait_for_stamp("nonsense")
 
     virtually(story)
 
@@ -363,8 +363,8 @@ def test_a_value_too_large_for_an_entry_is_whole_on_every_node_or_not_there_at_a
             late = await world.start(6)
             await until(lambda: late.ring.get("certificate/large") == values[-1], 5.0)
             leader.ring.put("part/left/0", b"by a leader that died")
-            leader.ring.replica.reconciled(1)
-            assert leader.ring.statistics()["map"]["keys"]["part"] == -(-300_000 // MAX_VALUE)
+            leader.ring.replica.mark_reconciled(1)
+            assert leader.ring.get_statistics()["map"]["keys"]["part"] == -(-300_000 // MAX_VALUE_BYTES)
             leader.ring.remove("certificate/large")
             await until(the_others_have(world, "certificate/large", None), 1.0)
         assert set(told) == {*values, None}
@@ -382,7 +382,7 @@ def test_a_flood_of_writes_is_everywhere_within_seconds_and_pushes_nothing_out_o
             lambda: {len(list(node.ring.items("certificate/"))) for node in world.nodes.values()} == {3000}, 3.0
         )
         for node in world.nodes.values():
-            assert node.ring.statistics()["queue"]["dropped"] == 0
+            assert node.ring.get_statistics()["queue"]["dropped"] == 0
         leader.ring.put("certificate/after", b"y")
         await until(the_others_have(world, "certificate/after", b"y"), 1.0)
 
@@ -396,14 +396,14 @@ def test_nodes_at_rest_find_their_copies_equal_and_exchange_next_to_nothing() ->
         for number in range(500):
             leader.ring.put(f"certificate/{number}", b"x" * 600)
         await trio.sleep(10)
-        before = [node.ring.statistics() for node in nodes]
+        before = [node.ring.get_statistics() for node in nodes]
         await trio.sleep(60)
         for node, was in zip(nodes, before, strict=True):
-            told = node.ring.statistics()
+            told = node.ring.get_statistics()
             assert told["map"]["syncs"] == was["map"]["syncs"]
             assert told["map"]["received"] == was["map"]["received"]
             assert told["traffic"]["bytes_out"] - was["traffic"]["bytes_out"] < 60 * 1000
-            heartbeats = [member["heartbeat"] for member in node.ring.members()]
+            heartbeats = [member["heartbeat"] for member in node.ring.describe_members()]
             assert len(heartbeats) == 3
             assert all(0 <= (world.clock.now() - at).total_seconds() < 10 for at in heartbeats)
 
@@ -464,13 +464,13 @@ def test_work_of_the_leader_is_cancelled_when_it_is_cut_off_and_begun_by_the_nex
 
         async with trio.open_nursery() as nursery:
             for node in nodes:
-                nursery.start_soon(node.ring.election.whenever_leading, partial(work, node.name))
+                nursery.start_soon(node.ring.election.run_in_each_leader_term, partial(work, node.name))
             await until(lambda: at_work, 1.0)
-            assert at_work == {old.name: old.ring.election.term()}
+            assert at_work == {old.name: old.ring.election.leader_term()}
             world.network.partition({old.host}, {node.host for node in nodes if node is not old})
             await until(lambda: not at_work, 5.0)
             new = await world.agreed(*(node for node in nodes if node is not old), instead=old)
-            await until(lambda: at_work == {new.name: new.ring.election.term()}, 1.0)
+            await until(lambda: at_work == {new.name: new.ring.election.leader_term()}, 1.0)
             nursery.cancel_scope.cancel()
 
     virtually(story)
@@ -480,10 +480,10 @@ def test_a_block_for_the_leader_raises_when_leadership_is_lost_in_it() -> None:
     async def story(world: World) -> None:
         await world.cluster()
         leader = await world.agreed()
-        with pytest.raises(NotLeader), world.followers()[0].ring.election.leading():
+        with pytest.raises(NotLeader), world.followers()[0].ring.election.leader_scope():
             raise AssertionError("a follower got in")
         world.network.partition({leader.host}, {node.host for node in world.followers()})
-        with pytest.raises(NotLeader, match="lost during the operation"), leader.ring.election.leading():
+        with pytest.raises(NotLeader, match="lost during the operation"), leader.ring.election.leader_scope():
             await trio.sleep_forever()
 
     virtually(story)
@@ -492,18 +492,18 @@ def test_a_block_for_the_leader_raises_when_leadership_is_lost_in_it() -> None:
 def test_a_leader_asks_storage_before_it_does_what_can_not_be_undone() -> None:
     async def story(world: World) -> None:
         node = await world.start(1)
-        await until(node.ring.leads, 1.0)
-        await node.ring.confirm()
+        await until(node.ring.is_leader, 1.0)
+        await node.ring.confirm_leadership()
         world.fences.away = True
         with pytest.raises(Unavailable):
-            await node.ring.confirm()
+            await node.ring.confirm_leadership()
         world.fences.away = False
         assert world.fences.fence is not None
         world.fences.fence = replace(world.fences.fence, term=99, holder="somebody else")
         world.fences.version += 1
         with pytest.raises(Unavailable):
-            await node.ring.confirm()
-        assert not node.ring.leads()
+            await node.ring.confirm_leadership()
+        assert not node.ring.is_leader()
 
     virtually(story)
 
@@ -514,14 +514,14 @@ def test_a_node_that_may_read_but_not_write_names_the_right_that_it_lacks(monkey
 
     async def story(world: World) -> None:
         node = await world.start(1)
-        await until(node.ring.leads, 1.0)
+        await until(node.ring.is_leader, 1.0)
         with monkeypatch.context() as patched:
             patched.setattr(world.fences, "write", denied)
-            await until(lambda: not node.ring.leads(), 20.0)
-            await until(lambda: "create, update on secret/data/fence" in str(node.ring.why_not()), 1.0)
+            await until(lambda: not node.ring.is_leader(), 20.0)
+            await until(lambda: "create, update on secret/data/fence" in str(node.ring.explain_why_not_writable()), 1.0)
             await trio.sleep(30)
-            assert "create, update on secret/data/fence" in str(node.ring.why_not())
-        await until(node.ring.leads, 10.0)
+            assert "create, update on secret/data/fence" in str(node.ring.explain_why_not_writable())
+        await until(node.ring.is_leader, 10.0)
 
     virtually(story)
 
@@ -530,16 +530,16 @@ def test_a_node_that_may_read_but_not_write_names_the_right_that_it_lacks(monkey
 def test_a_leader_whose_storage_answers_again_just_in_time_remains_leader(left: float) -> None:
     async def story(world: World) -> None:
         node = await world.start(1)
-        await until(node.ring.leads, 1.0)
+        await until(node.ring.is_leader, 1.0)
         version = world.fences.version
         await until(lambda: world.fences.version > version, 10.0)
         world.fences.away = True
         await trio.sleep(15.0 - left)
         world.fences.away = False
-        await node.ring.confirm()  # as before each request that changes something
+        await node.ring.confirm_leadership()  # as before each request that changes something
         await trio.sleep(left)
         assert world.fences.fence is not None
-        assert (node.ring.leads(), world.fences.fence.term) == (True, 1)
+        assert (node.ring.is_leader(), world.fences.fence.term) == (True, 1)
 
     virtually(story)
 
@@ -547,12 +547,12 @@ def test_a_leader_whose_storage_answers_again_just_in_time_remains_leader(left: 
 def test_a_node_leads_within_a_second_after_its_storage_was_away_for_long() -> None:
     async def story(world: World) -> None:
         node = await world.start(1)
-        await until(node.ring.leads, 1.0)
+        await until(node.ring.is_leader, 1.0)
         for seconds in (20.0, 60.0, 61.0, 62.0):
             world.fences.away = True
             await trio.sleep(seconds)
             world.fences.away = False
-            await until(node.ring.leads, 1.0)
+            await until(node.ring.is_leader, 1.0)
 
     virtually(story)
 
@@ -572,14 +572,14 @@ def count_reads(world: World, monkeypatch: pytest.MonkeyPatch) -> list[float]:
 def test_those_who_ask_while_storage_is_being_read_share_the_next_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story(world: World) -> None:
         node = await world.start(1)
-        await until(node.ring.leads, 1.0)
+        await until(node.ring.is_leader, 1.0)
         reads = count_reads(world, monkeypatch)
         world.fences.delay = 0.01
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(node.ring.confirm)
+            nursery.start_soon(node.ring.confirm_leadership)
             await trio.sleep(0.005)
             for _ in range(8):
-                nursery.start_soon(node.ring.confirm)
+                nursery.start_soon(node.ring.confirm_leadership)
         assert len(reads) == 2
 
     virtually(story)
@@ -588,19 +588,19 @@ def test_those_who_ask_while_storage_is_being_read_share_the_next_answer(monkeyp
 def test_a_leader_that_has_just_asked_storage_need_not_ask_again(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story(world: World) -> None:
         node = await world.start(1)
-        await until(node.ring.leads, 1.0)
+        await until(node.ring.is_leader, 1.0)
         reads = count_reads(world, monkeypatch)
         world.fences.away = True
         for _ in range(2):  # what has failed shows nothing
             with pytest.raises(Unavailable):
-                await node.ring.confirm(recent=1.0)
+                await node.ring.confirm_leadership(max_age=1.0)
         world.fences.away = False
         for _ in range(3):
-            await node.ring.confirm(recent=1.0)
+            await node.ring.confirm_leadership(max_age=1.0)
         assert len(reads) == 3
         await trio.sleep(1.0)
-        await node.ring.confirm(recent=1.0)
-        await node.ring.confirm()
+        await node.ring.confirm_leadership(max_age=1.0)
+        await node.ring.confirm_leadership()
         assert len(reads) == 5
 
     virtually(story)
@@ -611,44 +611,47 @@ def test_keys_are_added_and_changed_without_a_restart_and_strangers_are_kept_out
     steps = [(None, first), (first, None), (first,), (first, second), (second, first), (second,)]
 
     async def story(world: World) -> None:
-        envelope = Envelope(keyring=Keyring(first))
+        envelope = GossipEnvelope(keyring=Keyring(first))
         nodes = await world.cluster()
         leader = await world.agreed()
         for keys, node in product(steps, nodes):
             node.ring.set_keyring(Keyring(*keys))
-            assert node.ring.statistics()["unencrypted_and_reachable"] == (None in keys)
+            assert node.ring.get_statistics()["unencrypted_and_reachable"] == (None in keys)
             for _ in range(3):
                 await trio.sleep(1)
                 leader.ring.put("certificate/a", str(trio.current_time()).encode())
                 await until(the_others_have(world, "certificate/a", leader.ring.get("certificate/a")), 1.0)
         for node in nodes:
-            assert set(node.ring.statistics()["refusals"].values()) == {0}
+            assert set(node.ring.get_statistics()["refusals"].values()) == {0}
         await trio.sleep(20)
-        assert [member["state"] for member in leader.ring.members()] == ["ACTIVE"] * 3
+        assert [member["state"] for member in leader.ring.describe_members()] == ["ACTIVE"] * 3
         leader.ring.put("certificate/a", b"1")
         await until(the_others_have(world, "certificate/a", b"1"), 1.0)
-        leader.ring.put_fact("colour", b"red")
-        await until(lambda: all(node.ring.proven_fact(leader.name, "colour") == b"red" for node in nodes), 1.0)
+        leader.ring.publish_node_attribute("colour", b"red")
+        await until(
+            lambda: all(node.ring.get_authenticated_node_attribute(leader.name, "colour") == b"red" for node in nodes),
+            1.0,
+        )
         for settings in ({}, {"envelope": envelope}):
             stranger = await world.start(4, **settings)
             await trio.sleep(10)
             assert stranger.ring.get("certificate/a") is None
-            assert len(stranger.ring.members()) == 1
-            assert {member["name"] for member in leader.ring.members()} == {"n1", "n2", "n3"}
-            assert not stranger.ring.leads()
+            assert len(stranger.ring.describe_members()) == 1
+            assert {member["name"] for member in leader.ring.describe_members()} == {"n1", "n2", "n3"}
+            assert not stranger.ring.is_leader()
             world.kill(stranger)
-        assert leader.ring.statistics()["refusals"]["bad"] > 0
+        assert leader.ring.get_statistics()["refusals"]["bad"] > 0
 
     virtually(story)
 
 
 def test_another_clusters_label_is_refused() -> None:
     async def story(world: World) -> None:
-        nodes = await world.cluster(envelope=Envelope(label=b"prod"), config=RingConfig(label="prod"))
-        stranger = await world.start(4, envelope=Envelope(label=b"test"), config=RingConfig(label="test"))
+        nodes = await world.cluster(envelope=GossipEnvelope(label=b"prod"), config=RingConfig(label="prod"))
+        stranger = await world.start(4, envelope=GossipEnvelope(label=b"test"), config=RingConfig(label="test"))
         await trio.sleep(20)
-        assert len(stranger.ring.members()) == 1
-        assert len(nodes[0].ring.members()) == 3
+        assert len(stranger.ring.describe_members()) == 1
+        assert len(nodes[0].ring.describe_members()) == 3
 
     virtually(story)
 
@@ -668,8 +671,8 @@ def test_garbage_is_counted_and_ends_nothing() -> None:
                     await stream.send_all(bytes([kind]) + rng.randbytes(100))
         await trio.sleep(10)
         leader = await world.agreed()
-        assert sorted(member["name"] for member in leader.ring.members()) == ["n1", "n2", "n3"]
-        figures = nodes[0].ring.statistics()
+        assert sorted(member["name"] for member in leader.ring.describe_members()) == ["n1", "n2", "n3"]
+        figures = nodes[0].ring.get_statistics()
         assert figures["refusals"]["bad"] > 100
         assert figures["map"]["invalid"] > 0
 
@@ -680,16 +683,16 @@ def test_a_node_comes_back_under_its_name_with_its_own_facts() -> None:
     async def story(world: World) -> None:
         await world.cluster()
         old = world.followers()[0]
-        old.ring.put_fact("colour", b"red")
+        old.ring.publish_node_attribute("colour", b"red")
         key = f"member/{old.name}/colour"
         await until(the_others_have(world, key, b"red"), 1.0)
         assert (
-            world.followers()[0].ring.proven_fact(old.name, "colour") is None
+            world.followers()[0].ring.get_authenticated_node_attribute(old.name, "colour") is None
         )  # there is no key: anybody could say so
         world.kill(old)
         await trio.sleep(2)
         again = await world.start(int(old.name[1:]))
-        again.ring.put_fact("colour", b"blue")
+        again.ring.publish_node_attribute("colour", b"blue")
         await until(the_others_have(world, key, b"blue"), 10.0)
         await until(lambda: all(state(node, old.name) == "ACTIVE" for node in world.nodes.values()), 60.0)
 
@@ -710,11 +713,13 @@ def test_a_node_that_was_killed_is_back_within_seconds_at_another_address(seed: 
 @pytest.mark.parametrize("leads", [True, False])
 def test_a_node_whose_name_another_one_has_says_that_it_is_why_no_leader_answers(leads: bool) -> None:
     async def story(world: World) -> None:
-        name = next(node.name for node in await world.cluster() if node.ring.leads() is leads)
+        name = next(node.name for node in await world.cluster() if node.ring.is_leader() is leads)
         second = await world.start(13, name=name)
         await trio.sleep(30)
         for _ in range(60):
-            assert f"another node in the cluster already has the name '{name}'" in str(second.ring.why_not())
+            assert f"another node in the cluster already has the name '{name}'" in str(
+                second.ring.explain_why_not_writable()
+            )
             await trio.sleep(1)
 
     virtually(story)
@@ -753,13 +758,13 @@ def test_where_udp_is_blocked_a_leader_stays_and_people_are_told() -> None:
         world.network.weather = NetworkConditions(loss=1.0)
         with capture_logs() as logs:
             nodes = [await world.start(number) for number in range(1, 4)]
-            await until(lambda: all(len(node.ring.statistics()["voters"]) == 3 for node in nodes), 120.0)
+            await until(lambda: all(len(node.ring.get_statistics()["voters"]) == 3 for node in nodes), 120.0)
             leader = await world.agreed(within=60.0)
-            term = leader.ring.election.term()
+            term = leader.ring.election.leader_term()
             leader.ring.put("certificate/a", b"x")
             await until(lambda: all(node.ring.get("certificate/a") == b"x" for node in nodes), 60.0)
             await trio.sleep(100)
-            assert leader.ring.election.term() == term
+            assert leader.ring.election.leader_term() == term
         told = {one["member"] for one in logs if "answers over TCP only" in one["event"]}
         assert told == {node.name for node in nodes}
 

@@ -15,24 +15,24 @@ from hypothesis import strategies as st
 from structlog.testing import capture_logs
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from acme_manager.config.flags import MEMBERLIST_FLAGS, PREFIX, Flags
+from acme_manager.config.flags import MEMBERLIST_FLAG_PREFIX, MEMBERLIST_FLAGS, Flags
 from acme_manager.errors import ConfigInvalid, StorageUnavailable
-from acme_manager.ports.storage import Versioned
+from acme_manager.ports.storage import VersionedValue
 from acme_manager.ring import member_registry
-from acme_manager.ring.election.fence import Fence, fence_to_json
-from acme_manager.ring.election.messages import Written
-from acme_manager.ring.fence_store import StoredFence
+from acme_manager.ring.election.fence import FenceRecord, fence_to_json
+from acme_manager.ring.election.messages import FenceWriteOutcome
+from acme_manager.ring.fence_store import FenceRecordStore
 from acme_manager.ring.member_registry import NodeRecord
 from acme_manager.ring.protocol import meta
-from acme_manager.ring.protocol.envelope import Envelope, Keyring
-from acme_manager.ring.protocol.messages import Ack, Err, Ping, User, encode
-from acme_manager.ring.protocol.meta import leave_intent
+from acme_manager.ring.protocol.envelope import GossipEnvelope, Keyring
+from acme_manager.ring.protocol.messages import Ack, Err, Ping, User, encode_message
+from acme_manager.ring.protocol.meta import encode_serf_leave_intent
 from acme_manager.ring.protocol.streams import StreamMessage
 from acme_manager.ring.settings import RingSettings
-from acme_manager.ring.shared_map.entries import GapDetector, Stamp
-from acme_manager.ring.transport import Reply, Wire
+from acme_manager.ring.shared_map.entries import Stamp, StampGapDetector
+from acme_manager.ring.transport import GossipMessageTransport, SendReply
 from acme_manager.ring.types import Address, BadPacket, Member, MemberStatus, SendPacket
-from acme_manager.util.concurrency import Alarm
+from acme_manager.util.concurrency import DeadlineTimer
 from tests.fakes.clock import virtual_clock
 from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork
@@ -54,26 +54,26 @@ class Still:
 
 @given(st.permutations(range(1, 12)), st.integers(0, 10))
 def test_a_gap_shows_whatever_the_order_and_closes_with_the_last_of_it(order: Sequence[int], missing: int) -> None:
-    seen = GapDetector()
-    seen.complete(Stamp(3, 0))
+    seen = StampGapDetector()
+    seen.mark_complete_until(Stamp(3, 0))
     for number in order:
         if number != missing:
-            seen.add(Stamp(3, number))
-    assert seen.until == Stamp(3, missing - 1 if missing else 11)
-    seen.add(Stamp(3, missing))
-    assert seen.until == Stamp(3, 11)
+            seen.record_arrival(Stamp(3, number))
+    assert seen.complete_until == Stamp(3, missing - 1 if missing else 11)
+    seen.record_arrival(Stamp(3, missing))
+    assert seen.complete_until == Stamp(3, 11)
 
 
 def test_nothing_of_a_term_counts_as_complete_before_a_sync_in_it() -> None:
-    seen = GapDetector()
-    seen.complete(Stamp(1, 5))
-    seen.add(Stamp(2, 6))
-    seen.add(Stamp(2, 7))
-    assert seen.until == Stamp(1, 5)
-    seen.complete(Stamp(2, 6))
-    assert seen.until == Stamp(2, 7)
-    seen.complete(Stamp(1, 9))
-    assert seen.until == Stamp(2, 7)
+    seen = StampGapDetector()
+    seen.mark_complete_until(Stamp(1, 5))
+    seen.record_arrival(Stamp(2, 6))
+    seen.record_arrival(Stamp(2, 7))
+    assert seen.complete_until == Stamp(1, 5)
+    seen.mark_complete_until(Stamp(2, 6))
+    assert seen.complete_until == Stamp(2, 7)
+    seen.mark_complete_until(Stamp(1, 9))
+    assert seen.complete_until == Stamp(2, 7)
 
 
 # --- what members say of themselves ------------------------------------------------------------------------------
@@ -82,7 +82,7 @@ def test_nothing_of_a_term_counts_as_complete_before_a_sync_in_it() -> None:
 def test_a_members_record_in_membership_is_marked_as_ours() -> None:
     written = meta.encode_meta("https://[2001:db8::1]:8989")
     assert written[0] == 0xAC
-    assert meta.parse_untrusted(written) == meta.Meta(v=1, api="https://[2001:db8::1]:8989")
+    assert meta.parse_meta_untrusted(written) == meta.MemberMetadata(v=1, api="https://[2001:db8::1]:8989")
     with pytest.raises(ValueError, match="too long"):
         meta.encode_meta("https://" + "x" * 510)
 
@@ -90,18 +90,18 @@ def test_a_members_record_in_membership_is_marked_as_ours() -> None:
 @given(st.binary(max_size=512))
 def test_no_bytes_make_reading_a_record_fail(junk: bytes) -> None:
     for value in (junk, b"\xac" + junk):
-        assert meta.parse_untrusted(value) is None or value[0] == 0xAC
-    member_registry.Directory("n", None, lambda _key: junk, 0.0).record("n")
+        assert meta.parse_meta_untrusted(value) is None or value[0] == 0xAC
+    member_registry.MemberRegistry("n", None, lambda _key: junk, 0.0).get_node_record("n")
 
 
 @pytest.mark.parametrize("foreign", [b"", b"\xff\x81\xa4role\xa3web", b"\x01\x01\x00", b"role=web"])
 def test_other_programs_nodes_are_none_of_ours(foreign: bytes) -> None:
-    assert meta.parse_untrusted(foreign) is None
+    assert meta.parse_meta_untrusted(foreign) is None
 
 
 def test_a_later_versions_record_is_read_as_far_as_we_know_it() -> None:
     later = b"\xac" + bytes(msgpack.packb({"v": 2, "api": "http://x", "more": [1, 2]}))
-    assert meta.parse_untrusted(later) == meta.Meta(v=2, api="http://x")
+    assert meta.parse_meta_untrusted(later) == meta.MemberMetadata(v=2, api="http://x")
 
 
 @pytest.mark.parametrize(
@@ -119,7 +119,7 @@ def test_the_state_of_a_member_follows_from_what_is_known(
     status: MemberStatus, record: NodeRecord | None, state: str
 ) -> None:
     member = Member(name="n1", address=("10.0.0.1", 7946), meta=meta.encode_meta("http://x"), status=status)
-    shown = member_registry.shown(member, record, AT, leader="n1", voters=("n1",))
+    shown = member_registry.describe_member(member, record, AT, leader="n1", voters=("n1",))
     assert (shown["state"], shown["heartbeat"]) == (state, AT)
     assert shown["tokens"][0] == 0
     assert (shown["address"], shown["url"], shown["voter"]) == ("10.0.0.1:7946", "http://x", True)
@@ -137,33 +137,33 @@ def test_the_state_of_a_member_follows_from_what_is_known(
     ],
 )
 def test_a_member_says_whether_it_has_the_clusters_storage(record: NodeRecord, has: bool | None) -> None:
-    assert record.has("ours") is has
+    assert record.uses_storage("ours") is has
 
 
 def test_a_node_of_another_program_is_shown_with_what_is_known() -> None:
     serf = Member(name="serf", address=("2001:db8::1", 7946))
-    shown = member_registry.shown(serf, None, None, leader=None, voters=())
+    shown = member_registry.describe_member(serf, None, None, leader=None, voters=())
     assert shown["address"] == "[2001:db8::1]:7946"
     assert (shown["state"], shown["tokens"], shown["voter"]) == ("ACTIVE", [], False)
     assert not {"url", "version", "heartbeat", "health"} & set(shown)
 
 
 def test_a_nodes_token_is_its_own_and_never_the_leaders() -> None:
-    tokens = {member_registry.token_of(f"node{number}") for number in range(100)}
+    tokens = {member_registry.compute_ring_token(f"node{number}") for number in range(100)}
     assert len(tokens) == 100
     assert 0 not in tokens
-    assert member_registry.token_of("node1") == 0xCA12F31B  # the first four bytes of SHA-256("node1")
+    assert member_registry.compute_ring_token("node1") == 0xCA12F31B  # the first four bytes of SHA-256("node1")
 
 
 def test_the_goodbye_for_serf_is_in_its_own_dialect() -> None:
-    assert leave_intent("py", 32) == b"\x00\x83\xa5LTime\x20\xa4Node\xa2py\xa5Prune\xc2"
+    assert encode_serf_leave_intent("py", 32) == b"\x00\x83\xa5LTime\x20\xa4Node\xa2py\xa5Prune\xc2"
 
 
 # --- what the command line asks for ------------------------------------------------------------------------------
 
 
 def flags(memberlist: dict[str, Any] | None = None, **given: Any) -> Flags:
-    defaults = {flag.name.removeprefix(PREFIX): flag.default for flag in MEMBERLIST_FLAGS}
+    defaults = {flag.name.removeprefix(MEMBERLIST_FLAG_PREFIX): flag.default for flag in MEMBERLIST_FLAGS}
     return Flags(ring_memberlist={**defaults, **(memberlist or {})}, **{"ring_instance_addr": "127.0.0.1", **given})
 
 
@@ -181,10 +181,10 @@ def test_flags_become_settings() -> None:
         keyring=keyring,
     )
     assert settings.name == "node1"
-    assert settings.envelope == Envelope(label=b"prod", keyring=keyring)
+    assert settings.envelope == GossipEnvelope(label=b"prod", keyring=keyring)
     assert settings.lease.forget_after == 30.0
     assert not settings.keep_on_shutdown
-    assert list(map(str, settings.all_seeds(("node1", "node2")))) == [
+    assert list(map(str, settings.list_seeds(("node1", "node2")))) == [
         "10.0.0.3:7946",
         "10.0.0.2:7946",
         "dns+node2:7946",
@@ -213,22 +213,22 @@ def test_a_wrong_seed_is_refused_at_the_start() -> None:
 
 
 async def test_the_fence_record_is_kept_with_check_and_set() -> None:
-    for fences in (StoredFence(MemoryStorage(Still()), "fence", "identity"), MemoryFence()):
+    for fences in (FenceRecordStore(MemoryStorage(Still()), "fence", "identity"), MemoryFence()):
         assert await fences.read() == (None, 0)
-        first = Fence(term=1, holder="a", voters=("a",), since="now")
-        assert await fences.write(first, 0) is Written.OK
-        assert await fences.write(Fence(term=1, holder="b", voters=("b",)), 0) is Written.STALE
+        first = FenceRecord(term=1, holder="a", voters=("a",), since="now")
+        assert await fences.write(first, 0) is FenceWriteOutcome.OK
+        assert await fences.write(FenceRecord(term=1, holder="b", voters=("b",)), 0) is FenceWriteOutcome.STALE
         assert await fences.read() == (first, 1)
 
 
 async def test_storage_that_keeps_all_versions_of_the_record_is_noticed() -> None:
-    storage, fence = MemoryStorage(Still(), kept=1000), Fence(term=1, holder="a", voters=("a",))
-    fences = StoredFence(storage, "fence", "identity")
+    storage, fence = MemoryStorage(Still(), kept=1000), FenceRecord(term=1, holder="a", voters=("a",))
+    fences = FenceRecordStore(storage, "fence", "identity")
     with capture_logs() as logs:
         for version in range(999):
             await fences.write(fence, version)
         assert logs == []
-        assert await fences.write(fence, 999) is Written.OK
+        assert await fences.write(fence, 999) is FenceWriteOutcome.OK
     assert [entry["kept"] for entry in logs] == [1000]
 
 
@@ -236,18 +236,18 @@ async def test_a_fence_record_that_is_none_is_an_error_that_names_the_field() ->
     storage = MemoryStorage(Still())
     await storage.put("fence", {"term": "x"}, expected=0)
     with pytest.raises(ValueError, match="term"):
-        await StoredFence(storage, "fence", "identity").read()
+        await FenceRecordStore(storage, "fence", "identity").read()
 
 
 async def test_a_fence_record_that_can_only_be_read_is_out_of_reach() -> None:
     class ReadOnly(MemoryStorage):
-        async def get_current(self, key: str, *, recent: float = 0.0) -> Versioned:
+        async def get_consistent(self, key: str, *, max_age: float = 0.0) -> VersionedValue:
             raise StorageUnavailable("the active node does not respond")
 
     storage = ReadOnly(Still())
-    await storage.put("fence", fence_to_json(Fence(term=1, holder="a", voters=("a",), since="now")), expected=0)
+    await storage.put("fence", fence_to_json(FenceRecord(term=1, holder="a", voters=("a",), since="now")), expected=0)
     with pytest.raises(StorageUnavailable):
-        await StoredFence(storage, "fence", "identity").read()
+        await FenceRecordStore(storage, "fence", "identity").read()
 
 
 async def test_a_fence_record_out_of_reach_says_so() -> None:
@@ -271,17 +271,17 @@ def test_an_alarm_rings_when_its_core_says_also_after_that_has_changed() -> None
             due[0] = began + 1e9
 
         due[0] += began
-        alarm = Alarm(lambda: due[0], tick)
+        alarm = DeadlineTimer(lambda: due[0], tick)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(alarm.run)
             await trio.sleep(1)
             for after in (50.0, 3.0):
                 due[0] = began + after
-                alarm.moved()
+                alarm.reschedule()
             await trio.sleep(10)
             assert rung == [3.0]
             due[0] = began + 5  # in the past by now
-            alarm.moved()
+            alarm.reschedule()
             await trio.sleep(1)
             assert rung == [3.0, 11.0]
             nursery.cancel_scope.cancel()
@@ -292,7 +292,7 @@ def test_an_alarm_rings_when_its_core_says_also_after_that_has_changed() -> None
 # --- the wire ----------------------------------------------------------------------------------------------------
 
 
-async def _answer(question: StreamMessage, peer: Address, reply: Reply) -> None:
+async def _answer(question: StreamMessage, peer: Address, reply: SendReply) -> None:
     match question:
         case Ping():
             await reply(Ack(sequence=question.sequence))
@@ -300,25 +300,27 @@ async def _answer(question: StreamMessage, peer: Address, reply: Reply) -> None:
             await reply(User(question.payload[::-1]))
 
 
-def wires(*envelopes: Envelope) -> list[Wire]:
+def wires(*envelopes: GossipEnvelope) -> list[GossipMessageTransport]:
     network = MemoryNetwork(random.Random(1))
-    return [Wire(network.transport(f"10.0.0.{n}"), envelope) for n, envelope in enumerate(envelopes, 1)]
+    return [
+        GossipMessageTransport(network.transport(f"10.0.0.{n}"), envelope) for n, envelope in enumerate(envelopes, 1)
+    ]
 
 
 @pytest.mark.parametrize(
     "envelope",
-    [Envelope(), Envelope(label=b"prod"), Envelope(keyring=Keyring(bytes(16)), label=b"prod")],
+    [GossipEnvelope(), GossipEnvelope(label=b"prod"), GossipEnvelope(keyring=Keyring(bytes(16)), label=b"prod")],
     ids=["plain", "label", "sealed"],
 )
 async def test_questions_are_answered_over_connections_in_the_same_envelope(
-    envelope: Envelope, autojump_clock: MockClock
+    envelope: GossipEnvelope, autojump_clock: MockClock
 ) -> None:
     here, there = wires(envelope, envelope)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(there.serve, _answer, 5.0)
+        nursery.start_soon(there.serve_requests, _answer, 5.0)
         address = ("10.0.0.2", 7946)
-        assert await here.ask(address, Ping(sequence=7, node="x")) == Ack(sequence=7)
-        assert await here.ask(address, User(b"abc" * 100_000)) == User(b"cba" * 100_000)
+        assert await here.send_request(address, Ping(sequence=7, node="x")) == Ack(sequence=7)
+        assert await here.send_request(address, User(b"abc" * 100_000)) == User(b"cba" * 100_000)
         await wait_all_tasks_blocked()
         ours, theirs = here._transport.traffic, there._transport.traffic
         assert ours.stream_bytes_out == theirs.stream_bytes_in > 300_000
@@ -327,54 +329,54 @@ async def test_questions_are_answered_over_connections_in_the_same_envelope(
 
 
 async def test_a_connection_that_can_not_be_made_is_counted(autojump_clock: MockClock) -> None:
-    (here,) = wires(Envelope())
+    (here,) = wires(GossipEnvelope())
     with pytest.raises(OSError, match="nobody"):
-        await here.ask(("10.0.0.9", 7946), Ping(sequence=7))
+        await here.send_request(("10.0.0.9", 7946), Ping(sequence=7))
     assert (here._transport.traffic.streams_unopened, here._transport.traffic.streams_out) == (1, 0)
 
 
 async def test_who_has_another_key_is_told_why_and_counted(autojump_clock: MockClock) -> None:
-    here, there = wires(Envelope(), Envelope(keyring=Keyring(bytes(16))))
+    here, there = wires(GossipEnvelope(), GossipEnvelope(keyring=Keyring(bytes(16))))
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(there.serve, _answer, 5.0)
+        nursery.start_soon(there.serve_requests, _answer, 5.0)
         with pytest.raises(BadPacket):
-            await here.ask(("10.0.0.2", 7946), Ping(sequence=7))
-        assert there.refusals.bad == 1
+            await here.send_request(("10.0.0.2", 7946), Ping(sequence=7))
+        assert there.rejections.bad == 1
         nursery.cancel_scope.cancel()
 
 
 async def test_an_error_of_the_peer_is_passed_on_in_its_words(autojump_clock: MockClock) -> None:
-    async def refuse(question: StreamMessage, peer: Address, reply: Reply) -> None:
+    async def refuse(question: StreamMessage, peer: Address, reply: SendReply) -> None:
         await reply(Err(error="not today"))
 
-    here, there = wires(Envelope(), Envelope())
+    here, there = wires(GossipEnvelope(), GossipEnvelope())
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(there.serve, refuse, 5.0)
+        nursery.start_soon(there.serve_requests, refuse, 5.0)
         with pytest.raises(BadPacket, match="not today"):
-            await here.ask(("10.0.0.2", 7946), Ping(sequence=7))
+            await here.send_request(("10.0.0.2", 7946), Ping(sequence=7))
         nursery.cancel_scope.cancel()
 
 
 async def test_a_peer_that_hangs_up_without_an_answer_is_an_error(autojump_clock: MockClock) -> None:
-    async def hang_up(question: StreamMessage, peer: Address, reply: Reply) -> None:
+    async def hang_up(question: StreamMessage, peer: Address, reply: SendReply) -> None:
         pass
 
-    here, there = wires(Envelope(), Envelope())
+    here, there = wires(GossipEnvelope(), GossipEnvelope())
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(there.serve, hang_up, 5.0)
+        nursery.start_soon(there.serve_requests, hang_up, 5.0)
         with pytest.raises(BadPacket, match="ended before"):
-            await here.ask(("10.0.0.2", 7946), Ping(sequence=7))
+            await here.send_request(("10.0.0.2", 7946), Ping(sequence=7))
         nursery.cancel_scope.cancel()
 
 
 async def test_packets_that_cannot_be_read_are_counted_by_why_and_skipped(autojump_clock: MockClock) -> None:
-    sealed = Envelope(keyring=Keyring(bytes(16)))
+    sealed = GossipEnvelope(keyring=Keyring(bytes(16)))
     here, there = wires(sealed, sealed)
     to = ("10.0.0.2", 7946)
-    good = encode(Ack(sequence=9))
-    stranger = Wire(here._transport, Envelope())
-    stranger.send(SendPacket(to, good))
-    here.send(SendPacket(to, b"\xee nonsense"))
-    here.send(SendPacket(to, with_crc(good)))
-    assert await there.receive() == ([Ack(sequence=9)], ("10.0.0.1", 7946))
-    assert (there.refusals.unauthenticated, there.refusals.bad) == (1, 1)
+    good = encode_message(Ack(sequence=9))
+    stranger = GossipMessageTransport(here._transport, GossipEnvelope())
+    stranger.send_packet(SendPacket(to, good))
+    here.send_packet(SendPacket(to, b"\xee nonsense"))
+    here.send_packet(SendPacket(to, with_crc(good)))
+    assert await there.receive_messages() == ([Ack(sequence=9)], ("10.0.0.1", 7946))
+    assert (there.rejections.unauthenticated, there.rejections.bad) == (1, 1)

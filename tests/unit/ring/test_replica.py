@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 from trio.testing import MockClock
 
-from acme_manager.ring.replica import Announcements
+from acme_manager.ring.replica import MapChangeAnnouncer
 from tests.fakes.clock import elapsed
 
 
@@ -21,14 +21,14 @@ class Told:
 
 async def test_news_is_announced_at_once_and_twice_again(autojump_clock: MockClock, nursery: trio.Nursery) -> None:
     told = Told()
-    announcements = Announcements(told)
+    announcements = MapChangeAnnouncer(told)
     nursery.start_soon(announcements.run)
     await trio.sleep(1)
-    announcements.soon(own=True)
-    announcements.soon(own=False)
+    announcements.schedule_announcement(is_local_change=True)
+    announcements.schedule_announcement(is_local_change=False)
     await trio.sleep(10)
     assert told.at == [(1.0, True), (1.2, True), (1.4, True)]
-    announcements.soon(own=False)
+    announcements.schedule_announcement(is_local_change=False)
     await trio.sleep(0.05)
     assert told.at[3:] == [(11.0, False)]
 
@@ -37,14 +37,14 @@ async def test_while_news_pours_in_announcements_get_rarer_and_then_quick_again(
     autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     told = Told()
-    announcements = Announcements(told)
+    announcements = MapChangeAnnouncer(told)
     nursery.start_soon(announcements.run)
     for _ in range(500):
-        announcements.soon(own=True)
+        announcements.schedule_announcement(is_local_change=True)
         await trio.sleep(0.01)
     assert [at for at, _ in told.at] == [0.0, 0.2, 0.6, 1.4, 2.4, 3.4, 4.4]
     await trio.sleep(10)
     told.at.clear()
-    announcements.soon(own=True)
+    announcements.schedule_announcement(is_local_change=True)
     await trio.sleep(0.3)
     assert len(told.at) == 2

@@ -14,14 +14,26 @@ import pytest
 import structlog.testing
 import trio
 
-from acme_manager.config.flags import MEMBERLIST_FLAGS, PREFIX, Flags
+from acme_manager.config.flags import MEMBERLIST_FLAG_PREFIX, MEMBERLIST_FLAGS, Flags
 from acme_manager.errors import ConfigInvalid
-from acme_manager.ring.seeds import Resolver, Seed, SeedLookup, guesses, parse_seed, seeds_of
-from acme_manager.ring.settings import RingAddress, find_address, own_address, with_members
+from acme_manager.ring.seeds import (
+    Seed,
+    SeedLookup,
+    SeedResolver,
+    guess_seeds_from_node_names,
+    parse_seed,
+    parse_seeds_from_flags,
+)
+from acme_manager.ring.settings import (
+    RingAddress,
+    apply_ring_members_to_flags,
+    detect_local_address,
+    resolve_ring_address,
+)
 
 
 def flags(memberlist: Mapping[str, Any] | None = None, **given: Any) -> Flags:
-    defaults = {flag.name.removeprefix(PREFIX): flag.default for flag in MEMBERLIST_FLAGS}
+    defaults = {flag.name.removeprefix(MEMBERLIST_FLAG_PREFIX): flag.default for flag in MEMBERLIST_FLAGS}
     return Flags(ring_memberlist={**defaults, **(memberlist or {})}, **given)
 
 
@@ -47,7 +59,7 @@ def host(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_without_any_flag_a_node_listens_on_its_first_real_ipv4_address(host: None) -> None:
-    assert find_address(flags()) == RingAddress(bind=("192.0.2.10", 7946), host="192.0.2.10", chosen=False)
+    assert resolve_ring_address(flags()) == RingAddress(bind=("192.0.2.10", 7946), host="192.0.2.10", is_explicit=False)
 
 
 @pytest.mark.parametrize(
@@ -62,28 +74,28 @@ def test_without_any_flag_a_node_listens_on_its_first_real_ipv4_address(host: No
     ],
 )
 def test_named_interfaces_are_the_only_ones_looked_at(host: None, names: str, found: str) -> None:
-    assert find_address(flags(ring_instance_interface_names=names)).host == found
+    assert resolve_ring_address(flags(ring_instance_interface_names=names)).host == found
 
 
 def test_an_interface_that_is_not_there_is_named_with_those_that_are(host: None) -> None:
     with pytest.raises(ConfigInvalid, match=r"-ring.instance-interface-names: .*'eth7'.*eth0, eth1"):
-        own_address(["eth7"])
+        detect_local_address(["eth7"])
 
 
 def test_interfaces_without_an_address_are_an_error_with_a_remedy(host: None) -> None:
     with pytest.raises(
         ConfigInvalid, match=r"-ring.instance-addr: there is no usable address on interface bare; set one"
     ):
-        own_address(["bare"])
+        detect_local_address(["bare"])
 
 
 def test_a_host_with_nothing_but_loopback_uses_that_and_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ifaddr, "get_adapters", lambda: [adapter("lo", "127.0.0.1", "::1")])
-    address = find_address(flags())
+    address = resolve_ring_address(flags())
     assert address.bind == ("127.0.0.1", 7946)
-    assert address.on_loopback
-    assert not address.chosen
-    assert find_address(flags(ring_instance_addr="127.0.0.1")).chosen
+    assert address.is_loopback
+    assert not address.is_explicit
+    assert resolve_ring_address(flags(ring_instance_addr="127.0.0.1")).is_explicit
 
 
 @pytest.mark.parametrize(
@@ -102,13 +114,16 @@ def test_a_host_with_nothing_but_loopback_uses_that_and_says_so(monkeypatch: pyt
 def test_flags_decide_where_to_listen_and_what_to_tell(
     host: None, given: dict[str, Any], memberlist: dict[str, Any], bind: tuple[str, int], advertised: tuple[str, int]
 ) -> None:
-    address = find_address(flags(memberlist, **given))
+    address = resolve_ring_address(flags(memberlist, **given))
     assert address.bind == bind
-    assert address.advertised(address.bind) == advertised
+    assert address.get_advertised_address(address.bind) == advertised
 
 
 def test_the_others_are_told_the_port_that_was_bound() -> None:
-    assert RingAddress(bind=("127.0.0.1", 0), host="127.0.0.1").advertised(("127.0.0.1", 4711)) == ("127.0.0.1", 4711)
+    assert RingAddress(bind=("127.0.0.1", 0), host="127.0.0.1").get_advertised_address(("127.0.0.1", 4711)) == (
+        "127.0.0.1",
+        4711,
+    )
 
 
 @pytest.mark.parametrize(
@@ -124,8 +139,8 @@ def test_what_is_no_address_is_refused_by_the_flags_name(
     host: None, given: dict[str, Any], memberlist: dict[str, Any], flag: str
 ) -> None:
     with pytest.raises(ConfigInvalid) as caught:
-        find_address(flags(memberlist, **given))
-    assert [complaint.where for complaint in caught.value.complaints] == [flag]
+        resolve_ring_address(flags(memberlist, **given))
+    assert [complaint.where for complaint in caught.value.validation_errors] == [flag]
 
 
 # --- where the others are ----------------------------------------------------------------------------------------
@@ -158,24 +173,27 @@ def test_what_is_no_member_to_join_is_refused_with_a_remedy(text: str) -> None:
 
 
 def test_both_flags_are_read_and_every_complaint_is_made_at_once() -> None:
-    seeds = seeds_of(flags({"join": ("10.0.0.3", "10.0.0.1")}, ring_join_members="10.0.0.1, node2:1,,"))
+    seeds = parse_seeds_from_flags(flags({"join": ("10.0.0.3", "10.0.0.1")}, ring_join_members="10.0.0.1, node2:1,,"))
     assert list(map(str, seeds)) == ["10.0.0.1:7946", "dns+node2:1", "10.0.0.3:7946"]
     with pytest.raises(ConfigInvalid) as caught:
-        seeds_of(flags({"join": ("b:0",)}, ring_join_members="a:0"))
-    assert [complaint.where for complaint in caught.value.complaints] == ["-ring.join-members", "-ring.memberlist.join"]
+        parse_seeds_from_flags(flags({"join": ("b:0",)}, ring_join_members="a:0"))
+    assert [complaint.where for complaint in caught.value.validation_errors] == [
+        "-ring.join-members",
+        "-ring.memberlist.join",
+    ]
 
 
 def test_names_of_nodes_are_guessed_to_be_names_of_hosts() -> None:
-    assert list(map(str, guesses(["node1", "10.0.0.1", "no host"], 7000))) == ["dns+node1:7000"]
+    assert list(map(str, guess_seeds_from_node_names(["node1", "10.0.0.1", "no host"], 7000))) == ["dns+node1:7000"]
 
 
 async def test_literal_addresses_need_no_lookup_and_other_families_are_left_out() -> None:
-    found = await Resolver("192.0.2.1").addresses(map(parse_seed, ["10.0.0.1:1", "[::1]:2", "10.0.0.1:1"]))
+    found = await SeedResolver("192.0.2.1").resolve_addresses(map(parse_seed, ["10.0.0.1:1", "[::1]:2", "10.0.0.1:1"]))
     assert found == [("10.0.0.1", 1)]
 
 
 async def test_names_are_looked_up_as_the_host_does_it() -> None:
-    assert await Resolver("127.0.0.1").addresses([parse_seed("localhost:99")]) == [("127.0.0.1", 99)]
+    assert await SeedResolver("127.0.0.1").resolve_addresses([parse_seed("localhost:99")]) == [("127.0.0.1", 99)]
 
 
 async def test_srv_records_give_hosts_and_ports_and_one_that_is_gone_keeps_no_other_out(
@@ -197,7 +215,7 @@ async def test_srv_records_give_hosts_and_ports_and_one_that_is_gone_keeps_no_ot
     monkeypatch.setattr(dns.asyncresolver, "resolve", resolve)
     monkeypatch.setattr(trio.socket, "getaddrinfo", getaddrinfo)
     with structlog.testing.capture_logs() as logs:
-        found = await Resolver("127.0.0.1").addresses([parse_seed("dnssrv+_gossip._tcp.example.com")])
+        found = await SeedResolver("127.0.0.1").resolve_addresses([parse_seed("dnssrv+_gossip._tcp.example.com")])
     assert sorted(found) == [("127.0.0.1", 7001), ("127.0.0.1", 7003)]
     assert [log["member"] for log in logs] == ["dns+gone:7002"]
 
@@ -209,11 +227,11 @@ async def test_a_name_that_does_not_resolve_is_said_once_and_keeps_nobody_else_o
         raise socket.gaierror(-2, "Name or service not known")
 
     monkeypatch.setattr(trio.socket, "getaddrinfo", unknown)
-    resolver = Resolver("127.0.0.1")
-    seeds = [parse_seed("nowhere:1"), parse_seed("127.0.0.2:2"), *guesses(["guess"], 1)]
+    resolver = SeedResolver("127.0.0.1")
+    seeds = [parse_seed("nowhere:1"), parse_seed("127.0.0.2:2"), *guess_seeds_from_node_names(["guess"], 1)]
     with structlog.testing.capture_logs() as logs:
         for _ in range(2):
-            assert await resolver.addresses(seeds) == [("127.0.0.2", 2)]
+            assert await resolver.resolve_addresses(seeds) == [("127.0.0.2", 2)]
     assert [log["member"] for log in logs] == ["dns+nowhere:1"]
 
 
@@ -225,7 +243,7 @@ async def test_a_server_that_is_silent_costs_a_bounded_time(
 
     monkeypatch.setattr(trio.socket, "getaddrinfo", silent)
     before = trio.current_time()
-    assert await Resolver("127.0.0.1").addresses([parse_seed("slow:1"), parse_seed("127.0.0.2:2")]) == [
+    assert await SeedResolver("127.0.0.1").resolve_addresses([parse_seed("slow:1"), parse_seed("127.0.0.2:2")]) == [
         ("127.0.0.2", 2)
     ]
     assert trio.current_time() - before == pytest.approx(5.0)
@@ -236,15 +254,17 @@ async def test_an_srv_name_without_records_is_no_error(monkeypatch: pytest.Monke
         raise dns.resolver.NXDOMAIN
 
     monkeypatch.setattr(dns.asyncresolver, "resolve", resolve)
-    assert await Resolver("127.0.0.1").addresses([parse_seed("dnssrv+_x._tcp.example.com")]) == []
+    assert await SeedResolver("127.0.0.1").resolve_addresses([parse_seed("dnssrv+_x._tcp.example.com")]) == []
 
 
 def test_a_node_finds_the_others_and_itself_in_the_configuration(host: None) -> None:
     members = ("203.0.113.9:7946", "203.0.113.10:7946")
-    found = with_members(flags(), members)
+    found = apply_ring_members_to_flags(flags(), members)
     assert (found.ring_join_members, found.ring_instance_addr) == (",".join(members), "203.0.113.10")
-    assert with_members(flags(ring_instance_addr="192.0.2.10"), members).ring_instance_addr == "192.0.2.10"
+    assert (
+        apply_ring_members_to_flags(flags(ring_instance_addr="192.0.2.10"), members).ring_instance_addr == "192.0.2.10"
+    )
     given = flags(ring_join_members="10.0.0.9")
-    assert with_members(given, members) is given
+    assert apply_ring_members_to_flags(given, members) is given
     with pytest.raises(ConfigInvalid, match=r"common\.ring_members"):
-        with_members(flags(), ("a:b:c",))
+        apply_ring_members_to_flags(flags(), ("a:b:c",))

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 import pytest
 import trio
 
-from acme_manager.ring.cluster_identity import Belonging
-from acme_manager.ring.election.fence import Fence
-from acme_manager.ring.protocol.meta import UNKNOWN, ClusterOrigin, encode_meta
-from acme_manager.ring.storage_guard.identity import Mark, StorageIdentity
+from acme_manager.ring.cluster_identity import ClusterIdentity
+from acme_manager.ring.election.fence import FenceRecord
+from acme_manager.ring.protocol.meta import UNKNOWN_ORIGIN, ClusterOrigin, encode_meta
+from acme_manager.ring.storage_guard.identity import StorageIdentity, StorageWatermark
 from acme_manager.ring.types import Member
-from acme_manager.services.health.monitors import strangers
+from acme_manager.services.health.monitors import check_foreign_cluster_nodes
 from tests.fakes.fences import MemoryFence
 from tests.unit.ring.world import Running, World, restart, until, virtually
 
@@ -27,7 +27,7 @@ OURS, THEIRS = ClusterOrigin("ours", joined=True), ClusterOrigin("theirs", joine
     [
         (OURS, THEIRS, True),
         (OURS, ClusterOrigin("theirs"), True),
-        (OURS, UNKNOWN, False),  # it starts, or is of an earlier release
+        (OURS, UNKNOWN_ORIGIN, False),  # it starts, or is of an earlier release
         (OURS, ClusterOrigin("ours"), False),
         (OURS, ClusterOrigin("new", before="ours"), False),  # an administrator has accepted it a moment ago
         (ClusterOrigin("new", before="ours"), THEIRS, True),
@@ -36,32 +36,32 @@ OURS, THEIRS = ClusterOrigin("ours", joined=True), ClusterOrigin("theirs", joine
 def test_only_clusters_with_storages_that_are_known_to_differ_exclude_each_other(
     one: ClusterOrigin, other: ClusterOrigin, excludes: bool
 ) -> None:
-    assert one.excludes(other) is excludes
-    assert other.excludes(one) is excludes
-    here, there = Belonging(lambda _: None), Belonging(lambda _: None)
+    assert one.is_different_cluster(other) is excludes
+    assert other.is_different_cluster(one) is excludes
+    here, there = ClusterIdentity(lambda _: None), ClusterIdentity(lambda _: None)
     here.origin, there.origin = one, other
     for belonging in (here, there):
-        belonging.members_changed([])
-    assert there.read_untrusted(here.sign(b"vote")) == (None if excludes else b"vote")
+        belonging.update_origin_header_support([])
+    assert there.strip_origin_header_untrusted(here.add_origin_header(b"vote")) == (None if excludes else b"vote")
 
 
 def test_payloads_name_their_origin_once_all_members_read_that() -> None:
-    belonging = Belonging(lambda _: None)
-    belonging.joined(Mark(identity=StorageIdentity(id="ours")))
-    old, new = (Member(name="n", address=("", 1), meta=encode_meta("", origin)) for origin in (UNKNOWN, OURS))
-    belonging.members_changed([old, new])
-    assert belonging.sign(b"vote") == b"vote"
-    belonging.members_changed([new])
-    assert belonging.sign(b"vote") != b"vote"
+    belonging = ClusterIdentity(lambda _: None)
+    belonging.join_cluster_of_watermark(StorageWatermark(identity=StorageIdentity(id="ours")))
+    old, new = (Member(name="n", address=("", 1), meta=encode_meta("", origin)) for origin in (UNKNOWN_ORIGIN, OURS))
+    belonging.update_origin_header_support([old, new])
+    assert belonging.add_origin_header(b"vote") == b"vote"
+    belonging.update_origin_header_support([new])
+    assert belonging.add_origin_header(b"vote") != b"vote"
 
 
 def test_strangers_are_forgotten_once_they_are_gone() -> None:
-    belonging = Belonging(lambda _: None)
-    belonging.joined(Mark(identity=StorageIdentity(id="ours")))
+    belonging = ClusterIdentity(lambda _: None)
+    belonging.join_cluster_of_watermark(StorageWatermark(identity=StorageIdentity(id="ours")))
     stranger = Member(name="n", address=("10.0.0.9", 1), meta=encode_meta("", THEIRS))
-    belonging.met(stranger, 0.0)
-    assert belonging.strangers(LONG) == [stranger]
-    assert belonging.strangers(4 * LONG) == []
+    belonging.record_foreign_node(stranger, 0.0)
+    assert belonging.list_recent_foreign_nodes(LONG) == [stranger]
+    assert belonging.list_recent_foreign_nodes(4 * LONG) == []
 
 
 async def running(world: World, names: Sequence[str]) -> Running:
@@ -69,16 +69,16 @@ async def running(world: World, names: Sequence[str]) -> Running:
     nodes = [world.nodes[name] for name in names]
     leader = await world.agreed(*nodes)
     for node in nodes:
-        assert {one["name"] for one in node.ring.members() if one["state"] == "ACTIVE"} == {*names}
+        assert {one["name"] for one in node.ring.describe_members() if one["state"] == "ACTIVE"} == {*names}
         assert {key for key, _ in node.ring.items("certificate/")} == {f"certificate/{names[0]}"}
-        assert node.ring.storage.trouble is None
+        assert node.ring.storage.error is None
     return leader
 
 
 def test_two_clusters_that_meet_go_on_as_before() -> None:
     async def story(world: World) -> None:
         other = MemoryFence(delay=0.01, place="elsewhere")
-        other.fence, other.version = Fence(term=9, holder="n4", voters=("n4",)), 1
+        other.fence, other.version = FenceRecord(term=9, holder="n4", voters=("n4",)), 1
         await world.cluster(4)
         world.kill(world.nodes["n4"])  # a voter, which comes back in the other cluster
         world.network.partition({f"10.0.0.{n}" for n in (1, 2, 3)}, {f"10.0.0.{n}" for n in (4, 5, 6)})
@@ -90,21 +90,21 @@ def test_two_clusters_that_meet_go_on_as_before() -> None:
             leader.ring.put(f"certificate/{names[0]}", b"1")
         await trio.sleep(SOON)
         leaders = [await running(world, names) for names in clusters]
-        terms = [leader.ring.election.term() for leader in leaders]
+        terms = [leader.ring.election.leader_term() for leader in leaders]
         world.network.heal()
         await trio.sleep(LONG)
         assert [await running(world, names) for names in clusters] == leaders
-        assert [leader.ring.election.term() for leader in leaders] == terms
+        assert [leader.ring.election.leader_term() for leader in leaders] == terms
         for names, others in (clusters, clusters[::-1]):
             for name in names:
-                [told] = (await strangers(world.nodes[name].ring)).values()
+                [told] = (await check_foreign_cluster_nodes(world.nodes[name].ring)).values()
                 assert [one in told for one in (*names, *others)] == [False] * 3 + [True] * 3
 
         for node in [node for node in world.nodes.values() if node.name in {"n2", "n6"}]:
             again = await restart(world, node, node.fences, joins=range(1, 7))
             with trio.fail_after(SOON):
                 await again.ring.ready.wait()
-        await until(lambda: all(len(node.ring.statistics()["voters"]) == 3 for node in world.nodes.values()), LONG)
+        await until(lambda: all(len(node.ring.get_statistics()["voters"]) == 3 for node in world.nodes.values()), LONG)
         await trio.sleep(SOON)  # for the others to hear that it has synced
         for names in clusters:
             await running(world, names)

@@ -24,7 +24,7 @@ async def stop(world: World, *names: str) -> None:
 async def cluster(world: World, size: int) -> None:
     """Nodes that have all agreed on what the newest format is."""
     await world.cluster(size)
-    await until(lambda: all(node.ring.format() == formats.NEWEST for node in world.nodes.values()), 20)
+    await until(lambda: all(node.ring.get_data_format() == formats.NEWEST for node in world.nodes.values()), 20)
 
 
 @pytest.mark.parametrize("order", [("n1", "n2", "n3"), ("n3", "n1", "n2"), ("n2", "n3", "n1")])
@@ -35,7 +35,7 @@ def test_after_an_orderly_stop_of_all_nodes_any_of_them_leads_at_once(order: tup
         assert world.fences.fence is not None
         assert not world.fences.fence.voters
         first = await world.start(int(order[0][1:]))
-        await until(first.ring.leads, 2)
+        await until(first.ring.is_leader, 2)
 
     virtually(story)
 
@@ -49,7 +49,7 @@ def test_nodes_that_are_stopped_together_leave_a_cluster_that_any_of_them_brings
         for node in nodes:
             await node.ended.wait()
         again = await world.start(2)
-        await until(again.ring.leads, 2)
+        await until(again.ring.is_leader, 2)
 
     virtually(story)
 
@@ -58,18 +58,18 @@ def test_nodes_that_are_stopped_together_leave_a_cluster_that_any_of_them_brings
 def test_the_last_node_takes_over_and_says_when(size: int) -> None:
     async def story(world: World) -> None:
         await cluster(world, size)
-        *gone, last = sorted(world.nodes.values(), key=lambda node: node.ring.leads())
+        *gone, last = sorted(world.nodes.values(), key=lambda node: node.ring.is_leader())
         if size == 1:  # a container that has another name after a crash
             world.kill(last)
             last = await world.start(4)
         for node in gone:
             world.kill(node)
         await trio.sleep(30)
-        why = last.ring.why_not()
+        why = last.ring.explain_why_not_writable()
         assert isinstance(why, NoQuorum)
         assert "no leader has answered for" in str(why)
         assert "takes over in" in str(why)
-        await until(last.ring.leads, TAKEN_OVER - 30)
+        await until(last.ring.is_leader, TAKEN_OVER - 30)
 
     virtually(story)
 
@@ -77,11 +77,11 @@ def test_the_last_node_takes_over_and_says_when(size: int) -> None:
 def test_the_last_node_takes_over_even_if_the_first_leader_died_at_once() -> None:
     async def story(world: World) -> None:
         nodes = [await world.start(number) for number in (1, 2, 3)]
-        leader = await until(lambda: next((node for node in nodes if node.ring.leads()), None), 20)
+        leader = await until(lambda: next((node for node in nodes if node.ring.is_leader()), None), 20)
         *gone, last = sorted(nodes, key=lambda node: node is not leader)
         for node in gone:
             world.kill(node)
-        await until(last.ring.leads, TAKEN_OVER)
+        await until(last.ring.is_leader, TAKEN_OVER)
 
     virtually(story)
 
@@ -95,10 +95,12 @@ def test_a_minority_stays_read_only_as_long_as_a_majority_has_a_leader() -> None
         told = []
         for _ in range(120):
             await trio.sleep(1)
-            assert not lone.ring.leads()
-            told.append(f"'{leader.name}' is the leader according to storage" in str(lone.ring.why_not()))
+            assert not lone.ring.is_leader()
+            told.append(
+                f"'{leader.name}' is the leader according to storage" in str(lone.ring.explain_why_not_writable())
+            )
         assert all(told[30:]), "".join("01"[one] for one in told)
-        assert leader.ring.leads()
+        assert leader.ring.is_leader()
         assert {fence.holder for fence in world.fences.history} == {leader.name}
 
     virtually(story)
@@ -110,9 +112,9 @@ def test_a_leader_that_has_lost_the_others_never_says_that_it_can_not_reach_itse
         leader = await world.agreed()
         for node in world.followers():
             world.kill(node)
-        await until(lambda: not leader.ring.leads(), 30)
-        while not leader.ring.leads():
-            assert "can't be reached from this node" not in str(leader.ring.why_not())
+        await until(lambda: not leader.ring.is_leader(), 30)
+        while not leader.ring.is_leader():
+            assert "can't be reached from this node" not in str(leader.ring.explain_why_not_writable())
             await trio.sleep(1)
 
     virtually(story)
@@ -125,31 +127,31 @@ def test_a_node_that_only_lacks_the_way_to_the_leader_knows_who_that_is() -> Non
         apart, between = (node for node in world.nodes.values() if node is not leader)
         world.network.partition({leader.host}, {apart.host})
         await trio.sleep(30)
-        why = apart.ring.why_not()
+        why = apart.ring.explain_why_not_writable()
         assert isinstance(why, NotLeader)
         assert (why.leader, str(why)) == (
             leader.name,
             f"'{leader.name}' is the leader according to storage, but can't be reached from this node; "
             "check the network between the nodes",
         )
-        assert apart.ring.statistics()["leader_elsewhere"] == leader.name
-        assert between.ring.statistics()["leader_elsewhere"] is None
-        assert leader.ring.leads()
+        assert apart.ring.get_statistics()["leader_elsewhere"] == leader.name
+        assert between.ring.get_statistics()["leader_elsewhere"] is None
+        assert leader.ring.is_leader()
         world.network.heal()
-        await until(lambda: apart.ring.leader() == leader.name, 20)
-        assert apart.ring.statistics()["leader_elsewhere"] is None
+        await until(lambda: apart.ring.get_leader_name() == leader.name, 20)
+        assert apart.ring.get_statistics()["leader_elsewhere"] is None
 
     virtually(story)
 
 
 def test_nobody_takes_over_from_a_leader_that_may_not_object() -> None:
     async def story(world: World) -> None:
-        await world.cluster(2, reads=formats.SIGNS_OF_LIFE - 1)
+        await world.cluster(2, max_readable_format=formats.LEADER_HEARTBEATS - 1)
         for node in tuple(world.nodes.values()):
             world.kill(node)
         node = await world.start(3)
         await trio.sleep(300)
-        assert not node.ring.leads()
-        assert "takes over" not in str(node.ring.why_not())
+        assert not node.ring.is_leader()
+        assert "takes over" not in str(node.ring.explain_why_not_writable())
 
     virtually(story)

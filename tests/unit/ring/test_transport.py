@@ -13,9 +13,9 @@ import pytest
 import trio
 
 from acme_manager.ring import transport as module
-from acme_manager.ring.transport import Handler, UdpTcpTransport
+from acme_manager.ring.transport import ConnectionHandler, UdpTcpTransport
 from acme_manager.ring.types import Address
-from acme_manager.util.concurrency import background
+from acme_manager.util.concurrency import run_in_background
 from tests.fakes.clock import virtual_clock
 from tests.fakes.network import MemoryNetwork, MemoryTransport, NetworkConditions
 
@@ -40,8 +40,10 @@ async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Pair]:
         yield here, there
 
 
-def serving(transport: Transport, handle: Handler, patience: float = 5.0) -> AbstractAsyncContextManager[trio.Nursery]:
-    return background(partial(transport.serve, handle, patience))
+def serving(
+    transport: Transport, handle: ConnectionHandler, patience: float = 5.0
+) -> AbstractAsyncContextManager[trio.Nursery]:
+    return run_in_background(partial(transport.serve, handle, patience))
 
 
 async def echo(stream: trio.abc.Stream, peer: Address) -> None:
@@ -91,7 +93,7 @@ async def test_a_peer_that_says_nothing_is_hung_up_on(pair: Pair) -> None:
 
 
 async def test_more_connections_than_the_bound_are_closed_at_once(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "MAX_STREAMS", 2)
+    monkeypatch.setattr(module, "MAX_INCOMING_STREAMS", 2)
     here, there = pair
     async with serving(there, echo):
         first, second, third = [await here.dial(there.address) for _ in range(3)]
@@ -133,7 +135,7 @@ async def test_a_packet_for_which_there_is_no_room_is_counted_as_dropped() -> No
 
 
 async def test_datagrams_and_connections_share_a_port_that_is_free_for_both(monkeypatch: pytest.MonkeyPatch) -> None:
-    real, attempts = module._bound, []
+    real, attempts = module._create_bound_socket, []
 
     def bound(family: int, kind: int, host: str, port: int) -> socket.socket:
         if kind == socket.SOCK_DGRAM:
@@ -146,7 +148,7 @@ async def test_datagrams_and_connections_share_a_port_that_is_free_for_both(monk
                     taken.close()
         return real(family, kind, host, port)
 
-    monkeypatch.setattr(module, "_bound", bound)
+    monkeypatch.setattr(module, "_create_bound_socket", bound)
     with UdpTcpTransport.bind(LOOPBACK, 0) as here:
         assert len(attempts) == 2
         assert here.address == (LOOPBACK, attempts[1])

@@ -113,7 +113,7 @@ class World:
         await self.agreed()
 
         def settled() -> bool:
-            seen = [member for node in nodes for member in node.ring.members()]
+            seen = [member for node in nodes for member in node.ring.describe_members()]
             return len([1 for member in seen if member["voter"] and member["state"] == "ACTIVE"]) == size**2
 
         await until(settled, 15.0)
@@ -124,15 +124,15 @@ class World:
 
         def found() -> Running | None:
             these = nodes or tuple(self.nodes.values())
-            leaders = {node.ring.leader() for node in these}
+            leaders = {node.ring.get_leader_name() for node in these}
             leader = self.nodes.get(next(iter(leaders)) or "") if len(leaders) == 1 else None
-            return leader if leader not in {None, instead} and leader.ring.leads() else None
+            return leader if leader not in {None, instead} and leader.ring.is_leader() else None
 
         leader: Running = await until(found, within)
         return leader
 
     def followers(self) -> list[Running]:
-        return [node for node in self.nodes.values() if not node.ring.leads()]
+        return [node for node in self.nodes.values() if not node.ring.is_leader()]
 
 
 async def restart(world: World, node: Running, fences: MemoryFence, **changes: Any) -> Running:

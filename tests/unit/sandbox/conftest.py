@@ -21,4 +21,4 @@ def temporary(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Path]
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give up what does not end by itself only after longer than any test waits."""
-    monkeypatch.setattr(run, "_TIDY_SECONDS", 1000.0)
+    monkeypatch.setattr(run, "_CLEANUP_TIMEOUT_SECONDS", 1000.0)

@@ -11,16 +11,16 @@ from pathlib import Path
 
 import attrs
 
-from acme_manager.sandbox.program import Program
+from acme_manager.sandbox.program import ExternalProgram
 
 PYTHON = "#!/usr/bin/python3"
 
 
-def script(path: Path, body: str, first: str = "#!/bin/sh") -> Program:
+def script(path: Path, body: str, first: str = "#!/bin/sh") -> ExternalProgram:
     """An executable with this body, as a program that is checked."""
     path.write_text(f"{first}\n{body}\n")
     path.chmod(0o755)
-    return Program(path=path, checksum=hashlib.sha256(path.read_bytes()).hexdigest())
+    return ExternalProgram(path=path, checksum=hashlib.sha256(path.read_bytes()).hexdigest())
 
 
 @attrs.frozen

@@ -8,36 +8,38 @@ from urllib.parse import quote
 
 import pytest
 
-from acme_manager.sandbox.masking import Mask
+from acme_manager.sandbox.masking import SecretMasker
 
 ODD = 'pä"ss/w&rd+1'
 
 
 def test_a_secret_is_masked_as_it_is_in_json_and_in_a_url() -> None:
-    mask = Mask({"TOKEN": ODD})
+    mask = SecretMasker({"TOKEN": ODD})
     for spelling in (ODD, json.dumps(ODD), json.dumps(ODD, ensure_ascii=False), quote(ODD), quote(ODD, safe="")):
-        said = mask.text(f"refused: {spelling}, twice: {spelling}")
+        said = mask.mask_text(f"refused: {spelling}, twice: {spelling}")
         assert "ss" not in said.replace("refused", ""), spelling
 
 
 def test_a_secret_inside_of_another_is_masked_with_it() -> None:
-    assert Mask({"B_KEY": "abcd", "A_KEY": "abcdef", "KEY": "a="}).text("a=abcdef b=abcd") == "a=**** b=****"
+    assert (
+        SecretMasker({"B_KEY": "abcd", "A_KEY": "abcdef", "KEY": "a="}).mask_text("a=abcdef b=abcd") == "a=**** b=****"
+    )
 
 
 def test_each_line_of_a_key_is_masked() -> None:
-    said = Mask({"KEY": "-----BEGIN-----\nMIIB\r\n  indented\n"}).text("MIIB, indented, -----BEGIN-----")
+    said = SecretMasker({"KEY": "-----BEGIN-----\nMIIB\r\n  indented\n"}).mask_text("MIIB, indented, -----BEGIN-----")
     assert said == "****, ****, ****"
 
 
 def test_a_secret_in_a_file_is_masked_too(tmp_path: Path) -> None:
     (tmp_path / "token").write_text("planted-secret\n")
-    mask = Mask({"API_TOKEN_FILE": str(tmp_path / "token"), "OTHER_FILE": "/nowhere"})
-    assert mask.text(f"{tmp_path}/token has planted-secret") == f"{tmp_path}/token has ****"
+    mask = SecretMasker({"API_TOKEN_FILE": str(tmp_path / "token"), "OTHER_FILE": "/nowhere"})
+    assert mask.mask_text(f"{tmp_path}/token has planted-secret") == f"{tmp_path}/token has ****"
 
 
 def test_it_is_shown_where_a_secret_is() -> None:
-    mask = Mask({"KEY_PATH": "/etc/ssl/nas 1.key", "TOKEN_PATH": "hunter22", "SECRET_NAME": "www-tls"})
-    assert mask.text("/etc/ssl/nas 1.key, www-tls: hunter22") == "/etc/ssl/nas 1.key, www-tls: ****"
+    mask = SecretMasker({"KEY_PATH": "/etc/ssl/nas 1.key", "TOKEN_PATH": "hunter22", "SECRET_NAME": "www-tls"})
+    assert mask.mask_text("/etc/ssl/nas 1.key, www-tls: hunter22") == "/etc/ssl/nas 1.key, www-tls: ****"
 
 
 PLAIN = "cloudflare ns1.example.com ns1.example.com:53 https://api.example.com/ 192.0.2.1 2001:db8::1 /etc/a.pem 30s"
@@ -46,24 +48,27 @@ SECRET = "hunter22 Alice https://u:pass@api.example.com https://api.example.com/
 
 @pytest.mark.parametrize("value", PLAIN.split())
 def test_what_an_error_needs_to_be_understood_is_shown_unless_its_name_is_that_of_a_secret(value: str) -> None:
-    assert Mask({"SERVER": value}).text(f"no answer from {value}") == f"no answer from {value}"
+    assert SecretMasker({"SERVER": value}).mask_text(f"no answer from {value}") == f"no answer from {value}"
     if len(value) >= 4:
-        assert value not in Mask({"API_KEY": value}).text(f"no answer from {value}")
+        assert value not in SecretMasker({"API_KEY": value}).mask_text(f"no answer from {value}")
 
 
 @pytest.mark.parametrize("value", SECRET.split())
 def test_what_may_be_a_secret_is_masked_whatever_its_name(value: str) -> None:
-    assert Mask({"SETTING": value}).text(f"it says {value}") == "it says ****"
+    assert SecretMasker({"SETTING": value}).mask_text(f"it says {value}") == "it says ****"
 
 
 def test_texts_in_a_document_are_masked_at_any_depth() -> None:
     said = {"error": "bad secret", "more": [{"x": ["secret"]}, 5, None]}
-    assert Mask({"TOKEN": "secret"}).document(said) == {"error": "bad ****", "more": [{"x": ["****"]}, 5, None]}
+    assert SecretMasker({"TOKEN": "secret"}).mask_json(said) == {
+        "error": "bad ****",
+        "more": [{"x": ["****"]}, 5, None],
+    }
 
 
 def test_a_value_that_is_no_text_in_utf_8_is_masked() -> None:
     value = b"caf\xe9-secret".decode(errors="surrogateescape")
-    assert Mask({"TOKEN": value}).text(f"it is {value}") == "it is ****"
+    assert SecretMasker({"TOKEN": value}).mask_text(f"it is {value}") == "it is ****"
 
 
 @pytest.mark.parametrize(
@@ -77,4 +82,4 @@ def test_a_value_that_is_no_text_in_utf_8_is_masked() -> None:
     ],
 )
 def test_provider_and_region_names_are_not_masked(name, value, shown):
-    assert (Mask({name: value}).text(value) == value) is shown
+    assert (SecretMasker({name: value}).mask_text(value) == value) is shown

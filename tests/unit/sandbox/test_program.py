@@ -11,16 +11,16 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.sandbox import program as programs
-from acme_manager.sandbox.program import Program, ProgramRefused
-from acme_manager.sandbox.run import run_confined
+from acme_manager.sandbox.program import ExternalProgram, ProgramRefused
+from acme_manager.sandbox.run import run_sandboxed_program
 from tests.unit.sandbox.programs import nothing_left, script
 
 ELF_OF_A_MAINFRAME = b"\x7fELF\x02\x02\x01" + bytes(9) + b"\x00\x02\x00\x16" + bytes(44)  # elf(5): S/390
 
 
-async def refusal(program: Program) -> str:
+async def refusal(program: ExternalProgram) -> str:
     with nothing_left(), pytest.raises(ProgramRefused) as caught:
-        await run_confined(program, [], env={})
+        await run_sandboxed_program(program, [], env={})
     return str(caught.value)
 
 
@@ -39,17 +39,17 @@ async def test_what_the_kernel_would_not_start_is_told_apart(tmp_path: Path, con
     path = tmp_path / "plugin"
     path.write_bytes(content)
     path.chmod(0o755)
-    assert words in await refusal(Program(path=path))
+    assert words in await refusal(ExternalProgram(path=path))
 
 
 async def test_what_is_no_file_is_refused_without_waiting_for_it(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "fifo", 0o777)
     (tmp_path / "link").symlink_to("nowhere")
     (tmp_path / "plain").write_text("#!/bin/sh\n")
-    assert "is not a regular file" in await refusal(Program(path=tmp_path / "fifo"))
-    assert "is not a regular file" in await refusal(Program(path=tmp_path))
-    assert "can't be run: No such file or directory" in await refusal(Program(path=tmp_path / "link"))
-    assert "is not executable (chmod +x)" in await refusal(Program(path=tmp_path / "plain"))
+    assert "is not a regular file" in await refusal(ExternalProgram(path=tmp_path / "fifo"))
+    assert "is not a regular file" in await refusal(ExternalProgram(path=tmp_path))
+    assert "can't be run: No such file or directory" in await refusal(ExternalProgram(path=tmp_path / "link"))
+    assert "is not executable (chmod +x)" in await refusal(ExternalProgram(path=tmp_path / "plain"))
 
 
 async def test_a_huge_file_is_refused_unread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -57,8 +57,10 @@ async def test_a_huge_file_is_refused_unread(tmp_path: Path, monkeypatch: pytest
     with huge.path.open("r+b") as file:
         file.truncate(600 << 20)
     assert "is larger than 512 MiB" in await refusal(huge)
-    monkeypatch.setattr(programs, "_LARGEST", 10)
-    monkeypatch.setattr(programs, "open_program", lambda path: path.open("rb"))  # as if it had been small a moment ago
+    monkeypatch.setattr(programs, "_MAX_PROGRAM_BYTES", 10)
+    monkeypatch.setattr(
+        programs, "open_executable_file", lambda path: path.open("rb")
+    )  # as if it had been small a moment ago
     assert "is larger than 0 MiB" in await refusal(script(tmp_path / "growing", "true"))
 
 
@@ -74,15 +76,15 @@ async def test_what_runs_is_what_was_hashed_when_the_file_is_swapped_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program = script(tmp_path / "plugin", "echo good")
-    copy = programs._copy
+    copy = programs._copy_and_hash_program
 
-    def copy_then_swap(program: Program, target: Path) -> str:
+    def copy_then_swap(program: ExternalProgram, target: Path) -> str:
         checksum = copy(program, target)
         script(tmp_path / "other", "echo bad").path.replace(program.path)
         return checksum
 
-    monkeypatch.setattr(programs, "_copy", copy_then_swap)
-    assert (await run_confined(program, [], env={})).stdout == b"good\n"
+    monkeypatch.setattr(programs, "_copy_and_hash_program", copy_then_swap)
+    assert (await run_sandboxed_program(program, [], env={})).stdout == b"good\n"
     assert b"bad" in program.path.read_bytes()
 
 
@@ -90,14 +92,14 @@ async def test_a_file_swapped_while_it_is_hashed_has_neither_checksum(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program = script(tmp_path / "plugin", "echo good\n" + "#" * 100_000)
-    monkeypatch.setattr(programs, "_CHUNK", 16)
-    see = programs._see_that_it_starts
+    monkeypatch.setattr(programs, "_COPY_CHUNK_BYTES", 16)
+    see = programs._validate_executable_header
 
     def see_then_write(path: Path, head: bytes) -> None:
         see(path, head)
         script(path, "echo evil\n" + "%" * 100_000)  # in place: the descriptor that is being read sees it
 
-    monkeypatch.setattr(programs, "_see_that_it_starts", see_then_write)
+    monkeypatch.setattr(programs, "_validate_executable_header", see_then_write)
     assert "does not match its checksum" in await refusal(program)
 
 
@@ -105,7 +107,7 @@ async def test_a_checksum_may_be_written_in_capitals_or_left_out(tmp_path: Path)
     program = script(tmp_path / "plugin", "true")
     assert program.checksum == hashlib.sha256(program.path.read_bytes()).hexdigest()
     for checksum in (program.checksum.upper(), None):
-        assert (await run_confined(replace(program, checksum=checksum), [], env={})).returncode == 0
+        assert (await run_sandboxed_program(replace(program, checksum=checksum), [], env={})).returncode == 0
 
 
 async def test_a_folder_may_forbid_programs_that_have_an_interpreter(
@@ -118,17 +120,17 @@ async def test_a_folder_may_forbid_programs_that_have_an_interpreter(
     program = script(tmp_path / "plugin", "true")
     monkeypatch.setattr(os, "statvfs", lambda _path: Mount())
     assert "mounted noexec; set TMPDIR" in await refusal(program)
-    assert (await run_confined(replace(program, interpreter=("sh",)), [], env={})).returncode == 0
+    assert (await run_sandboxed_program(replace(program, interpreter=("sh",)), [], env={})).returncode == 0
 
 
 async def test_a_folder_for_programs_that_is_full_or_missing_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def copy(_program: Program, _target: Path) -> str:
+    def copy(_program: ExternalProgram, _target: Path) -> str:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     program = script(tmp_path / "plugin", "true")
-    monkeypatch.setattr(programs, "_copy", copy)
+    monkeypatch.setattr(programs, "_copy_and_hash_program", copy)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     assert f"No space left on device: free up space in {tmp_path}" in await refusal(program)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))

@@ -14,8 +14,8 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.sandbox import run as running
-from acme_manager.sandbox.program import Program, ProgramRefused
-from acme_manager.sandbox.run import OutputTooLarge, run_confined
+from acme_manager.sandbox.program import ExternalProgram, ProgramRefused
+from acme_manager.sandbox.run import ProgramOutputTooLarge, run_sandboxed_program
 from tests.parts.program import PATIENCE
 from tests.unit.sandbox.programs import PYTHON, nothing_left, runs, script
 
@@ -24,7 +24,7 @@ SOON = 60.0  # seconds, on a busy machine; no program here ends by itself before
 
 async def test_arguments_and_input_arrive_and_output_and_exit_code_come_back(tmp_path: Path) -> None:
     program = script(tmp_path / "plugin", 'echo "$@"; cat; echo oops >&2; exit 3')
-    done = await run_confined(program, ["a b", "", "*"], env={}, stdin=b"input")
+    done = await run_sandboxed_program(program, ["a b", "", "*"], env={}, stdin=b"input")
     assert (done.returncode, done.stdout, done.stderr) == (3, b"a b  *\ninput", b"oops\n")
 
 
@@ -35,7 +35,7 @@ async def test_it_sees_path_lang_and_its_own_variables_and_nothing_else(
     monkeypatch.setenv("PATH", "/usr/bin:/bin")
     monkeypatch.setenv("LANG", "de_DE.UTF-8")
     body = "import sys; sys.stdout.buffer.write(open('/proc/self/environ', 'rb').read())"
-    done = await run_confined(script(tmp_path / "p", body, PYTHON), [], env={"TOKEN": "geheim", "EMPTY": ""})
+    done = await run_sandboxed_program(script(tmp_path / "p", body, PYTHON), [], env={"TOKEN": "geheim", "EMPTY": ""})
     assert sorted(done.stdout.split(b"\0")) == [
         b"", b"EMPTY=", b"LANG=de_DE.UTF-8", b"PATH=/usr/bin:/bin", b"TOKEN=geheim",
     ]  # fmt: skip
@@ -46,7 +46,7 @@ async def test_it_inherits_no_descriptor(tmp_path: Path) -> None:
     for pair in ours:
         for end in pair:
             os.set_inheritable(end.fileno(), True)
-    done = await run_confined(
+    done = await run_sandboxed_program(
         script(tmp_path / "p", "ls -l /proc/$$/fd | grep -c '[0-9] ->'; ls /proc/$$/fd"), [], env={}
     )
     for pair in ours:
@@ -59,7 +59,7 @@ async def test_it_inherits_no_descriptor(tmp_path: Path) -> None:
 async def test_it_works_in_an_empty_folder_of_its_own_that_goes_with_it(tmp_path: Path) -> None:
     body = 'pwd; ls -A | wc -l; umask; mkdir -p deep/er; echo x > deep/er/file; chmod 0 deep; echo "$0"'
     with nothing_left():
-        done = await run_confined(script(tmp_path / "work", body), [], env={})
+        done = await run_sandboxed_program(script(tmp_path / "work", body), [], env={})
     folder, files, mask, name = done.stdout.decode().split()
     assert (files, mask, Path(name).name) == ("0", "0077", "work")
     assert Path(folder).parent.parent == Path(tempfile.gettempdir())
@@ -68,12 +68,12 @@ async def test_it_works_in_an_empty_folder_of_its_own_that_goes_with_it(tmp_path
 
 async def test_nobody_else_can_read_the_copy_that_runs(tmp_path: Path) -> None:
     body = 'stat -c %a "$0" "$(dirname "$0")"'
-    assert (await run_confined(script(tmp_path / "p", body), [], env={})).stdout.split() == [b"500", b"700"]
+    assert (await run_sandboxed_program(script(tmp_path / "p", body), [], env={})).stdout.split() == [b"500", b"700"]
 
 
 async def test_limits_count_and_no_core_is_written(tmp_path: Path) -> None:
     program = script(tmp_path / "p", "ulimit -n; ulimit -c; ulimit -H -f")
-    done = await run_confined(replace(program, limits={"nofile": 37, "fsize": 512}), [], env={})
+    done = await run_sandboxed_program(replace(program, limits={"nofile": 37, "fsize": 512}), [], env={})
     assert done.stdout.split() == [b"37", b"0", b"1"]
 
 
@@ -85,7 +85,7 @@ async def test_it_runs_as_another_user_with_that_user_s_groups_and_none_of_ours(
     )
     account = pwd.getpwnam("nobody")
     with nothing_left():
-        done = await run_confined(program, [], env={})
+        done = await run_sandboxed_program(program, [], env={})
     groups = " ".join(map(str, os.getgrouplist("nobody", account.pw_gid)))
     assert done.stdout.decode().splitlines() == [str(account.pw_uid), str(account.pw_gid), groups, "wrote", "550"]
 
@@ -103,24 +103,24 @@ async def test_becoming_another_user_without_the_right_to_is_refused_in_words(
         nothing_left(),
         pytest.raises(ProgramRefused, match=f"can't be run as user '{other}': Operation not permitted"),
     ):
-        await run_confined(program, [], env={})
+        await run_sandboxed_program(program, [], env={})
 
 
 async def test_ten_thousand_lines_are_no_trouble(tmp_path: Path) -> None:
-    done = await run_confined(script(tmp_path / "p", "seq 10000; seq 10000 >&2"), [], env={})
+    done = await run_sandboxed_program(script(tmp_path / "p", "seq 10000; seq 10000 >&2"), [], env={})
     assert done.stdout.count(b"\n") == 10_000
     assert len(done.stderr) == 8192
     assert done.stderr.endswith(b"10000\n")
 
 
 async def test_output_without_end_is_ended(tmp_path: Path) -> None:
-    with nothing_left(), trio.fail_after(PATIENCE), pytest.raises(OutputTooLarge, match="more than 4096 bytes"):
-        await run_confined(script(tmp_path / "p", "exec yes"), [], env={}, output_limit=4096)
+    with nothing_left(), trio.fail_after(PATIENCE), pytest.raises(ProgramOutputTooLarge, match="more than 4096 bytes"):
+        await run_sandboxed_program(script(tmp_path / "p", "exec yes"), [], env={}, output_limit=4096)
 
 
 async def test_errors_without_end_are_kept_in_bounds_until_the_time_is_over(tmp_path: Path) -> None:
     with nothing_left(), trio.move_on_after(0.3) as scope:
-        await run_confined(script(tmp_path / "p", "exec yes >&2"), [], env={})
+        await run_sandboxed_program(script(tmp_path / "p", "exec yes >&2"), [], env={})
     assert scope.cancelled_caught
 
 
@@ -139,7 +139,7 @@ async def test_one_that_hangs_is_ended_with_all_its_children(tmp_path: Path, bod
     program, mark = script(tmp_path / "p", body), f"MARK={tmp_path}"
     began = perf_counter()
     with nothing_left(), trio.move_on_after(0.2) as scope:
-        await run_confined(program, [], env={"MARK": str(tmp_path)}, grace=0.2)
+        await run_sandboxed_program(program, [], env={"MARK": str(tmp_path)}, grace_seconds=0.2)
     assert scope.cancelled_caught
     assert perf_counter() - began < SOON
     assert runs(mark) == []
@@ -184,7 +184,7 @@ async def test_what_it_leaves_behind_is_killed_and_delays_nothing(tmp_path: Path
     program = script(tmp_path / "p", body, first)
     began = perf_counter()
     with nothing_left():
-        done = await run_confined(program, [], env={"MARK": str(tmp_path)})
+        done = await run_sandboxed_program(program, [], env={"MARK": str(tmp_path)})
     assert done.stdout == b"done\n"
     assert perf_counter() - began < SOON
     assert runs(f"MARK={tmp_path}") == []
@@ -192,7 +192,7 @@ async def test_what_it_leaves_behind_is_killed_and_delays_nothing(tmp_path: Path
 
 async def test_input_that_nobody_reads_is_no_trouble(tmp_path: Path) -> None:
     with nothing_left():
-        done = await run_confined(script(tmp_path / "p", "exit 0"), [], env={}, stdin=b"x" * 1_000_000)
+        done = await run_sandboxed_program(script(tmp_path / "p", "exit 0"), [], env={}, stdin=b"x" * 1_000_000)
     assert done.returncode == 0
 
 
@@ -203,22 +203,22 @@ async def test_a_run_that_is_cancelled_at_any_moment_leaves_nothing(tmp_path: Pa
         with nothing_left():
             began = perf_counter()
             with trio.move_on_after(step * 0.001):
-                await run_confined(program, [], env={"MARK": str(tmp_path)}, grace=0.1)
+                await run_sandboxed_program(program, [], env={"MARK": str(tmp_path)}, grace_seconds=0.1)
             took = max(took, perf_counter() - began)
         assert runs(f"MARK={tmp_path}") == []
     assert took < SOON
 
 
 async def test_hundreds_of_runs_leave_no_descriptor_no_process_and_no_folder() -> None:
-    program = Program(path=Path("/bin/true"))
-    await run_confined(program, [], env={})
+    program = ExternalProgram(path=Path("/bin/true"))
+    await run_sandboxed_program(program, [], env={})
     gc.disable()  # what only the collector would close counts as left
     try:
         with nothing_left():
             for _ in range(10):
                 async with trio.open_nursery() as nursery:
                     for _ in range(20):
-                        nursery.start_soon(lambda: run_confined(program, [], env={}))
+                        nursery.start_soon(lambda: run_sandboxed_program(program, [], env={}))
     finally:
         gc.enable()
 
@@ -229,7 +229,7 @@ async def test_programs_are_run_side_by_side(tmp_path: Path) -> None:
     with trio.fail_after(60):  # each waits for all the others
         async with trio.open_nursery() as nursery:
             for _ in range(20):
-                nursery.start_soon(lambda: run_confined(program, [], env={"HERE": str(tmp_path / "here")}))
+                nursery.start_soon(lambda: run_sandboxed_program(program, [], env={"HERE": str(tmp_path / "here")}))
 
 
 async def test_an_interpreter_can_be_given_to_what_has_none(tmp_path: Path) -> None:
@@ -237,12 +237,12 @@ async def test_an_interpreter_can_be_given_to_what_has_none(tmp_path: Path) -> N
     path.write_text('echo "$1"')
     path.chmod(0o755)
     program = replace(script(tmp_path / "p", ""), path=path, checksum=None, interpreter=("/bin/sh",))
-    assert (await run_confined(program, ["hello"], env={})).stdout == b"hello\n"
+    assert (await run_sandboxed_program(program, ["hello"], env={})).stdout == b"hello\n"
 
 
 async def test_a_host_without_prlimit_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = script(tmp_path / "p", "true")
     monkeypatch.setattr(shutil, "which", lambda _name: None)
-    assert "util-linux" in running.trouble()
+    assert "util-linux" in running.describe_missing_sandbox_requirement()
     with nothing_left(), pytest.raises(ProgramRefused, match="prlimit, which is missing"):
-        await run_confined(program, [], env={})
+        await run_sandboxed_program(program, [], env={})

@@ -10,16 +10,16 @@ from typing import Any
 
 import attrs
 
-from acme_manager.config.model import Common, IssuerConfig
+from acme_manager.config.model import CommonConfig, IssuerConfig
 from acme_manager.domain.certificate import Certificate, certificate_from_json
-from acme_manager.domain.host_report import Installed, Report
-from acme_manager.domain.renewal_plan import NOTHING_KNOWN, RenewalState
-from acme_manager.domain.times import format_time, milliseconds, rfc3339
-from acme_manager.services.activity.host_reports import Reports
-from acme_manager.services.catalogue.catalogue import Catalogue, CurrentRows
-from acme_manager.services.renewal.plans import Plans
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.renewal_plan import EMPTY_RENEWAL_STATE, RenewalState
+from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_milliseconds
+from acme_manager.services.activity.host_reports import HostReportRegistry
+from acme_manager.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
+from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.settings import Settings
-from acme_manager.services.state.state import State
+from acme_manager.services.state.state import ClusterState
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import NOW, MovableClock, base_of, settings_with
@@ -38,8 +38,8 @@ def certificate(domain: str = "a.example", owner: str = "alice", *, age: float =
         "issuer": "le",
         "fingerprint": f"of {domain}",
         "encryption": "ECDSA-256",
-        "issued_at": milliseconds(issued),
-        "expires": format_time(issued + 90 * DAY),
+        "issued_at": to_unix_milliseconds(issued),
+        "expires": format_go_time(issued + 90 * DAY),
     }
     return certificate_from_json({**facts, **changes})
 
@@ -47,51 +47,51 @@ def certificate(domain: str = "a.example", owner: str = "alice", *, age: float =
 @attrs.frozen(kw_only=True)
 class Shelf:
     shared: SingleNode
-    state: State
+    state: ClusterState
     settings: Settings
     clock: MovableClock
-    reports: Reports
-    catalogue: Catalogue
+    reports: HostReportRegistry
+    catalogue: CertificateCatalogue
 
     def keep(self, *certificates: Certificate) -> None:
         for one in certificates:
-            self.state.publish(one)
+            self.state.publish_certificate(one)
 
     def fail(self, one: Certificate, error: str = "no such name") -> None:
         self.know(one, failures=1, error=error, cause="dns", cure="time", retry_at=self.clock.at + DAY)
 
     def know(self, one: Certificate, **state: Any) -> None:
-        known = RenewalState(leaf=one.fingerprint, **state) if state else NOTHING_KNOWN
-        self.state.publish_renewal(one.id.key, known)
+        known = RenewalState(leaf=one.fingerprint, **state) if state else EMPTY_RENEWAL_STATE
+        self.state.publish_renewal_state(one.id.key, known)
 
     def attempt(self, key: str, outcome: str, *, began: datetime | None = None, **facts: Any) -> None:
-        record = {"outcome": outcome, "began": rfc3339(began or self.clock.at), "reason": "requested", **facts}
+        record = {"outcome": outcome, "began": format_rfc3339(began or self.clock.at), "reason": "requested", **facts}
         self.shared.put(f"attempt/{key}", json.dumps([record]).encode())
 
-    def report(self, owner: str, host: str, *installed: Installed) -> None:
-        self.reports.take(owner, Report(host=host, certificates=installed))
+    def report(self, owner: str, host: str, *installed: InstalledCertificate) -> None:
+        self.reports.accept_report(owner, AgentHostReport(host=host, certificates=installed))
 
-    def another(self) -> Catalogue:
+    def another(self) -> CertificateCatalogue:
         """One that is made anew of the same facts; `following` is yet to be entered."""
         return _catalogue(self.shared, self.state, self.settings, self.clock, self.reports)
 
 
 def _catalogue(
-    shared: SingleNode, state: State, settings: Settings, clock: MovableClock, reports: Reports
-) -> Catalogue:
+    shared: SingleNode, state: ClusterState, settings: Settings, clock: MovableClock, reports: HostReportRegistry
+) -> CertificateCatalogue:
     base = base_of(MemoryStorage(clock), shared, clock, settings, state)
-    return Catalogue(CurrentRows(base, Plans(state, settings, clock), reports))
+    return CertificateCatalogue(CatalogueRowCache(base, RenewalPlanner(state, settings, clock), reports))
 
 
 @contextmanager
 def open_shelf(*certificates: Certificate) -> Iterator[Shelf]:
     """A node that knows these certificates, from the beginning."""
-    shared, clock, settings = SingleNode(), MovableClock(), settings_with(Common(), LE, OTHER)
-    state, reports = State(shared), Reports(shared, clock)
+    shared, clock, settings = SingleNode(), MovableClock(), settings_with(CommonConfig(), LE, OTHER)
+    state, reports = ClusterState(shared), HostReportRegistry(shared, clock)
     catalogue = _catalogue(shared, state, settings, clock, reports)
     shelf = Shelf(shared=shared, state=state, settings=settings, clock=clock, reports=reports, catalogue=catalogue)
-    with state.following(), reports.following():
+    with state.subscribed(), reports.subscribed():
         shelf.keep(*certificates)
         state.loaded.set()
-        with catalogue.following():
+        with catalogue.watch_state():
             yield shelf

@@ -11,9 +11,9 @@ import attrs
 import trio
 
 from acme_manager.config.model import Flags
-from acme_manager.domain.cleanup import CleanupAction, Decision
-from acme_manager.domain.keys import describe
-from acme_manager.services.certificates.cleanup import Cleanup, Secret
+from acme_manager.domain.cleanup import CleanupAction, CleanupDecision
+from acme_manager.domain.keys import parse_leaf_certificate
+from acme_manager.services.certificates.cleanup import ScannedSecret, StorageCleanup
 from tests.fakes import secrets
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import NOW, MovableClock, World, open_world
@@ -25,13 +25,13 @@ pem, secret = partial(secrets.pem, now=NOW), partial(secrets.secret, now=NOW)
 
 async def put(storage: MemoryStorage, key: str, *values: dict[str, Any]) -> None:
     for value in values:
-        await storage.put(key, value, expected=len(await storage.versions(key)))
+        await storage.put(key, value, expected=len(await storage.list_versions(key)))
 
 
 @attrs.frozen
 class Cleaning:
     world: World
-    cleanup: Cleanup
+    cleanup: StorageCleanup
     clock: MovableClock
 
     @property
@@ -41,24 +41,24 @@ class Cleaning:
     @property
     def revoked(self) -> list[str]:
         """The serials that the CA has revoked, in order."""
-        return [describe(cert).serial for cert, _ in self.world.ca.revoked]
+        return [parse_leaf_certificate(cert).serial for cert, _ in self.world.ca.revoked]
 
     async def preview(self) -> list[tuple[str, int, CleanupAction]]:
         """What a round would do."""
         seen: list[tuple[str, int, CleanupAction]] = []
 
-        async def found(secret: Secret, decisions: list[Decision]) -> None:
+        async def found(secret: ScannedSecret, decisions: list[CleanupDecision]) -> None:
             await trio.lowlevel.checkpoint()
             seen.extend(
                 (secret.key, one.version, one.action) for one in decisions if one.action is not CleanupAction.KEEP
             )
 
-        await self.cleanup.survey.look(found)
+        await self.cleanup.scanner.scan_secrets(found)
         return sorted(seen)
 
     async def destroyed(self, key: str = WEB) -> list[int]:
         """The versions that are destroyed."""
-        return [one.version for one in await self.storage.versions(key) if one.destroyed]
+        return [one.version for one in await self.storage.list_versions(key) if one.destroyed]
 
     def counted(self, action: str) -> float:
         """The metric."""

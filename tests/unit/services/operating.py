@@ -9,14 +9,14 @@ from typing import Any
 import attrs
 import trio
 
-from acme_manager.domain.bulk_operation import Operation, OperationKind
+from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationKind
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.request import OperationParams
-from acme_manager.services.activity.host_reports import HOSTS
-from acme_manager.services.bulk_operations.progress import OperationProgress
-from acme_manager.services.bulk_operations.runs import OperationRuns, Revoking
-from acme_manager.services.runtime.background_tasks import WorkerGroup, within
-from acme_manager.util.concurrency import background
+from acme_manager.services.activity.host_reports import HOSTS_WORKER
+from acme_manager.services.bulk_operations.progress import BulkOperationProgress
+from acme_manager.services.bulk_operations.runs import BulkOperationRunner, BulkRevocationQueue
+from acme_manager.services.runtime.background_tasks import WorkerGroup, wrap_loop_in_context
+from acme_manager.util.concurrency import run_in_background
 from tests.unit.services.renewing import Renewing, open_renewing
 from tests.unit.services.world import ALICE, wish
 
@@ -47,13 +47,13 @@ class Operating:
         await trio.sleep(60)
         return made
 
-    async def start(self, kind: str = "replace", **params: Any) -> Operation:
+    async def start(self, kind: str = "replace", **params: Any) -> BulkOperation:
         operations = self.renewing.world.operations
-        return await operations.start(OperationKind(kind), OperationParams(**params), "a test")
+        return await operations.start_operation(BulkOperationKind(kind), OperationParams(**params), "a test")
 
-    async def look(self, id: str = "1") -> tuple[str, OperationProgress]:
-        operation = self.renewing.world.operations.get(id)
-        return operation.state.value, await self.renewing.world.operations.progress(operation)
+    async def look(self, id: str = "1") -> tuple[str, BulkOperationProgress]:
+        operation = self.renewing.world.operations.get_operation(id)
+        return operation.state.value, await self.renewing.world.operations.get_progress(operation)
 
 
 @asynccontextmanager
@@ -65,22 +65,22 @@ async def open_operating(*, run: bool = True, hosts_known: bool = True, **option
     async with open_renewing(**options) as renewing:
         world = renewing.world
         if hosts_known:
-            with world.base.duties.runs.noted(HOSTS, 60, leader_only=True):
+            with world.base.tasks.runs.record_run(HOSTS_WORKER, 60, leader_only=True):
                 pass
-        rounds = OperationRuns(
-            base=world.base,
+        rounds = BulkOperationRunner(
+            deps=world.base,
             lifecycle=world.services,
             operations=world.operations,
             open_orders=world.issuing.open_orders,
             renewals=renewing.renewals,
-            revoking=Revoking(base=world.base, lifecycle=world.services, audit=world.audit),
+            revocation_queue=BulkRevocationQueue(deps=world.base, lifecycle=world.services, audit=world.audit),
             reports=world.services.reports,
-            items=OperationRuns.gauge(renewing.registry),
+            progress_gauge=BulkOperationRunner.register_progress_gauge(renewing.registry),
         )
         leading = WorkerGroup(renewing.metrics, leader_only=True)
-        work = leading.worker(60.0, "operations", rounds.run_once, rounds.bell)
-        carry_out = within(rounds.open, work)
+        work = leading.make_periodic_loop(60.0, "operations", rounds.check_open_operations, rounds.wakeup)
+        carry_out = wrap_loop_in_context(rounds.run_during_leader_term, work)
         revoke_later = world.issuing.open_orders.revocations.unrevoked.run_once
-        later = leading.worker(60.0, "revocations", revoke_later)
-        async with background(*((renewing.run, carry_out, later) if run else ())):
+        later = leading.make_periodic_loop(60.0, "revocations", revoke_later)
+        async with run_in_background(*((renewing.run, carry_out, later) if run else ())):
             yield Operating(renewing=renewing)

@@ -12,13 +12,13 @@ import attrs
 import trio
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import Common
-from acme_manager.domain.budget import WantedOrder
-from acme_manager.ports.issuance import IssuerFacts
-from acme_manager.services.renewal.ari import AriPolling, note_moved
-from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.renewal.renewals import RenewalMetrics, Renewals
-from acme_manager.services.runtime.background_tasks import Loop, WorkerGroup, WorkerRuns, within
+from acme_manager.config.model import CommonConfig
+from acme_manager.domain.budget import PlannedOrder
+from acme_manager.ports.issuance import IssuerMetadata
+from acme_manager.services.renewal.ari import AriPoller, record_moved_window
+from acme_manager.services.renewal.plans import RenewalPlanner
+from acme_manager.services.renewal.renewals import RenewalMetrics, RenewalScheduler
+from acme_manager.services.runtime.background_tasks import Loop, WorkerGroup, WorkerRunTracker, wrap_loop_in_context
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import NOW, World, open_world, with_limits, worker_metrics
@@ -35,9 +35,9 @@ class MovingClock:
         self.ahead = timedelta()
 
     def now(self) -> datetime:
-        return self.passed() + self.ahead
+        return self.certainly_passed_time() + self.ahead
 
-    def passed(self) -> datetime:
+    def certainly_passed_time(self) -> datetime:
         return NOW + timedelta(seconds=trio.current_time() - self._began)
 
 
@@ -48,7 +48,7 @@ class Room:
         self.full: tuple[float, str] = (0.0, "")
         self.asked = 0
 
-    def wait(self, _issuer: str, _wanted: WantedOrder) -> tuple[float, str]:
+    def wait(self, _issuer: str, _wanted: PlannedOrder) -> tuple[float, str]:
         self.asked += 1
         return self.full
 
@@ -57,11 +57,11 @@ class Room:
 class Renewing:
     world: World
     ca: MemoryCa
-    renewals: Renewals
-    plans: Plans
+    renewals: RenewalScheduler
+    plans: RenewalPlanner
     room: Room
     registry: CollectorRegistry
-    metrics: WorkerRuns
+    metrics: WorkerRunTracker
     run: Loop
 
     @property
@@ -76,7 +76,7 @@ class Renewing:
 async def open_renewing(
     *,
     ari: bool = False,
-    common: Common | None = None,
+    common: CommonConfig | None = None,
     storage: MemoryStorage | None = None,
     limits: str = "",
     **world: Any,
@@ -86,19 +86,19 @@ async def open_renewing(
     async with open_world(storage or MemoryStorage(clock), common=common, clock=clock, **world) as opened:
         ca = opened.ca
         ca.now = clock.now
-        ca.said = IssuerFacts(renewal_info=ari)
+        ca.said = IssuerMetadata(renewal_info=ari)
         registry, room = CollectorRegistry(), Room()
         metrics = worker_metrics(registry)
         settings, state = opened.base.context.settings, opened.state
         if limits:
             with_limits(settings, limits)
-        plans = Plans(state, settings, clock)
+        plans = RenewalPlanner(state, settings, clock)
         told = RenewalMetrics(registry)
-        moved = partial(note_moved, opened.base.ring, clock, told.moved)
-        renewals = Renewals(
+        moved = partial(record_moved_window, opened.base.ring, clock, told.windows_moved)
+        renewals = RenewalScheduler(
             state=state,
             plans=plans,
-            ari=AriPolling(state, opened.issuing.store, opened.base.issuers, clock, moved),
+            ari=AriPoller(state, opened.issuing.store, opened.base.issuers, clock, moved),
             certificates=opened.certificates,
             budgets=opened.budgets if limits else room,
             settings=settings,
@@ -106,7 +106,9 @@ async def open_renewing(
             metrics=told,
             interval=6 * HOUR,
         )
-        renew = WorkerGroup(metrics, leader_only=True).worker(6 * HOUR, "renewal", renewals.run_once, renewals.bell)
+        renew = WorkerGroup(metrics, leader_only=True).make_periodic_loop(
+            6 * HOUR, "renewal", renewals.run_once, renewals.wakeup
+        )
         yield Renewing(
             world=opened,
             ca=ca,
@@ -115,5 +117,5 @@ async def open_renewing(
             room=room,
             registry=registry,
             metrics=metrics,
-            run=within(renewals.open, renew),
+            run=wrap_loop_in_context(renewals.leadership_term, renew),
         )

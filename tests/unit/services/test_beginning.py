@@ -9,10 +9,10 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.config.model import Common
-from acme_manager.domain.access import EVERYTHING, Access
+from acme_manager.config.model import CommonConfig
+from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.request import Reason
+from acme_manager.domain.request import RevocationReason
 from acme_manager.domain.token import Scope, Token, hash_secret
 from acme_manager.errors import (
     CertificateExists,
@@ -27,7 +27,7 @@ from acme_manager.errors import (
 from tests.unit.services.world import ALICE, World, open_world, wish
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
-LIMITED = Common(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=1)
+LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=1)
 NARROW = attrs.evolve(ALICE, domains=("example.org",))
 BOB = Token(id="t-bob", token_hash=hash_secret("s"), username="bob", scope=tuple(Scope))
 
@@ -42,11 +42,11 @@ def held(step: str, go: trio.Event) -> Callable[[str], Awaitable[None]]:
 
 async def settle(world: World) -> None:
     await trio.testing.wait_all_tasks_blocked()
-    assert world.jobs.running() == []
+    assert world.jobs.running_keys() == []
 
 
 def outcomes(world: World) -> list[tuple[str, str]]:
-    return [(one["outcome"], one["reason"]) for one in world.certificates.attempts(EXAMPLE)]
+    return [(one["outcome"], one["reason"]) for one in world.certificates.get_attempts(EXAMPLE)]
 
 
 async def test_a_request_is_shown_as_under_way_as_soon_as_it_has_begun() -> None:
@@ -61,7 +61,7 @@ async def test_a_request_is_shown_as_under_way_as_soon_as_it_has_begun() -> None
         await settle(world)
         assert outcomes(world) == [("issued", "requested")]
         assert len(world.ca.placed) == 1
-        assert [one.id for one in world.certificates.list(EVERYTHING)] == [EXAMPLE]
+        assert [one.id for one in world.certificates.list(ALL_CERTIFICATES)] == [EXAMPLE]
 
 
 async def test_what_is_wrong_with_a_wish_is_said_at_once_and_begins_nothing() -> None:
@@ -107,11 +107,11 @@ async def test_facts_are_changed_on_return_and_other_ingredients_are_ordered() -
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         await world.certificates.begin_update(ALICE, wish(labels="team=web"))
-        assert world.certificates.find(EXAMPLE).labels == "team=web"
+        assert world.certificates.get_metadata(EXAMPLE).labels == "team=web"
         await world.certificates.begin_update(ALICE, wish(san="www.example.com"))
         assert outcomes(world)[0] == ("running", "requested")
         await settle(world)
-        assert world.certificates.find(EXAMPLE).san == "www.example.com"
+        assert world.certificates.get_metadata(EXAMPLE).san == "www.example.com"
 
 
 async def test_an_error_that_nobody_waits_for_is_in_the_attempts() -> None:
@@ -121,7 +121,7 @@ async def test_an_error_that_nobody_waits_for_is_in_the_attempts() -> None:
     async with open_world(before=fail) as world:
         await world.certificates.begin_request(ALICE, wish())
         await settle(world)
-        (noted,) = world.certificates.attempts(EXAMPLE)
+        (noted,) = world.certificates.get_attempts(EXAMPLE)
         assert (noted["outcome"], noted["error"]) == ("failed", "the CA says no")
 
 
@@ -129,32 +129,32 @@ async def test_a_deletion_is_done_on_return_unless_the_ca_has_to_revoke_first() 
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         await world.removal.delete(EXAMPLE, revoke=False, wait=False)  # its certificate stays valid
-        assert world.certificates.list(Access("alice")) == []
+        assert world.certificates.list(CertificateAccessFilter("alice")) == []
 
         await world.certificates.request(ALICE, wish())
-        revoke = world.ca.revoke
+        revoke = world.ca.revoke_certificate
 
         async def refuse(_certificate: str, _reason: int | None = None, **_more: object) -> None:
             raise IssuanceFailed("not now")
 
-        world.ca.revoke = refuse  # type: ignore[method-assign, assignment]
-        await world.removal.delete(EXAMPLE, revoke=True, reason=Reason.keyCompromise, wait=False)
+        world.ca.revoke_certificate = refuse  # type: ignore[method-assign, assignment]
+        await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise, wait=False)
         assert outcomes(world)[0] == ("running", "revocation and deletion")
         await settle(world)
         assert outcomes(world)[0] == ("failed", "revocation and deletion")
-        assert world.certificates.attempts(EXAMPLE)[0]["error"] == "not now"
-        assert world.certificates.list(Access("alice")) != []
+        assert world.certificates.get_attempts(EXAMPLE)[0]["error"] == "not now"
+        assert world.certificates.list(CertificateAccessFilter("alice")) != []
 
-        world.ca.revoke = revoke  # type: ignore[method-assign]
+        world.ca.revoke_certificate = revoke  # type: ignore[method-assign]
         await world.removal.delete(EXAMPLE, revoke=True, wait=False)
         await settle(world)
         assert outcomes(world)[0] == ("deleted", "revocation and deletion")
-        assert [one["step"] for one in world.certificates.attempts(EXAMPLE)[0]["steps"]] == ["revoked", "revoked"]
-        assert world.certificates.list(Access("alice")) == []
+        assert [one["step"] for one in world.certificates.get_attempts(EXAMPLE)[0]["steps"]] == ["revoked", "revoked"]
+        assert world.certificates.list(CertificateAccessFilter("alice")) == []
 
 
 async def test_nothing_begins_on_a_node_that_does_not_lead(autojump_clock: trio.testing.MockClock) -> None:
     async with open_world(lead=False) as world:
         with pytest.raises(NotLeader):
             await world.certificates.begin_request(ALICE, wish())
-        assert world.issuing.attempts.of(EXAMPLE) == []
+        assert world.issuing.attempts.latest_attempts(EXAMPLE) == []

@@ -10,17 +10,22 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.acme_server.accounts import AcmeAccounts
+from acme_manager.acme_server.accounts import AcmeClientAccountStore
 from acme_manager.domain import formats
-from acme_manager.domain.certificate import Certificate, quoted, stored_from_json, stored_to_json
+from acme_manager.domain.certificate import (
+    Certificate,
+    encode_quoted_text,
+    stored_certificate_from_json,
+    stored_certificate_to_json,
+)
 from acme_manager.domain.keys import parse_csr
-from acme_manager.domain.request import Reason
-from acme_manager.domain.token import token_to_secret
+from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.token import token_to_storage_record
 from acme_manager.errors import RecordTooLarge
 from acme_manager.ports.issuance import PlacedOrder
 from acme_manager.ring.storage_guard.identity import identity_from_json
-from acme_manager.services.orders.records import OrderRecord, OrderRecords
-from acme_manager.storage.vault import strings_in, unpack
+from acme_manager.services.orders.records import OrderRecord, OrderRecordStore
+from acme_manager.storage.vault import count_json_strings, unpack_record
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.world import FixedClock, open_world
@@ -36,7 +41,7 @@ class Limited(MemoryStorage):
     """Refuses what OpenBao refuses."""
 
     async def put(self, key: str, value: Any, *, expected: int) -> int:
-        if strings_in(value) > 1000:
+        if count_json_strings(value) > 1000:
             raise RecordTooLarge("it exceeds max_request_json_strings")
         return await super().put(key, value, expected=expected)
 
@@ -49,81 +54,92 @@ async def holding(records: Mapping[str, Any]) -> MemoryStorage:
 
 
 async def test_what_the_first_release_has_stored_is_read_whole() -> None:
-    assert all(unpack(record) == record for record in FIRST_RELEASE.values())
+    assert all(unpack_record(record) == record for record in FIRST_RELEASE.values())
     storage = await holding(FIRST_RELEASE)
-    made, own = await OrderRecords(storage, "certificates", lambda: formats.NEWEST).read_all()
+    made, own = await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).read_all()
     assert own.csr == parse_csr(own.certificate.csr).der
-    assert own.stand_in == replace(own.certificate, issuer="other", dns_challenge="", http_challenge="kvring")
-    assert (own.revoke, own.heeded, own.expected, len(own.order.traces)) == (Reason.superseded, ("7",), 2, 2)
+    assert own.fallback_request == replace(own.certificate, issuer="other", dns_challenge="", http_challenge="kvring")
+    assert (own.revoke, own.applied_operation_ids, own.expected, len(own.order.traces)) == (
+        RevocationReason.superseded,
+        ("7",),
+        2,
+        2,
+    )
     assert (made.private_key, made.certificate.name, bool(made.csr)) == ("a key", "shop", True)
     async with open_world(storage, lead=False, load=False) as world:
-        await world.operations.load()
+        await world.operations.sync_with_storage()
         operation = world.state.operations.get("7")
         assert operation is not None
         assert (len(operation.selector.serials), operation.failures[0].cause) == (30, "caa")
-        verdict = await world.audit.verify()
+        verdict = await world.audit.verify_hash_chain()
         assert (verdict.entries, verdict.breaks) == (6, ())
-        await world.reconciler.run_once()
+        await world.reconciler.resync()
         token = world.state.tokens.get("5f0c")
         assert token is not None
         assert len(token.domains) == 30
-        assert token.sees_more, "as it always has"
+        assert token.reads_beyond_write_access, "as it always has"
 
 
 async def test_what_a_release_with_format_6_has_stored_is_read_whole_and_written_as_it_was() -> None:
     storage = await holding(FORMAT_6)
     identity = identity_from_json(FORMAT_6["certificates/.acme-manager/identity"])
-    assert identity.format == formats.SIGNS_OF_LIFE
-    (order,) = await OrderRecords(storage, "certificates", lambda: formats.NEWEST).read_all()
+    assert identity.format == formats.LEADER_HEARTBEATS
+    (order,) = await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).read_all()
     assert (order.certificate.domain, order.certificate.key_type) == ("open.example.test", "ec256")
     assert order.private_key.startswith("-----BEGIN")
     async with open_world(storage, lead=False, load=False) as world:
-        await world.operations.load()
-        await world.reconciler.run_once()
+        await world.operations.sync_with_storage()
+        await world.reconciler.resync()
         assert [(one.kind, one.selector.all) for _, one in world.state.operations.items()] == [("renew", True)]
-        verdict = await world.audit.verify()
+        verdict = await world.audit.verify_hash_chain()
         assert (verdict.entries, verdict.breaks) == (8, ())
         certificates = {f"certificates/{key}": one for key, one in world.state.certificates.items()}
         tokens = {f"tokens/{one.username}/{id}": one for id, one in world.state.tokens.items()}
         assert (len(certificates), len(tokens)) == (4, 2)
         for key in certificates:
-            assert stored_to_json(stored_from_json(FORMAT_6[key])) == FORMAT_6[key]
+            assert stored_certificate_to_json(stored_certificate_from_json(FORMAT_6[key])) == FORMAT_6[key]
         for key, token in tokens.items():
-            assert token_to_secret(token) == FORMAT_6[key]
+            assert token_to_storage_record(token) == FORMAT_6[key]
         (client,) = [one for one in certificates.values() if one.acme_account]
-        account = await AcmeAccounts(storage, world.cluster, world.state, FixedClock(), "certificates").find(
-            client.acme_account
-        )
+        account = await AcmeClientAccountStore(
+            storage, world.cluster, world.state, FixedClock(), "certificates"
+        ).find_by_id(client.acme_account)
         assert account is not None
         assert f"tokens/web/{account.token}" in tokens
 
 
 async def test_records_of_format_16_are_read_whole_and_keep_their_meaning() -> None:
     identity = identity_from_json(FORMAT_16["certificates/.acme-manager/identity"])
-    assert identity.format == formats.SIGHTINGS
+    assert identity.format == formats.DISCOVERY
     async with open_world(await holding(FORMAT_16)) as world:
-        verdict = await world.audit.verify()
+        verdict = await world.audit.verify_hash_chain()
         assert verdict.entries >= 8
         assert verdict.breaks == ()
         key = "certificates/shop/private-client/www.shop.example"
         assert world.state.certificates.get(key.removeprefix("certificates/")).labels == "env=prod"
-        assert stored_to_json(stored_from_json(FORMAT_16[key])).items() <= FORMAT_16[key].items()
+        assert (
+            stored_certificate_to_json(stored_certificate_from_json(FORMAT_16[key])).items() <= FORMAT_16[key].items()
+        )
         tokens = {f"tokens/{token.username}/{id}": token for id, token in world.state.tokens.items()}
         assert len(tokens) == 2
         for key, token in tokens.items():
-            assert token_to_secret(token) == FORMAT_16[key]
-        shop = world.state.team("shop")
+            assert token_to_storage_record(token) == FORMAT_16[key]
+        shop = world.state.get_team("shop")
         assert (shop.names, shop.most_certificates, shop.orders_a_week) == (("*.example",), 5, 50)
         names = ["approved.pay.example", "pending.pay.example"]
         for issuer in ("private-client", "private-server"):  # an approval of that release covers every issuer
-            assert world.services.approvals.missing("shop", issuer, names) == {"pending.pay.example": ["pay"]}
+            assert world.services.approvals.find_unapproved_names("shop", issuer, names) == {
+                "pending.pay.example": ["pay"]
+            }
 
 
 @pytest.mark.parametrize("format", [formats.FIRST, formats.NEWEST])
 @pytest.mark.parametrize("own_key", [True, False])
 async def test_an_order_comes_back_as_it_was_in_every_version(format: int, own_key: bool) -> None:
     wanted = replace(
-        WANTED, quoted_csr=quoted(csr_for("example.com", "www.example.com") if own_key else ""), dns_challenge="x"
+        WANTED,
+        quoted_csr=encode_quoted_text(csr_for("example.com", "www.example.com") if own_key else ""),
+        dns_challenge="x",
     )
     traces = tuple({"type": "dns-01", "name": f"h{number}", "value": "v"} for number in range(3))
     record = OrderRecord(
@@ -131,11 +147,11 @@ async def test_an_order_comes_back_as_it_was_in_every_version(format: int, own_k
         csr=parse_csr(csr_for("example.com", "www.example.com")).der if not own_key else parse_csr(wanted.csr).der,
         private_key="" if own_key else "a key",
         expected=3,
-        revoke=Reason.keyCompromise,
-        stand_in=replace(wanted, issuer="other", dns_challenge="", days=3),
+        revoke=RevocationReason.keyCompromise,
+        fallback_request=replace(wanted, issuer="other", dns_challenge="", days=3),
         order=PlacedOrder("https://ca/1", traces),
     )
-    order_records = OrderRecords(MemoryStorage(FixedClock()), "certificates", lambda: format)
+    order_records = OrderRecordStore(MemoryStorage(FixedClock()), "certificates", lambda: format)
     await order_records.write(record)
     assert await order_records.read_all() == [record]
 
@@ -144,7 +160,7 @@ async def test_while_a_node_reads_only_version_1_a_large_order_has_its_traces_ap
     traces = tuple({"type": "dns-01", "name": f"h{number}", "value": "v"} for number in range(200))
     record = OrderRecord(certificate=WANTED, csr=b"csr", expected=0, order=PlacedOrder("https://ca/1", traces))
     storage = Limited(FixedClock())
-    order_records = OrderRecords(storage, "certificates", lambda: formats.FIRST)
+    order_records = OrderRecordStore(storage, "certificates", lambda: formats.FIRST)
     await order_records.write(record)
     assert await order_records.read_all() == [record]
     (key,) = await storage.list("certificates")

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 import trio
 
-from acme_manager.domain.access import Access
+from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate
 from acme_manager.services.state import tables
-from acme_manager.services.state.state import State
+from acme_manager.services.state.state import ClusterState
 from acme_manager.util import concurrency
 from tests.fakes.single_node import SingleNode
 
@@ -45,46 +45,53 @@ def certificate(domain: str, owner: str = "alice", **facts: Any) -> Certificate:
 @pytest.mark.parametrize("seed", range(20))
 def test_a_limited_token_finds_what_a_look_at_everything_finds(seed: int) -> None:
     """Whatever came, changed or went before and after the first search."""
-    chance, state = random.Random(seed), State(SingleNode())
+    chance, state = random.Random(seed), ClusterState(SingleNode())
     for _ in range(60):
         one = certificate(chance.choice(NAMES), chance.choice(("alice", "bob")), san=chance.choice(("", "b.example")))
         if chance.random() < 0.3:
             state.certificates.remove(one.key)
         else:
             state.certificates.put(one.key, one)
-        access = Access("alice", tuple(chance.sample(PATTERNS, chance.randint(0, 3))), ("le",))
-        chosen = Access("alice", keys=tuple(f"alice/le/{name}" for name in chance.sample(NAMES, 3)))
+        access = CertificateAccessFilter("alice", tuple(chance.sample(PATTERNS, chance.randint(0, 3))), ("le",))
+        chosen = CertificateAccessFilter("alice", keys=tuple(f"alice/le/{name}" for name in chance.sample(NAMES, 3)))
         for one in (access, chosen):
-            assert state.named.find(one) == [it for it in state.certificates.of("alice") if one.covers(it)]
+            assert state.access_index.find_accessible(one) == [
+                it for it in state.certificates.records_of_owner("alice") if one.covers(it)
+            ]
 
 
 async def test_an_index_that_is_made_in_small_steps_has_what_changes_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(concurrency, "_TURN", 0.0)
-    state, access = State(SingleNode()), Access("alice", ("*.example",))
+    monkeypatch.setattr(concurrency, "_TIME_SLICE_SECONDS", 0.0)
+    state, access = ClusterState(SingleNode()), CertificateAccessFilter("alice", ("*.example",))
     for number in range(100):
         one = certificate(f"{number}.example")
         state.certificates.put(one.key, one)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(state.named.prepare, access)
-        nursery.start_soon(state.named.prepare, access)
+        nursery.start_soon(state.access_index.prepare_lookup, access)
+        nursery.start_soon(state.access_index.prepare_lookup, access)
         for number in range(0, 100, 2):
             await trio.lowlevel.checkpoint()
             state.certificates.remove(certificate(f"{99 - number}.example").key)
             new = certificate(f"new{number}.example")
             state.certificates.put(new.key, new)
-    assert state.named.find(access) == state.certificates.of("alice")
-    assert len(state.named.find(access)) == 100
+    assert state.access_index.find_accessible(access) == state.certificates.records_of_owner("alice")
+    assert len(state.access_index.find_accessible(access)) == 100
 
 
 @pytest.mark.parametrize(
-    "access", [Access("alice", ("*.example",)), Access("alice", ("*",)), Access("alice", (), ("l*",))]
+    "access",
+    [
+        CertificateAccessFilter("alice", ("*.example",)),
+        CertificateAccessFilter("alice", ("*",)),
+        CertificateAccessFilter("alice", (), ("l*",)),
+    ],
 )
 async def test_what_a_broad_pattern_covers_is_found_in_small_steps_and_kept_up_to_date(
-    access: Access, monkeypatch: pytest.MonkeyPatch
+    access: CertificateAccessFilter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(concurrency, "_TURN", 0.0)
-    monkeypatch.setattr(tables, "_MANY", 10)
-    state, chance = State(SingleNode()), random.Random(7)
+    monkeypatch.setattr(concurrency, "_TIME_SLICE_SECONDS", 0.0)
+    monkeypatch.setattr(tables, "_MAX_MATCHES_PER_STEP", 10)
+    state, chance = ClusterState(SingleNode()), random.Random(7)
 
     def change() -> None:
         one = certificate(
@@ -99,7 +106,7 @@ async def test_what_a_broad_pattern_covers_is_found_in_small_steps_and_kept_up_t
         change()
     async with trio.open_nursery() as nursery:
         for _ in range(3):
-            nursery.start_soon(state.named.prepare, access)
+            nursery.start_soon(state.access_index.prepare_lookup, access)
         for _ in range(100):
             await trio.lowlevel.checkpoint()
             change()
@@ -107,21 +114,21 @@ async def test_what_a_broad_pattern_covers_is_found_in_small_steps_and_kept_up_t
     for _ in range(100):
         change()
         with monkeypatch.context() as during:
-            during.setattr(Access, "covers", lambda _, one: compared.append(one))
-            found = state.named.find(access)
-        assert found == [one for one in state.certificates.of("alice") if access.covers(one)]
+            during.setattr(CertificateAccessFilter, "covers", lambda _, one: compared.append(one))
+            found = state.access_index.find_accessible(access)
+        assert found == [one for one in state.certificates.records_of_owner("alice") if access.covers(one)]
     assert not compared
 
 
 async def test_a_search_while_an_index_is_made_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(concurrency, "_TURN", 0.0)
-    state, access = State(SingleNode()), Access("alice", ("*.example",))
+    monkeypatch.setattr(concurrency, "_TIME_SLICE_SECONDS", 0.0)
+    state, access = ClusterState(SingleNode()), CertificateAccessFilter("alice", ("*.example",))
     for number in range(10):
         one = certificate(f"{number}.example")
         state.certificates.put(one.key, one)
     listeners = state.certificates._listeners[:]
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(state.named.prepare, access)
+        nursery.start_soon(state.access_index.prepare_lookup, access)
         await trio.lowlevel.checkpoint()
-        assert len(state.named.find(access)) == 10
+        assert len(state.access_index.find_accessible(access)) == 10
     assert state.certificates._listeners == listeners

@@ -5,7 +5,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from acme_manager.config.model import Common
+from acme_manager.config.model import CommonConfig
 from acme_manager.domain.request import RenewParams
 from acme_manager.errors import (
     CertificateExists,
@@ -16,7 +16,7 @@ from acme_manager.errors import (
 )
 from tests.unit.services.world import ALICE, World, open_world, wish
 
-LIMITED = Common(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=1)
+LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=1)
 
 
 def _counts(world: World) -> list[int]:
@@ -33,7 +33,7 @@ async def test_creating_and_recreating_share_the_places_of_a_window_and_all_else
         with pytest.raises(RateLimited):
             await world.certificates.update(ALICE, wish(san="b.example.com"))
         with pytest.raises(RateLimited):
-            await world.certificates.renew_for(ALICE, RenewParams(issuer="test", domain="example.com"))
+            await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="example.com"))
         await world.removal.delete(first.certificate.id, revoke=True)
         with pytest.raises(RateLimited):
             await world.certificates.request(ALICE, wish())

@@ -7,11 +7,11 @@ import attrs
 import pytest
 import trio
 
-from acme_manager.config.model import Common, Config, VaultConfig
+from acme_manager.config.model import CommonConfig, Config, VaultConfig
 from acme_manager.services.settings import reconfigure
 
 VAULT = VaultConfig(url="https://v", role_id="r", secret_id="s", secret_engine="kv", certificate_prefix="c")
-OLD, NEW = (Config(common=Common(cert_timeout=limit), issuers={}, vault=VAULT) for limit in (1.0, 2.0))
+OLD, NEW = (Config(common=CommonConfig(cert_timeout=limit), issuers={}, vault=VAULT) for limit in (1.0, 2.0))
 
 
 @attrs.frozen
@@ -23,7 +23,7 @@ class Recorder:
     fails: bool = False
 
     @asynccontextmanager
-    async def prepared(self, old: Config, new: Config) -> AsyncIterator[Callable[[], None]]:
+    async def prepare_reconfiguration(self, old: Config, new: Config) -> AsyncIterator[Callable[[], None]]:
         assert (old, new) == (OLD, NEW)
         await trio.lowlevel.checkpoint()
         if self.fails:

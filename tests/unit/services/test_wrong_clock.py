@@ -10,10 +10,10 @@ from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
 from acme_manager.errors import IssuerUnavailable, NoQuorum, NotAuthenticated, NotFound, RateLimited
-from acme_manager.services.access.invitations import Invitations
-from acme_manager.services.access.tokens import TokenExpiry
-from acme_manager.services.leader.differences import Resync, StorageRollbacks
-from acme_manager.services.limits.rate_limits import RequestLimit, spend
+from acme_manager.services.access.invitations import InvitationStore
+from acme_manager.services.access.tokens import ExpiredTokenCleaner
+from acme_manager.services.leader.differences import StorageResyncResult, StorageRollbackTracker
+from acme_manager.services.limits.rate_limits import RequestLimit, count_order
 from tests.fakes.ca import MemoryCa
 from tests.fakes.secrets import DAY
 from tests.fakes.single_node import SingleNode
@@ -34,31 +34,31 @@ async def test_a_token_is_refused_meanwhile_and_works_again() -> None:
     clock = MovableClock()
     async with open_world(clock=clock) as world:
         registry = CollectorRegistry()
-        worker = TokenExpiry(world.tokens, world.cluster, registry, world.audit)
-        token, bearer = await world.tokens.create(token_wish(duration="90d"))
+        worker = ExpiredTokenCleaner(world.tokens, world.cluster, registry, world.audit)
+        token, bearer = await world.tokens.create_token(token_wish(duration="90d"))
         clock.ahead = YEAR
-        await worker.look()
+        await worker.report_and_remove_expired()
         with pytest.raises(NotAuthenticated, match="expired"):
             world.tokens.authenticate(bearer)
         assert registry.get_sample_value("acme_manager_tokens_expired") == 1
         clock.ahead = timedelta()
-        await worker.look()
+        await worker.report_and_remove_expired()
         assert world.tokens.authenticate(bearer) == token
 
 
 async def test_the_audit_log_stays(autojump_clock: MockClock) -> None:
     clock = MovableClock()
     audit = audit_on(clock=clock)
-    with audit.following():
+    with audit.subscribed():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(audit, 1)
             for name in ("one", "two", "three"):
-                audit.note(actor="token x", action="token.create", object=name)
+                audit.record_action(actor="token x", action="token.create", object=name)
                 await trio.sleep(5)
             clock.ahead = 3 * YEAR
-            await audit.forget_old(400 * 86400.0)
+            await audit.purge_expired_entries(400 * 86400.0)
             clock.ahead = timedelta()
-            assert (await audit.verify()).segments == 3
+            assert (await audit.verify_hash_chain()).segments == 3
             nursery.cancel_scope.cancel()
 
 
@@ -68,10 +68,10 @@ async def test_acme_clients_can_finish_their_orders_and_still_wait_for_approval(
         answer, _ = await client.order("www.example.com")
         await house.client().post("new-account", {}, kid="")
         clock.ahead = YEAR
-        await house.acme.tidy()
+        await house.acme.clean_up_expired_records()
         clock.ahead = timedelta()
         _, order = await client.post(answer.headers["Location"])
-        assert (order["status"], len(house.acme.accounts.pending.all())) == ("ready", 1)
+        assert (order["status"], len(house.acme.accounts.pending.list_awaiting_approval())) == ("ready", 1)
 
 
 async def test_clean_up_leaves_alone_what_only_that_clock_takes_for_expired() -> None:
@@ -129,17 +129,17 @@ async def test_a_certificate_that_its_ca_has_yet_to_revoke_is_not_taken_for_expi
 def test_orders_that_were_counted_in_the_future_leave_the_whole_window(ahead: timedelta) -> None:
     limit, used = RequestLimit(window=3600.0, max_requests=2), None
     for _ in range(2):
-        used = spend(used, EXAMPLE, limit, NOW + ahead)
+        used = count_order(used, EXAMPLE, limit, NOW + ahead)
     with pytest.raises(RateLimited):
-        spend(used, EXAMPLE, limit, NOW + ahead)
-    assert spend(used, EXAMPLE, limit, NOW).request_count == 1
+        count_order(used, EXAMPLE, limit, NOW + ahead)
+    assert count_order(used, EXAMPLE, limit, NOW).request_count == 1
 
 
 async def test_people_hear_of_problems_afterwards_as_if_it_had_been_right() -> None:
     async with scene() as now:
         node = teller(now.world)
         now.clock.ahead = YEAR
-        now.world.findings.note("test", NoQuorum("connection refused"))
+        now.world.findings.record_check("test", NoQuorum("connection refused"))
         assert await now.after(node) == []
         now.clock.ahead = timedelta()
         assert await now.after(node, minutes=1) == []
@@ -149,7 +149,7 @@ async def test_people_hear_of_problems_afterwards_as_if_it_had_been_right() -> N
 async def test_a_message_that_could_not_be_sent_meanwhile_is_sent_again_soon() -> None:
     async with scene() as now:
         node = teller(now.world)
-        now.world.findings.note("test", NoQuorum("connection refused"))
+        now.world.findings.record_check("test", NoQuorum("connection refused"))
         await now.after(node)
         now.clock.ahead, now.box.unheard = YEAR, "Issuer"
         await now.after(node)
@@ -161,20 +161,20 @@ async def test_a_message_that_could_not_be_sent_meanwhile_is_sent_again_soon() -
 
 async def test_an_invitation_that_was_made_meanwhile_ends_with_the_wrong_time() -> None:
     clock, id = MovableClock(ahead=YEAR), "0" * 32
-    invitations = Invitations(storage=MemoryStorage(clock), clock=clock, prefix="certificates")
-    await invitations.leave(id, "sealed")
+    invitations = InvitationStore(storage=MemoryStorage(clock), clock=clock, prefix="certificates")
+    await invitations.create_invitation(id, "sealed")
     clock.ahead = timedelta()
     with pytest.raises(NotFound):
-        await invitations.find(id)
+        await invitations.get_invitation(id)
 
 
 async def test_a_storage_that_went_back_meanwhile_is_not_shown_for_a_year() -> None:
     clock = MovableClock(ahead=YEAR)
-    rollbacks = StorageRollbacks(SingleNode(), clock)
-    await rollbacks.report({"certificate": [], "token": []}, Resync())
-    assert rollbacks.latest() is not None
+    rollbacks = StorageRollbackTracker(SingleNode(), clock)
+    await rollbacks.report_rollback({"certificate": [], "token": []}, StorageResyncResult())
+    assert rollbacks.recent_rollback() is not None
     clock.ahead = timedelta()
-    assert rollbacks.latest() is None
+    assert rollbacks.recent_rollback() is None
 
 
 @pytest.mark.parametrize("ahead", [YEAR, -YEAR])
@@ -200,7 +200,7 @@ async def test_who_logs_in_meanwhile_is_not_logged_in_for_a_year() -> None:
     clock = MovableClock(ahead=YEAR)
     async with open_world(clock=clock) as world:
         sessions = world.services.sessions
-        cookie = await sessions.seal(sessions.with_api_key("admin"))
-        assert await sessions.open(cookie) is not None
+        cookie = await sessions.encrypt_session(sessions.log_in_with_api_key("admin"))
+        assert await sessions.load_session(cookie) is not None
         clock.ahead = timedelta()
-        assert await sessions.open(cookie) is None
+        assert await sessions.load_session(cookie) is None

@@ -14,41 +14,41 @@ import attrs
 from prometheus_client import CollectorRegistry
 
 from acme_manager.acme_server.clients import AcmeClientRegistry
-from acme_manager.config.load import Sources
-from acme_manager.config.model import Common, Config, DnsConfig, Flags, IssuerConfig, VaultConfig
+from acme_manager.config.load import ConfigSources
+from acme_manager.config.model import CommonConfig, Config, DnsConfig, Flags, IssuerConfig, VaultConfig
 from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.plugin import Descriptions
-from acme_manager.dns.solver import DnsSolvers
+from acme_manager.dns.plugin import DnsPluginDescriptionCache
+from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.certificate import CertificateParams
-from acme_manager.domain.rate_limits import PRESETS
+from acme_manager.domain.rate_limits import RATE_LIMIT_PRESETS
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.token import Scope, Token, hash_secret
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage
-from acme_manager.services.access.owners import Owners
+from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.tokens import Tokens
-from acme_manager.services.activity.attempts import IssuanceProgress
-from acme_manager.services.activity.counters import Counters
-from acme_manager.services.audit.log import Audit, AuditMetrics, ObjectOwners
-from acme_manager.services.bulk_operations.actions import Operations
-from acme_manager.services.certificates.actions import Certificates
-from acme_manager.services.certificates.deletion import Removal
-from acme_manager.services.issuers.health import IssuerFindings
-from acme_manager.services.issuers.issuers import ConfiguredIssuer, Issuers
-from acme_manager.services.issuers.solvers import HttpChallenges, Responders
-from acme_manager.services.leader.reconciler import Reconciler
-from acme_manager.services.limits.budgets import Budgets
-from acme_manager.services.limits.rate_limits import RateLimits
-from acme_manager.services.orders.issuing import Issuing
-from acme_manager.services.preflight.check import Preflight
-from acme_manager.services.runtime.background_tasks import WorkerRuns
-from acme_manager.services.runtime.dependencies import Base, NodeContext
-from acme_manager.services.runtime.jobs import Jobs
+from acme_manager.services.activity.attempts import IssuanceStepPublisher
+from acme_manager.services.activity.counters import CertificateEventCounter
+from acme_manager.services.audit.log import AuditLog, AuditMetrics, AuditObjectOwnerResolver
+from acme_manager.services.bulk_operations.actions import BulkOperations
+from acme_manager.services.certificates.actions import CertificateService
+from acme_manager.services.certificates.deletion import DeletionService
+from acme_manager.services.issuers.health import IssuerHealthRegistry
+from acme_manager.services.issuers.issuers import ConfiguredIssuer, IssuerRegistry
+from acme_manager.services.issuers.solvers import BuiltinHttpSolver, HttpSolverFactory
+from acme_manager.services.leader.reconciler import StorageReconciler
+from acme_manager.services.limits.budgets import CaRateLimitBudgets
+from acme_manager.services.limits.rate_limits import OrderRateLimiter
+from acme_manager.services.orders.issuing import IssuanceService
+from acme_manager.services.preflight.check import PreflightChecker
+from acme_manager.services.runtime.background_tasks import WorkerRunTracker
+from acme_manager.services.runtime.dependencies import NodeContext, NodeDeps
+from acme_manager.services.runtime.jobs import JobRunner
 from acme_manager.services.settings import Settings
-from acme_manager.services.state.state import State
-from acme_manager.services.wiring import Services, make_base, make_services
-from acme_manager.util.concurrency import Bell, background
+from acme_manager.services.state.state import ClusterState
+from acme_manager.services.wiring import Services, make_node_deps, make_services
+from acme_manager.util.concurrency import WakeupEvent, run_in_background
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.single_node import SingleNode
@@ -58,7 +58,7 @@ NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)
 ALICE = Token(id="t-alice", token_hash=hash_secret("s"), username="alice", scope=tuple(Scope))
 
 
-def settings_with(common: Common, *issuers: IssuerConfig) -> Settings:
+def settings_with(common: CommonConfig, *issuers: IssuerConfig) -> Settings:
     vault = VaultConfig(
         url="http://127.0.0.1",
         role_id="",
@@ -72,8 +72,8 @@ def settings_with(common: Common, *issuers: IssuerConfig) -> Settings:
 
 def with_limits(settings: Settings, preset: str, issuer: str = "test") -> Settings:
     """Give an issuer the limits of a preset."""
-    limited = attrs.evolve(settings.issuers[issuer], limits=PRESETS[preset])
-    settings.go_by(attrs.evolve(settings.config, issuers={**settings.issuers, issuer: limited}))
+    limited = attrs.evolve(settings.issuers[issuer], limits=RATE_LIMIT_PRESETS[preset])
+    settings.apply_config(attrs.evolve(settings.config, issuers={**settings.issuers, issuer: limited}))
     return settings
 
 
@@ -81,7 +81,7 @@ class FixedClock:
     def now(self) -> datetime:
         return NOW
 
-    def passed(self) -> datetime:
+    def certainly_passed_time(self) -> datetime:
         return NOW
 
 
@@ -95,13 +95,13 @@ class MovableClock:
     def now(self) -> datetime:
         return self.at + self.ahead
 
-    def passed(self) -> datetime:
+    def certainly_passed_time(self) -> datetime:
         return self.at
 
 
-def nowhere(**options: Any) -> DnsSolvers:
+def nowhere(**options: Any) -> DnsSolverFactory:
     """The DNS of a host that reaches no resolver."""
-    return DnsSolvers(DnsConfig(resolvers=(("127.0.0.1", 1),)), {}, DnsMetrics(CollectorRegistry()), **options)
+    return DnsSolverFactory(DnsConfig(resolvers=(("127.0.0.1", 1),)), {}, DnsMetrics(CollectorRegistry()), **options)
 
 
 async def unasked(name: str, addresses: Sequence[str]) -> tuple[bool | None, str]:
@@ -116,23 +116,23 @@ async def well() -> None:
 
 
 def base_of(
-    storage: Storage, cluster: SingleNode, clock: Clock, settings: Settings, state: State | None = None
-) -> Base:
+    storage: Storage, cluster: SingleNode, clock: Clock, settings: Settings, state: ClusterState | None = None
+) -> NodeDeps:
     """As much of a node as the parts need that let people and programs in."""
     context = SimpleNamespace(settings=settings)
     known = {"context": context, "clock": clock, "prefix": "certificates", "token_prefix": "tokens"}
-    base = SimpleNamespace(storage=storage, ring=cluster, state=state or State(cluster), **known)
-    base.records = partial(Base.records, base)
-    return cast("Base", base)
+    base = SimpleNamespace(storage=storage, ring=cluster, state=state or ClusterState(cluster), **known)
+    base.records = partial(NodeDeps.make_record_store, base)
+    return cast("NodeDeps", base)
 
 
-def worker_runs(cluster: SingleNode | None = None, clock: Clock | None = None) -> WorkerRuns:
+def worker_runs(cluster: SingleNode | None = None, clock: Clock | None = None) -> WorkerRunTracker:
     cluster = cluster or SingleNode()
-    return WorkerRuns(cluster, clock or FixedClock(), CollectorRegistry())
+    return WorkerRunTracker(cluster, clock or FixedClock(), CollectorRegistry())
 
 
-def worker_metrics(registry: CollectorRegistry) -> WorkerRuns:
-    return WorkerRuns(SingleNode(), FixedClock(), registry)
+def worker_metrics(registry: CollectorRegistry) -> WorkerRunTracker:
+    return WorkerRunTracker(SingleNode(), FixedClock(), registry)
 
 
 def audit_on(
@@ -141,37 +141,39 @@ def audit_on(
     clock: Clock | None = None,
     registry: CollectorRegistry | None = None,
     folder: Path | None = None,
-) -> Audit:
+) -> AuditLog:
     cluster, clock = cluster or SingleNode(), clock or FixedClock()
-    settings = settings_with(Common(rootpath_certificate=folder))
+    settings = settings_with(CommonConfig(rootpath_certificate=folder))
     base = base_of(storage or MemoryStorage(clock), cluster, clock, settings)
-    return Audit(base, AuditMetrics(registry or CollectorRegistry()), ObjectOwners(base.state, lambda _account: ""))
+    return AuditLog(
+        base, AuditMetrics(registry or CollectorRegistry()), AuditObjectOwnerResolver(base.state, lambda _account: "")
+    )
 
 
 @attrs.frozen(kw_only=True)
 class World:
-    base: Base
+    base: NodeDeps
     acme_clients: AcmeClientRegistry
     cluster: SingleNode
     services: Services
-    budgets: Budgets
+    budgets: CaRateLimitBudgets
     storage: MemoryStorage
     ca: MemoryCa
-    state: State
-    issuing: Issuing
-    certificates: Certificates
-    removal: Removal
-    operations: Operations
+    state: ClusterState
+    issuing: IssuanceService
+    certificates: CertificateService
+    removal: DeletionService
+    operations: BulkOperations
     tokens: Tokens
-    audit: Audit
-    challenges: HttpChallenges
-    progress: IssuanceProgress
-    counters: Counters
-    rate_limits: RateLimits
+    audit: AuditLog
+    challenges: BuiltinHttpSolver
+    progress: IssuanceStepPublisher
+    counters: CertificateEventCounter
+    rate_limits: OrderRateLimiter
     registry: CollectorRegistry
-    jobs: Jobs
-    reconciler: Reconciler
-    findings: IssuerFindings
+    jobs: JobRunner
+    reconciler: StorageReconciler
+    findings: IssuerHealthRegistry
 
 
 @asynccontextmanager
@@ -179,7 +181,7 @@ async def open_world(
     storage: MemoryStorage | None = None,
     *,
     before: Callable[[str], Awaitable[None]] | None = None,
-    common: Common | None = None,
+    common: CommonConfig | None = None,
     ca: MemoryCa | None = None,
     spool: Path | None = None,
     load: bool = True,
@@ -194,47 +196,53 @@ async def open_world(
     fallback = fallback or {}
     storage = storage or MemoryStorage(FixedClock())
     cluster, clock = cluster or SingleNode(), clock or FixedClock()
-    ca, challenges, registry = ca or MemoryCa(before), HttpChallenges(cluster, cluster.leads), CollectorRegistry()
+    ca, challenges, registry = (
+        ca or MemoryCa(before),
+        BuiltinHttpSolver(cluster, cluster.is_leader),
+        CollectorRegistry(),
+    )
     config = IssuerConfig(
         name="test", ca_dir_url="https://ca.test/dir", http_challenge="kvring", fallback=tuple(fallback)
     )
     others = [IssuerConfig(name=name, ca_dir_url="https://b.test/dir", http_challenge="kvring") for name in fallback]
     bare = IssuerConfig(name="bare", ca_dir_url="https://ca.test/dir")
-    common = attrs.evolve(common or Common(), api_key_hash=hash_secret("admin"), rootpath_certificate=spool)
+    common = attrs.evolve(common or CommonConfig(), api_key_hash=hash_secret("admin"), rootpath_certificate=spool)
     settings = settings_with(common, config, bare, *others)
-    issuers = Issuers(
+    issuers = IssuerRegistry(
         {one.name: ConfiguredIssuer(one, fallback.get(one.name, ca)) for one in (config, bare, *others)},
-        http_solver=Responders(own={"kvring": challenges}, settings=settings, clock=clock).solver,
+        http_solver=HttpSolverFactory(
+            builtin_solvers={"kvring": challenges}, settings=settings, clock=clock
+        ).get_solver,
         dns_solver=lambda _name, _owner: challenges,
     )
     runner = PluginRunner(PluginMetrics(registry), clock)
-    state = State(cluster)
-    solvers = nowhere(twins=Owners(state, settings).twins)
+    state = ClusterState(cluster)
+    solvers = nowhere(find_confusable_owners=OwnerDirectory(state, settings).find_similar_owners)
     if lookup or fallback:
         solvers.lookup = lookup or MemoryLookup({})
     context = NodeContext(
         flags=flags or Flags(cleanup=True),
-        sources=Sources.of(Flags(), {}),
+        sources=ConfigSources.from_flags(Flags(), {}),
         settings=settings,
         registry=registry,
         clock=clock,
         plugins=runner,
-        descriptions=Descriptions(runner),
-        findings=IssuerFindings(clock, registry),
-        hangup=Bell(),
-        issuers_changed=Bell(),
+        descriptions=DnsPluginDescriptionCache(runner),
+        findings=IssuerHealthRegistry(clock, registry),
+        hangup=WakeupEvent(),
+        issuers_changed=WakeupEvent(),
     )
-    base = make_base(context, storage, cluster, state, issuers, solvers)
+    base = make_node_deps(context, storage, cluster, state, issuers, solvers)
     acme_clients = AcmeClientRegistry(base)
     made = make_services(base, challenges, acme_clients, storage_health=well)
-    services = attrs.evolve(made.services, preflight=attrs.evolve(made.services.preflight, leads_here=unasked))
+    services = attrs.evolve(made.services, preflight=attrs.evolve(made.services.preflight, probe_http01=unasked))
     with (
-        state.following(),
-        services.budgets.following(),
-        services.attempts.following(),
-        services.counters.following(),
-        services.audit.following(),
-        services.operations.surveys.following(),
+        state.subscribed(),
+        services.budgets.subscribed(),
+        services.attempts.subscribed(),
+        services.counters.subscribed(),
+        services.audit.subscribed(),
+        services.operations.progress_trackers.watch_state(),
     ):
         world = World(
             base=base,
@@ -261,18 +269,18 @@ async def open_world(
             findings=context.findings,
         )
         async with (
-            background(services.attempts.run) if lead else nullcontext(),
+            run_in_background(services.attempts.publish_slow_steps_forever) if lead else nullcontext(),
             world.jobs.open() if lead else nullcontext(),
         ):
             if load:
-                await world.reconciler.take_over()
-                state.announce_complete(cluster.stamp())
+                await world.reconciler.take_over_as_leader()
+                state.announce_load_complete(cluster.get_latest_stamp())
             yield world
 
 
-def preflight(world: World, dns: DnsSolvers | None = None, **changes: Any) -> Preflight:
+def preflight(world: World, dns: DnsSolverFactory | None = None, **changes: Any) -> PreflightChecker:
     """A look ahead on a node with `changes`; unless told otherwise, of a host that reaches no resolver."""
-    return attrs.evolve(world.services.preflight, base=attrs.evolve(world.base, **changes), dns=dns or nowhere())
+    return attrs.evolve(world.services.preflight, deps=attrs.evolve(world.base, **changes), dns=dns or nowhere())
 
 
 def wish(**changes: Any) -> CertificateParams:

@@ -6,8 +6,8 @@ import pytest
 import yaml
 
 from acme_manager.domain.service_snippets import CADDY, HAPROXY, NGINX
-from acme_manager.setup.agent import AgentPlaces
-from acme_manager.util.files import read_text
+from acme_manager.setup.agent import AgentInstallation
+from acme_manager.util.files import read_text_file
 
 PROXY, SECRET = "http://proxy.test:3128", "http://user:secret@proxy.test:3128"
 
@@ -24,12 +24,12 @@ PROXY, SECRET = "http://proxy.test:3128", "http://user:secret@proxy.test:3128"
 def test_the_service_takes_the_way_to_its_server_that_its_setup_took(
     environ: dict[str, str], written: str, mode: int, tmp_path: Path
 ) -> None:
-    places = AgentPlaces(tmp_path)
+    places = AgentInstallation(tmp_path)
     places.defaults.parent.mkdir(parents=True)
     places.defaults.write_text("# mine\n")
     places.defaults.chmod(0o644)
-    places.write_access("https://manager.test", "", "token", environ)
-    text = read_text(places.defaults).replace("'", "").replace("\n\n", "\n")
+    places.write_server_connection_settings("https://manager.test", "", "token", environ)
+    text = read_text_file(places.defaults).replace("'", "").replace("\n\n", "\n")
     head = "# mine\nACME_MANAGER_URL=https://manager.test/api/v1\nFLAGS=-client.pull-only\n"
     assert (text, places.defaults.stat().st_mode & 0o777) == (head + written, mode)
 
@@ -44,10 +44,10 @@ def test_the_service_takes_the_way_to_its_server_that_its_setup_took(
 def test_an_agent_that_is_there_opens_its_folders_for_a_web_server_that_is_not_root(
     common: str, mode: str, tmp_path: Path
 ) -> None:
-    places = AgentPlaces(tmp_path)
+    places = AgentInstallation(tmp_path)
     places.config.parent.mkdir(parents=True)
     places.config.write_text(f"common: {common}\ncertificate: [{{domain: a.test, issuer: ca}}]\n")
-    text = places.with_entry({"domain": "b.test", "issuer": "ca"}, CADDY.common)
+    text = places.render_config_with_certificate({"domain": "b.test", "issuer": "ca"}, CADDY.common)
     assert text == (
         f"common: {{certificate_dir: /certs/, cmd_enabled: true, certificate_dir_perm: {mode}}}\n"
         "certificate: [{domain: a.test, issuer: ca}, {domain: b.test, issuer: ca}]\n"
@@ -57,33 +57,35 @@ def test_an_agent_that_is_there_opens_its_folders_for_a_web_server_that_is_not_r
 @pytest.mark.parametrize("units", ["usr/lib/systemd/system", "etc/systemd/system"])
 def test_its_service_is_found_wherever_somebody_has_installed_it(tmp_path: Path, units: str) -> None:
     (tmp_path / "run/systemd/system").mkdir(parents=True)
-    assert not AgentPlaces(tmp_path).has_service
+    assert not AgentInstallation(tmp_path).has_systemd_service
     (tmp_path / units).mkdir(parents=True)
     (tmp_path / units / "acme-manager-client.service").touch()
-    assert AgentPlaces(tmp_path).has_service
+    assert AgentInstallation(tmp_path).has_systemd_service
 
 
 def test_an_entry_that_is_there_gets_what_another_web_server_or_a_repeated_setup_needs(tmp_path: Path) -> None:
-    places = AgentPlaces(tmp_path)
+    places = AgentInstallation(tmp_path)
     places.config.parent.mkdir(parents=True)
     entry = {"domain": "a.test", "issuer": "ca"}
-    first = places.with_entry({**entry, **NGINX.more}, {})
+    first = places.render_config_with_certificate({**entry, **NGINX.more}, {})
     places.config.write_text(first)  # then it was cut off, or somebody had wanted only the files
     reload = {"check": "127.0.0.1:443", "post_cmd_run": "systemctl reload nginx"}
     for more, formats in (NGINX.more, ["fullchain"]), (HAPROXY.more, ["fullchain", "combined"]):
-        places.config.write_text(places.with_entry({**entry, **more, **reload}, {}))
+        places.config.write_text(places.render_config_with_certificate({**entry, **more, **reload}, {}))
         written = yaml.safe_load(places.config.read_text())
         assert written["certificate"] == [{**entry, "formats": formats, **reload}]
-        both = yaml.safe_load(places.with_entry({**entry, **more, "post_cmd_run": "systemctl reload haproxy"}, {}))
+        both = yaml.safe_load(
+            places.render_config_with_certificate({**entry, **more, "post_cmd_run": "systemctl reload haproxy"}, {})
+        )
         assert both == {**written, "common": {**written["common"], "reload": True}}
 
 
 def test_setup_keeps_flags_that_an_administrator_has_given_to_the_service(tmp_path: Path) -> None:
-    places = AgentPlaces(tmp_path)
+    places = AgentInstallation(tmp_path)
     places.defaults.parent.mkdir(parents=True)
     places.defaults.write_text('FLAGS="-log.level debug -client.tls-pinned-key=old -client.tls-key-file /old.key"\n')
-    assert places.client_certificate() == ("", "/old.key")
-    places.write_access("https://manager.test", "", "token", {})
-    places.write_client_certificate("/new.crt", "/new.key")
+    assert places.read_client_certificate_paths() == ("", "/old.key")
+    places.write_server_connection_settings("https://manager.test", "", "token", {})
+    places.write_client_certificate_flags("/new.crt", "/new.key")
     flags = "-log.level debug -client.pull-only -client.tls-cert-file=/new.crt -client.tls-key-file=/new.key"
-    assert f"FLAGS='{flags}'\n" in read_text(places.defaults)
+    assert f"FLAGS='{flags}'\n" in read_text_file(places.defaults)

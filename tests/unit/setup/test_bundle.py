@@ -8,53 +8,60 @@ import pytest
 
 from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.errors import Conflict, InvalidRequest
-from acme_manager.setup.files import Places
-from acme_manager.setup.other_node import Bundle
+from acme_manager.setup.files import ServerInstallationPaths
+from acme_manager.setup.other_node import NodeConfigBundle
 
 
-def places(folder: Path) -> Places:
+def places(folder: Path) -> ServerInstallationPaths:
     folder.mkdir()
-    return Places.of(str(folder / "config.yml"), ".env")
+    return ServerInstallationPaths.from_flags(str(folder / "config.yml"), ".env")
 
 
 def test_a_code_opens_only_what_it_has_sealed_and_may_be_typed_in_any_way() -> None:
-    code, other = InvitationCode.new(), InvitationCode.new()
-    sealed = code.seal(b"secret")
-    typed = InvitationCode.read(f"  {code.text.upper().replace('-', ' ').replace('O', '0')}\n")
+    code, other = InvitationCode.generate(), InvitationCode.generate()
+    sealed = code.encrypt(b"secret")
+    typed = InvitationCode.parse(f"  {code.text.upper().replace('-', ' ').replace('O', '0')}\n")
     assert typed == code
     assert typed.id == code.id != other.id
-    assert typed.open(sealed) == b"secret"
+    assert typed.decrypt(sealed) == b"secret"
     assert "secret" not in sealed
-    for wrong in (other.seal(b"secret"), sealed[:-8], "ä", ""):
+    for wrong in (other.encrypt(b"secret"), sealed[:-8], "ä", ""):
         with pytest.raises(InvalidRequest, match="can't be decrypted with this code"):
-            code.open(wrong)
+            code.decrypt(wrong)
     for wrong in ("", "abcd", code.text + "a", code.text[:-1] + "9"):
         with pytest.raises(InvalidRequest, match="24 letters and digits"):
-            InvitationCode.read(wrong)
+            InvitationCode.parse(wrong)
 
 
 def test_the_files_that_the_configuration_names_come_along(tmp_path: Path) -> None:
     old, new = places(tmp_path / "old"), places(tmp_path / "new")
     for name in ("storage.secret", "tsig.key", "server.key"):
-        (old.folder / name).write_text(name)
-    old.config.write_text(f"storage:\n  secret_file: {old.folder}/storage.secret  # keep it\n  other: /etc/hostname\n")
-    old.env.write_text(f"RFC2136_TSIG_FILE='{old.folder}/tsig.key'\n")
-    bundle = Bundle.pack(old)
+        (old.config_dir / name).write_text(name)
+    old.config.write_text(
+        f"storage:\n  secret_file: {old.config_dir}/storage.secret  # keep it\n  other: /etc/hostname\n"
+    )
+    old.env.write_text(f"RFC2136_TSIG_FILE='{old.config_dir}/tsig.key'\n")
+    bundle = NodeConfigBundle.from_installation(old)
     assert set(bundle.others) == {"storage.secret", "tsig.key"}
 
-    assert set(bundle.unpack(new)) == {new.config, new.env, new.folder / "storage.secret", new.folder / "tsig.key"}
+    assert set(bundle.write_files(new)) == {
+        new.config,
+        new.env,
+        new.config_dir / "storage.secret",
+        new.config_dir / "tsig.key",
+    }
     assert new.config.read_text() == old.config.read_text().replace("/old/", "/new/")
-    assert new.env.read_text() == f"RFC2136_TSIG_FILE='{new.folder}/tsig.key'\n"
-    assert {one.stat().st_mode & 0o777 for one in new.folder.iterdir()} <= {0o600, 0o640}
+    assert new.env.read_text() == f"RFC2136_TSIG_FILE='{new.config_dir}/tsig.key'\n"
+    assert {one.stat().st_mode & 0o777 for one in new.config_dir.iterdir()} <= {0o600, 0o640}
 
 
 def test_a_file_that_is_there_is_never_overwritten(tmp_path: Path) -> None:
     old, new = places(tmp_path / "old"), places(tmp_path / "new")
-    old.config.write_text(f"a: {old.folder}/storage.secret")
-    (old.folder / "storage.secret").write_text("theirs")
-    (new.folder / "storage.secret").write_text("ours")
+    old.config.write_text(f"a: {old.config_dir}/storage.secret")
+    (old.config_dir / "storage.secret").write_text("theirs")
+    (new.config_dir / "storage.secret").write_text("ours")
     with pytest.raises(Conflict, match=r"new/storage\.secret would be overwritten"):
-        Bundle.pack(old).unpack(new)
-    assert [one.name for one in new.folder.iterdir()] == ["storage.secret"]
+        NodeConfigBundle.from_installation(old).write_files(new)
+    assert [one.name for one in new.config_dir.iterdir()] == ["storage.secret"]
     with pytest.raises(InvalidRequest, match="outside the configuration directory"):
-        Bundle(folder="/", config=b"", env=b"", others={"../x": b""}).unpack(new)
+        NodeConfigBundle(folder="/", config=b"", env=b"", others={"../x": b""}).write_files(new)

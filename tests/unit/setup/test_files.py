@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.setup.files import Places
+from acme_manager.setup.files import ServerInstallationPaths
 
 
 def test_a_command_names_the_files_only_if_it_would_not_look_there(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    assert Places.of("config.yml", ".env").flags == ""
+    assert ServerInstallationPaths.from_flags("config.yml", ".env").path_flags_suffix == ""
     flags = " -config-path='/some where/config.yml' -env-config-path='/some where/.env'"
-    assert Places.of("/some where/config.yml", ".env").flags == flags
+    assert ServerInstallationPaths.from_flags("/some where/config.yml", ".env").path_flags_suffix == flags

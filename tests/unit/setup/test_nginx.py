@@ -32,8 +32,8 @@ def fixture_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     def change(text: str, *names: str) -> tuple[str, str]:
         site = tmp_path / "site"
         site.write_text(text)
-        monkeypatch.setattr(nginx, "run", lambda _: f"# configuration file {site}:\n{text}")
-        found = nginx.find(names, PATHS)
+        monkeypatch.setattr(nginx, "run_host_command", lambda _: f"# configuration file {site}:\n{text}")
+        found = nginx.plan_nginx_certificate_change(names, PATHS)
         return "".join(edit.after for edit in found.edits), found.check
 
     return change

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from acme_manager.errors import InvalidRequest
-from acme_manager.setup.other_node import OtherNode
+from acme_manager.setup.other_node import UnauthenticatedNodeClient
 
 
 @pytest.mark.parametrize(
@@ -19,16 +19,16 @@ from acme_manager.setup.other_node import OtherNode
     ],
 )
 def test_a_node_is_a_host_with_or_without_a_port_or_a_url(where: str, url: str) -> None:
-    assert OtherNode(where).url.rstrip("/") == url
+    assert UnauthenticatedNodeClient(where).url.rstrip("/") == url
 
 
 def test_anything_else_is_refused() -> None:
     with pytest.raises(InvalidRequest, match="is not a host"):
-        OtherNode("node 1:x")
+        UnauthenticatedNodeClient("node 1:x")
 
 
 def test_a_dead_node_can_be_replaced_under_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
     shards = [{"id": "a", "state": "ACTIVE"}, {"id": "b", "state": "Unhealthy"}, {"id": "c", "state": "LEAVING"}]
     ring = json.dumps({"shards": shards}).encode()
-    monkeypatch.setattr(OtherNode, "_ask", lambda *_: ring)
-    assert [one.id for one in OtherNode("10.0.0.1").members()] == ["a"]
+    monkeypatch.setattr(UnauthenticatedNodeClient, "_fetch_response_body", lambda *_: ring)
+    assert [one.id for one in UnauthenticatedNodeClient("10.0.0.1").fetch_live_members()] == ["a"]

@@ -6,16 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.setup.files import Places, shared
-from acme_manager.setup.other_node import Bundle
+from acme_manager.setup.files import ServerInstallationPaths, select_cluster_wide_flags
+from acme_manager.setup.other_node import NodeConfigBundle
 
 
-def installed(folder: Path, flags: str) -> Places:
+def installed(folder: Path, flags: str) -> ServerInstallationPaths:
     """A host with the package."""
     for name in ("etc/acme-manager", "etc/default"):
         (folder / name).mkdir(parents=True)
     (folder / "etc/default/acme-manager").write_text(f'# Further flags\nFLAGS="{flags}"\n')
-    return Places.of("config.yml", ".env", folder / "etc/acme-manager")
+    return ServerInstallationPaths.from_flags("config.yml", ".env", folder / "etc/acme-manager")
 
 
 @pytest.mark.parametrize(
@@ -31,32 +31,32 @@ def installed(folder: Path, flags: str) -> Places:
     ],
 )
 def test_what_is_true_of_one_host_stays_there(flags: str, others: str) -> None:
-    assert " ".join(shared(flags.split())) == others
+    assert " ".join(select_cluster_wide_flags(flags.split())) == others
 
 
 def test_a_further_node_gets_the_flags_of_the_service_and_their_files(tmp_path: Path) -> None:
     one = installed(tmp_path / "one", "")
-    secret = one.folder / "a server.key"
-    (one.folder.parent / "default/acme-manager").write_text(f"FLAGS='-server.tls-key-file=\"{secret}\" -cleanup'\n")
+    secret = one.config_dir / "a server.key"
+    (one.config_dir.parent / "default/acme-manager").write_text(f"FLAGS='-server.tls-key-file=\"{secret}\" -cleanup'\n")
     one.config.write_text(f"a: {tmp_path}/elsewhere.pem\nb: {tmp_path}/nowhere\n")
     for file in (secret, tmp_path / "elsewhere.pem"):
         file.write_text("content")
     two = installed(tmp_path / "two", "")
 
-    bundle = Bundle.pack(one)
+    bundle = NodeConfigBundle.from_installation(one)
     assert bundle.elsewhere == [f"{tmp_path}/elsewhere.pem"]
-    assert two.folder / "a server.key" in bundle.unpack(two)
-    assert two.set_service_flags(bundle.flags_in(two))
-    assert two.service_flags() == [f"-server.tls-key-file={two.folder}/a server.key", "-cleanup"]
-    assert (two.folder.parent / "default/acme-manager").read_text().startswith("# Further flags\nFLAGS=")
+    assert two.config_dir / "a server.key" in bundle.write_files(two)
+    assert two.write_service_flags_if_unset(bundle.relocate_flags(two))
+    assert two.read_service_flags() == [f"-server.tls-key-file={two.config_dir}/a server.key", "-cleanup"]
+    assert (two.config_dir.parent / "default/acme-manager").read_text().startswith("# Further flags\nFLAGS=")
 
 
 def test_flags_that_a_host_has_already_stay(tmp_path: Path) -> None:
     places = installed(tmp_path, "-log.level=debug")
-    assert not places.set_service_flags(["-cleanup"])
-    assert places.service_flags() == ["-log.level=debug"]
+    assert not places.write_service_flags_if_unset(["-cleanup"])
+    assert places.read_service_flags() == ["-log.level=debug"]
 
 
 def test_without_the_package_there_is_no_file_for_them(tmp_path: Path) -> None:
-    places = Places.of(f"{tmp_path}/config.yml", ".env")
-    assert (places.service_flags(), places.set_service_flags(["-cleanup"])) == ([], False)
+    places = ServerInstallationPaths.from_flags(f"{tmp_path}/config.yml", ".env")
+    assert (places.read_service_flags(), places.write_service_flags_if_unset(["-cleanup"])) == ([], False)

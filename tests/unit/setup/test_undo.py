@@ -8,7 +8,12 @@ from pathlib import Path
 import pytest
 
 from acme_manager.errors import Conflict
-from acme_manager.setup.agent import SetUpFacts, kept, latest, without
+from acme_manager.setup.agent import (
+    HostSetupMetadata,
+    list_undoable_setups,
+    record_changes_for_undo,
+    revert_text_change,
+)
 
 BEFORE = "server {\n    listen 80;\n    root /a;\n}\n"
 AFTER = "server {\n    listen 443 ssl;\n    ssl_certificate /ours.pem;\n    listen 80;\n    root /a;\n}\n"
@@ -26,19 +31,19 @@ AFTER = "server {\n    listen 443 ssl;\n    ssl_certificate /ours.pem;\n    list
     ],
 )
 def test_only_the_lines_of_the_set_up_go(now: str, left: str | None) -> None:
-    assert without(BEFORE, AFTER, now) == left
+    assert revert_text_change(BEFORE, AFTER, now) == left
 
 
 def test_lines_that_were_replaced_come_back() -> None:
     old = "a\nssl_certificate /old.pem;\nb\n"
-    assert without(old, old.replace("old", "ours"), "a\nssl_certificate /ours.pem;\nb\nc\n") == f"{old}c\n"
-    assert without("", "x\n", "x\n") == ""
+    assert revert_text_change(old, old.replace("old", "ours"), "a\nssl_certificate /ours.pem;\nb\nc\n") == f"{old}c\n"
+    assert revert_text_change("", "x\n", "x\n") == ""
 
 
 def test_copies_are_kept_for_root_and_lines_that_others_have_changed_are_left_to_them(tmp_path: Path) -> None:
     place, site, config, token = (tmp_path / name for name in ("kept", "site", "config", "token"))
     site.write_text(BEFORE)
-    facts = SetUpFacts(
+    facts = HostSetupMetadata(
         name="www.example.com",
         web_server="nginx",
         own=[str(config), str(token)],
@@ -46,27 +51,27 @@ def test_copies_are_kept_for_root_and_lines_that_others_have_changed_are_left_to
         uses=["/ours.pem"],
         was_enabled=False,
     )
-    with pytest.raises(OSError, match="full"), kept(place, facts):
+    with pytest.raises(OSError, match="full"), record_changes_for_undo(place, facts):
         raise OSError("full")
-    assert latest(place) == []  # it has changed nothing
-    with kept(place, facts):
+    assert list_undoable_setups(place) == []  # it has changed nothing
+    with record_changes_for_undo(place, facts):
         site.write_text(AFTER)
         config.write_text("one: 1\n")
         token.write_text("t")
     assert place.stat().st_mode & 0o777 == 0o700
-    (found,) = latest(place)
-    assert found.own() == {config: None, token: None}
-    (edit,) = found.edits()
+    (found,) = list_undoable_setups(place)
+    assert found.compute_reverted_agent_files() == {config: None, token: None}
+    (edit,) = found.compute_web_server_undo_edits()
     assert (edit.before, edit.after) == (AFTER, BEFORE)
 
     config.write_text("one: 1\ntwo: 2\n")
-    assert found.own() is None
+    assert found.compute_reverted_agent_files() is None
     site.write_text(AFTER.replace("ours.pem;", "ours.pem; # mine"))
     with pytest.raises(Conflict, match="Revert them manually") as told:
-        found.edits()
+        found.compute_web_server_undo_edits()
     _, copy, now = shlex.split(str(told.value).split("`")[1])
     assert (Path(copy).read_text(), now) == (BEFORE, str(site))
     site.write_text("server { }\n")
-    assert found.edits() == []
-    found.forget()
-    assert latest(place) == []
+    assert found.compute_web_server_undo_edits() == []
+    found.delete_undo_record()
+    assert list_undoable_setups(place) == []

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from acme_manager.domain.server_identity import ServerIdentity
-from acme_manager.setup.host_commands import found
+from acme_manager.setup.host_commands import find_executable
 from acme_manager.setup.web_servers import apache, caddy, change, haproxy, nginx
-from acme_manager.setup.web_servers.change import Change, WebServerRefused
+from acme_manager.setup.web_servers.change import WebServerConfigChange, WebServerRefused
 from tests.parts.program import NotInstalled
 from tests.unit.services.world import FixedClock
 
@@ -22,19 +22,19 @@ def pem(folder: Path, name: str) -> tuple[Path, Path]:
     """A certificate and its key, which is in both files."""
     identity = ServerIdentity(name.encode())
     chain, key = folder / f"{name}.pem", folder / f"{name}.key"
-    chain.write_text(identity.chain([name], FixedClock().now()) + identity.key)
+    chain.write_text(identity.build_certificate_chain([name], FixedClock().now()) + identity.key)
     key.write_text(identity.key)
     return chain, key
 
 
-def applied(change: Change) -> str:
+def applied(change: WebServerConfigChange) -> str:
     for edit in change.edits:
         edit.path.write_text(edit.after)
-    return "".join(edit.difference for edit in change.edits)
+    return "".join(edit.diff for edit in change.edits)
 
 
 def accepts(*command: str) -> None:
-    program = found(command[0])
+    program = find_executable(command[0])
     if program is None:
         raise NotInstalled(command[0])
     done = subprocess.run([program, *command[1:]], capture_output=True, text=True, timeout=60, check=False)
@@ -51,29 +51,35 @@ def test_haproxy_serves_it_beside_port_80_and_later_in_the_place_of_the_old_one(
         "frontend web\n  bind *:80\n  default_backend a\nbackend a\n  server a 127.0.0.1:1\n"
     )
     (old, _), (new, _) = pem(tmp_path, "www.example.com"), pem(tmp_path, "other.example.com")
-    first = haproxy.find(["www.example.com"], [str(old)])
+    first = haproxy.plan_haproxy_certificate_change(["www.example.com"], [str(old)])
     assert first.check == "127.0.0.1:443"
     assert f"+  bind *:443 ssl crt {old}" in applied(first)
     accepts("haproxy", "-c", "-f", str(config))
-    assert not haproxy.find(["www.example.com"], [str(old)]).edits
-    assert f"+  bind *:443 ssl crt {old} crt {new}" in applied(haproxy.find(["other.example.com"], [str(new)]))
-    assert f"+  bind *:443 ssl crt {new}.2 crt {new}" in applied(haproxy.find(["www.example.com"], [f"{new}.2"]))
+    assert not haproxy.plan_haproxy_certificate_change(["www.example.com"], [str(old)]).edits
+    assert f"+  bind *:443 ssl crt {old} crt {new}" in applied(
+        haproxy.plan_haproxy_certificate_change(["other.example.com"], [str(new)])
+    )
+    assert f"+  bind *:443 ssl crt {new}.2 crt {new}" in applied(
+        haproxy.plan_haproxy_certificate_change(["www.example.com"], [f"{new}.2"])
+    )
     (tmp_path / "both").mkdir()
     for one in (old, new):
         one.rename(tmp_path / "both" / one.name)
     config.write_text(f"frontend web\n  bind *:443 ssl crt {tmp_path}/both\n")
     # The first that has a name is shown, and the other site goes on having its own.
     assert f"+  bind *:443 ssl crt {new}.2 crt {tmp_path}/both" in applied(
-        haproxy.find(["www.example.com"], [f"{new}.2"])
+        haproxy.plan_haproxy_certificate_change(["www.example.com"], [f"{new}.2"])
     )
     listed = tmp_path / "crt-list.txt"
     listed.write_text(f"# ours\n{tmp_path}/both/{old.name} [alpn h2] www.example.com\n")
     config.write_text(f"frontend web\n  bind *:443 ssl crt-list {listed}\n")
-    assert not haproxy.find(["www.example.com"], [f"{tmp_path}/both/{old.name}"]).edits
-    assert f"+  bind *:443 ssl crt {new} crt-list {listed}" in applied(haproxy.find(["www.example.com"], [str(new)]))
+    assert not haproxy.plan_haproxy_certificate_change(["www.example.com"], [f"{tmp_path}/both/{old.name}"]).edits
+    assert f"+  bind *:443 ssl crt {new} crt-list {listed}" in applied(
+        haproxy.plan_haproxy_certificate_change(["www.example.com"], [str(new)])
+    )
     config.write_text("backend a\n  server a 127.0.0.1:1\n")
     with pytest.raises(WebServerRefused, match="no `bind`"):
-        haproxy.find(["www.example.com"], [str(old)])
+        haproxy.plan_haproxy_certificate_change(["www.example.com"], [str(old)])
 
 
 def test_caddy_serves_the_plain_site_under_the_name_and_an_own_site_gets_the_files(
@@ -86,19 +92,19 @@ def test_caddy_serves_the_plain_site_under_the_name_and_an_own_site_gets_the_fil
     )
     config.write_text(plain)
     files, others = (list(map(str, pem(tmp_path, name))) for name in ("www.example.com", "other"))
-    applied(caddy.find(["www.example.com"], files))
+    applied(caddy.plan_caddy_certificate_change(["www.example.com"], files))
     text = config.read_text()
     assert text.startswith(plain)
     assert text.count("file_server") == 2
     accepts("caddy", "validate", "--adapter", "caddyfile", "--config", str(config))
-    assert not caddy.find(["www.example.com"], files).edits
-    assert "-\ttls" in applied(caddy.find(["*.example.com"], others))
+    assert not caddy.plan_caddy_certificate_change(["www.example.com"], files).edits
+    assert "-\ttls" in applied(caddy.plan_caddy_certificate_change(["*.example.com"], others))
     accepts("caddy", "validate", "--adapter", "caddyfile", "--config", str(config))
     config.write_text("www.example.com {\n\tfile_server\n}\nshop.example.com {\n\tfile_server\n}\n")
-    assert applied(caddy.find(["*.example.com"], files)).count("+\ttls") == 2
+    assert applied(caddy.plan_caddy_certificate_change(["*.example.com"], files)).count("+\ttls") == 2
     config.write_text("www.example.com, example.com {\n\tfile_server\n}\n")
     with pytest.raises(WebServerRefused, match=r"together with example\.com, which this certificate lacks"):
-        caddy.find(["*.example.com"], files)
+        caddy.plan_caddy_certificate_change(["*.example.com"], files)
 
 
 @pytest.mark.parametrize("asked", ["apachectl", "httpd"])
@@ -112,7 +118,7 @@ def test_apache_gets_a_twin_of_the_site_and_later_new_files_in_it(
         for name in ("mpm_event", "authz_core", "socache_shmcb", "ssl")
     )
     config.write_text(f"{modules}ServerName a\nPidFile {tmp_path}/pid\nErrorLog /dev/null\nListen 80\nInclude {site}\n")
-    program = found("apache2")
+    program = find_executable("apache2")
     if program is None:
         raise NotInstalled("apache2")
 
@@ -124,26 +130,26 @@ def test_apache_gets_a_twin_of_the_site_and_later_new_files_in_it(
         assert done.returncode == 0, done.stderr
         return done.stdout
 
-    monkeypatch.setattr(apache, "run", run)
-    monkeypatch.setattr(apache, "_RED_HAT", tmp_path if asked == "httpd" else tmp_path / "absent")
+    monkeypatch.setattr(apache, "run_host_command", run)
+    monkeypatch.setattr(apache, "_RED_HAT_SERVER_ROOT", tmp_path if asked == "httpd" else tmp_path / "absent")
     before = site.read_text()
     files, others = (list(map(str, pem(tmp_path, name))) for name in ("www.example.com", "other"))
-    first = apache.find(["www.example.com"], files)
+    first = apache.plan_apache_certificate_change(["www.example.com"], files)
     assert (first.check, first.module) == ("127.0.0.1:443", "")
     applied(first)
     assert site.read_text().startswith(before)
     assert f"<VirtualHost *:443>\n\tSSLCertificateFile {files[0]}\n" in site.read_text()
     run([asked, "-t"])
-    assert not apache.find(["www.example.com"], files).edits
-    applied(apache.find(["www.example.com"], others))
+    assert not apache.plan_apache_certificate_change(["www.example.com"], files).edits
+    applied(apache.plan_apache_certificate_change(["www.example.com"], others))
     run([asked, "-t"])
     assert files[0] not in site.read_text()
     site.write_text(site.read_text().replace("*:443>", "[::1]:8443 *:8443>"))  # behind another program
-    assert apache.find(["www.example.com"], files).check == "127.0.0.1:8443"
-    applied(apache.find(["*.a.test"], files))
+    assert apache.plan_apache_certificate_change(["www.example.com"], files).check == "127.0.0.1:8443"
+    applied(apache.plan_apache_certificate_change(["*.a.test"], files))
     run([asked, "-t"])
     assert "\tServerName www.a.test\n\tServerAlias *.a.test\n" in site.read_text()
-    assert not apache.find(["*.a.test"], files).edits
+    assert not apache.plan_apache_certificate_change(["*.a.test"], files).edits
     site.write_text(
         site.read_text()
         + "".join(
@@ -151,26 +157,31 @@ def test_apache_gets_a_twin_of_the_site_and_later_new_files_in_it(
             for number in (1, 2)
         )
     )
-    assert applied(apache.find(["*.a.test"], files)).count(f"+\tSSLCertificateFile {files[0]}") == 2
+    assert (
+        applied(apache.plan_apache_certificate_change(["*.a.test"], files)).count(f"+\tSSLCertificateFile {files[0]}")
+        == 2
+    )
     with pytest.raises(WebServerRefused, match=r"together with \*\.a\.test, which this certificate lacks"):
-        apache.find(["www.a.test"], others)
+        apache.plan_apache_certificate_change(["www.a.test"], others)
     site.write_text("<VirtualHost *:80>\n\tServerName a.test\n\tRewriteRule ^ https://a.test\n</VirtualHost>\n")
     config.write_text(config.read_text() + f"LoadModule rewrite_module {MODULES.format('rewrite')}\n")
     with pytest.raises(WebServerRefused, match="more than redirect"):
-        apache.find(["a.test"], files)
+        apache.plan_apache_certificate_change(["a.test"], files)
 
 
 @pytest.mark.parametrize("service", ["apache2", "httpd"])
 def test_a_service_is_reloaded_by_the_name_that_the_system_has_for_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, service: str
 ) -> None:
-    monkeypatch.setattr(change, "SYSTEMD", tmp_path)
-    monkeypatch.setattr(change, "_UNITS", tmp_path)
+    monkeypatch.setattr(change, "SYSTEMD_RUNTIME_DIR", tmp_path)
+    monkeypatch.setattr(change, "_SYSTEMD_UNIT_DIR", tmp_path)
     (tmp_path / f"{service}.service").touch()
-    assert apache.WEB_SERVER.reloading() == ["systemctl", "reload", service]
+    assert apache.WEB_SERVER.build_reload_command() == ["systemctl", "reload", service]
     ran = list[str]()
-    monkeypatch.setattr(change, "run", lambda command: ran.append(" ".join(command)))
-    apache.WEB_SERVER.apply(Change(edits=[], check=""))  # also to undo a set-up after which it does not start
+    monkeypatch.setattr(change, "run_host_command", lambda command: ran.append(" ".join(command)))
+    apache.WEB_SERVER.apply_config_change(
+        WebServerConfigChange(edits=[], check="")
+    )  # also to undo a set-up after which it does not start
     assert ran[-1] == f"systemctl try-reload-or-restart {service}"
 
 
@@ -188,9 +199,9 @@ def test_nginx_accepts_sites_beside_one_with_options_of_its_own_for_the_port(
     config.write_text(f"pid {tmp_path}/pid;\nerror_log /dev/null;\nevents {{}}\nhttp {{\ninclude {site};\n}}\n")
     program = ("nginx", "-p", str(tmp_path), "-c", str(config), "-e", "/dev/null")
     dump = f"# configuration file {config}:\n# configuration file {site}:\n"
-    monkeypatch.setattr(nginx, "run", lambda _: dump)
+    monkeypatch.setattr(nginx, "run_host_command", lambda _: dump)
     accepts(*program, "-t")
     for names, paths in ((["www.a.test"], files), (["shop.a.test"], others)):
-        applied(nginx.find(names, paths))
+        applied(nginx.plan_nginx_certificate_change(names, paths))
         accepts(*program, "-t")
     assert site.read_text().count("ssl_certificate ") == 3

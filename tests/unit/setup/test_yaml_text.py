@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from acme_manager.errors import InvalidRequest
-from acme_manager.setup.yaml_text import with_block_item, with_item, with_value, without_key
+from acme_manager.setup.yaml_text import append_yaml_block_item, append_yaml_list_item, remove_yaml_key, set_yaml_value
 
 FILE = """\
 # ours
@@ -66,32 +66,32 @@ def test_one_value_is_written_and_the_rest_of_the_text_stays(
     steps: tuple[str | int, ...], value: object, before: str, after: str, end: str
 ) -> None:
     assert FILE.count(before) == 1
-    written = with_value(FILE.replace("\n", end), steps, value)
+    written = set_yaml_value(FILE.replace("\n", end), steps, value)
     assert written == FILE.replace(before, after).replace("\n", end)
 
 
 def test_a_list_gets_one_more_item() -> None:
-    assert with_item(FILE, ("common", "nodes"), "c") == FILE.replace("  - b\n", "  - b\n  - c\n")
-    assert with_item("a: [x]  # y", ("a",), "z") == "a: [x, z]  # y"
-    assert with_item("a: []", ("a",), "z") == "a: [z]"
-    assert with_item("", ("a", "b"), "z") == "a:\n  b: [z]\n"
+    assert append_yaml_list_item(FILE, ("common", "nodes"), "c") == FILE.replace("  - b\n", "  - b\n  - c\n")
+    assert append_yaml_list_item("a: [x]  # y", ("a",), "z") == "a: [x, z]  # y"
+    assert append_yaml_list_item("a: []", ("a",), "z") == "a: [z]"
+    assert append_yaml_list_item("", ("a", "b"), "z") == "a:\n  b: [z]\n"
 
 
 @pytest.mark.parametrize("text", ["", "# nothing yet", "a:", "---\na: 1\n"])
 def test_a_file_may_be_nearly_empty(text: str) -> None:
-    assert yaml.safe_load(with_value(text, ("b", "c"), "d"))["b"] == {"c": "d"}
+    assert yaml.safe_load(set_yaml_value(text, ("b", "c"), "d"))["b"] == {"c": "d"}
 
 
 def test_what_would_change_in_two_places_is_refused() -> None:
     shared = "one: &same {a: 1}\ntwo: *same\n"
     with pytest.raises(InvalidRequest, match="without a YAML anchor or alias"):
-        with_value(shared, ("two", "a"), 2)
+        set_yaml_value(shared, ("two", "a"), 2)
 
 
 def test_every_key_of_the_example_can_be_changed() -> None:
     text = Path("config/example.yml").read_text()
     for section in ("common", "issuer", "storage"):
-        assert yaml.safe_load(with_value(text, (section, "x", "y"), "z"))[section]["x"] == {"y": "z"}
+        assert yaml.safe_load(set_yaml_value(text, (section, "x", "y"), "z"))[section]["x"] == {"y": "z"}
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_every_key_of_the_example_can_be_changed() -> None:
     ["a: 1\n", "list:", "list:\n", "list: []\n", "list: null # none yet\n", "list:\n  - {name: first}\n"],
 )
 def test_mapping_is_added_in_block_style_so_that_the_list_can_be_continued(text: str) -> None:
-    written = with_block_item(text, ("list",), {"name": "second", "formats": ["der"]})
+    written = append_yaml_block_item(text, ("list",), {"name": "second", "formats": ["der"]})
     assert written.endswith("\n  - name: second\n    formats: [der]\n")
     assert yaml.safe_load(f"{written}  - name: third\n")["list"][-1] == {"name": "third"}
 
@@ -114,4 +114,4 @@ def test_mapping_is_added_in_block_style_so_that_the_list_can_be_continued(text:
     ],
 )
 def test_key_is_removed_and_the_rest_of_the_text_stays(before: str, after: str) -> None:
-    assert without_key(f"list:\n{before}", ("list", 0, "b")) == f"list:\n{after}"
+    assert remove_yaml_key(f"list:\n{before}", ("list", 0, "b")) == f"list:\n{after}"

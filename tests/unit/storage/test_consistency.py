@@ -10,8 +10,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from acme_manager.storage.errors import ErrorResponse
-from acme_manager.storage.transport import ActiveNode, SeenState, newest
+from acme_manager.storage.errors import VaultResponseError
+from acme_manager.storage.transport import ActiveNodeResolver, ConsistencyIndexTracker, select_newer_index
 
 
 def openbao(value: str, cluster: str = "c1") -> str:
@@ -33,24 +33,24 @@ def vault(local: int, replicated: int = 0) -> str:
     ],
 )
 def test_the_newest_index_counts_in_whatever_order_responses_arrive(older: str, newer: str) -> None:
-    assert newest(older, newer) == newest(newer, older) == newer
+    assert select_newer_index(older, newer) == select_newer_index(newer, older) == newer
 
 
 @pytest.mark.parametrize("later", [openbao("1", "c2"), vault(1), "opaque", "{}", base64.b64encode(b"\xff").decode()])
 def test_of_indexes_that_can_not_be_compared_the_last_one_counts(later: str) -> None:
-    assert newest(openbao("50"), later) == later
+    assert select_newer_index(openbao("50"), later) == later
 
 
 def test_a_server_without_an_index_is_asked_for_none() -> None:
-    seen = SeenState()
+    seen = ConsistencyIndexTracker()
     seen.note("POST", {})
     assert seen.headers("GET") == {}
 
 
 def test_a_state_that_no_server_reaches_is_replaced_by_that_of_the_next_write() -> None:
-    seen = SeenState()
+    seen = ConsistencyIndexTracker()
     seen.note("POST", {"X-Vault-Index": openbao("50")})
-    seen.doubt()
+    seen.mark_index_unreliable()
     assert (seen.headers("GET")["X-Vault-Index"], seen.headers("POST")) == (openbao("50"), {})
     seen.note("GET", {"X-Vault-Index": openbao("7")})
     assert seen.index == openbao("50")
@@ -59,14 +59,14 @@ def test_a_state_that_no_server_reaches_is_replaced_by_that_of_the_next_write() 
 
 
 def test_forwarding_is_asked_for_until_a_server_refuses_it() -> None:
-    seen = SeenState()
+    seen = ConsistencyIndexTracker()
     seen.note("POST", {"X-Vault-Index": vault(1)})
     assert seen.headers("GET")["X-Vault-Inconsistent"] == "forward-active-node"
-    assert not seen.may_ask_again(ErrorResponse(400, ["no"], {}))
-    refusal = ErrorResponse(400, ["forwarding via header X-Vault-Inconsistent disabled"], {})
-    assert seen.may_ask_again(refusal)
+    assert not seen.disable_forwarding_if_rejected(VaultResponseError(400, ["no"], {}))
+    refusal = VaultResponseError(400, ["forwarding via header X-Vault-Inconsistent disabled"], {})
+    assert seen.disable_forwarding_if_rejected(refusal)
     assert seen.headers("GET") == {"X-Vault-Index": vault(1)}
-    assert not seen.may_ask_again(refusal)
+    assert not seen.disable_forwarding_if_rejected(refusal)
 
 
 URL = "http://standby:8200"
@@ -90,14 +90,14 @@ async def test_requests_follow_the_active_node_of_a_cluster_whose_standbys_answe
     autojump_clock: MockClock,
 ) -> None:
     server = Server()
-    node = ActiveNode(URL, server.ask)
-    assert await node.address() == "http://one:8200"
-    node.note(answered=True)
+    node = ActiveNodeResolver(URL, server.ask)
+    assert await node.resolve_url() == "http://one:8200"
+    node.record_reachability(responded=True)
     server.leader = "http://two:8200"
-    node.note(answered=False)
-    assert await node.address() == "http://one:8200"
+    node.record_reachability(responded=False)
+    assert await node.resolve_url() == "http://one:8200"
     await trio.sleep(1)
-    assert await node.address() == "http://two:8200"
+    assert await node.resolve_url() == "http://two:8200"
 
 
 @pytest.mark.parametrize(
@@ -110,16 +110,16 @@ async def test_requests_follow_the_active_node_of_a_cluster_whose_standbys_answe
     ],
 )
 async def test_other_servers_are_used_at_their_url(server: Server, autojump_clock: MockClock) -> None:
-    node = ActiveNode(URL, server.ask)
+    node = ActiveNodeResolver(URL, server.ask)
     for _ in range(3):
-        assert await node.address() == URL
+        assert await node.resolve_url() == URL
         await trio.sleep(10)
     assert server.asked <= 2
 
 
 async def test_an_active_node_that_can_not_be_reached_or_has_no_tls_is_not_used(autojump_clock: MockClock) -> None:
-    node = ActiveNode(URL, Server().ask)
-    assert await node.address() != URL
-    node.note(answered=False)
-    assert await node.address() == URL
-    assert await ActiveNode("https://standby", Server().ask).address() == "https://standby"
+    node = ActiveNodeResolver(URL, Server().ask)
+    assert await node.resolve_url() != URL
+    node.record_reachability(responded=False)
+    assert await node.resolve_url() == URL
+    assert await ActiveNodeResolver("https://standby", Server().ask).resolve_url() == "https://standby"

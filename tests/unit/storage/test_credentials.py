@@ -10,12 +10,12 @@ import msgspec
 import pytest
 
 from acme_manager.config.model import VaultConfig
-from acme_manager.storage.errors import ErrorResponse
-from acme_manager.storage.login import KnownCredentials, LoginRefusal, next_attempt
+from acme_manager.storage.errors import VaultResponseError
+from acme_manager.storage.login import LoginRejection, VaultCredentialCache, compute_next_login_time
 
 CONFIG = VaultConfig(url="https://v", role_id="r", secret_id="gone", secret_engine="e", certificate_prefix="c")
-INVALID = ErrorResponse(400, ["invalid role or secret ID"], {})
-DENIED = ErrorResponse(403, ["permission denied"], {})
+INVALID = VaultResponseError(400, ["invalid role or secret ID"], {})
+DENIED = VaultResponseError(403, ["permission denied"], {})
 NOON = datetime(2026, 7, 1, 12, tzinfo=UTC)
 
 
@@ -25,57 +25,57 @@ def minute(number: float) -> datetime:
 
 @pytest.mark.parametrize(("refused", "again"), [(0, 60), (0.1, 60), (30, 60), (30.1, 120), (59.9, 120), (60, 120)])
 def test_refused_credentials_are_tried_again_on_the_hour(refused: float, again: float) -> None:
-    assert next_attempt(minute(refused)) == minute(again)
+    assert compute_next_login_time(minute(refused)) == minute(again)
 
 
 def test_a_refusal_holds_until_then_and_for_these_credentials_only() -> None:
-    known = KnownCredentials()
-    refusal = known.refused(CONFIG, INVALID, 1000.0, minute(10))
+    known = VaultCredentialCache()
+    refusal = known.record_rejection(CONFIG, INVALID, 1000.0, minute(10))
     assert refusal.until == 1000.0 + 50 * 60
     assert "invalid role or secret ID" in refusal.reason
     assert refusal.reason.endswith("tried again at 13:00 UTC, or as soon as they change")
     assert "gone" not in refusal.reason
-    assert known.refusal(CONFIG, refusal.until - 1) == refusal
-    assert known.refusal(attrs.evolve(CONFIG, retry_max=7), refusal.until - 1) == refusal
-    assert known.refusal(attrs.evolve(CONFIG, secret_id="new"), refusal.until - 1) is None
-    assert known.refusal(CONFIG, refusal.until) is None
+    assert known.get_active_rejection(CONFIG, refusal.until - 1) == refusal
+    assert known.get_active_rejection(attrs.evolve(CONFIG, retry_max=7), refusal.until - 1) == refusal
+    assert known.get_active_rejection(attrs.evolve(CONFIG, secret_id="new"), refusal.until - 1) is None
+    assert known.get_active_rejection(CONFIG, refusal.until) is None
 
 
 def test_what_vault_does_not_count_is_tried_again_soon_unless_the_credentials_are_known_to_be_wrong() -> None:
-    known = KnownCredentials()
-    refusal = known.refused(CONFIG, DENIED, 0.0, minute(0))
+    known = VaultCredentialCache()
+    refusal = known.record_rejection(CONFIG, DENIED, 0.0, minute(0))
     assert refusal.until == 60
     assert "may have locked the role ID" in refusal.reason
-    assert known.refused(CONFIG, INVALID, 60.0, minute(1)).until == 3600
-    assert known.refused(CONFIG, DENIED, 3600.0, minute(60)).until == 7200
-    known.forget(CONFIG)
-    for error in (DENIED, ErrorResponse(400, ["source address unauthorized by CIDR restrictions"], {})):
-        assert known.refused(CONFIG, error, 7200.0, minute(120)).until == 7260
+    assert known.record_rejection(CONFIG, INVALID, 60.0, minute(1)).until == 3600
+    assert known.record_rejection(CONFIG, DENIED, 3600.0, minute(60)).until == 7200
+    known.clear_rejection(CONFIG)
+    for error in (DENIED, VaultResponseError(400, ["source address unauthorized by CIDR restrictions"], {})):
+        assert known.record_rejection(CONFIG, error, 7200.0, minute(120)).until == 7260
 
 
 def test_a_refusal_that_counts_is_known_to_the_next_process_and_says_nothing_about_the_secret(tmp_path: Path) -> None:
     file = tmp_path / "new folder" / "refused.json"
 
-    def after_restart(config: VaultConfig, at: float) -> LoginRefusal | None:
-        known = KnownCredentials(file)
-        known.recall(config, 0.0, minute(at))
-        return known.refusal(config, 0.0)
+    def after_restart(config: VaultConfig, at: float) -> LoginRejection | None:
+        known = VaultCredentialCache(file)
+        known.load_saved_rejection(config, 0.0, minute(at))
+        return known.get_active_rejection(config, 0.0)
 
     other = attrs.evolve(CONFIG, secret_id="right")
-    first = KnownCredentials(file)
-    first.refused(CONFIG, DENIED, 500.0, minute(0))
+    first = VaultCredentialCache(file)
+    first.record_rejection(CONFIG, DENIED, 500.0, minute(0))
     assert not file.exists()
-    refusal = first.refused(CONFIG, INVALID, 500.0, minute(1))
+    refusal = first.record_rejection(CONFIG, INVALID, 500.0, minute(1))
     assert "after a reload" in refusal.reason
     for secret in (CONFIG.secret_id, CONFIG.role_id):
         assert secret not in msgspec.json.decode(file.read_bytes()).values()
     assert "gone" not in file.read_text()
     assert file.stat().st_mode & 0o077 == 0
-    assert after_restart(CONFIG, 11) == LoginRefusal(refusal.reason, 49 * 60, counted=True)
+    assert after_restart(CONFIG, 11) == LoginRejection(refusal.reason, 49 * 60, counted=True)
     assert after_restart(other, 11) is None
     assert after_restart(CONFIG, 60) is None
     assert after_restart(CONFIG, 0) is None, "the clock was ahead"
-    first.forget(CONFIG)
+    first.clear_rejection(CONFIG)
     assert after_restart(CONFIG, 11) is None
     file.write_text("{}")
     assert after_restart(CONFIG, 11) is None
@@ -90,7 +90,7 @@ def test_three_nodes_with_wrong_credentials_never_lock_the_role_id_they_share() 
             attempt = minute(start)
             while attempt < minute(600):
                 times.append(attempt)
-                attempt = next_attempt(attempt + timedelta(seconds=dice.uniform(0, 1)))
+                attempt = compute_next_login_time(attempt + timedelta(seconds=dice.uniform(0, 1)))
         count = 1
         for before, after in itertools.pairwise(sorted(times)):
             count = count + 1 if after - before <= timedelta(minutes=15) else 1
@@ -105,13 +105,13 @@ def test_three_nodes_with_wrong_credentials_never_lock_the_role_id_they_share() 
         ({"secret_id": "hvs.CAES"}, INVALID, "set secret_id_response_wrapping_path"),
         (
             {"secret_id_response_wrapping_path": "auth/approle/role/r/secret-id"},
-            ErrorResponse(400, ["wrapping token is not valid or does not exist"], {}),
+            VaultResponseError(400, ["wrapping token is not valid or does not exist"], {}),
             "put a new one in secret_id",
         ),
         ({"mount_path": "/else/"}, DENIED, "auth/else/login: 403.*check mount_path"),
     ],
 )
-def test_a_refusal_names_the_likely_cause(changes: dict[str, str], error: ErrorResponse, remedy: str) -> None:
+def test_a_refusal_names_the_likely_cause(changes: dict[str, str], error: VaultResponseError, remedy: str) -> None:
     config = attrs.evolve(CONFIG, **changes)
     with pytest.raises(ValueError, match=remedy):
-        raise ValueError(KnownCredentials().refused(config, error, 0.0, NOON).reason)
+        raise ValueError(VaultCredentialCache().record_rejection(config, error, 0.0, NOON).reason)

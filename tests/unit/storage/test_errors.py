@@ -3,9 +3,17 @@ from __future__ import annotations
 import pytest
 
 from acme_manager.errors import StorageDenied, StorageUnavailable
-from acme_manager.storage.errors import ErrorResponse, Need, NoResponse, in_our_words, may_pass, too_large, wait_after
+from acme_manager.storage.errors import (
+    RequiredPermission,
+    VaultNoResponseError,
+    VaultResponseError,
+    build_record_too_large_error,
+    compute_retry_delay,
+    is_transient_error,
+    translate_vault_error,
+)
 
-NEED = Need("list", "secret/metadata/certificates")
+NEED = RequiredPermission("list", "secret/metadata/certificates")
 
 
 @pytest.mark.parametrize(
@@ -13,71 +21,79 @@ NEED = Need("list", "secret/metadata/certificates")
     [(400, False), (403, False), (404, False), (412, True), (429, True), (500, True), (501, False), (503, True)],
 )
 def test_some_refusals_pass_by_themselves(status: int, passing: bool) -> None:
-    assert may_pass(ErrorResponse(status, [], {})) is passing
+    assert is_transient_error(VaultResponseError(status, [], {})) is passing
 
 
 def test_an_engine_that_is_being_upgraded_is_usable_in_a_moment() -> None:
     said = "Upgrading from non-versioned to versioned data. This backend will be unavailable for a brief period"
-    assert may_pass(ErrorResponse(400, [said], {}))
+    assert is_transient_error(VaultResponseError(400, [said], {}))
 
 
 def test_a_cluster_that_stands_by_for_another_one_may_take_over() -> None:
-    assert may_pass(ErrorResponse(400, ["path disabled in replication DR secondary mode"], {}))
+    assert is_transient_error(VaultResponseError(400, ["path disabled in replication DR secondary mode"], {}))
 
 
 def test_a_server_that_is_away_may_come_back() -> None:
-    assert may_pass(NoResponse("gone"))
+    assert is_transient_error(VaultNoResponseError("gone"))
 
 
 def test_only_the_log_names_the_server_that_does_not_answer() -> None:
-    error = NoResponse("can't be reached (Connection refused)", "vault.internal:8200")
+    error = VaultNoResponseError("can't be reached (Connection refused)", "vault.internal:8200")
     assert str(error) == "vault.internal:8200 can't be reached (Connection refused)"
-    assert str(in_our_words(error, NEED)) == "Vault is unavailable: it can't be reached (Connection refused)"
+    assert str(translate_vault_error(error, NEED)) == "Vault is unavailable: it can't be reached (Connection refused)"
 
 
 def test_vault_may_ask_for_a_longer_pause_within_bounds_but_not_for_a_shorter_one() -> None:
-    assert wait_after(NoResponse("gone"), 2.0) == 2.0
-    assert wait_after(ErrorResponse(429, [], {}), 2.0) == 2.0
-    assert wait_after(ErrorResponse(429, [], {}, retry_after=7), 2.0) == 7.0
-    assert wait_after(ErrorResponse(429, [], {}, retry_after=99999), 2.0) == 30.0
-    assert wait_after(ErrorResponse(429, [], {}, retry_after=0), 2.0) == 2.0
+    assert compute_retry_delay(VaultNoResponseError("gone"), 2.0) == 2.0
+    assert compute_retry_delay(VaultResponseError(429, [], {}), 2.0) == 2.0
+    assert compute_retry_delay(VaultResponseError(429, [], {}, retry_after=7), 2.0) == 7.0
+    assert compute_retry_delay(VaultResponseError(429, [], {}, retry_after=99999), 2.0) == 30.0
+    assert compute_retry_delay(VaultResponseError(429, [], {}, retry_after=0), 2.0) == 2.0
 
 
 def test_only_a_mismatch_of_check_and_set_is_a_stale_version() -> None:
-    assert ErrorResponse(400, ["check-and-set parameter did not match the current version"], {}).stale
-    assert not ErrorResponse(400, ["check-and-set parameter required for this call"], {}).stale
-    assert not ErrorResponse(500, ["check-and-set parameter did not match the current version"], {}).stale
+    assert VaultResponseError(
+        400, ["check-and-set parameter did not match the current version"], {}
+    ).is_version_conflict
+    assert not VaultResponseError(400, ["check-and-set parameter required for this call"], {}).is_version_conflict
+    assert not VaultResponseError(
+        500, ["check-and-set parameter did not match the current version"], {}
+    ).is_version_conflict
 
 
 def test_a_404_with_a_reason_is_not_a_missing_secret() -> None:
-    assert ErrorResponse(404, [], {}).nothing_there
-    assert not ErrorResponse(404, ["no handler for route"], {}).nothing_there
+    assert VaultResponseError(404, [], {}).is_secret_missing
+    assert not VaultResponseError(404, ["no handler for route"], {}).is_secret_missing
 
 
 def test_a_denial_names_capability_path_and_remedy() -> None:
-    error = in_our_words(ErrorResponse(403, ["permission denied"], {}), NEED)
+    error = translate_vault_error(VaultResponseError(403, ["permission denied"], {}), NEED)
     assert isinstance(error, StorageDenied)
     assert "list on secret/metadata/certificates" in str(error)
     assert "config/vault-policy.hcl" in str(error)
 
 
 def test_a_sealed_vault_is_called_sealed() -> None:
-    error = in_our_words(ErrorResponse(503, ["Vault is sealed"], {}), NEED)
+    error = translate_vault_error(VaultResponseError(503, ["Vault is sealed"], {}), NEED)
     assert isinstance(error, StorageUnavailable)
     assert "sealed" in str(error)
 
 
 @pytest.mark.parametrize("said", ["internal error", "1 error occurred:\n\t* internal error\n\n"])
 def test_whoever_reads_of_an_internal_error_learns_where_its_cause_is(said: str) -> None:
-    assert "often its audit log can't be written" in str(in_our_words(ErrorResponse(500, [said], {}), NEED))
+    assert "often its audit log can't be written" in str(
+        translate_vault_error(VaultResponseError(500, [said], {}), NEED)
+    )
 
 
 def test_a_missing_engine_names_the_setting() -> None:
-    assert "storage.vault.secret_engine ('secret')" in str(in_our_words(ErrorResponse(404, ["no handler"], {}), NEED))
+    assert "storage.vault.secret_engine ('secret')" in str(
+        translate_vault_error(VaultResponseError(404, ["no handler"], {}), NEED)
+    )
 
 
 def test_the_pause_that_vault_asks_for_is_passed_on() -> None:
-    assert in_our_words(ErrorResponse(429, ["quota"], {}, retry_after=12), NEED).retry_after == 12.0
+    assert translate_vault_error(VaultResponseError(429, ["quota"], {}, retry_after=12), NEED).retry_after == 12.0
 
 
 @pytest.mark.parametrize(
@@ -97,7 +113,7 @@ def test_the_pause_that_vault_asks_for_is_passed_on() -> None:
 def test_a_record_beyond_a_limit_is_refused_for_good_and_the_limit_is_named(
     status: int, said: str, setting: str
 ) -> None:
-    refusal = ErrorResponse(status, [said], {})
-    assert not may_pass(refusal)
-    assert setting in str(too_large(refusal, NEED))
-    assert "unavailable" not in str(too_large(refusal, NEED))
+    refusal = VaultResponseError(status, [said], {})
+    assert not is_transient_error(refusal)
+    assert setting in str(build_record_too_large_error(refusal, NEED))
+    assert "unavailable" not in str(build_record_too_large_error(refusal, NEED))

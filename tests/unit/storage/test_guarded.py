@@ -15,19 +15,19 @@ from tests.unit.services.world import FixedClock
 CHANGES: list[Callable[[Storage], Awaitable[object]]] = [
     lambda storage: storage.put("a", {"n": 1}, expected=0),
     lambda storage: storage.delete("a"),
-    lambda storage: storage.destroy("a", [1]),
+    lambda storage: storage.destroy_versions("a", [1]),
     lambda storage: storage.purge("a"),
 ]
 READS: list[Callable[[Storage], Awaitable[object]]] = [
     lambda storage: storage.get("a"),
     lambda storage: storage.list("a"),
-    lambda storage: storage.versions("a"),
+    lambda storage: storage.list_versions("a"),
 ]
 
 
 async def test_only_the_clusters_storage_is_read_and_written_and_changes_are_reported() -> None:
     guard, changes = SingleStorage(), list[Callable[[], Awaitable[bool]]]()
-    guard.wrote = lambda _key, still: changes.append(still)  # type: ignore[method-assign]
+    guard.record_write = lambda _key, still: changes.append(still)  # type: ignore[method-assign]
     whole = MemoryStorage(FixedClock())
     guarded = GuardedStorage(whole, guard)
     for change in CHANGES:
@@ -36,7 +36,7 @@ async def test_only_the_clusters_storage_is_read_and_written_and_changes_are_rep
         for read in READS:
             assert await read(guarded) == await read(whole)
     assert len(changes) == len(CHANGES)
-    guard.trouble = WrongStorage("another one")
+    guard.error = WrongStorage("another one")
     for operation in (*CHANGES, *READS):
         with pytest.raises(WrongStorage):
             await operation(guarded)
@@ -47,7 +47,7 @@ async def test_only_the_clusters_storage_is_read_and_written_and_changes_are_rep
 @pytest.mark.parametrize("change", CHANGES)
 async def test_a_change_is_missing_in_what_storage_was_before(change: Callable[[Storage], Awaitable[object]]) -> None:
     guard, changes = SingleStorage(), list[Callable[[], Awaitable[bool]]]()
-    guard.wrote = lambda _key, still: changes.append(still)  # type: ignore[method-assign]
+    guard.record_write = lambda _key, still: changes.append(still)  # type: ignore[method-assign]
     whole = MemoryStorage(FixedClock())
     if change is not CHANGES[0]:
         await whole.put("a", {"n": 1}, expected=0)

@@ -13,10 +13,10 @@ from trio.testing import MockClock
 
 from acme_manager.config.model import VaultConfig
 from acme_manager.errors import ConfigInvalid, StorageDenied
-from acme_manager.storage.errors import ErrorResponse
-from acme_manager.storage.login import KnownCredentials, Login
+from acme_manager.storage.errors import VaultResponseError
+from acme_manager.storage.login import VaultCredentialCache, VaultLoginManager
 from acme_manager.storage.metrics import StorageMetrics
-from acme_manager.storage.transport import Draft, VaultTransport
+from acme_manager.storage.transport import RequestBuilder, VaultTransport
 
 WRONG = VaultConfig(url="https://v", role_id="r", secret_id="wrong", secret_engine="e", certificate_prefix="c")
 
@@ -28,14 +28,14 @@ class Vault(VaultTransport):
     """
 
     def __init__(self) -> None:
-        super().__init__(WRONG, io_timeout=5.0, connections=1)
+        super().__init__(WRONG, io_timeout=5.0, max_connections=1)
         self.logins: list[float] = []
         self.locked = False
         self.takes = 0.0
         self.revoked: list[str | None] = []
 
-    async def run(self, draft: Draft, *, abandon: bool) -> dict[str, Any]:
-        request = draft()
+    async def send_request(self, build_request: RequestBuilder, *, abandon_on_cancel: bool) -> dict[str, Any]:
+        request = build_request()
         await trio.lowlevel.checkpoint()
         if request.url.path.endswith("/revoke-self"):
             self.revoked.append(request.headers["X-Vault-Token"])
@@ -44,22 +44,22 @@ class Vault(VaultTransport):
         self.logins.append(trio.current_time())
         await trio.sleep(self.takes)
         if self.locked:
-            raise ErrorResponse(403, ["permission denied"], {})
+            raise VaultResponseError(403, ["permission denied"], {})
         secret = json.loads(request.content)["secret_id"]
         if not secret.startswith("right"):
-            raise ErrorResponse(400, ["invalid role or secret ID"], {})
+            raise VaultResponseError(400, ["invalid role or secret ID"], {})
         return {"auth": {"client_token": f"token for {secret}", "lease_duration": 3600}}
 
 
 async def test_refused_credentials_are_left_alone_until_they_change(autojump_clock: MockClock) -> None:
     vault, registry = Vault(), CollectorRegistry()
-    login = Login(WRONG, vault, StorageMetrics(registry), KnownCredentials())
+    login = VaultLoginManager(WRONG, vault, StorageMetrics(registry), VaultCredentialCache())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(login.keep_logged_in)
         for _ in range(1000):
             await trio.sleep(10)
             with pytest.raises(StorageDenied, match="invalid role or secret ID"):
-                await login.token()
+                await login.get_token()
         gaps = [after - before for before, after in zip(vault.logins, vault.logins[1:], strict=False)]
         assert gaps
         assert min(gaps) > 15 * 60
@@ -69,26 +69,26 @@ async def test_refused_credentials_are_left_alone_until_they_change(autojump_clo
         vault.locked = True  # by other nodes
         right = attrs.evolve(WRONG, secret_id="right")
         with pytest.raises(ConfigInvalid, match="may have locked the role ID"):
-            async with login.prepared(right):
+            async with login.prepare_reconfiguration(right):
                 pass
         vault.locked = False
         await trio.sleep(61)
-        async with login.prepared(right) as step:
+        async with login.prepare_reconfiguration(right) as step:
             step()
-        assert await login.token() == "token for right"
+        assert await login.get_token() == "token for right"
         nursery.cancel_scope.cancel()
 
 
 async def test_others_can_log_in_while_new_credentials_wait_to_be_used(autojump_clock: MockClock) -> None:
     vault, registry = Vault(), CollectorRegistry()
     old, new = (attrs.evolve(WRONG, secret_id=secret) for secret in ("right, old", "right, new"))
-    login = Login(old, vault, StorageMetrics(registry), KnownCredentials())
+    login = VaultLoginManager(old, vault, StorageMetrics(registry), VaultCredentialCache())
     with trio.fail_after(60):
-        async with trio.open_nursery() as nursery, login.prepared(new) as step:
-            assert await login.token() == "token for right, old"
+        async with trio.open_nursery() as nursery, login.prepare_reconfiguration(new) as step:
+            assert await login.get_token() == "token for right, old"
             vault.takes = 5.0
-            nursery.start_soon(login.replaced, "token for right, old")
+            nursery.start_soon(login.replace_rejected_token, "token for right, old")
             await trio.sleep(1)  # the old credentials are on their way again
             step()
-    assert await login.token() == "token for right, new"
+    assert await login.get_token() == "token for right, new"
     assert vault.revoked == ["token for right, old"] * 2

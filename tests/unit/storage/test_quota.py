@@ -10,10 +10,10 @@ from trio.testing import MockClock
 
 from acme_manager.config.model import VaultConfig
 from acme_manager.errors import StorageUnavailable
-from acme_manager.storage.errors import ErrorResponse, NoResponse
-from acme_manager.storage.login import KnownCredentials, Login
+from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
+from acme_manager.storage.login import VaultCredentialCache, VaultLoginManager
 from acme_manager.storage.metrics import StorageMetrics
-from acme_manager.storage.transport import Draft, VaultTransport
+from acme_manager.storage.transport import RequestBuilder, VaultTransport
 from acme_manager.storage.vault import VaultStorage
 from tests.fakes.clock import elapsed
 
@@ -25,31 +25,31 @@ class LimitedVault(VaultTransport):
     """Answers `rate` requests in each second, as OpenBao counts them, and refuses all others."""
 
     def __init__(self, rate: int, retry_after: float | None = None) -> None:
-        super().__init__(CONFIG, io_timeout=5, connections=4)
+        super().__init__(CONFIG, io_timeout=5, max_connections=4)
         self.rate, self.retry_after = rate, retry_after
         self.answered: list[float] = []
         self.refused = 0
         self.silent = False
 
-    async def run(self, draft: Draft, *, abandon: bool) -> dict[str, Any]:
-        request = draft()
+    async def send_request(self, build_request: RequestBuilder, *, abandon_on_cancel: bool) -> dict[str, Any]:
+        request = build_request()
         if self.silent:
             await trio.sleep(5)
-            raise NoResponse("does not respond")
+            raise VaultNoResponseError("does not respond")
         await trio.sleep(0.005)
         if request.url.path.endswith("/login"):
             return {"auth": {"client_token": "s.token", "lease_duration": 3600}}
         now = elapsed()
         if sum(int(at) == int(now) for at in self.answered) >= self.rate:
             self.refused += 1
-            raise ErrorResponse(429, ["rate limit quota exceeded"], {}, self.retry_after)
+            raise VaultResponseError(429, ["rate limit quota exceeded"], {}, self.retry_after)
         self.answered.append(now)
         return {"data": ANSWER}
 
 
 def storage_on(vault: LimitedVault) -> VaultStorage:
     metrics = StorageMetrics(CollectorRegistry())
-    return VaultStorage(CONFIG, vault, Login(CONFIG, vault, metrics, KnownCredentials()), metrics)
+    return VaultStorage(CONFIG, vault, VaultLoginManager(CONFIG, vault, metrics, VaultCredentialCache()), metrics)
 
 
 async def test_requests_share_a_quota_without_wasting_it_and_those_of_the_ring_go_first(
@@ -168,6 +168,6 @@ async def test_monitoring_leaves_a_quota_to_those_with_work_to_do(autojump_clock
     vault = LimitedVault(3)
     storage = storage_on(vault)
     for _ in range(300):
-        assert await storage.health() is None
+        assert await storage.check_health() is None
         await trio.sleep(0.2)
     assert len(vault.answered) + vault.refused < 40

@@ -8,20 +8,20 @@ from structlog.testing import capture_logs
 
 from acme_manager.errors import StaleVersion, StorageDenied
 from acme_manager.storage import keys
-from acme_manager.storage.records import Records
+from acme_manager.storage.records import RecordStore
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import FixedClock
 
 FOLDER = "certificates/.acme-manager/operations"
 
 
-def numbers(storage: MemoryStorage) -> Records[int]:
+def numbers(storage: MemoryStorage) -> RecordStore[int]:
     """Records of numbers, in the place of operations."""
 
     def read(value: Mapping[str, Any]) -> int:
         return int(value["n"]) if "n" in value else int("no number")
 
-    return Records(storage, "/certificates/", keys.OPERATION, read, lambda number: {"n": number})
+    return RecordStore(storage, "/certificates/", keys.BULK_OPERATION, read, lambda number: {"n": number})
 
 
 async def test_what_can_not_be_read_is_left_out_and_logged() -> None:
@@ -30,7 +30,7 @@ async def test_what_can_not_be_read_is_left_out_and_logged() -> None:
     await records.put(7, "a")
     await storage.put(f"{FOLDER}/b", {"text": "edited by hand"}, expected=0)
     with capture_logs() as lines:
-        assert await records.all() == {f"{FOLDER}/a": 7}
+        assert await records.read_all() == {f"{FOLDER}/a": 7}
         assert await records.get("b") == (None, 1)
     assert [line["key"] for line in lines] == [f"{FOLDER}/b"] * 2
 
@@ -50,5 +50,5 @@ async def test_a_record_that_may_not_be_removed_is_emptied() -> None:
 
     records = numbers(storage := Strict(FixedClock()))
     await records.put(1, "a")
-    await records.forget("a")
-    assert (await records.all(), (await storage.get(f"{FOLDER}/a")).value) == ({}, {})
+    await records.delete_record("a")
+    assert (await records.read_all(), (await storage.get(f"{FOLDER}/a")).value) == ({}, {})

@@ -10,15 +10,15 @@ from trio.testing import MockClock
 
 from acme_manager.config.model import VaultConfig
 from acme_manager.errors import StaleVersion, StorageUnavailable
-from acme_manager.storage.errors import ErrorResponse, NoResponse
+from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
 from acme_manager.storage.keys import FENCE
-from acme_manager.storage.login import KnownCredentials, Login
+from acme_manager.storage.login import VaultCredentialCache, VaultLoginManager
 from acme_manager.storage.metrics import StorageMetrics
-from acme_manager.storage.transport import Draft, VaultTransport
+from acme_manager.storage.transport import RequestBuilder, VaultTransport
 from acme_manager.storage.vault import VaultStorage
 
 CONFIG = VaultConfig(url="https://v", role_id="r", secret_id="s", secret_engine="e", certificate_prefix="c")
-FENCE = FENCE.at("c")
+FENCE = FENCE.build_path("c")
 
 
 class FakeVault(VaultTransport):
@@ -26,8 +26,8 @@ class FakeVault(VaultTransport):
 
     writes = touches = lists = 0
 
-    async def run(self, draft: Draft, *, abandon: bool) -> dict[str, Any]:
-        request = draft()
+    async def send_request(self, build_request: RequestBuilder, *, abandon_on_cancel: bool) -> dict[str, Any]:
+        request = build_request()
         await trio.lowlevel.checkpoint()
         if request.url.path.endswith("/login"):
             return {"auth": {"client_token": "s.token", "lease_duration": 3600}}
@@ -36,7 +36,7 @@ class FakeVault(VaultTransport):
         if request.url.path == "/v1/e/data/c/one" and request.method == "POST" and b'"cas":4' in request.content:
             self.writes += 1
             assert self.writes < 10, "it goes on forever"
-            raise ErrorResponse(400, ["check-and-set parameter did not match the current version"], {})
+            raise VaultResponseError(400, ["check-and-set parameter did not match the current version"], {})
         return {
             "data": {
                 "type": "kv",
@@ -54,18 +54,18 @@ class SealedVault(FakeVault):
 
     sealed = True
 
-    async def run(self, draft: Draft, *, abandon: bool) -> dict[str, Any]:
-        if draft().url.path.endswith(FENCE):
+    async def send_request(self, build_request: RequestBuilder, *, abandon_on_cancel: bool) -> dict[str, Any]:
+        if build_request().url.path.endswith(FENCE):
             self.asked = [*getattr(self, "asked", ()), trio.current_time()]
             if self.sealed:
-                raise ErrorResponse(503, ["Vault is sealed"], {})
-        return await super().run(draft, abandon=abandon)
+                raise VaultResponseError(503, ["Vault is sealed"], {})
+        return await super().send_request(build_request, abandon_on_cancel=abandon_on_cancel)
 
 
 async def test_the_fence_record_is_asked_for_again_as_soon_as_vault_answers_anything(autojump_clock: MockClock) -> None:
-    vault = SealedVault(CONFIG, io_timeout=5, connections=1)
+    vault = SealedVault(CONFIG, io_timeout=5, max_connections=1)
     metrics = StorageMetrics(CollectorRegistry())
-    storage = VaultStorage(CONFIG, vault, Login(CONFIG, vault, metrics, KnownCredentials()), metrics)
+    storage = VaultStorage(CONFIG, vault, VaultLoginManager(CONFIG, vault, metrics, VaultCredentialCache()), metrics)
     began = trio.current_time()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(storage.get, FENCE)
@@ -77,13 +77,13 @@ async def test_the_fence_record_is_asked_for_again_as_soon_as_vault_answers_anyt
 
 @pytest.fixture
 def vault() -> FakeVault:
-    return FakeVault(CONFIG, io_timeout=5, connections=1)
+    return FakeVault(CONFIG, io_timeout=5, max_connections=1)
 
 
 @pytest.fixture
 def storage(vault: FakeVault) -> VaultStorage:
     metrics = StorageMetrics(CollectorRegistry())
-    return VaultStorage(CONFIG, vault, Login(CONFIG, vault, metrics, KnownCredentials()), metrics)
+    return VaultStorage(CONFIG, vault, VaultLoginManager(CONFIG, vault, metrics, VaultCredentialCache()), metrics)
 
 
 async def test_a_write_shows_that_storage_can_be_written(
@@ -92,10 +92,10 @@ async def test_a_write_shows_that_storage_can_be_written(
     for _ in range(10):
         await storage.put("c/one", {}, expected=0)
         await trio.sleep(6)
-        assert await storage.health() is None
+        assert await storage.check_health() is None
     assert vault.touches == 0
     await trio.sleep(6)
-    assert await storage.health() is None
+    assert await storage.check_health() is None
     assert vault.touches == 1
 
 
@@ -103,33 +103,35 @@ async def test_a_full_disk_is_named_even_when_storage_says_no_more_than_that_it_
     vault: FakeVault, storage: VaultStorage, monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
     await storage.get("c/one")
-    said: list[NoResponse | ErrorResponse] = []
+    said: list[VaultNoResponseError | VaultResponseError] = []
 
-    async def refuse(_draft: Draft, *, abandon: bool) -> dict[str, Any]:
+    async def refuse(_draft: RequestBuilder, *, abandon: bool) -> dict[str, Any]:
         await trio.lowlevel.checkpoint()
         raise said[-1]
 
     with monkeypatch.context() as full:
-        full.setattr(vault, "run", refuse)
-        said.append(ErrorResponse(500, ['unable to store logs: "write /data/raft.db: no space left on device"'], {}))
+        full.setattr(vault, "send_request", refuse)
+        said.append(
+            VaultResponseError(500, ['unable to store logs: "write /data/raft.db: no space left on device"'], {})
+        )
         with pytest.raises(StorageUnavailable, match="the disk of the storage is full: nothing can be written"):
             await storage.put("c/one", {}, expected=5)
-        assert "/data" not in str(await storage.health())
-        said.append(NoResponse("has no active node"))
+        assert "/data" not in str(await storage.check_health())
+        said.append(VaultNoResponseError("has no active node"))
         assert (
-            await storage.health()
+            await storage.check_health()
             == "Vault is unavailable: it has no active node. The storage disk was full earlier: check its free space"
         )
     await storage.get("c/one")
-    monkeypatch.setattr(vault, "run", refuse)
-    assert await storage.health() == "Vault is unavailable: it has no active node"
+    monkeypatch.setattr(vault, "send_request", refuse)
+    assert await storage.check_health() == "Vault is unavailable: it has no active node"
 
 
 async def test_monitoring_seldom_has_vault_go_through_all_secrets(
     vault: FakeVault, storage: VaultStorage, autojump_clock: MockClock
 ) -> None:
     for _ in range(60):
-        assert await storage.health() is None
+        assert await storage.check_health() is None
         await trio.sleep(15)
     assert vault.lists == 2
 
@@ -137,7 +139,7 @@ async def test_monitoring_seldom_has_vault_go_through_all_secrets(
 async def test_a_write_that_is_refused_whatever_reads_say_is_repeated_only_once(
     vault: FakeVault, storage: VaultStorage
 ) -> None:
-    vault.seen.index = "seen"
+    vault.consistency.index = "seen"
     with pytest.raises(StaleVersion):
         await storage.put("c/one", {}, expected=4)
     assert vault.writes == 2
@@ -169,9 +171,9 @@ def test_the_metrics_have_the_guides_names() -> None:
 def test_an_operation_counts_under_the_name_of_its_kind_and_of_its_secrets_type() -> None:
     registry = CollectorRegistry()
     metrics = StorageMetrics(registry)
-    with metrics.secret("get", "token"):
+    with metrics.count_secret_operation("get", "token"):
         pass
-    with pytest.raises(StorageUnavailable), metrics.secret("get", "token"):
+    with pytest.raises(StorageUnavailable), metrics.count_secret_operation("get", "token"):
         raise StorageUnavailable("sealed")
     for status in ("success", "failed"):
         assert registry.get_sample_value(f"acme_manager_vault_get_secret_{status}_total") == 1

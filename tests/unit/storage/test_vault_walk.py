@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from acme_manager.errors import StorageUnavailable
-from acme_manager.storage.vault import walk
+from acme_manager.storage.vault import list_keys_recursively
 
 
 async def test_a_wide_tree_is_read_a_few_folders_at_a_time() -> None:
@@ -20,7 +20,7 @@ async def test_a_wide_tree_is_read_a_few_folders_at_a_time() -> None:
         reading -= 1
         return ["leaf"] if folder.count("/") else [f"f{n}/" for n in range(20)]
 
-    assert await walk(names_in, "top") == sorted(f"top/f{n}/leaf" for n in range(20))
+    assert await list_keys_recursively(names_in, "top") == sorted(f"top/f{n}/leaf" for n in range(20))
     assert most == 3
 
 
@@ -32,4 +32,4 @@ async def test_folders_that_fail_together_fail_as_one() -> None:
         return ["a/", "b/", "c/"]
 
     with pytest.raises(StorageUnavailable, match="top/"):
-        await walk(names_in, "top")
+        await list_keys_recursively(names_in, "top")

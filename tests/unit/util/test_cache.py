@@ -36,6 +36,6 @@ async def test_an_entry_that_was_wrong_can_be_forgotten(autojump_clock: MockCloc
     memo.put("a", "1")
     memo.put("b", "2")
     await trio.sleep(1)
-    memo.forget("a")
-    memo.forget("never known")
+    memo.invalidate("a")
+    memo.invalidate("never known")
     assert (memo.get("a"), memo.get("b")) == (None, "2")

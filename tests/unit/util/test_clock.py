@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.util.clock import A_DAY, SystemClock
+from acme_manager.util.clock import OBSERVATION_WINDOW_SECONDS, SystemClock
 
 NOW, YEAR = datetime(2026, 12, 22, 12, tzinfo=UTC), timedelta(days=365)
 NOTHING = datetime(1970, 1, 1, tzinfo=UTC)
@@ -20,14 +20,14 @@ def after(*spans: tuple[float, timedelta]) -> datetime:
     for hours, ahead in spans:
         for _ in range(round(hours * 60)):
             now += MINUTE
-            readings.add(now, NOW + timedelta(seconds=now) + ahead)
-    return readings.passed()
+            readings.add_reading(now, NOW + timedelta(seconds=now) + ahead)
+    return readings.certainly_passed_time()
 
 
 def test_nothing_has_passed_until_the_process_has_run_for_a_day() -> None:
     assert after((22.9, timedelta())) == NOTHING
     assert after((23.1, timedelta())) == NOW + timedelta(minutes=1)
-    assert SystemClock().passed() == NOTHING
+    assert SystemClock().certainly_passed_time() == NOTHING
 
 
 def test_what_has_passed_is_a_day_old() -> None:
@@ -49,9 +49,9 @@ def test_a_clock_that_was_ahead_since_the_start_is_not_believed_after_its_correc
 
 def test_another_clock_that_disagrees_counts_as_well() -> None:
     clock, before = SystemClock(), SystemClock().now() - YEAR
-    for now in (0.0, A_DAY, 2 * A_DAY):
-        clock.look(now, [before])
-    assert clock.passed() == before
+    for now in (0.0, OBSERVATION_WINDOW_SECONDS, 2 * OBSERVATION_WINDOW_SECONDS):
+        clock.sample_clocks(now, [before])
+    assert clock.certainly_passed_time() == before
 
 
 @given(st.lists(st.tuples(st.floats(1, 30), st.integers(-400, 400)), max_size=8), st.floats(1, 22))

@@ -7,7 +7,14 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.util.concurrency import Turn, background, in_folder, leaves, lone_error, together
+from acme_manager.util.concurrency import (
+    FastAcquire,
+    flatten_exception_group,
+    map_concurrently,
+    run_folder_io_in_thread,
+    run_in_background,
+    unwrap_single_exception,
+)
 from tests.parts.program import PATIENCE
 
 
@@ -16,7 +23,7 @@ async def test_a_single_failure_leaves_a_nursery_as_itself_and_keeps_its_cause()
         raise KeyError("inside") from ValueError("cause")
 
     async def fail_in_a_nursery() -> None:
-        with lone_error():
+        with unwrap_single_exception():
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(fail)
                 nursery.start_soon(trio.sleep_forever)
@@ -30,7 +37,7 @@ async def test_several_failures_stay_a_group() -> None:
     async def fail() -> None:
         raise KeyError
 
-    with pytest.RaisesGroup(KeyError, KeyError), lone_error():
+    with pytest.RaisesGroup(KeyError, KeyError), unwrap_single_exception():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fail)
             nursery.start_soon(fail)
@@ -38,7 +45,7 @@ async def test_several_failures_stay_a_group() -> None:
 
 def test_the_leaves_of_a_group_of_any_depth_are_found() -> None:
     inner = ExceptionGroup("inner", [KeyError(), ValueError()])
-    assert [type(leaf) for leaf in leaves(ExceptionGroup("outer", [inner, OSError()]))] == [
+    assert [type(leaf) for leaf in flatten_exception_group(ExceptionGroup("outer", [inner, OSError()]))] == [
         KeyError,
         ValueError,
         OSError,
@@ -55,7 +62,7 @@ async def test_service_loops_end_with_their_block() -> None:
         finally:
             ended = True
 
-    async with background(loop):
+    async with run_in_background(loop):
         await trio.testing.wait_all_tasks_blocked()
     assert ended
 
@@ -65,7 +72,7 @@ async def test_a_loop_that_crashes_ends_the_block() -> None:
         raise OSError("the socket is gone")
 
     with pytest.raises(OSError, match="the socket is gone"):
-        async with background(crash):
+        async with run_in_background(crash):
             await trio.sleep_forever()
 
 
@@ -80,9 +87,9 @@ async def test_results_of_many_come_in_the_order_of_the_items(autojump_clock: tr
         running -= 1
         return number * 2
 
-    assert await together(late, range(10), at_once=3) == [0, 2, 4, 6, 8, 10, 12, 14, 16, 18]
+    assert await map_concurrently(late, range(10), max_concurrency=3) == [0, 2, 4, 6, 8, 10, 12, 14, 16, 18]
     assert most == 3
-    assert await together(late, []) == []
+    assert await map_concurrently(late, []) == []
 
 
 async def test_the_first_of_many_that_fails_ends_the_others() -> None:
@@ -92,14 +99,14 @@ async def test_the_first_of_many_that_fails_ends_the_others() -> None:
         await trio.sleep_forever()
 
     with trio.fail_after(PATIENCE), pytest.raises(LookupError, match="one"):
-        await together(work, range(3))
+        await map_concurrently(work, range(3))
 
 
 async def test_a_free_turn_begins_at_once_and_others_wait_for_its_end(autojump_clock: trio.testing.MockClock) -> None:
     lock, order = trio.Lock(), list[str]()
 
     async def work(name: str) -> None:
-        async with Turn(lock):
+        async with FastAcquire(lock):
             order.append(name)
             await trio.sleep(1)
         order.append(f"{name} ended")
@@ -107,11 +114,11 @@ async def test_a_free_turn_begins_at_once_and_others_wait_for_its_end(autojump_c
     async with trio.open_nursery() as nursery:
         nursery.start_soon(work, "a")
         await trio.sleep(0.5)
-        async with Turn(lock):
+        async with FastAcquire(lock):
             order.append("b")
         with trio.CancelScope() as scope:
             scope.cancel()
-            async with Turn(lock):
+            async with FastAcquire(lock):
                 order.append("cancelled")
     assert order == ["a", "a ended", "b"]
     assert not lock.locked()
@@ -123,7 +130,7 @@ async def test_a_folder_that_hangs_is_an_error_after_a_while_and_keeps_no_other_
     try:
         for _ in range(5):  # more than it has threads
             with pytest.raises(OSError, match="does not respond"):
-                await in_folder(Path("hung"), over.wait, patience=0.01)
-        assert await in_folder(Path("fine"), str.upper, "done", patience=PATIENCE) == "DONE"
+                await run_folder_io_in_thread(Path("hung"), over.wait, timeout=0.01)
+        assert await run_folder_io_in_thread(Path("fine"), str.upper, "done", timeout=PATIENCE) == "DONE"
     finally:
         over.set()

@@ -13,19 +13,25 @@ import pytest
 from pyrage import x25519
 
 from acme_manager.config import dotenv
-from acme_manager.config.document import read_document
+from acme_manager.config.document import read_yaml_document
 from acme_manager.config.embedded import StorageSecret
-from acme_manager.domain.keys import KeyType, key_to_pem, make_key
-from acme_manager.issuance.account_store import AccountFiles
-from acme_manager.services.backup.encryption import read_identities
-from acme_manager.util.files import read_value, replace_text, replacement, unreadable, user_name
+from acme_manager.domain.keys import KeyType, generate_private_key, key_to_pem
+from acme_manager.issuance.account_store import LocalAccountFiles
+from acme_manager.services.backup.encryption import parse_private_keys
+from acme_manager.util.files import (
+    describe_read_error,
+    get_user_name,
+    open_for_atomic_replace,
+    read_single_value_file,
+    write_text_atomically,
+)
 
 
 def test_a_file_is_replaced_once_its_new_content_is_on_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file, synced = tmp_path / "file", []
     file.write_text("old")
     monkeypatch.setattr(os, "fsync", lambda number: synced.append((os.fstat(number).st_size, file.read_text())))
-    replace_text(file, "whole")
+    write_text_atomically(file, "whole")
     assert synced == [(5, "old")]
     assert (file.read_text(), file.stat().st_mode & 0o777) == ("whole", 0o600)
 
@@ -33,7 +39,7 @@ def test_a_file_is_replaced_once_its_new_content_is_on_disk(tmp_path: Path, monk
 def test_what_fails_leaves_the_old_content_and_nothing_else(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_text("old")
-    with suppress(OSError), replacement(file) as new:
+    with suppress(OSError), open_for_atomic_replace(file) as new:
         new.write(b"half")
         raise OSError("the disk is full")
     assert [one.read_text() for one in tmp_path.iterdir()] == ["old"]
@@ -41,14 +47,14 @@ def test_what_fails_leaves_the_old_content_and_nothing_else(tmp_path: Path) -> N
 
 def test_a_lack_of_space_is_said_with_its_place(tmp_path: Path) -> None:
     for path, place in ((tmp_path / "file", tmp_path / "file"), (Path("/dev/null"), gettempdir())):
-        with pytest.raises(OSError, match=f"'{place}'$"), replacement(path):
+        with pytest.raises(OSError, match=f"'{place}'$"), open_for_atomic_replace(path):
             raise OSError(errno.ENOSPC, "No space left on device")
     with pytest.raises(OSError, match=r"'/dev/full'$"):
-        replace_text(Path("/dev/full"), "whole")
+        write_text_atomically(Path("/dev/full"), "whole")
 
 
 def test_a_folder_that_is_missing_is_said_with_the_name_that_was_given(tmp_path: Path) -> None:
-    with pytest.raises(FileNotFoundError) as refused, replacement(file := tmp_path / "gone" / "file"):
+    with pytest.raises(FileNotFoundError) as refused, open_for_atomic_replace(file := tmp_path / "gone" / "file"):
         pass
     assert refused.value.filename == str(file)
 
@@ -60,7 +66,7 @@ def test_a_link_stays_and_the_file_that_it_leads_to_is_replaced(tmp_path: Path) 
     link.symlink_to(disk / "file")
     new.symlink_to(Path("disk") / "another")  # which is not there yet
     for one in (link, new):
-        replace_text(one, "whole")
+        write_text_atomically(one, "whole")
         assert one.is_symlink()
     assert {one.name: one.read_text() for one in disk.iterdir()} == {"file": "whole", "another": "whole"}
 
@@ -69,12 +75,12 @@ def test_a_pipe_stays_and_gets_the_content_if_that_is_whole(tmp_path: Path) -> N
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     with pytest.raises(OSError, match="no process is reading from this pipe"):
-        replace_text(pipe, "whole")
+        write_text_atomically(pipe, "whole")
     reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
-    with suppress(ValueError), replacement(pipe) as new:
+    with suppress(ValueError), open_for_atomic_replace(pipe) as new:
         new.write(b"half")
         raise ValueError
-    replace_text(pipe, "whole")
+    write_text_atomically(pipe, "whole")
     assert os.read(reader, 100) == b"whole"
     os.close(reader)
     assert pipe.is_fifo()
@@ -84,7 +90,7 @@ def test_a_file_that_is_open_already_is_written_to_where_it_is(tmp_path: Path) -
     with (tmp_path / "output").open("w") as output:
         output.write("before, ")
         output.flush()
-        replace_text(Path(f"/dev/fd/{output.fileno()}"), "after")
+        write_text_atomically(Path(f"/dev/fd/{output.fileno()}"), "after")
         assert os.fstat(output.fileno()).st_ino == (tmp_path / "output").stat().st_ino
     assert (tmp_path / "output").read_text() == "before, after"
 
@@ -92,21 +98,21 @@ def test_a_file_that_is_open_already_is_written_to_where_it_is(tmp_path: Path) -
 @pytest.mark.parametrize("saved", [b"s3cret", b"s3cret\n", b"\xef\xbb\xbfs3cret\r\n"])
 def test_a_value_is_read_without_what_editors_add(tmp_path: Path, saved: bytes) -> None:
     (tmp_path / "secret").write_bytes(saved)
-    assert read_value(tmp_path / "secret") == "s3cret"
+    assert read_single_value_file(tmp_path / "secret") == "s3cret"
 
 
 def _account(path: Path) -> object:
-    return AccountFiles(path.rename(path.with_name("private_key.pem")).parent).load()
+    return LocalAccountFiles(path.rename(path.with_name("private_key.pem")).parent).load_account()
 
 
 AGE = x25519.Identity.generate()
 READERS: dict[str, tuple[Callable[[Path], object], str]] = {
-    "YAML": (lambda path: read_document(path, "config-path").content, "a: Jürgen\nb: |\n  s3cret\n"),
-    "variables": (dotenv.read, "# für DNS\nA=1\nexport B='ü'\n"),
-    "value": (read_value, "s3cret\nof two lines\n"),
+    "YAML": (lambda path: read_yaml_document(path, "config-path").content, "a: Jürgen\nb: |\n  s3cret\n"),
+    "variables": (dotenv.read_dotenv, "# für DNS\nA=1\nexport B='ü'\n"),
+    "value": (read_single_value_file, "s3cret\nof two lines\n"),
     "storage secret": (lambda path: StorageSecret.read(path.read_bytes()), f"{b64encode(bytes(32)).decode()}\n"),
-    "backup key": (lambda path: str(read_identities(path.read_bytes())[0]), f"# Jürgen\n{AGE}\n"),
-    "account": (_account, key_to_pem(make_key(KeyType.EC256))),
+    "backup key": (lambda path: str(parse_private_keys(path.read_bytes())[0]), f"# Jürgen\n{AGE}\n"),
+    "account": (_account, key_to_pem(generate_private_key(KeyType.EC256))),
 }
 
 
@@ -124,19 +130,19 @@ def test_files_are_read_as_windows_saves_them(tmp_path: Path, kind: str, encodin
 def test_who_may_not_read_a_file_is_told_how_to_change_that(tmp_path: Path) -> None:
     (file := tmp_path / "a file").touch(0o200)
     refused = PermissionError(errno.EACCES, "Permission denied", str(file))
-    command = unreadable(refused).partition(" need its group: ")[2]
+    command = describe_read_error(refused).partition(" need its group: ")[2]
     subprocess.run(["sh", "-ec", command], check=True)
     assert file.stat().st_mode & 0o777 == 0o240
     refused.filename = str(tmp_path / "missing")
-    assert unreadable(refused) == f"can't be read by {user_name(os.geteuid())}: Permission denied"
+    assert describe_read_error(refused) == f"can't be read by {get_user_name(os.geteuid())}: Permission denied"
 
 
 def test_why_a_value_can_not_be_read_is_said_without_it(tmp_path: Path) -> None:
     (tmp_path / "secret").write_bytes(b"s3cret\xe4")
     with pytest.raises(ValueError, match=r"^it is not a text file in UTF-8$"):
-        read_value(tmp_path / "secret")
+        read_single_value_file(tmp_path / "secret")
     (tmp_path / "secret").write_bytes(b"s3cret" * 20_000)
     with pytest.raises(ValueError, match=r"^it is larger than 64 KiB$"):
-        read_value(tmp_path / "secret")
+        read_single_value_file(tmp_path / "secret")
     with pytest.raises(ValueError, match=r"^No such file or directory$"):
-        read_value(tmp_path / "gone")
+        read_single_value_file(tmp_path / "gone")

@@ -26,25 +26,25 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from acme_manager.agent import metrics as agent_metrics
-from acme_manager.agent.adopt import find
-from acme_manager.agent.flags import ClientFlags
-from acme_manager.agent.server.credentials import access
+from acme_manager.agent.adopt import scan_for_certificates
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.server.credentials import build_connection_settings
 from acme_manager.api import tls as server_tls
 from acme_manager.config import readers
 from acme_manager.config.flags import Flags
 from acme_manager.config.model import IssuerConfig, TlsConfig
 from acme_manager.config.ui import OidcConfig
-from acme_manager.domain.discovery import findings_in
-from acme_manager.domain.keys import make_csr, parse_csr
+from acme_manager.domain.discovery import build_discovery_report_from_file
+from acme_manager.domain.keys import create_csr, parse_csr
 from acme_manager.domain.names import parse_san
-from acme_manager.domain.pem_files import leaves_in
-from acme_manager.domain.sanitize import csr_as_sent
+from acme_manager.domain.pem_files import find_leaf_certificates
+from acme_manager.domain.sanitize import normalize_pasted_csr
 from acme_manager.errors import ConfigInvalid, InvalidRequest
 from acme_manager.issuance import transport
-from acme_manager.net.tls import any_server, client_tls
+from acme_manager.net.tls import create_client_tls_context, create_unverified_tls_context
 from acme_manager.net.tls_files import UnusableTlsFile, load_certificate_and_key
-from acme_manager.oidc.provider import tls_context
-from acme_manager.util.pki_files import MAX_FILE_BYTES, Kind, PkiFile, PkiFileError, pem_block, to_pem
+from acme_manager.oidc.provider import create_provider_tls_context
+from acme_manager.util.pki_files import MAX_FILE_BYTES, PkiFile, PkiFileError, PkiObjectKind, encode_pem_block, to_pem
 
 ROOT_CA = trustme.CA()
 ISSUED = ROOT_CA.create_child_ca().issue_cert("www.example.test")
@@ -53,7 +53,7 @@ LEAF, INTERMEDIATE = (x509.load_pem_x509_certificate(pem.bytes()) for pem in ISS
 KEY = load_pem_private_key(ISSUED.private_key_pem.bytes(), None)
 KEY_PEM = KEY.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
 KEY_DER = KEY.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
-CSR_DER = make_csr(KEY, parse_san("www.example.test"))
+CSR_DER = create_csr(KEY, parse_san("www.example.test"))
 PASSWORD = BestAvailableEncryption(b"secret")
 PROTECTED_KEYSTORE = pkcs12.serialize_key_and_certificates(b"site", KEY, LEAF, [INTERMEDIATE], PASSWORD)
 AGENT_ENVIRON = {"ACME_MANAGER_TOKEN": "token"}
@@ -75,7 +75,7 @@ CERTIFICATE_FORMATS = {
     "DER": lambda chain: b"".join(certificate.public_bytes(Encoding.DER) for certificate in chain),
     "PKCS#7 DER": lambda chain: pkcs7.serialize_certificates(chain[::-1], Encoding.DER),
     "PKCS#7 PEM": lambda chain: pkcs7.serialize_certificates(chain[::-1], Encoding.PEM),
-    "PKCS#7 from Active Directory": lambda chain: pem_block(
+    "PKCS#7 from Active Directory": lambda chain: encode_pem_block(
         "CERTIFICATE", pkcs7.serialize_certificates(chain, Encoding.DER)
     ).encode(),
     "PKCS#12": lambda chain: pkcs12.serialize_key_and_certificates(None, None, None, chain[::-1], NoEncryption()),
@@ -101,32 +101,34 @@ UNUSABLE_FILES = {
 
 
 def credentials(**files):
-    return server_tls.of_files(Flags(), TlsConfig(**files))
+    return server_tls.build_tls_credentials(Flags(), TlsConfig(**files))
 
 
 def client_ca_context(path):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    credentials(client_ca_file=path).trust_clients(context)
+    credentials(client_ca_file=path).load_client_cas_into(context)
     return context
 
 
 CA_OPTIONS = {
-    "-client.tls-ca-file": lambda path: access(ClientFlags(tls_ca_file=str(path)), AGENT_ENVIRON).tls,
-    "ca_bundle": lambda path: transport._read(IssuerConfig(name="ca", ca_dir_url="", ca_bundle=path), {}),
-    "LEGO_CA_CERTIFICATES": lambda path: transport._read(
+    "-client.tls-ca-file": lambda path: build_connection_settings(AgentFlags(tls_ca_file=str(path)), AGENT_ENVIRON).tls,
+    "ca_bundle": lambda path: transport._load_trusted_roots(IssuerConfig(name="ca", ca_dir_url="", ca_bundle=path), {}),
+    "LEGO_CA_CERTIFICATES": lambda path: transport._load_trusted_roots(
         IssuerConfig(name="ca", ca_dir_url=""), {"LEGO_CA_CERTIFICATES": str(path)}
     ),
-    "ui.oidc.ca_file": lambda path: tls_context(OidcConfig(issuer_url="", client_id="", ca_file=path)),
-    "storage.vault.ca_file": lambda path: client_tls(readers.certificates(str(path))),
+    "ui.oidc.ca_file": lambda path: create_provider_tls_context(OidcConfig(issuer_url="", client_id="", ca_file=path)),
+    "storage.vault.ca_file": lambda path: create_client_tls_context(readers.read_ca_file_path(str(path))),
     "tls.client_ca_file": client_ca_context,
 }
 KEY_PAIR_OPTIONS = {
-    "tls.cert_file": lambda chain, key: server_tls.server_context(credentials(cert_file=chain, key_file=key)),
-    "-server.tls-cert-file": lambda chain, key: agent_metrics._tls(
-        ClientFlags(tls_cert_file=str(chain), tls_key_file=str(key))
+    "tls.cert_file": lambda chain, key: server_tls.create_server_ssl_context(
+        credentials(cert_file=chain, key_file=key)
+    ),
+    "-server.tls-cert-file": lambda chain, key: agent_metrics._create_metrics_tls_context(
+        AgentFlags(tls_cert_file=str(chain), tls_key_file=str(key))
     ),
     "-client.tls-cert-file": lambda chain, key: (
-        access(ClientFlags(client_cert_file=str(chain), client_key_file=str(key)), AGENT_ENVIRON).tls
+        build_connection_settings(AgentFlags(client_cert_file=str(chain), client_key_file=str(key)), AGENT_ENVIRON).tls
     ),
 }
 
@@ -146,7 +148,7 @@ def saved(folder, name, content):
 def handshake(context):
     """Connect a context to a peer that trusts only the root and requires a certificate. Raises ssl.SSLError."""
     context_is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
-    peer = any_server() if context_is_server else ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    peer = create_unverified_tls_context() if context_is_server else ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     ROOT_CA.configure_trust(peer)
     peer.verify_mode = ssl.CERT_REQUIRED
     if not context_is_server:
@@ -196,26 +198,26 @@ def test_certificate_and_key_options_read_every_format_and_explain_unusable_file
 def test_import_and_discovery_read_every_format(name, tmp_path):
     file = saved(tmp_path, "chain", CERTIFICATE_FORMATS[name]([LEAF, INTERMEDIATE]))
     saved(tmp_path, "key", KEY_FORMATS.get(name, KEY_DER))
-    (imported,) = find(tmp_path).found.values()
+    (imported,) = scan_for_certificates(tmp_path).by_names.values()
     assert (imported.certificate, imported.chain, imported.key) == (to_pem([LEAF]), to_pem([INTERMEDIATE]), KEY_PEM)
-    (discovered,) = findings_in(PkiFile.read(file), datetime.now(UTC)).found  # noqa: TID251
+    (discovered,) = build_discovery_report_from_file(PkiFile.read(file), datetime.now(UTC)).found  # noqa: TID251
     assert discovered.certificate == to_pem([LEAF])
 
 
 @pytest.mark.parametrize("name", [*TEXT_FORMATS, "DER"])
 def test_uploaded_csr_is_read_in_every_format(name):
-    content = TEXT_FORMATS[name](pem_block("CERTIFICATE REQUEST", CSR_DER)) if name in TEXT_FORMATS else CSR_DER
-    assert parse_csr(csr_as_sent(base64.b64encode(content).decode())).der == CSR_DER
+    content = TEXT_FORMATS[name](encode_pem_block("CERTIFICATE REQUEST", CSR_DER)) if name in TEXT_FORMATS else CSR_DER
+    assert parse_csr(normalize_pasted_csr(base64.b64encode(content).decode())).der == CSR_DER
 
 
 def test_pasted_text_that_is_no_complete_csr_is_explained():
-    *lines, last_data_line, end = pem_block("CERTIFICATE REQUEST", CSR_DER).splitlines(keepends=True)
-    assert parse_csr(csr_as_sent("".join([*lines, last_data_line]))).der == CSR_DER
+    *lines, last_data_line, end = encode_pem_block("CERTIFICATE REQUEST", CSR_DER).splitlines(keepends=True)
+    assert parse_csr(normalize_pasted_csr("".join([*lines, last_data_line]))).der == CSR_DER
     for text in ("".join(lines), "".join([*lines, end])):
         with pytest.raises(InvalidRequest, match="incomplete certificate signing request"):
-            parse_csr(csr_as_sent(text))
+            parse_csr(normalize_pasted_csr(text))
     with pytest.raises(InvalidRequest, match="contains a certificate, but no certificate signing request"):
-        parse_csr(csr_as_sent(to_pem([LEAF])))
+        parse_csr(normalize_pasted_csr(to_pem([LEAF])))
 
 
 @pytest.mark.parametrize(
@@ -246,7 +248,7 @@ def test_protected_key_is_read_with_its_password_or_after_the_advised_command(co
 
 
 def test_file_above_the_limit_is_refused():
-    assert "larger than the limit" in PkiFile(bytes(MAX_FILE_BYTES + 1)).why_missing(Kind.CERTIFICATE)
+    assert "larger than the limit" in PkiFile(bytes(MAX_FILE_BYTES + 1)).explain_missing(PkiObjectKind.CERTIFICATE)
 
 
 def mutated(content, rng):
@@ -268,7 +270,7 @@ def test_damaged_files_never_raise_an_unexpected_error(rounds):
         file = PkiFile(content)
         if not any([file.certificates, file.private_keys, file.csrs, file.crls]):
             unreadable += 1
-            assert file.why_missing(Kind.CERTIFICATE), content
+            assert file.explain_missing(PkiObjectKind.CERTIFICATE), content
         with suppress(PkiFileError):
-            leaves_in(file)
+            find_leaf_certificates(file)
     assert 0 < unreadable < rounds

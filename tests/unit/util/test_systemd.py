@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.util.systemd import Systemd, how_to_apply
+from acme_manager.util.systemd import SystemdNotifier, format_flag_change_hint
 
 
 class Manager:
@@ -44,10 +44,10 @@ def manager(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Manager]
 
 
 def test_a_start_takes_its_time_and_ends_once(manager: Manager) -> None:
-    systemd = Systemd(manager.environ)
-    systemd.starting("Vault is sealed\nREADY=1")
-    systemd.running("works")
-    systemd.running("read-only")
+    systemd = SystemdNotifier(manager.environ)
+    systemd.notify_starting("Vault is sealed\nREADY=1")
+    systemd.notify_running("works")
+    systemd.notify_running("read-only")
     assert manager.told() == [
         {"STATUS": "Vault is sealed READY=1", "EXTEND_TIMEOUT_USEC": "60000000"},
         {"READY": "1", "STATUS": "works"},
@@ -56,42 +56,42 @@ def test_a_start_takes_its_time_and_ends_once(manager: Manager) -> None:
 
 
 def test_a_reload_is_announced_with_its_time_and_ends(manager: Manager) -> None:
-    systemd = Systemd(manager.environ)
-    systemd.reloading()  # during the start, which it must not end
-    systemd.reloaded()
+    systemd = SystemdNotifier(manager.environ)
+    systemd.notify_reloading()  # during the start, which it must not end
+    systemd.notify_reloaded()
     assert manager.told() == []
-    systemd.running("works")
+    systemd.notify_running("works")
     before = time.monotonic_ns() // 1000
-    systemd.reloading()
-    systemd.reloaded()
-    systemd.reloaded()  # after a look that nobody asked for
+    systemd.notify_reloading()
+    systemd.notify_reloaded()
+    systemd.notify_reloaded()  # after a look that nobody asked for
     _, begun, done = manager.told()
     assert before <= int(begun.pop("MONOTONIC_USEC")) <= time.monotonic_ns() // 1000
     assert (begun, done) == ({"RELOADING": "1"}, {"READY": "1"})
 
 
 def test_a_long_status_does_not_cost_the_message(manager: Manager) -> None:
-    Systemd(manager.environ).running("\N{LOCK}" * 5000)
+    SystemdNotifier(manager.environ).notify_running("\N{LOCK}" * 5000)
     (told,) = manager.told()
     assert told["READY"] == "1"
     assert 800 < len(told["STATUS"]) < len("".join(told.values()).encode()) < 4000
 
 
 def test_nothing_follows_the_stop(manager: Manager) -> None:
-    systemd = Systemd(manager.environ)
-    systemd.stopping()
-    systemd.running("works")
+    systemd = SystemdNotifier(manager.environ)
+    systemd.notify_stopping()
+    systemd.notify_running("works")
     assert manager.told() == [{"STOPPING": "1", "STATUS": "stopping"}]
 
 
 def test_a_service_goes_on_without_systemd_or_if_that_does_not_listen(tmp_path: Path) -> None:
     for environ in ({}, {"NOTIFY_SOCKET": str(tmp_path / "nobody")}):
-        Systemd(environ).running("works")
-    assert not Systemd({})
+        SystemdNotifier(environ).notify_running("works")
+    assert not SystemdNotifier({})
 
 
 def test_who_has_to_set_a_flag_is_told_where_the_package_has_those_of_its_service(tmp_path: Path) -> None:
     service = tmp_path / "acme-manager-client"  # an absolute path is not below /etc/default
-    assert how_to_apply(str(service)) == ", and restart this program"
+    assert format_flag_change_hint(str(service)) == ", and restart this program"
     service.write_text('FLAGS=""\n')
-    assert how_to_apply(str(service)) == f" (FLAGS in {service}, then: systemctl restart {service})"
+    assert format_flag_change_hint(str(service)) == f" (FLAGS in {service}, then: systemctl restart {service})"

@@ -14,14 +14,14 @@ import attrs
 from cryptography import x509
 from msgspec.structs import replace
 
-from acme_manager.config.model import Common, DnsCredentials, Plugin
-from acme_manager.domain.bulk_operation import OperationKind
+from acme_manager.config.model import CommonConfig, DnsCredentials, Plugin
+from acme_manager.domain.bulk_operation import BulkOperationKind
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.discovery import Findings, Found, facts_of
-from acme_manager.domain.host_report import Installed, Report, Served
-from acme_manager.domain.renewal_plan import RenewalState, Suggestion
+from acme_manager.domain.discovery import DiscoveryReport, DiscoveryReportItem, extract_discovery_fields
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.renewal_plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.request import OperationParams
-from acme_manager.domain.times import rfc3339
+from acme_manager.domain.times import format_rfc3339
 from acme_manager.domain.token import Scope, Token, hash_secret
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
 from tests.unit.api.test_audit import audited
@@ -70,7 +70,7 @@ class Things:
             "token": self.mark("token"),
             "machine": self.mark("machine"),
             "operation": "1",
-            "seen": str(facts_of(self.stranger)["certificate"]),
+            "seen": str(extract_discovery_fields(self.stranger)["certificate"]),
         }
 
     @property
@@ -85,7 +85,7 @@ ALICE, BOB = Things("alice", "mine"), Things("zqbob", "zq")
 @asynccontextmanager
 async def open_planted(*owners: Things, **world: Any) -> AsyncIterator[Api]:
     """All owners have the same kinds of things, and administrators have things of their own."""
-    common = Common(
+    common = CommonConfig(
         rate_limit_enabled=True,
         rate_limit_max_requests=9,
         plugins=(
@@ -95,15 +95,15 @@ async def open_planted(*owners: Things, **world: Any) -> AsyncIterator[Api]:
     async with open_api(common=common, **world) as api, audited(api):
         with_limits(api.services.settings, "letsencrypt")
         api.world.ca.said = replace(api.world.ca.said, account="https://ca.test/ouraccount")
-        api.services.issuer_findings.note("test", None)
+        api.services.issuer_findings.record_check("test", None)
         _configure(api)
         add_private_ca(api.world.base, "private", RootOnlyEngine())
         planted = owners or (ALICE, BOB)
         for one in planted:
             await _plant(api, one)
         selected = OperationParams(owners=(planted[-1].owner,))
-        await api.services.operations.start(OperationKind.RENEW, selected, f"zqstarter{planted[-1].harm}")
-        await api.services.fetches.look()
+        await api.services.operations.start_operation(BulkOperationKind.RENEW, selected, f"zqstarter{planted[-1].harm}")
+        await api.services.fetches.flush()
         yield api
 
 
@@ -123,7 +123,7 @@ def _configure(api: Api) -> None:
         name: attrs.evolve(one, contact="zqcontact@example.com", eab=True, kid="zqkid", hmac="zqhidden")
         for name, one in settings.issuers.items()
     }
-    settings.go_by(attrs.evolve(settings.config, dns_credentials=sets, issuers=issuers))
+    settings.apply_config(attrs.evolve(settings.config, dns_credentials=sets, issuers=issuers))
 
 
 async def _plant(api: Api, things: Things) -> None:
@@ -141,18 +141,24 @@ async def _plant(api: Api, things: Things) -> None:
     world.state.tokens.put(machine.id, machine)
     issued = await world.certificates.request(token, wish(domain=things.domain("issued")))
     failing = _certificate(things)
-    world.state.publish(failing)
-    world.state.publish(certificate(things.domain("lost"), owner, issuer=mark("issuer"), serial=mark("number")))
-    world.state.publish_renewal(failing.id.key, _renewal(failing, mark))
+    world.state.publish_certificate(failing)
+    world.state.publish_certificate(
+        certificate(things.domain("lost"), owner, issuer=mark("issuer"), serial=mark("number"))
+    )
+    world.state.publish_renewal_state(failing.id.key, _renewal(failing, mark))
     for key, attempts in _attempts(things, failing):
         world.cluster.put(f"attempt/{key}", json.dumps(attempts).encode())
-    known.reports.take(owner, _report(things, failing.name))
-    stranger = Found(certificate=pem(things.stranger), place=mark("place"), program=mark("server"), file=mark("file"))
-    await known.sightings.take(owner, Findings(by=mark("source"), found=(stranger,)))
+    known.reports.accept_report(owner, _report(things, failing.name))
+    stranger = DiscoveryReportItem(
+        certificate=pem(things.stranger), place=mark("place"), program=mark("server"), file=mark("file")
+    )
+    await known.discovery.record_submission(owner, DiscoveryReport(by=mark("source"), found=(stranger,)))
     for one in (failing.id, issued.certificate.id):
-        known.fetches.note(one, by=f"token {mark('fetcher')}", address="192.0.2.9", user_agent=f"{mark('program')}/1 x")
+        known.fetches.record_fetch(
+            one, by=f"token {mark('fetcher')}", address="192.0.2.9", user_agent=f"{mark('program')}/1 x"
+        )
     facts = {name: mark(f"audit{name}") for name in ("object", "error", "source", "actor")}
-    known.audit.note(
+    known.audit.record_action(
         action="certificate.renew", owner=owner, status=500, forwarded_for="", request_id=mark("id"), **facts
     )
 
@@ -175,16 +181,16 @@ def _certificate(things: Things) -> Certificate:
     )
 
 
-def _report(things: Things, name: str) -> Report:
+def _report(things: Things, name: str) -> AgentHostReport:
     """Hosts can't say everything: reports are checked when they come."""
     why, seen, agent = ("".join(filter(str.isprintable, things.mark(word))) for word in ("why", "seen", "agent"))
-    served = Served(ok=False, why=why, fingerprint=seen)
-    installed = Installed(name=name, fingerprint=seen, check=f"{things.domain('check')}:443", served=served)
-    return Report(host=things.domain("host"), version=agent, redelivers=True, certificates=(installed,))
+    served = ServedCertificateProbe(ok=False, why=why, fingerprint=seen)
+    installed = InstalledCertificate(name=name, fingerprint=seen, check=f"{things.domain('check')}:443", served=served)
+    return AgentHostReport(host=things.domain("host"), version=agent, redelivers=True, certificates=(installed,))
 
 
 def _renewal(one: Certificate, mark: Any) -> RenewalState:
-    ari = Suggestion(start=NOW, end=NOW + timedelta(days=1), explanation=f"https://ca.test/{mark('explanation')}")
+    ari = AriRenewalWindow(start=NOW, end=NOW + timedelta(days=1), explanation=f"https://ca.test/{mark('explanation')}")
     return RenewalState(
         leaf=one.fingerprint,
         ari=ari,
@@ -198,7 +204,7 @@ def _renewal(one: Certificate, mark: Any) -> RenewalState:
 
 
 def _attempts(things: Things, failing: Certificate) -> Iterable[tuple[str, list[dict[str, Any]]]]:
-    mark, began = things.mark, rfc3339(NOW - timedelta(minutes=5))
+    mark, began = things.mark, format_rfc3339(NOW - timedelta(minutes=5))
     server = {"server": things.domain("server"), "complete": False, "words": mark("words")}
     record = {
         "name": f"_acme-challenge.{mark('record')}.example",
@@ -219,7 +225,10 @@ def _attempts(things: Things, failing: Certificate) -> Iterable[tuple[str, list[
     yield failing.id.key, [failed]
     for name, more in (
         ("wanted", failed | {"error": mark("refusal")}),
-        ("running", {"began": rfc3339(NOW), "outcome": "running", "reason": "requested", "steps": failed["steps"]}),
+        (
+            "running",
+            {"began": format_rfc3339(NOW), "outcome": "running", "reason": "requested", "steps": failed["steps"]},
+        ),
     ):
         id = CertificateId(things.owner, "test", f"{mark(name)}.example")
         yield id.key, [more | {"request": {"owner": id.owner, "issuer": id.issuer, "domain": id.domain}}]

@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 from acme_manager.acme_server.server import AcmeServer
-from acme_manager.domain.client_guides import acme_clients
+from acme_manager.domain.client_guides import load_acme_client_guides
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.token import Scope
 from acme_manager.errors import IssuanceFailed
@@ -34,21 +34,21 @@ def to_copy(page: Page) -> list[str]:
 async def test_an_administrator_gets_the_key_of_a_token_and_finished_lines_with_one_click() -> None:
     async with open_shop() as (api, acme):
         params = TokenParams(username="web", scope=(Scope.CREATE,), domains=("*.shop.example", "shop.example"))
-        token, _ = await api.world.tokens.create(params)
-        unlimited, _ = await api.world.tokens.create(TokenParams(username="all", scope=(Scope.CREATE,)))
+        token, _ = await api.world.tokens.create_token(params)
+        unlimited, _ = await api.world.tokens.create_token(TokenParams(username="all", scope=(Scope.CREATE,)))
         admin = await administrator(api)
         listed = await admin.get("tokens")
         form = listed.form("acme-key")  # the only one: a token for all names has no key
         page = await admin.submit(form)
         assert page.status == 200
-        key = await acme.master.key_of(token)
+        key = await acme.master_secret.get_eab_credentials(token)
         copied = to_copy(page)
         assert copied[:3] == [DIRECTORY, key.kid, key.hmac_key]
         certbot = next(one for one in copied if one.startswith("certbot"))
         assert f"--server {DIRECTORY}" in certbot
         assert f"--eab-kid {key.kid} --eab-hmac-key {key.hmac_key}" in certbot
         assert certbot.endswith("-d www.shop.example")
-        for client in acme_clients():
+        for client in load_acme_client_guides():
             assert client.name in page.text
         assert "KID" not in page.text.replace("EAB_KID", "")
         refused = await admin.submit(form, id=unlimited.id)
@@ -58,7 +58,7 @@ async def test_an_administrator_gets_the_key_of_a_token_and_finished_lines_with_
 
 async def test_others_get_that_of_their_own_token_only() -> None:
     async with open_shop() as (api, _):
-        other, _ = await api.world.tokens.create(
+        other, _ = await api.world.tokens.create_token(
             TokenParams(username="web", scope=(Scope.CREATE,), domains=("*.shop.example",))
         )
         browser = await owner(api, Scope.CREATE, username="web", domains=("*.shop.example",))
@@ -89,7 +89,7 @@ async def test_the_page_lists_the_clients_that_have_used_the_key() -> None:
             client = house.client()
             await client.register(await house.eab(one))
             await client.certificate(name)
-        await house.world.services.fetches.look()
+        await house.world.services.fetches.flush()
         admin = await administrator(api)
         form = Form.read((await admin.get("tokens")).root.all("form", action="acme-key")[0])
         listed = (await admin.submit(form, id=token.id)).id("users")
@@ -100,13 +100,13 @@ async def test_the_page_lists_the_clients_that_have_used_the_key() -> None:
 async def test_whoever_has_a_token_of_acme_clients_hears_what_its_end_means_for_them() -> None:
     async with open_house() as house:
         services, state = house.world.services, house.world.state
-        with services.catalogue.following(), services.reports.following():
+        with services.catalogue.watch_state(), services.reports.subscribed():
             token, unlimited = await house.token(duration="3d"), await house.token(domains=())
             client = house.client()
             await client.register(await house.eab(token))
             await client.certificate("www.example.com")
             state.tokens.put(token.id, attrs.evolve(token, updated_at=1))  # it was made long ago
-            found = services.alerts.of(await services.alerts.look(), None)
+            found = services.alerts.compute_alerts(await services.alerts.take_snapshot(), None)
             assert "ACME clients keep their accounts" in found[f"token {token.id}"].detail
             api = Api(world=house.world, services=services, app=house.http.app)  # type: ignore[arg-type]
             admin = await administrator(api)
@@ -118,14 +118,14 @@ async def test_whoever_has_a_token_of_acme_clients_hears_what_its_end_means_for_
 async def test_of_very_many_clients_the_latest_are_shown_and_storage_is_not_asked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pages, "_MOST", 1)
+    monkeypatch.setattr(pages, "_MAX_LISTED_ACCOUNTS", 1)
     async with open_house() as house:
         token = await house.token()
         for name in ("a.example.com", "b.example.com", "c.example.com"):
             client = house.client()
             await client.register(await house.eab(token))
             await client.certificate(name)
-        monkeypatch.delattr(type(house.acme.accounts), "find")
+        monkeypatch.delattr(type(house.acme.accounts), "find_by_id")
         api = Api(world=house.world, services=house.world.services, app=house.http.app)  # type: ignore[arg-type]
         admin = await administrator(api)
         listed = (await admin.submit((await admin.get("tokens")).form("acme-key"))).id("users")
@@ -141,7 +141,7 @@ async def test_pages_call_the_certificates_of_clients_by_their_domain() -> None:
             raise IssuanceFailed("no")
 
     async with open_house(before=perhaps_refuse) as house:
-        with house.world.services.catalogue.following():
+        with house.world.services.catalogue.watch_state():
             client = await house.registered()
             await client.certificate("www.example.com")
             refused = True

@@ -7,12 +7,12 @@ import subprocess
 
 import pytest
 
-from acme_manager.agent.flags import ClientFlags
-from acme_manager.agent.run import Runner
-from acme_manager.build import AgentPackages, is_older_version
-from acme_manager.cli.upgrade_agent import UpgradeRefused, fetch_script
-from acme_manager.domain.host_report import Report
-from acme_manager.observability.metrics import new_registry
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.run import AgentRunner
+from acme_manager.build import AgentPackageRepository, is_older_version
+from acme_manager.cli.upgrade_agent import UpgradeRefused, fetch_upgrade_script
+from acme_manager.domain.host_report import AgentHostReport
+from acme_manager.observability.metrics import create_metrics_registry
 from tests.unit.api.world import open_api
 from tests.unit.web.browser import administrator
 
@@ -35,7 +35,7 @@ async def run_upgrade(folder, installed, *flags, download="cat", installs=True):
     for name, lines in stubs.items():
         (folder / name).write_text(f"#!/bin/sh\n{lines}\n")
         (folder / name).chmod(0o755)
-    async with open_api(replaced={"agent_packages": AgentPackages(str(folder / "packages"))}) as api:
+    async with open_api(replaced={"agent_packages": AgentPackageRepository(str(folder / "packages"))}) as api:
         script = await (await api.client.get("/install/agent/upgrade")).get_data(as_text=True)
     environ = {"PATH": f"{folder}:{os.environ['PATH']}"}
     result = subprocess.run(  # noqa: ASYNC221 nothing else runs
@@ -83,9 +83,9 @@ async def test_server_sends_no_upgrade_script_without_tls():
     ],
 )
 async def test_agent_accepts_the_script_only_from_a_verified_server(flags, message):
-    runner = Runner.of(ClientFlags(manager_token="token", **flags), {}, new_registry("client"))
+    runner = AgentRunner.from_flags(AgentFlags(manager_token="token", **flags), {}, create_metrics_registry("client"))
     with pytest.raises(UpgradeRefused, match=message):
-        await fetch_script(runner)
+        await fetch_upgrade_script(runner)
 
 
 def test_versions_are_ordered_by_release_and_then_by_commits():
@@ -97,9 +97,9 @@ def test_versions_are_ordered_by_release_and_then_by_commits():
 
 async def test_hosts_page_marks_outdated_agents_and_shows_the_command(tmp_path):
     (tmp_path / PACKAGE).touch()
-    async with open_api(replaced={"agent_packages": AgentPackages(str(tmp_path))}) as api:
+    async with open_api(replaced={"agent_packages": AgentPackageRepository(str(tmp_path))}) as api:
         for host, version in {"behind": "1.9.0", "current": OFFERED, "ahead": "2.0.0", "unknown": ""}.items():
-            api.services.reports.take("alice", Report(host=host, version=version))
+            api.services.reports.accept_report("alice", AgentHostReport(host=host, version=version))
         admin = await administrator(api)
         page = await admin.get("hosts")
         (marked,) = (row.text for row in page.id("host-list").all("tr") if "Outdated agent" in row.text)

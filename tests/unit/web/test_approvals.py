@@ -6,7 +6,7 @@ import attrs
 import pytest
 
 from acme_manager.config.model import ApiKey
-from acme_manager.domain.approval import Participant
+from acme_manager.domain.approval import ApprovalParticipant
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import Scope, hash_secret
 from tests.unit.api.test_audit import audited, entries
@@ -17,7 +17,7 @@ from tests.unit.web.test_teams import GROUP, member
 
 NAME = "api.pay.example"
 PROTECTING = Team(guards=("*.pay.example",))
-OTHER_ADMIN = Participant(name="Ben (API key)", is_admin=True)
+OTHER_ADMIN = ApprovalParticipant(name="Ben (API key)", is_admin=True)
 
 
 async def request_certificate(browser, **fields):
@@ -43,12 +43,12 @@ def issued_names(api):
 async def test_certificate_is_issued_once_it_is_approved():
     async with member() as desk, audited(desk.api):
         api, shop = desk.api, desk.browser
-        await api.services.teams.put("pay", PROTECTING)
+        await api.services.teams.save_team("pay", PROTECTING)
         form = (await shop.get("certificate-request")).form("certificate-request")
         preflight = await shop.post("certificate-check", form.with_({"issuer": "test", "domain": NAME}))
         assert "protected by the team 'pay'" in preflight.id("approval-required").text
         assert "to fix first" not in preflight.text
-        assert not api.services.approvals.all()
+        assert not api.services.approvals.list_requests()
         assert "purpose" in (await request_certificate(shop, purpose="x" * 301)).wrong()
 
         sent = await request_certificate(shop, purpose="<b>Checkout</b>")
@@ -74,7 +74,7 @@ async def test_certificate_is_issued_once_it_is_approved():
         await pay.submit((await pay.get("approvals")).form("approval-approve"))
         await process_queue(api)
         assert issued_names(api) == [NAME]
-        assert not api.services.queued_requests.all()
+        assert not api.services.queued_requests.list_all()
         by_requester = {(it["action"], it["status"]) for it in await entries(api) if it["actor"] == "oidc alice"}
         assert {("approval.request", 202), ("certificate.request", 202)} <= by_requester
         await pay.submit((await pay.get("approvals")).form("approval-withdraw"))
@@ -91,42 +91,42 @@ async def test_certificate_is_issued_once_it_is_approved():
 async def test_request_is_authorized_again_after_approval(changed_team, error):
     async with member() as desk:
         api = desk.api
-        await api.services.teams.put("pay", PROTECTING)
+        await api.services.teams.save_team("pay", PROTECTING)
         await request_certificate(desk.browser)
-        await api.services.teams.put("shop", changed_team)
+        await api.services.teams.save_team("shop", changed_team)
         await approve_all(api)
         assert issued_names(api) == []
         admin = await administrator(api)
         page = await admin.get("approvals")
         assert error in page.id("queued").text
         await admin.submit(page.form("approval-dismiss"))
-        assert not api.services.queued_requests.all()
+        assert not api.services.queued_requests.list_all()
 
 
 @pytest.mark.parametrize("event", ["token revoked", "request withdrawn", "protecting team deleted"])
 async def test_nothing_is_issued_after(event):
     async with open_api() as api:
-        await api.services.teams.put("pay", PROTECTING)
-        token, bearer = await api.services.tokens.create(token_wish(username="shop", scope=tuple(Scope)))
+        await api.services.teams.save_team("pay", PROTECTING)
+        token, bearer = await api.services.tokens.create_token(token_wish(username="shop", scope=tuple(Scope)))
         shop = await Browser(api).log_in(bearer)
         pending = await shop.follow(await request_certificate(shop))
         if event == "token revoked":
-            await api.services.tokens.revoke(token.id)
+            await api.services.tokens.revoke_token(token.id)
             await approve_all(api)
         elif event == "request withdrawn":
             await shop.submit(pending.form("approval-withdraw"))
         else:
-            await api.services.teams.remove("pay")
+            await api.services.teams.remove_team("pay")
         await process_queue(api)
         assert issued_names(api) == []
-        assert all(queued.error for queued in api.services.queued_requests.all())
+        assert all(queued.error for queued in api.services.queued_requests.list_all())
 
 
 @pytest.mark.parametrize("edited_meanwhile", [False, True])
 async def test_edit_is_applied_after_approval_unless_it_would_undo_another_edit(edited_meanwhile):
     async with member() as desk:
         api, shop = desk.api, desk.browser
-        await api.services.teams.put("pay", PROTECTING)
+        await api.services.teams.save_team("pay", PROTECTING)
         form = (await shop.get("certificate-request")).form("certificate-request")
         await shop.submit(form, issuer="test", domain="shop.example")
         await api.settle()
@@ -143,20 +143,20 @@ async def test_edit_is_applied_after_approval_unless_it_would_undo_another_edit(
 
 async def test_queued_request_survives_a_restart():
     async with open_api() as api:
-        await api.services.teams.put("pay", PROTECTING)
+        await api.services.teams.save_team("pay", PROTECTING)
         await request_certificate(await administrator(api), owner="shop")
-        queued = api.services.queued_requests.all()
+        queued = api.services.queued_requests.list_all()
     async with open_world(api.world.storage) as restarted:
-        assert restarted.services.queued_requests.all() == queued != []
-        assert [request.status for request in restarted.services.approvals.all()] == ["pending"]
+        assert restarted.services.queued_requests.list_all() == queued != []
+        assert [request.status for request in restarted.services.approvals.list_requests()] == ["pending"]
 
 
 async def test_administrator_approves_the_request_of_another_but_not_their_own():
     async with open_api() as api:
         keys = tuple(ApiKey(hash=hash_secret(name), purpose=name) for name in ("Anna", "Ben"))
         settings = api.services.settings
-        settings.go_by(attrs.evolve(settings.config, common=attrs.evolve(settings.common, api_keys=keys)))
-        await api.services.teams.put("pay", PROTECTING)
+        settings.apply_config(attrs.evolve(settings.config, common=attrs.evolve(settings.common, api_keys=keys)))
+        await api.services.teams.save_team("pay", PROTECTING)
         anna, ben = await Browser(api).log_in("Anna"), await Browser(api).log_in("Ben")
         await request_certificate(anna, owner="shop")
         own = await anna.get("approvals")
@@ -170,7 +170,7 @@ async def test_administrator_approves_the_request_of_another_but_not_their_own()
 async def test_pending_page_leads_to_the_certificate_however_the_name_was_spelled():
     async with member() as desk:
         api, shop = desk.api, desk.browser
-        await api.services.teams.put("pay", PROTECTING)
+        await api.services.teams.save_team("pay", PROTECTING)
         form = (await shop.get("certificate-request")).form("certificate-request")
         sent = await shop.submit(form, issuer="test", domain="Bücher.PAY.example.")
         assert "Pending approval" in (await shop.follow(sent)).root.one("h1").text

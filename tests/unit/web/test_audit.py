@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import acme_manager
-from acme_manager.api.middleware import WRONG_KEY
-from acme_manager.domain.audit import EVENTS, KEY_READ
+from acme_manager.api.middleware import WRONG_API_KEY_ACTION
+from acme_manager.domain.audit import AUDIT_ACTIONS, KEY_READ_ACTION
 from acme_manager.domain.token import Scope
 from acme_manager.errors import StorageUnavailable
 from tests.unit.api.test_audit import actions, audited
@@ -64,7 +64,7 @@ async def test_every_action_has_words_for_people() -> None:
     assert commands
     async with open_api() as api:
         named = set(actions(api).values())
-    assert EVENTS.keys() == named | own | commands | {"login.refused", KEY_READ, WRONG_KEY}
+    assert AUDIT_ACTIONS.keys() == named | own | commands | {"login.refused", KEY_READ_ACTION, WRONG_API_KEY_ACTION}
 
 
 async def test_today_yesterday_and_the_week_are_links_that_keep_the_search() -> None:
@@ -155,7 +155,7 @@ async def test_the_chain_can_be_checked() -> None:
         admin = await administrator(api)
         page = await admin.get((await admin.get("audit")).root.one("a", href="audit-verify")["href"])
         assert "The audit log is intact" in page.said
-        end = (await api.services.audit.verify()).digest
+        end = (await api.services.audit.verify_hash_chain()).digest
         assert end in page.text
         assert end not in (await admin.get("audit-verify?begin=1000")).text  # where nothing was checked
         assert (await admin.get("audit-verify?begin=" + "9" * 5000)).status == 200

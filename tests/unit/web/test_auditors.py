@@ -28,7 +28,7 @@ def admit(api: Api, *, read_only: bool = True) -> None:
     """Give an auditor a key."""
     settings = api.services.settings
     keys = (ApiKey(hash=hash_secret("looks"), purpose="Auditor", read_only=read_only),)
-    settings.go_by(attrs.evolve(settings.config, common=attrs.evolve(settings.common, api_keys=keys)))
+    settings.apply_config(attrs.evolve(settings.config, common=attrs.evolve(settings.common, api_keys=keys)))
 
 
 async def test_they_see_every_page_of_administrators_without_a_button() -> None:
@@ -113,4 +113,9 @@ async def test_whoever_may_do_more_or_less_than_before_has_to_log_in_again() -> 
 
 def test_they_may_read_however_a_page_asks() -> None:
     auditor = Viewer(name="Auditor", auditor=True)
-    assert [auditor.may(scope) for scope in (Scope.READ, "read", Scope.UPDATE, "update")] == [True, True, False, False]
+    assert [auditor.has_scope(scope) for scope in (Scope.READ, "read", Scope.UPDATE, "update")] == [
+        True,
+        True,
+        False,
+        False,
+    ]

@@ -8,10 +8,10 @@ import attrs
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.domain.bulk_operation import Failure
+from acme_manager.domain.bulk_operation import BulkOperationFailure
 from acme_manager.domain.request import OperationParams
 from acme_manager.domain.token import Scope
-from acme_manager.web.bulk_operations import Draft, grouped
+from acme_manager.web.bulk_operations import BulkOperationDraft, group_failures_by_cause
 from acme_manager.web.forms import Form
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.orders.test_fallback import second_ca
@@ -37,7 +37,7 @@ async def test_an_operation_is_chosen_previewed_confirmed_watched_paused_resumed
         assert preview.status == 200
         assert preview.root.one("h1").text == "Replace 2 certificates?"
         assert "alice 1" in preview.id("by-owner").text
-        assert api.services.operations.list() == []
+        assert api.services.operations.list_operations() == []
 
         confirm = preview.form("operation-start")
         again = await admin.submit(confirm, typed="3")
@@ -50,7 +50,7 @@ async def test_an_operation_is_chosen_previewed_confirmed_watched_paused_resumed
         )
         begun = await admin.submit(again.form("operation-start"), typed="2")
         assert begun.goes_to == "operation?id=1&said=started"
-        (operation,) = api.services.operations.list()
+        (operation,) = api.services.operations.list_operations()
         assert operation.selector.names == ("*.com",)
         assert operation.selector.issuers == ("test",)
         assert (operation.revoke, operation.reason and operation.reason.name) == (True, "keyCompromise")
@@ -93,7 +93,7 @@ async def test_an_old_key_type_goes_over_days_and_a_drill_is_there_to_compare_wi
     async with open_api(clock=(clock := MovableClock())) as api:
         await make(api, clock, "alice", "bob", "carol")
         (first, *_) = api.world.state.certificates.records()
-        api.world.state.publish(replace(first, acme_account="a", acme_client="Caddy/2"))
+        api.world.state.publish_certificate(replace(first, acme_account="a", acme_client="Caddy/2"))
         admin = await administrator(api)
         causes = (await admin.get("operations")).id("causes")
         (link,) = (one for one in causes.all("a") if one.text == "Phase out an old key type")
@@ -207,13 +207,13 @@ async def test_only_administrators_have_operations() -> None:
         for action in ("preview", "start", "pause", "resume", "abort"):
             values = {"form_token": token, "kind": "revoke", "all": "on", "typed": "1", "id": "1"}
             assert (await alice.post(f"operation-{action}", values)).status == 403
-        assert api.services.operations.list() == []
+        assert api.services.operations.list_operations() == []
         assert (await admin.get("operation?id=9")).status == 404
 
 
 def test_people_leave_out_the_zone_or_the_time_and_mean_utc() -> None:
     def read(text: str) -> str:
-        return Draft.read(Form({"issued_before": (text,)})).params.issued_before
+        return BulkOperationDraft.from_form(Form({"issued_before": (text,)})).params.issued_before
 
     assert read("2026-11-24") == "2026-11-24T00:00:00Z"
     assert read("2026-11-24 12:30") == "2026-11-24T12:30:00Z"
@@ -224,16 +224,16 @@ def test_a_form_says_what_it_was_made_of() -> None:
     params = OperationParams(
         issuers=("a", "b"), names=("*.x", "y"), labels=("env=prod", "team"), ari=True, reason="superseded"
     )
-    draft = Draft(kind="replace", params=params)
-    assert Draft.read(Form({name: (value,) for name, value in draft.fields})) == draft
+    draft = BulkOperationDraft(kind="replace", params=params)
+    assert BulkOperationDraft.from_form(Form({name: (value,) for name, value in draft.fields})) == draft
 
 
 def test_failures_are_put_together_by_what_was_said() -> None:
     failures = [
-        Failure(key="alice/www", cause="dns", error="no record"),
-        Failure(key="bob/test/a.example", cause="", error="a.example is refused"),
-        Failure(key="bob/test/b.example", cause="", error="b.example is refused"),
+        BulkOperationFailure(key="alice/www", cause="dns", error="no record"),
+        BulkOperationFailure(key="bob/test/a.example", cause="", error="a.example is refused"),
+        BulkOperationFailure(key="bob/test/b.example", cause="", error="b.example is refused"),
     ]
-    (first, refused), (second, others) = grouped(failures)
+    (first, refused), (second, others) = group_failures_by_cause(failures)
     assert (first, [id.key for id in refused]) == (("", "a.example is refused"), [one.key for one in failures[1:]])
     assert (second, [id.key for id in others]) == (("dns", "no record"), ["alice/www"])

@@ -11,11 +11,11 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.config.model import UiConfig
-from acme_manager.domain.access import EVERYTHING
+from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.host_report import Installed, Report, Served
-from acme_manager.domain.renewal_plan import RenewalState, Suggestion
-from acme_manager.domain.times import milliseconds, rfc3339
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.renewal_plan import AriRenewalWindow, RenewalState
+from acme_manager.domain.times import format_rfc3339, to_unix_milliseconds
 from acme_manager.domain.token import Scope
 from acme_manager.errors import IssuanceFailed, StorageUnavailable
 from tests.unit.api.world import Api, open_api
@@ -34,8 +34,15 @@ RECORD = {
 
 def attempt(outcome: str, *steps: str, ago: float = 5, **facts: Any) -> dict[str, Any]:
     began = NOW - timedelta(minutes=ago)
-    noted = [{"step": step, "at": rfc3339(began)} for step in steps]
-    return {"began": rfc3339(began), "outcome": outcome, "reason": "requested", "steps": noted, "records": [], **facts}
+    noted = [{"step": step, "at": format_rfc3339(began)} for step in steps]
+    return {
+        "began": format_rfc3339(began),
+        "outcome": outcome,
+        "reason": "requested",
+        "steps": noted,
+        "records": [],
+        **facts,
+    }
 
 
 def note(api: Api, key: str, *attempts: dict[str, Any]) -> None:
@@ -51,7 +58,7 @@ def steps(page: Page) -> list[tuple[str, str]]:
 async def test_a_link_that_the_ca_sends_can_be_followed() -> None:
     link = f"https://ca.test/unpause?jwt={'x' * 600}"
     async with open_api() as api:
-        api.world.state.publish(KEPT)
+        api.world.state.publish_certificate(KEPT)
         known = RenewalState(
             leaf=KEPT.fingerprint, failures=1, error=f"<b> is paused. Please visit: {link}", cause="paused"
         )
@@ -63,14 +70,16 @@ async def test_a_link_that_the_ca_sends_can_be_followed() -> None:
 
 async def test_it_says_how_it_is_doing_when_it_is_renewed_and_why() -> None:
     async with open_api() as api:
-        api.world.state.publish(KEPT)
-        ari = Suggestion(start=NOW + timedelta(days=2), end=NOW + timedelta(days=3), explanation="https://ca.test/why")
+        api.world.state.publish_certificate(KEPT)
+        ari = AriRenewalWindow(
+            start=NOW + timedelta(days=2), end=NOW + timedelta(days=3), explanation="https://ca.test/why"
+        )
         api.world.state.renewals.put(KEPT.id.key, RenewalState(leaf=KEPT.fingerprint, ari=ari))
         page = await (await administrator(api)).get("certificate?owner=alice&name=web")
         assert page.root.one("h1").text.startswith("web")
         life = page.id("life")
         assert "the CA suggests renewal between" in life.text
-        assert life.all("time", datetime=rfc3339(ari.start)), "this is shown in the reader's time zone"
+        assert life.all("time", datetime=format_rfc3339(ari.start)), "this is shown in the reader's time zone"
         assert life.one("a", href="https://ca.test/why")["rel"] == "noopener noreferrer"
         assert "Renewal is planned for" in life.one("svg")["aria-label"]
         assert "*.müller.example" in page.id("facts").text
@@ -79,8 +88,10 @@ async def test_it_says_how_it_is_doing_when_it_is_renewed_and_why() -> None:
 
 async def test_an_explanation_that_is_no_web_address_is_no_link() -> None:
     async with open_api() as api:
-        api.world.state.publish(KEPT)
-        ari = Suggestion(start=NOW + timedelta(days=2), end=NOW + timedelta(days=3), explanation="javascript:alert(1)")
+        api.world.state.publish_certificate(KEPT)
+        ari = AriRenewalWindow(
+            start=NOW + timedelta(days=2), end=NOW + timedelta(days=3), explanation="javascript:alert(1)"
+        )
         api.world.state.renewals.put(KEPT.id.key, RenewalState(leaf=KEPT.fingerprint, ari=ari))
         page = await (await administrator(api)).get("certificate?owner=alice&name=web")
         assert "javascript:alert(1)" in page.id("life").text
@@ -89,7 +100,7 @@ async def test_an_explanation_that_is_no_web_address_is_no_link() -> None:
 
 async def test_attempts_show_each_step_each_record_and_what_the_ca_said() -> None:
     async with open_api() as api:
-        api.world.state.publish(KEPT)
+        api.world.state.publish_certificate(KEPT)
         failed = attempt("failed", "ordered", error="it was not seen", problem="dns: NXDOMAIN", records=[RECORD])
         done = attempt("issued", "ordered", "finalized", "issued", "stored", ago=9000)
         note(api, KEPT.id.key, failed, done)
@@ -108,7 +119,7 @@ async def test_attempts_show_each_step_each_record_and_what_the_ca_said() -> Non
 
 async def test_an_order_under_way_is_shown_with_its_steps_and_no_second_one_is_offered() -> None:
     async with open_api() as api:
-        api.world.state.publish(KEPT)
+        api.world.state.publish_certificate(KEPT)
         note(api, KEPT.id.key, attempt("running", "ordered", "challenge presented"))
         page = await (await owner(api)).get("certificate?owner=alice&name=web")
         assert steps(page)[2] == ("validated", "now")
@@ -138,7 +149,7 @@ async def test_what_is_only_being_requested_has_a_page_which_becomes_that_of_the
 
 async def test_the_message_about_an_action_becomes_its_result() -> None:
     async with open_api() as api:
-        api.world.state.publish(KEPT)
+        api.world.state.publish_certificate(KEPT)
         admin, address = await administrator(api), "certificate?owner=alice&name=web&said=renewing"
         note(api, KEPT.id.key, attempt("running", "ordered"))
         assert "The renewal has started" in (await admin.get(address)).id("said").text
@@ -183,7 +194,7 @@ async def test_a_request_that_failed_can_be_dismissed_and_nothing_else_can() -> 
         page = await alice.follow(await alice.submit(home.form("certificate-dismiss")))
         assert "has been dismissed" in page.said
         assert "alert needs attention" not in page.text
-        assert api.world.certificates.list(EVERYTHING) == []
+        assert api.world.certificates.list(ALL_CERTIFICATES) == []
         await api.world.certificates.request(ALICE, wish())
         assert (await alice.post("certificate-dismiss", fields | token)).status == 409
 
@@ -218,14 +229,14 @@ async def test_a_secret_that_was_removed_by_hand_is_not_called_unreadable() -> N
 
 async def test_hosts_say_what_they_have_and_callers_what_they_fetched() -> None:
     async with open_api() as api:
-        api.world.state.publish(KEPT)
-        served = Served(ok=False, why="shows another one")
-        old = Installed(name="web", fingerprint="another", check="web-1:443", served=served)
-        api.services.reports.take("alice", Report(host="web-1", version="9.9", certificates=(old,)))
+        api.world.state.publish_certificate(KEPT)
+        served = ServedCertificateProbe(ok=False, why="shows another one")
+        old = InstalledCertificate(name="web", fingerprint="another", check="web-1:443", served=served)
+        api.services.reports.accept_report("alice", AgentHostReport(host="web-1", version="9.9", certificates=(old,)))
         busy = attrs.evolve(old, served=None, unseen="it answered 421")
-        api.services.reports.take("alice", Report(host="mail-1", certificates=(busy,)))
-        api.services.fetches.note(KEPT.id, by="token t1", address="192.0.2.9", user_agent="curl/8 x")
-        await api.services.fetches.look()
+        api.services.reports.accept_report("alice", AgentHostReport(host="mail-1", certificates=(busy,)))
+        api.services.fetches.record_fetch(KEPT.id, by="token t1", address="192.0.2.9", user_agent="curl/8 x")
+        await api.services.fetches.flush()
         admin = await administrator(api)
         text = (await admin.get("certificate?owner=alice&name=web")).id("hosts").text
         for words in (
@@ -240,18 +251,18 @@ async def test_hosts_say_what_they_have_and_callers_what_they_fetched() -> None:
         ):
             assert words in text
         assert "before the last renewal" not in text
-        api.world.state.publish(replace(KEPT, issued_at=milliseconds(NOW + timedelta(hours=1))))
+        api.world.state.publish_certificate(replace(KEPT, issued_at=to_unix_milliseconds(NOW + timedelta(hours=1))))
         text = (await admin.get("certificate?owner=alice&name=web")).id("hosts").text
         assert "before the last renewal" in text
 
 
 async def test_another_certificate_of_an_acme_client_is_not_called_outdated() -> None:
     async with open_api() as api:
-        until = milliseconds(NOW + timedelta(days=9))
-        api.world.state.publish(replace(KEPT, acme_account="certbot", others=f"a1:1:{until}"))
-        served = Served(ok=False, why="shows another one", serial="a1")
-        theirs = Installed(name="web", fingerprint="another", serial="a1", check="web-1:443", served=served)
-        api.services.reports.take("alice", Report(host="web-1", certificates=(theirs,)))
+        until = to_unix_milliseconds(NOW + timedelta(days=9))
+        api.world.state.publish_certificate(replace(KEPT, acme_account="certbot", others=f"a1:1:{until}"))
+        served = ServedCertificateProbe(ok=False, why="shows another one", serial="a1")
+        theirs = InstalledCertificate(name="web", fingerprint="another", serial="a1", check="web-1:443", served=served)
+        api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(theirs,)))
         text = (await (await administrator(api)).get("certificate?owner=alice&name=web")).id("hosts").text
         assert "Deployed" in text
         assert not any(words in text for words in ("Outdated on host", "shows another one"))
@@ -259,7 +270,7 @@ async def test_another_certificate_of_an_acme_client_is_not_called_outdated() ->
 
 async def test_buttons_are_those_that_somebody_may_use() -> None:
     async with open_api() as api:
-        api.world.state.publish(KEPT)
+        api.world.state.publish_certificate(KEPT)
         address = "certificate?owner=alice&name=web"
         for browser, offered in (
             (await administrator(api), {"update", "revoke", "delete", "file"}),
@@ -276,7 +287,7 @@ async def test_buttons_are_those_that_somebody_may_use() -> None:
 
 async def test_another_owners_certificate_is_not_there() -> None:
     async with open_api() as api:
-        api.world.state.publish(KEPT)
+        api.world.state.publish_certificate(KEPT)
         bob = await owner(api, username="bob")
         for address in ("certificate?owner=alice&name=web", "certificate?owner=alice&name=nothing"):
             for answer in (await bob.get(address), await bob.json(address)):
@@ -288,9 +299,9 @@ async def test_another_owners_certificate_is_not_there() -> None:
 
 async def test_everybody_sees_it_where_that_is_wanted_and_can_do_nothing() -> None:
     async with open_api() as api:
-        api.world.state.publish(KEPT)
+        api.world.state.publish_certificate(KEPT)
         settings = api.services.settings
-        settings.go_by(attrs.evolve(settings.config, ui=UiConfig(public_read=True)))
+        settings.apply_config(attrs.evolve(settings.config, ui=UiConfig(public_read=True)))
         page = await Browser(api).get("certificate?owner=alice&name=web")
         assert "www.example" in page.text
         assert not page.id("whole").all("form")
@@ -300,7 +311,7 @@ async def test_everybody_sees_it_where_that_is_wanted_and_can_do_nothing() -> No
 async def test_a_record_that_another_program_wrote_is_shown_too() -> None:
     async with open_api() as api:
         odd = Certificate(domain="odd", issuer="gone", owner="alice", expires="soon", labels="=,", san=",,")
-        api.world.state.publish(odd)
+        api.world.state.publish_certificate(odd)
         note(api, odd.id.key, {"began": "?", "outcome": "new", "steps": [{}], "records": [{"name": "a", "value": "b"}]})
         page = await (await administrator(api)).get("certificate?owner=alice&issuer=gone&domain=odd")
         assert page.status == 200

@@ -8,11 +8,11 @@ from contextlib import asynccontextmanager
 
 import attrs
 
-from acme_manager.api.forward import Waits
-from acme_manager.domain.access import EVERYTHING
+from acme_manager.api.forward import ForwardingTimeouts
+from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.certificate import CertificateId, StoredCertificate
-from acme_manager.domain.host_report import Installed, Report, Served
-from acme_manager.domain.request import Reason
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.request import RevocationReason
 from acme_manager.domain.token import Scope
 from acme_manager.errors import IssuerUnavailable
 from tests.unit.api.served import Follower
@@ -35,7 +35,7 @@ async def with_one(**facts: object) -> AsyncIterator[tuple[Api, StoredCertificat
     """A node that has a certificate of alice's."""
     cluster = Follower()
     cluster.leading = True
-    async with open_api(cluster=cluster, waits=Waits(leader=0.05, pause=0.01)) as api:
+    async with open_api(cluster=cluster, waits=ForwardingTimeouts(leader_election=0.05, retry_delay=0.01)) as api:
         yield api, await api.services.certificates.request(ALICE, wish(**facts))
 
 
@@ -51,7 +51,7 @@ async def test_a_change_of_labels_orders_nothing_and_a_change_of_names_does() ->
         page = await alice.post("certificate-update-check", form.with_({"labels": "env=prod"}))
         assert "No new certificate is needed" in page.said
         assert (await alice.submit(form, labels="env=prod")).goes_to == f"certificate?{OF_EXAMPLE}&said=changed"
-        assert api.services.certificates.find(EXAMPLE).labels == "env=prod"
+        assert api.services.certificates.get_metadata(EXAMPLE).labels == "env=prod"
         assert len(api.world.ca.placed) == 1
 
         form = await form_on(alice, "certificate-update")
@@ -61,8 +61,8 @@ async def test_a_change_of_labels_orders_nothing_and_a_change_of_names_does() ->
         assert page.form("certificate-update").values["reason"] == "keyCompromise"
         assert (await alice.post("certificate-update", changed)).goes_to.endswith("said=changing")
         await api.settle()
-        assert api.services.certificates.find(EXAMPLE).san == "shop.example.com"
-        assert api.world.ca.revoked == [(first.cert, Reason.keyCompromise)]
+        assert api.services.certificates.get_metadata(EXAMPLE).san == "shop.example.com"
+        assert api.world.ca.revoked == [(first.cert, RevocationReason.keyCompromise)]
 
 
 async def test_what_was_typed_into_a_form_outlives_the_session() -> None:
@@ -109,7 +109,7 @@ async def test_what_has_a_name_may_change_issuer_and_domain_and_the_rest_keeps_t
         page = await alice.submit(form, domain="other.example", labels="a=b")
         assert page.goes_to == "certificate?owner=alice&name=shop&said=changing"
         await api.settle()
-        assert api.services.certificates.find(CertificateId("alice", name="shop")).domain == "other.example"
+        assert api.services.certificates.get_metadata(CertificateId("alice", name="shop")).domain == "other.example"
     async with with_one() as (api, _):
         admin = await administrator(api)
         form = await form_on(admin, "certificate-update")
@@ -128,7 +128,7 @@ async def test_one_click_renews_for_the_owner_and_for_an_administrator() -> None
         found = await api.services.certificates.get(EXAMPLE)
         assert found.certificate.renewal_count == 2
         assert found.cert != first.cert
-        assert "administrator" in api.services.certificates.attempts(EXAMPLE)[0]["reason"]
+        assert "administrator" in api.services.certificates.get_attempts(EXAMPLE)[0]["reason"]
 
 
 async def test_what_a_certificate_has_replaced_is_shown_and_revoked_with_one_click() -> None:
@@ -140,7 +140,7 @@ async def test_what_a_certificate_has_replaced_is_shown_and_revoked_with_one_cli
         assert page.id("versions").text.count("Valid") == 3  # with the column's heading
         done = await alice.submit(page.form("certificate-revoke-earlier"))
         assert done.goes_to == f"certificate?{OF_EXAMPLE}&said=earlier-revoked"
-        assert api.world.ca.revoked == [(first.cert, Reason.superseded)]
+        assert api.world.ca.revoked == [(first.cert, RevocationReason.superseded)]
         page = await alice.get(f"certificate?{OF_EXAMPLE}")
         assert "destroyed" in page.id("versions").text
         assert not page.has_form("certificate-revoke-earlier")
@@ -148,16 +148,16 @@ async def test_what_a_certificate_has_replaced_is_shown_and_revoked_with_one_cli
 
 async def test_revoking_wants_a_reason_and_the_name_and_says_who_serves_it() -> None:
     async with with_one() as (api, first):
-        served = Installed(
+        served = InstalledCertificate(
             issuer="test",
             domain="example.com",
             fingerprint=first.certificate.fingerprint,
             check="www:443",
-            served=Served(ok=True),
+            served=ServedCertificateProbe(ok=True),
         )
-        api.services.reports.take("alice", Report(host="web1", certificates=(served,)))
+        api.services.reports.accept_report("alice", AgentHostReport(host="web1", certificates=(served,)))
         old = attrs.evolve(served, fingerprint="AA", served=None)
-        api.services.reports.take("alice", Report(host="web2", certificates=(old,)))
+        api.services.reports.accept_report("alice", AgentHostReport(host="web2", certificates=(old,)))
         alice = await owner(api)
         page = await alice.get(f"certificate-revoke?{OF_EXAMPLE}")
         assert "web1 Deployed" in page.id("hosts").text
@@ -172,8 +172,8 @@ async def test_revoking_wants_a_reason_and_the_name_and_says_who_serves_it() -> 
         done = await alice.submit(form, reason="keyCompromise", confirm="example.com")
         assert done.goes_to == "certificates?said=deleting"
         await api.settle()
-        assert api.world.ca.revoked == [(first.cert, Reason.keyCompromise)]
-        assert api.services.certificates.list(EVERYTHING) == []
+        assert api.world.ca.revoked == [(first.cert, RevocationReason.keyCompromise)]
+        assert api.services.certificates.list(ALL_CERTIFICATES) == []
 
 
 async def test_deleting_wants_the_name_and_revokes_only_if_told_to() -> None:
@@ -186,8 +186,8 @@ async def test_deleting_wants_the_name_and_revokes_only_if_told_to() -> None:
             assert done.goes_to.startswith("certificates?said=deleting" if revoked else "certificates?said=deleted+")
             await api.settle()
             assert [reason for _, reason in api.world.ca.revoked] == revoked
-            assert api.services.certificates.list(EVERYTHING) == []
-            (version,) = await api.services.certificates.versions(EXAMPLE)
+            assert api.services.certificates.list(ALL_CERTIFICATES) == []
+            (version,) = await api.services.certificates.list_versions(EXAMPLE)
             assert (version.deleted, version.destroyed) == (not revoked, bool(revoked))
 
 
@@ -238,8 +238,8 @@ async def test_a_revocation_that_the_ca_does_not_take_leaves_the_certificate() -
         form = await form_on(alice, "certificate-revoke")
         assert (await alice.submit(form, reason="superseded", confirm="example.com")).status == 303
         await api.settle()
-        assert api.services.certificates.find(EXAMPLE).domain == "example.com"
-        assert "does not answer" in str(api.services.certificates.attempts(EXAMPLE)[0])
+        assert api.services.certificates.get_metadata(EXAMPLE).domain == "example.com"
+        assert "does not answer" in str(api.services.certificates.get_attempts(EXAMPLE)[0])
 
 
 async def token_of(browser: Browser) -> str:

@@ -8,15 +8,15 @@ import attrs
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.api.forward import Waits
-from acme_manager.config.model import Common
-from acme_manager.domain.audit import AuditSearch
+from acme_manager.api.forward import ForwardingTimeouts
+from acme_manager.config.model import CommonConfig
+from acme_manager.domain.audit import AuditSearchCriteria
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.names import parse_identifier
 from acme_manager.domain.token import Scope
 from acme_manager.errors import IssuerRateLimited, StorageUnavailable
-from acme_manager.ports.issuance import IssuerFacts
-from acme_manager.services.certificates.choices import RequestChoices
+from acme_manager.ports.issuance import IssuerMetadata
+from acme_manager.services.certificates.choices import RequestChoiceService
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup, memory_dns
 from tests.unit.api.served import Follower
@@ -28,7 +28,7 @@ from tests.unit.web.browser import Browser, Page, administrator, owner
 
 EXAMPLE_NAMES = (parse_identifier("example.com"),)
 EXAMPLE = CertificateId("alice", "test", "example.com")
-LIMITED = Common(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=1)
+LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=1)
 FORM = "certificate-request"
 
 
@@ -53,11 +53,11 @@ async def test_an_owner_orders_a_certificate_with_everything_that_the_form_has()
         )
         assert page.goes_to == "certificate?owner=alice&name=shop&said=requested"
         await api.settle()
-        found = api.services.certificates.find(CertificateId("alice", name="shop"))
+        found = api.services.certificates.get_metadata(CertificateId("alice", name="shop"))
         assert found.san == "www.example.com,shop.example.com,a.example.com"
         assert (found.days, found.renewal_days, found.labels) == (30, "5-10", "env=prod,team=web")
         assert (found.key_type, found.dns_challenge, found.bundle) == ("EC384", "auto", True)
-        noted = (await api.services.audit.search(AuditSearch(action="certificate"), limit=10)).entries
+        noted = (await api.services.audit.search(AuditSearchCriteria(action="certificate"), limit=10)).entries
         assert [(one.action, one.object, one.owner) for one in noted] == [
             ("certificate.request", "alice/shop", "alice")
         ]
@@ -79,7 +79,9 @@ async def test_names_are_taken_as_they_are_pasted_and_who_has_them_already_is_sa
         assert "www.example.com, example.com" in ahead.one(id="passed").text
         assert (await admin.submit(form, **typed)).goes_to.startswith("certificate?owner=bob&issuer=test&domain=www")
         await api.settle()
-        assert api.services.certificates.find(CertificateId("bob", "test", "www.example.com")).san == "example.com"
+        assert (
+            api.services.certificates.get_metadata(CertificateId("bob", "test", "www.example.com")).san == "example.com"
+        )
         wrong = (await admin.post("certificate-check", form.with_({**typed, "domain": "a..b"}))).id("ahead")
         assert [one.text for one in wrong.all("li") if one.text.startswith("Problem")] == [
             'Problem Domains "a..b" has two dots in a row, or one at its start'
@@ -112,7 +114,7 @@ async def test_an_administrator_orders_for_a_known_owner_or_a_new_one_and_not_fo
             assert (refused.status, list(refused.wrong())) == (400, ["owner"])
         assert (await send(admin, owner="carol")).goes_to.startswith("certificate?owner=carol")
         await api.settle()
-        assert api.services.certificates.find(replace(EXAMPLE, owner="carol")).owner == "carol"
+        assert api.services.certificates.get_metadata(replace(EXAMPLE, owner="carol")).owner == "carol"
 
 
 async def test_whatever_is_wrong_is_shown_at_its_field_and_everything_typed_is_kept() -> None:
@@ -168,7 +170,7 @@ async def test_one_that_is_there_is_linked_and_a_limit_says_when_there_is_room_a
 async def test_without_a_leader_the_form_is_there_again_as_it_was_typed() -> None:
     cluster, typed = Follower(), {"owner": "bob", "domain": "example.com\nwww.example.com"}
     cluster.leading = True
-    async with open_api(cluster=cluster, waits=Waits(leader=0.05, pause=0.01)) as api:
+    async with open_api(cluster=cluster, waits=ForwardingTimeouts(leader_election=0.05, retry_delay=0.01)) as api:
         admin = await administrator(api)
         cluster.leading = False
         page = await send(admin, **typed)
@@ -213,7 +215,7 @@ async def test_an_owner_or_a_domain_that_is_nearly_a_known_one_is_questioned() -
 
 async def test_the_look_ahead_says_what_stands_in_the_way_first_and_names_the_record_to_create() -> None:
     async with open_api() as api:
-        api.world.ca.said = IssuerFacts(caa_identities=("ca.test",), account="https://ca.test/account/1")
+        api.world.ca.said = IssuerMetadata(caa_identities=("ca.test",), account="https://ca.test/account/1")
         dns = memory_dns(MemoryLookup({"example.com CAA": ['0 issue "other.test"'], "example.com A": ["192.0.2.1"]}))
         object.__setattr__(api.services, "preflight", preflight(api.world, dns))
         alice = await owner(api)
@@ -242,11 +244,11 @@ async def test_the_look_ahead_says_what_stands_in_the_way_first_and_names_the_re
 
 async def test_the_choices_say_how_each_issuer_is_and_are_the_same_for_a_program() -> None:
     async with open_api(fallback={"other": MemoryCa()}) as api:
-        api.world.ca.said = IssuerFacts(profiles={"shortlived": "six days"})
-        api.world.findings.note("test", None)
-        api.world.findings.note("bare", StorageUnavailable("the account can't be read"))
+        api.world.ca.said = IssuerMetadata(profiles={"shortlived": "six days"})
+        api.world.findings.record_check("test", None)
+        api.world.findings.record_check("bare", StorageUnavailable("the account can't be read"))
         error = IssuerRateLimited("slow down", retry_after=3600)
-        api.services.budgets.refused("other", EXAMPLE_NAMES, error)
+        api.services.budgets.record_failure("other", EXAMPLE_NAMES, error)
         alice = await owner(api)
         page = await alice.get(FORM)
         assert "test · healthy" in page.id("in-issuer").text
@@ -264,7 +266,7 @@ async def test_issuers_say_what_they_are_for_and_the_owners_last_one_is_chosen()
     async with open_api() as api:
         settings, alice = api.services.settings, await owner(api)
         described = {name: attrs.evolve(one, description=f"For {name}s") for name, one in settings.issuers.items()}
-        settings.go_by(attrs.evolve(settings.config, issuers=described))
+        settings.apply_config(attrs.evolve(settings.config, issuers=described))
         page = await alice.get(FORM)
         assert (page.form(FORM).values["issuer"], "test · For tests" in page.id("in-issuer").text) == ("", True)
         assert "For tests" in (await alice.get("issuers")).text
@@ -301,16 +303,16 @@ async def test_what_was_typed_while_the_session_ended_is_in_the_form_after_the_n
     ],
 )
 async def test_wildcard_uses_the_only_dns_provider(monkeypatch, domain, providers, selected):
-    find_choices = RequestChoices.find
+    find_choices = RequestChoiceService.list_choices
 
     async def with_providers(*args, **kwargs):
         return replace(await find_choices(*args, **kwargs), providers=providers)
 
-    monkeypatch.setattr(RequestChoices, "find", with_providers)
+    monkeypatch.setattr(RequestChoiceService, "list_choices", with_providers)
     async with open_api() as api:
         page = await send(await owner(api), domain=domain)
         await api.settle()
         if selected is None:
             assert "a wildcard requires dns-01" in page.wrong()["challenge"]
         else:
-            assert api.services.certificates.find(replace(EXAMPLE, domain=domain)).dns_challenge == selected
+            assert api.services.certificates.get_metadata(replace(EXAMPLE, domain=domain)).dns_challenge == selected

@@ -9,7 +9,7 @@ import itertools
 import pytest
 
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.csv_text import csv_cell
+from acme_manager.domain.csv_text import escape_csv_cell
 from acme_manager.domain.token import Scope
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
@@ -25,7 +25,7 @@ MANY = (
 
 def keep(api: Api, *certificates: Certificate) -> None:
     for one in certificates:
-        api.world.state.publish(one)
+        api.world.state.publish_certificate(one)
 
 
 def titles(page: Page) -> list[str]:
@@ -194,7 +194,7 @@ async def test_an_administrator_starts_an_operation_with_what_is_chosen() -> Non
     ids=["formula", "terminal", "lines", "plain"],
 )
 def test_cells_of_an_export_are_plain_text(text: str, cell: str) -> None:
-    assert csv_cell(text) == cell
+    assert escape_csv_cell(text) == cell
 
 
 @pytest.mark.parametrize(
@@ -203,6 +203,6 @@ def test_cells_of_an_export_are_plain_text(text: str, cell: str) -> None:
 def test_wherever_a_spreadsheet_splits_a_line_no_cell_is_a_formula(text: str) -> None:
     for sign, delimiter in itertools.product("=+-@\uff1d\uff0b\uff0d\uff20", ",;\t"):
         file = io.StringIO()
-        csv.writer(file).writerow(["first", csv_cell(text.replace("{}", sign)), "last"])
+        csv.writer(file).writerow(["first", escape_csv_cell(text.replace("{}", sign)), "last"])
         cells = [cell for row in csv.reader(io.StringIO(file.getvalue()), delimiter=delimiter) for cell in row]
         assert [cell for cell in cells if cell.strip().startswith(sign)] == []

@@ -7,12 +7,12 @@ from typing import Any, cast
 
 from acme_manager.domain.token import Scope
 from acme_manager.errors import Conflict, NoQuorum, NotFound
-from acme_manager.services.activity.node_status import NodeWatch
-from acme_manager.services.alerts.system import troubles
-from acme_manager.services.leader.differences import Resync
-from acme_manager.services.runtime.readiness import Findings
+from acme_manager.services.activity.node_status import NodeStatusExchange
+from acme_manager.services.alerts.system import compute_system_alerts
+from acme_manager.services.leader.differences import StorageResyncResult
+from acme_manager.services.runtime.readiness import HealthResults
 from acme_manager.services.settings import Settings
-from acme_manager.storage.embedded.decisions import CLUSTER, RaftServer, risk
+from acme_manager.storage.embedded.decisions import CLUSTER_COMPONENT, RaftServer, describe_down_voters
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.world import open_api
 from tests.unit.services.world import NOW
@@ -26,7 +26,7 @@ class Three(SingleNode):
         super().__init__("node-1")
         self.forgotten: list[str] = []
 
-    def members(self) -> list[dict[str, Any]]:
+    def describe_members(self) -> list[dict[str, Any]]:
         found = [
             {"name": "node-1", "state": "ACTIVE", "status": "alive", "address": "10.0.0.1:7946", "health": 0},
             {
@@ -39,11 +39,11 @@ class Three(SingleNode):
         ]
         return [one for one in found if one["name"] not in self.forgotten]
 
-    def statistics(self) -> dict[str, Any]:
+    def get_statistics(self) -> dict[str, Any]:
         voters = [name for name in ("node-1", "node-2", "node-3") if name not in self.forgotten]
         return {"voters": voters, "leader_term": 7, "leader_since": "2026-11-24T11:00:00+00:00"}
 
-    def forget(self, name: str) -> None:
+    def forget_member(self, name: str) -> None:
         if name == "node-1":
             raise Conflict("the member 'node-1' is alive; stop it first, and wait until it is down")
         if name not in {"node-2", "node-3"}:
@@ -52,26 +52,26 @@ class Three(SingleNode):
 
 
 class Stopped(Three):
-    def members(self) -> list[dict[str, Any]]:
-        return [one | {"status": "left"} if one["name"] == "node-2" else one for one in super().members()]
+    def describe_members(self) -> list[dict[str, Any]]:
+        return [one | {"status": "left"} if one["name"] == "node-2" else one for one in super().describe_members()]
 
 
 class Leaderless(Three):
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return False
 
-    def leader(self) -> None:
+    def get_leader_name(self) -> None:
         return None
 
-    def leader_url(self) -> None:
+    def get_leader_url(self) -> None:
         return None
 
-    def why_not(self) -> NoQuorum:
+    def explain_why_not_writable(self) -> NoQuorum:
         return NoQuorum("1 of 3 voters in reach")
 
 
 class Two(SingleNode):
-    def members(self) -> list[dict[str, Any]]:
+    def describe_members(self) -> list[dict[str, Any]]:
         return [{"name": name, "state": "ACTIVE"} for name in ("node-1", "node-2")]
 
 
@@ -105,14 +105,14 @@ async def test_without_a_majority_the_page_says_what_that_means_and_offers_nothi
 async def test_what_embedded_storage_says_of_a_dead_node_is_no_second_problem() -> None:
     servers = list[RaftServer]()
 
-    async def look() -> Findings:
-        return {CLUSTER: risk(servers, 0)}
+    async def look() -> HealthResults:
+        return {CLUSTER_COMPONENT: describe_down_voters(servers, 0)}
 
     async with open_api(replaced={"cluster": Three()}) as api:
         for host, more in (("10.0.0.2", []), ("10.0.0.3", ["Embedded storage on this node needs attention (cluster)"])):
             servers.append(RaftServer(id=host, address=f"{host}:7949", status="voter", healthy=False))
-            await api.services.dependencies.look(look)
-            found = troubles(api.services.surroundings, {}, all=True, admin=True)
+            await api.services.dependencies.run_probe(look)
+            found = compute_system_alerts(api.services.surroundings, {}, sees_all=True, is_admin=True)
             titles = [one.title for one in found if one.key != "voters"]
             assert titles == ["No contact with node-2", *more]
             assert ("Embedded storage reports: 1 more failure stops writes." in found[0].detail) is not bool(more)
@@ -176,8 +176,10 @@ async def test_one_that_lives_or_that_nobody_knows_is_not_given_up() -> None:
 
 
 async def test_comparing_with_storage_shows_what_was_corrected() -> None:
-    async def resync() -> Resync:
-        return Resync(certificates=3, tokens=1, certificates_changed=["alice/test/a.example"], seconds=0.25)
+    async def resync() -> StorageResyncResult:
+        return StorageResyncResult(
+            certificates=3, tokens=1, certificates_changed=["alice/test/a.example"], seconds=0.25
+        )
 
     async with open_api(replaced={"resync": resync}) as api:
         admin = await administrator(api)
@@ -186,13 +188,13 @@ async def test_comparing_with_storage_shows_what_was_corrected() -> None:
         assert "alice/test/a.example" in page.text
 
 
-class TwoFiles(NodeWatch):
+class TwoFiles(NodeStatusExchange):
     """Two nodes read another `config.yml` each."""
 
-    configuration = "b" * 12
+    config_digest = "b" * 12
 
-    def configuration_of(self, member: str) -> str:
-        return {"node-1": self.configuration, "node-2": "a" * 12}.get(member, "")
+    def config_digest_of_member(self, member: str) -> str:
+        return {"node-1": self.config_digest, "node-2": "a" * 12}.get(member, "")
 
 
 async def test_a_node_whose_configuration_differs_is_marked() -> None:

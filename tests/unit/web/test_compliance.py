@@ -17,10 +17,10 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
 
-from acme_manager.config.model import Common
+from acme_manager.config.model import CommonConfig
 from acme_manager.domain.certificate import certificate_from_json
-from acme_manager.domain.host_report import Installed, Report, Served
-from acme_manager.domain.keys import common_name
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.keys import build_x509_name
 from tests.unit.api.test_audit import audited
 from tests.unit.api.world import Api, open_api
 from tests.unit.domain.test_pem_files import BEGIN, LEAF
@@ -37,12 +37,14 @@ async def furnish(api: Api) -> None:
         (await api.world.certificates.request(ALICE, wish(domain=f"{number}.example", key_type=kind))).certificate
         for number, kind in enumerate(TYPES)
     ]
-    seen = Served(ok=True, at="2026-11-24T12:00:00Z")
+    seen = ServedCertificateProbe(ok=True, at="2026-11-24T12:00:00Z")
     installed = [
-        Installed(issuer="test", domain=one.domain, fingerprint=one.fingerprint, served=seen if number < 2 else None)
+        InstalledCertificate(
+            issuer="test", domain=one.domain, fingerprint=one.fingerprint, served=seen if number < 2 else None
+        )
         for number, one in enumerate(made[:3])
     ]
-    api.services.reports.take("alice", Report(host="web-1", certificates=tuple(installed)))
+    api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=tuple(installed)))
 
 
 def shown(page: Page, card: str) -> Mapping[str, str]:
@@ -99,18 +101,18 @@ async def test_page_csv_and_cyclonedx_have_the_numbers_that_the_certificates_the
         assert list(shown(page, "automation").values()) == list(automatic.values())
 
         clock.at += timedelta(days=8)  # nobody knows what a silent host has
-        api.services.reports.notice_silence()
-        assert (await api.services.witness.report()).automation["renewed"] == 5
+        api.services.reports.mark_offline_hosts()
+        assert (await api.services.witness.build_report()).automation["renewed"] == 5
 
 
 async def test_it_says_what_shorter_lifetimes_mean_and_what_people_have_done() -> None:
-    async with open_api(common=Common(cert_days_renewal="20-30")) as api, audited(api):
+    async with open_api(common=CommonConfig(cert_days_renewal="20-30")) as api, audited(api):
         await furnish(api)
         with_limits(api.services.settings, "letsencrypt")
         browser = await administrator(api)
         for action, actor in (("certificate.renew", "API key"), ("certificate.renew", "system"), ("login", "API key")):
-            api.services.audit.note(action=action, actor=actor, object="alice/test/0.example", status=200)
-        found = await api.services.witness.report()
+            api.services.audit.record_action(action=action, actor=actor, object="alice/test/0.example", status=200)
+        found = await api.services.witness.build_report()
         assert found.by_hand["Renewed a certificate"] == 1
         today, hundred, shorter = found.paces
         assert (today.days, hundred.days, shorter.days) == (0, 100, 47)
@@ -135,22 +137,27 @@ async def test_it_lists_what_loses_a_purpose_and_offers_to_move_that_to_another_
         assert moving.values["serials"].split() == [made[0].serial, made[2].serial]
         (config,) = (one for one in api.services.settings.issuers.values() if one.name == "test")
         private = attrs.evolve(config, ca_bundle=Path("/root.pem"))
-        assert not (await api.services.witness.report()).losing({"test": private})
-        api.world.state.publish(made[0].moved("private"))
-        assert [one.domain for one in (await api.services.witness.report()).losing({"test": config})] == ["2.example"]
+        assert not (await api.services.witness.build_report()).list_certificates_losing_client_auth({"test": private})
+        api.world.state.publish_certificate(made[0].with_renewal_issuer("private"))
+        assert [
+            one.domain
+            for one in (await api.services.witness.build_report()).list_certificates_losing_client_auth(
+                {"test": config}
+            )
+        ] == ["2.example"]
 
 
 async def test_what_could_not_be_read_and_what_others_have_issued_is_in_the_report() -> None:
     async with open_api() as api:
         await furnish(api)
-        witness, sightings = api.services.witness, api.services.sightings
+        witness, sightings = api.services.witness, api.services.discovery
         gone = api.world.state.certificates.get("alice/test/4.example")
         assert gone is not None
         path = next(one for one in await api.world.storage.list("certificates") if one.endswith("4.example"))
         await api.world.storage.purge(path)
-        with sightings.following():
-            await sightings.take("alice", told("nmap", (LEAF, "10.0.0.1:443")))
-            found, page = await witness.report(), await (await administrator(api)).get("readiness")
+        with sightings.watch_shared_map():
+            await sightings.record_submission("alice", told("nmap", (LEAF, "10.0.0.1:443")))
+            found, page = await witness.build_report(), await (await administrator(api)).get("readiness")
         assert (found.total, found.unread, sum(found.counts["key"].values())) == (5, 1, 4)
         assert found.elsewhere == {"unknown": 1}
         assert "1 certificate could not be read yet" in page.said
@@ -159,7 +166,7 @@ async def test_what_could_not_be_read_and_what_others_have_issued_is_in_the_repo
 
 async def test_reports_include_the_weak_key_of_a_discovered_certificate() -> None:
     key = rsa.generate_private_key(65537, 1024)
-    name = common_name("printer.example.com")
+    name = build_x509_name("printer.example.com")
     printer = x509.CertificateBuilder(name, name, key.public_key(), 1, BEGIN, BEGIN.replace(year=2036)).sign(
         key, SHA256()
     )
@@ -167,7 +174,9 @@ async def test_reports_include_the_weak_key_of_a_discovered_certificate() -> Non
         await furnish(api)
         browser = await administrator(api)
         assert "None found" in (await browser.get("inventory")).id("weak").text
-        await api.services.sightings.take("", told("nmap", (printer, "10.0.0.9:443"), (LEAF, "10.0.0.4:443")))
+        await api.services.discovery.record_submission(
+            "", told("nmap", (printer, "10.0.0.9:443"), (LEAF, "10.0.0.4:443"))
+        )
 
         weaknesses = (await browser.get("inventory")).id("weak").text
         assert "RSA keys shorter than 2048 bits 1 discovered certificate" in weaknesses

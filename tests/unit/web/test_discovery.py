@@ -32,7 +32,7 @@ async def test_a_file_is_added_and_taking_over_fills_in_the_request() -> None:
 
 async def test_taking_over_is_for_the_owner_of_the_host_or_for_oneself() -> None:
     async with open_api() as api:
-        await api.services.teams.put("shop", Team(names=("*.example.com",)))
+        await api.services.teams.save_team("shop", Team(names=("*.example.com",)))
         for by, username, more in (("nmap", "ops", {}), ("agent on web1", "web", {"file": "web1:/etc/x.pem"})):
             found = {"by": by, "found": [{"certificate": pem(SHOP), "place": "web1:443", **more}]}
             headers = api.token(Scope.REPORT, username=username)

@@ -10,12 +10,12 @@ import attrs
 import pytest
 import yaml
 
-from acme_manager.config.load import load
-from acme_manager.config.model import Common, DnsCredentials, DnsZone, IssuerConfig, SecretSource
+from acme_manager.config.load import load_config
+from acme_manager.config.model import CommonConfig, DnsCredentials, DnsZone, IssuerConfig, SecretSource
 from acme_manager.config.ui import UiConfig
-from acme_manager.dns.plugin import Description
-from acme_manager.dns.providers import lets_in
-from acme_manager.domain.audit import AuditSearch
+from acme_manager.dns.plugin import DnsPluginDescription
+from acme_manager.dns.providers import is_credential_variable
+from acme_manager.domain.audit import AuditSearchCriteria
 from acme_manager.errors import ConfigInvalid
 from tests.fakes.plugins import plugin
 from tests.unit.api.served import Follower, Recorder, serving
@@ -58,7 +58,7 @@ def configure(api: Api, **changes: Any) -> None:
         "corp.example": DnsZone(name="corp.example", check="authoritative", servers=(("192.0.2.1", 53),), timeout=120),
         "slow.example": DnsZone(name="slow.example", wait=300),
     }
-    settings.go_by(
+    settings.apply_config(
         attrs.evolve(
             settings.config,
             issuers={one.name: one for one in issuers},
@@ -70,10 +70,10 @@ def configure(api: Api, **changes: Any) -> None:
     )
 
 
-def plugins(folder: Path) -> Common:
+def plugins(folder: Path) -> CommonConfig:
     quiet = plugin(folder, "true", "quiet", env={"IPAM_TOKEN": SECRET}, limits={"nofile": 64})
     refusing = plugin(folder, "exit 3", "refusing", type="hook", checksum="")
-    return Common(plugins=(quiet, refusing))
+    return CommonConfig(plugins=(quiet, refusing))
 
 
 async def test_an_administrator_sees_what_is_configured_by_name_and_place_and_no_value(tmp_path: Path) -> None:
@@ -134,8 +134,11 @@ async def test_it_says_what_each_issuer_proves_names_with_and_whether_that_can_w
 
 async def test_plugins_are_shown_with_their_checksum_their_lacks_and_their_last_run(tmp_path: Path) -> None:
     async with open_api(common=plugins(tmp_path)) as api:
-        known, said = api.services.plugins, Description(summary="our IPAM", required=("IPAM_TOKEN", "IPAM_URL"))
-        known.context.descriptions._known["quiet"] = known.context.settings.common.plugins[0], said
+        known, said = (
+            api.services.plugins,
+            DnsPluginDescription(summary="our IPAM", required=("IPAM_TOKEN", "IPAM_URL")),
+        )
+        known.context.descriptions._descriptions["quiet"] = known.context.settings.common.plugins[0], said
         admin = await administrator(api)
         assert "Has not run since this node started" in (await admin.get("dns")).id("plugins").text
         order = {"domain": "a.example", "issuer": "test"}
@@ -179,18 +182,18 @@ async def test_owners_see_what_they_may_name_without_variables_paths_and_other_o
 async def test_a_variable_that_other_programs_share_configures_no_provider() -> None:
     async with open_api() as api:
         settings = api.services.settings
-        assert [one for one in ("AWS_CA_BUNDLE", "AWS_REGION", "AWS_ACCESS_KEY_ID") if lets_in(one)] == [
+        assert [one for one in ("AWS_CA_BUNDLE", "AWS_REGION", "AWS_ACCESS_KEY_ID") if is_credential_variable(one)] == [
             "AWS_ACCESS_KEY_ID"
         ]
         environ = {"RFC2136_DNS_TIMEOUT": "10"}
-        settings.go_by(attrs.evolve(settings.config, environ=environ))
+        settings.apply_config(attrs.evolve(settings.config, environ=environ))
         admin = await administrator(api)
         page = await admin.get("dns")
         assert "No DNS provider credentials are set" in page.id("ready").text
         assert {page.id(name).text for name in ("credentials", "plugins", "changes")} == {""}
-        settings.go_by(attrs.evolve(settings.config, environ={**environ, "RFC2136_NAMESERVER": "x"}))
+        settings.apply_config(attrs.evolve(settings.config, environ={**environ, "RFC2136_NAMESERVER": "x"}))
         assert "rfc2136" in (await admin.get("dns")).id("ready").text
-        offered = (await api.services.request_choices.find(ALICE, any_owner=False)).providers
+        offered = (await api.services.request_choices.list_choices(ALICE, any_owner=False)).providers
         assert "rfc2136" in offered
         assert "cloudflare" not in offered
 
@@ -199,7 +202,7 @@ async def test_a_zone_is_tried_with_a_real_record_and_there_are_lines_to_copy_if
     async with open_audited() as api:
         settings = api.services.settings
         environ = {"RFC2136_NAMESERVER": "127.0.0.1:1", "RFC2136_TSIG_SECRET": SECRET}
-        settings.go_by(attrs.evolve(settings.config, environ=environ))
+        settings.apply_config(attrs.evolve(settings.config, environ=environ))
         admin = await administrator(api)
         form = (await admin.get("dns")).form("dns-test")
         page = await admin.submit(form, domain="https://www.shop.example/", provider="rfc2136")
@@ -208,11 +211,11 @@ async def test_a_zone_is_tried_with_a_real_record_and_there_are_lines_to_copy_if
         lines = page.id("lines").one("button")["data-copy"]
         (path := tmp_path / "config.yml").write_text(lines)
         with pytest.raises(ConfigInvalid) as objected:  # to all that is missing, but not to these lines
-            load(path, {})
-        assert not [one for one in objected.value.complaints if one.where.startswith("dns_credentials")]
+            load_config(path, {})
+        assert not [one for one in objected.value.validation_errors if one.where.startswith("dns_credentials")]
         assert yaml.safe_load(lines)["dns_credentials"]["shop.example"]["env"].keys() >= {"RFC2136_NAMESERVER"}
         assert page.form("dns-test").values["domain"] == "www.shop.example"
-        (noted,) = (await api.services.audit.search(AuditSearch(action="dns.test"), limit=10)).entries
+        (noted,) = (await api.services.audit.search(AuditSearchCriteria(action="dns.test"), limit=10)).entries
         assert (noted.object, noted.refused) == ("rfc2136:www.shop.example", True)
         assert "Failed" in (await admin.get("audit?action=dns.test")).root.one("tbody").text
         configure(api)
@@ -240,7 +243,7 @@ async def test_the_list_of_all_providers_can_be_searched(tmp_path: Path) -> None
 async def test_what_is_wrong_with_dns_stands_on_top_for_those_whose_it_is() -> None:
     async with open_api() as api:
         for one in (certificate("a.example", issuer="test"), certificate("b.example", issuer="test", owner="bob")):
-            api.world.state.publish(one)
+            api.world.state.publish_certificate(one)
         fail(api, "alice/test/c.example", "the zone is not ours", "unknown_zone")
         fail(api, "bob/test/d.example", "too many", "rate_limit")
         admin = await administrator(api)
@@ -260,10 +263,10 @@ def fail(api: Api, key: str, error: str, cause: str) -> None:
 async def test_records_are_counted_by_provider() -> None:
     async with open_api() as api:
         metrics = api.services.request_choices.dns.metrics
-        with metrics.change("pdns", "put"):
+        with metrics.measure_record_change("pdns", "put"):
             pass
         try:
-            with metrics.change("pdns", "remove"):
+            with metrics.measure_record_change("pdns", "remove"):
                 raise OSError
         except OSError:
             metrics.left_behind.labels("pdns").inc()

@@ -7,7 +7,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from cryptography.hazmat.primitives.serialization.pkcs12 import load_key_and_certificates
 
-from acme_manager.domain.audit import AuditSearch
+from acme_manager.domain.audit import AuditSearchCriteria
 from acme_manager.domain.token import Scope
 from tests.unit.api.test_audit import open_audited
 from tests.unit.api.world import Api, open_api
@@ -21,7 +21,7 @@ PASSWORD = " p w "  # with blanks, which are part of it
 
 
 async def downloads(api: Api) -> list[tuple[str, str, int]]:
-    found = await api.services.audit.search(AuditSearch(action="key.download"), limit=10)
+    found = await api.services.audit.search(AuditSearchCriteria(action="key.download"), limit=10)
     return [(one.actor, one.object, one.status) for one in found.entries]
 
 
@@ -39,8 +39,8 @@ async def test_pem_is_the_leaf_its_chain_or_both() -> None:
         assert found["leaf"].headers["Content-Disposition"] == 'attachment; filename="example.com.crt"'
         assert found["leaf"].headers["Cache-Control"] == "no-store"
         assert "PRIVATE" not in found["fullchain"].body
-        await api.services.fetches.look()
-        assert [one.by for one in api.services.fetches.of(stored.certificate.id)] == ["token t-alice-read"]
+        await api.services.fetches.flush()
+        assert [one.by for one in api.services.fetches.latest_fetches(stored.certificate.id)] == ["token t-alice-read"]
         assert (await reader.get(f"certificate-file?{QUERY}&part=key")).status == 400
         assert (await (await owner(api, Scope.UPDATE)).get(f"certificate-file?{QUERY}&part=leaf")).status == 403
         assert (await (await owner(api, username="bob")).get(f"certificate-file?{QUERY}&part=leaf")).status == 404

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from acme_manager.web.filters import lasting, relative
+from acme_manager.web.filters import format_duration_from_now, format_relative_time
 
 NOW = datetime(2026, 11, 24, 3, tzinfo=UTC)
 
@@ -25,10 +25,13 @@ def read(markup: str) -> str:
     ],
 )
 def test_an_instant_is_told_from_now_with_the_exact_one_on_hover(away: timedelta, instant: str, how_long: str) -> None:
-    for told, words in ((relative(NOW + away, NOW), instant), (lasting(NOW + away, NOW), how_long)):
+    for told, words in (
+        (format_relative_time(NOW + away, NOW), instant),
+        (format_duration_from_now(NOW + away, NOW), how_long),
+    ):
         assert read(told) == words
         assert f'title="{NOW + away:%Y-%m-%d %H:%M:%S} UTC"' in told
 
 
 def test_an_instant_that_is_none_is_a_dash() -> None:
-    assert relative(None, NOW) == lasting("", NOW) == "-"
+    assert format_relative_time(None, NOW) == format_duration_from_now("", NOW) == "-"

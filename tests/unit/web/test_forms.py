@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import trio.testing
 
-from acme_manager.domain.access import EVERYTHING
-from acme_manager.errors import Outdated
-from acme_manager.web.forms import Form, based_on, check_basis
+from acme_manager.domain.access import ALL_CERTIFICATES
+from acme_manager.errors import EditConflict
+from acme_manager.web.forms import Form, check_no_concurrent_edit, rebase_form
 from tests.unit.web.browser import administrator, owner
 from tests.unit.web.test_certificate_changes import EXAMPLE, form_on, with_one
 
@@ -25,13 +25,13 @@ async def test_the_second_of_two_edits_is_told_what_differs_and_goes_on_from_the
         assert page.status == 412
         assert "The record was changed after you opened it" in page.said
         assert "Additional domains (SANs): was www.example.com, is now www.example.com shop.example.com" in page.said
-        assert api.services.certificates.find(EXAMPLE).labels == "env=test"
+        assert api.services.certificates.get_metadata(EXAMPLE).labels == "env=test"
         again = page.form(UPDATE)
         assert (again.values["labels"], again.values["days"]) == ("env=prod", "30")
         assert again.values["san"] == "www.example.com\nshop.example.com"
         assert (await admin.submit(again)).status == 303
         await api.settle()
-        found = api.services.certificates.find(EXAMPLE)
+        found = api.services.certificates.get_metadata(EXAMPLE)
         assert (found.labels, found.san, found.days) == ("env=prod", "www.example.com,shop.example.com", 30)
 
 
@@ -61,23 +61,23 @@ async def test_who_confirms_a_removal_has_seen_what_is_removed() -> None:
             assert api.world.ca.revoked == []
         assert (await admin.submit(told.form("certificate-delete"), **values)).status == 303
         await trio.testing.wait_all_tasks_blocked()
-        assert api.services.certificates.list(EVERYTHING) == []
+        assert api.services.certificates.list(ALL_CERTIFICATES) == []
 
 
 def test_any_form_can_have_a_basis() -> None:
     old = Form({"scope": ("read", "create"), "domains": ("a.example",), "limit": ("",)})
-    shown = based_on(old, old, None)
-    check_basis(shown, old)
+    shown = rebase_form(old, old, None)
+    check_no_concurrent_edit(shown, old)
     new = Form({"scope": ("read",), "domains": ("a.example",), "limit": ("5",)})
     typed = Form({**shown.fields, "domains": ("b.example",)})
-    with pytest.raises(Outdated) as caught:
-        check_basis(typed, new)
+    with pytest.raises(EditConflict) as caught:
+        check_no_concurrent_edit(typed, new)
     assert [(one.field, one.before, one.now) for one in caught.value.changes] == [
         ("scope", "read, create", "read"),
         ("limit", "", "5"),
     ]
-    merged = based_on(typed, new, caught.value)
-    assert (merged.all("scope"), merged["domains"], merged["limit"]) == (("read",), "b.example", "5")
-    check_basis(merged, new)
+    merged = rebase_form(typed, new, caught.value)
+    assert (merged.get_values("scope"), merged["domains"], merged["limit"]) == (("read",), "b.example", "5")
+    check_no_concurrent_edit(merged, new)
     for nonsense in ("", "x", "[]", "3", '{"a": 5}', "[" * 5000):
-        check_basis(Form({"basis": (nonsense,)}), new)
+        check_no_concurrent_edit(Form({"basis": (nonsense,)}), new)

@@ -9,13 +9,13 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from acme_manager.agent.config.load import load_client
-from acme_manager.domain.access import EVERYTHING
-from acme_manager.domain.certificate import API, OWNER, Certificate, quoted
-from acme_manager.domain.chain import Link
-from acme_manager.domain.service_snippets import FOLDER
+from acme_manager.agent.config.load import load_agent_config
+from acme_manager.domain.access import ALL_CERTIFICATES
+from acme_manager.domain.certificate import API_CERTIFICATE_NAME, SERVER_OWNER, Certificate, encode_quoted_text
+from acme_manager.domain.chain import ChainCertificate
+from acme_manager.domain.service_snippets import AGENT_CERTIFICATE_FOLDER
 from acme_manager.domain.token import Scope
-from acme_manager.web.guides import Guide, ServerEndpoint, guides
+from acme_manager.web.guides import ServerEndpoint, SetupGuide, build_installation_guides
 from tests.parts.program import find_program
 from tests.unit.api.world import open_api
 from tests.unit.services.certificates.test_actions import csr_for
@@ -30,8 +30,12 @@ ODD = Certificate(owner="web", issuer="le", domain="example.com", name="no: 'a' 
 PIN = "sha256//5FLH+cLeZ36j+La8Gu0zaHLX3t1hgj3Lu/g8Jz2L4j4="
 
 
-def guide(certificate: Certificate, name: str) -> Guide:
-    return next(one for one in guides(certificate, ServerEndpoint("https://acme.test", PIN)) if one.name == name)
+def guide(certificate: Certificate, name: str) -> SetupGuide:
+    return next(
+        one
+        for one in build_installation_guides(certificate, ServerEndpoint("https://acme.test", PIN))
+        if one.name == name
+    )
 
 
 def copied(page: Page) -> str:
@@ -47,7 +51,7 @@ def test_the_agent_reads_its_configuration_and_web_servers_get_paths_without_sur
     _, config, settings, commands, lines = guide(certificate, "nginx").steps
     path = tmp_path / "client-config.yml"
     path.write_text(config.text)
-    loaded = load_client(path, {}, pull=True)
+    loaded = load_agent_config(path, {}, pull=True)
     assert not loaded.warnings
     (one,) = loaded.config.certificates
     assert (one.domain, one.issuer, one.name) == (certificate.domain, certificate.issuer, certificate.name)
@@ -63,14 +67,14 @@ def test_the_agent_reads_its_configuration_and_web_servers_get_paths_without_sur
 
 
 def test_a_key_on_its_host_stays_there_and_there_are_no_lines_for_what_no_agent_installs() -> None:
-    own = replace(PLAIN, quoted_csr=quoted("x"))
-    assert [one.name for one in guides(own, ServerEndpoint("https://acme.test"))] == [
+    own = replace(PLAIN, quoted_csr=encode_quoted_text("x"))
+    assert [one.name for one in build_installation_guides(own, ServerEndpoint("https://acme.test"))] == [
         "With curl, for anything else",
         "Windows, IIS",
     ]
-    assert "private_key" not in str(guides(own, ServerEndpoint("https://acme.test")))
-    for others in ({"acme_account": "a"}, {"owner": OWNER, "name": API}):
-        assert not guides(replace(PLAIN, **others), ServerEndpoint("https://acme.test"))
+    assert "private_key" not in str(build_installation_guides(own, ServerEndpoint("https://acme.test")))
+    for others in ({"acme_account": "a"}, {"owner": SERVER_OWNER, "name": API_CERTIFICATE_NAME}):
+        assert not build_installation_guides(replace(PLAIN, **others), ServerEndpoint("https://acme.test"))
 
 
 async def test_an_administrator_gets_from_a_certificate_to_finished_lines_with_a_token_for_its_owner() -> None:
@@ -107,7 +111,10 @@ async def test_who_can_not_read_a_certificate_gets_no_lines() -> None:
 
 
 def test_recipes_have_the_client_certificate_if_the_server_requires_one() -> None:
-    recipes = {recipe.name: recipe for recipe in guides(PLAIN, ServerEndpoint("https://acme.test", PIN, True))}
+    recipes = {
+        recipe.name: recipe
+        for recipe in build_installation_guides(PLAIN, ServerEndpoint("https://acme.test", PIN, True))
+    }
     assert "-client.tls-cert-file=/etc/acme-manager/client.crt -client.tls-key-file=" in recipes["nginx"].steps[2].text
     assert "--cert /etc/acme-manager/client.crt --key " in recipes["With curl, for anything else"].steps[1].text
 
@@ -117,18 +124,18 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
 ) -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
-        certificate = api.services.certificates.list(EVERYTHING)[0]
-        leaf = replace((await api.services.certificates.chain(certificate.id))[0], usages=("client auth",))
+        certificate = api.services.certificates.list(ALL_CERTIFICATES)[0]
+        leaf = replace((await api.services.certificates.get_chain(certificate.id))[0], usages=("client auth",))
 
-        async def chain(*_: object) -> list[Link]:
+        async def chain(*_: object) -> list[ChainCertificate]:
             return [leaf]
 
-        monkeypatch.setattr(type(api.services.certificates), "chain", chain)
+        monkeypatch.setattr(type(api.services.certificates), "get_chain", chain)
         recipes = copied(await (await administrator(api)).get(PAGE))
-        assert f"curl --cert {FOLDER}test/example.com.fullchain.pem" in recipes
+        assert f"curl --cert {AGENT_CERTIFICATE_FOLDER}test/example.com.fullchain.pem" in recipes
         assert "proxy_ssl_certificate_key" in recipes
         assert "listen 443" not in recipes
-        code, _ = await api.services.host_codes.make(certificate)
+        code, _ = await api.services.host_codes.create_enrollment_code(certificate)
         assert "web_server=none\n" in await (await api.client.get(f"/install/{code.text}")).get_data(as_text=True)
 
 

@@ -12,14 +12,14 @@ from shutil import which
 
 import pytest
 
-from acme_manager.api.tls import Tls
-from acme_manager.build import AgentPackages
+from acme_manager.api.tls import ServerTlsManager
+from acme_manager.build import AgentPackageRepository
 from acme_manager.config.model import Flags, TlsConfig
-from acme_manager.domain.access import EVERYTHING
+from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.host_report import Installed, Report, Served
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.server_identity import ServerIdentity
-from acme_manager.web.page import TLS
+from acme_manager.web.page import TLS_EXTENSION
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import ALICE, MovableClock, wish
 from tests.unit.web.browser import Page, administrator, owner
@@ -89,7 +89,7 @@ def test_a_system_without_packages_is_told_about_acme_clients(tmp_path: Path) ->
 
 
 async def test_the_script_of_a_line_has_its_code_and_no_log_does(capsys: pytest.CaptureFixture[str]) -> None:
-    async with open_api(replaced={"agent_packages": AgentPackages("/nowhere")}) as api:
+    async with open_api(replaced={"agent_packages": AgentPackageRepository("/nowhere")}) as api:
         await api.world.certificates.request(ALICE, wish())
         page, line = await page_with_line(api)
         assert "only on hosts that already have the agent" in page.said
@@ -124,11 +124,13 @@ async def test_the_line_for_scripts_waits_for_the_network_and_fails_without_an_a
 
 
 async def test_curl_gets_the_servers_key_if_no_proxy_is_in_between_and_nobody_a_line_without_tls() -> None:
-    async with open_api(replaced={"agent_packages": AgentPackages("")}) as api:
+    async with open_api(replaced={"agent_packages": AgentPackageRepository("")}) as api:
         await api.world.certificates.request(ALICE, wish())
-        tls = api.app.extensions[TLS] = Tls(Flags(), TlsConfig(secret=b"s" * 32))
+        tls = api.app.extensions[TLS_EXTENSION] = ServerTlsManager(Flags(), TlsConfig(secret=b"s" * 32))
         assert tls.identity
-        code, _ = await api.services.host_codes.make(api.services.host_codes.offered(EVERYTHING, 1)[0])
+        code, _ = await api.services.host_codes.create_enrollment_code(
+            api.services.host_codes.list_installable_certificates(ALL_CERTIFICATES, 1)[0]
+        )
         for scheme, headers, text in (
             ("https", {}, f"pin={tls.identity.pin}\n"),
             ("https", {"X-Forwarded-Proto": "https"}, "pin=''\n"),
@@ -146,18 +148,20 @@ async def test_the_open_page_says_how_far_each_host_is_and_what_is_in_the_way() 
     clock = MovableClock()
     async with open_api(clock=clock) as api:
         await api.world.certificates.request(ALICE, wish())
-        (found,) = api.services.host_codes.offered(EVERYTHING, 1)
+        (found,) = api.services.host_codes.list_installable_certificates(ALL_CERTIFICATES, 1)
 
-        def reports(host: str, served: Served | None, fingerprint: str = found.fingerprint) -> None:
-            one = Installed(issuer="test", domain="example.com", fingerprint=fingerprint, check="a:443", served=served)
-            api.services.reports.take("alice", Report(host=host, certificates=(one,)))
+        def reports(host: str, served: ServedCertificateProbe | None, fingerprint: str = found.fingerprint) -> None:
+            one = InstalledCertificate(
+                issuer="test", domain="example.com", fingerprint=fingerprint, check="a:443", served=served
+            )
+            api.services.reports.accept_report("alice", AgentHostReport(host=host, certificates=(one,)))
 
         page, _ = await page_with_line(api)
         assert "No hosts yet" in page.id("arrivals").text
-        code, _ = await api.services.host_codes.make(found)
+        code, _ = await api.services.host_codes.create_enrollment_code(found)
         await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": "new"})
-        reports("good", Served(ok=True))
-        reports("bad", Served(why="a:443: connection refused"))
+        reports("good", ServedCertificateProbe(ok=True))
+        reports("bad", ServedCertificateProbe(why="a:443: connection refused"))
         reports("old", None, "other")
         admin = await administrator(api)
         arrivals = (await admin.get(PAGE)).id("arrivals").text
@@ -170,7 +174,7 @@ async def test_the_open_page_says_how_far_each_host_is_and_what_is_in_the_way() 
         assert "good last seen 3 days ago: installed · serving on :443 If this persists" in arrivals
         assert "old last seen 3 days ago: outdated, fetching" in arrivals
         clock.at += timedelta(days=5)
-        api.services.reports.notice_silence()
+        api.services.reports.mark_offline_hosts()
         arrivals = (await (await administrator(api)).get(PAGE)).id("arrivals").text
         assert ("new" in arrivals, "serving" in arrivals) == (True, False)
 
@@ -195,12 +199,16 @@ async def test_the_open_page_says_what_is_in_the_way_until_the_code_is_used() ->
 async def test_only_administrators_let_hosts_in_and_choose_among_what_the_server_has_keys_for() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
-        api.world.state.publish(Certificate(owner="alice", issuer="test", domain="b.test", acme_account="a"))
+        api.world.state.publish_certificate(
+            Certificate(owner="alice", issuer="test", domain="b.test", acme_account="a")
+        )
         admin = await administrator(api)
         options = (await admin.get("host-add")).root.all("option")
         assert [one["value"] for one in options] == [KEY]
         for number in range(500):
-            api.world.state.publish(Certificate(owner=f"o{number % 7}", issuer="test", domain=f"{number}.test"))
+            api.world.state.publish_certificate(
+                Certificate(owner=f"o{number % 7}", issuer="test", domain=f"{number}.test")
+            )
         page = await admin.get("host-add")
         names = [one.text for one in page.root.all("option")]
         assert names == sorted(names)
@@ -210,10 +218,14 @@ async def test_only_administrators_let_hosts_in_and_choose_among_what_the_server
 
 
 async def test_install_command_passes_a_client_certificate_if_the_server_requires_one(tmp_path: Path) -> None:
-    (tmp_path / "clients.pem").write_text(ServerIdentity(b"clients").chain(["ca.test"], MovableClock().now()))
-    async with open_api(replaced={"agent_packages": AgentPackages("/nowhere")}) as api:
+    (tmp_path / "clients.pem").write_text(
+        ServerIdentity(b"clients").build_certificate_chain(["ca.test"], MovableClock().now())
+    )
+    async with open_api(replaced={"agent_packages": AgentPackageRepository("/nowhere")}) as api:
         await api.world.certificates.request(ALICE, wish())
-        api.app.extensions[TLS] = Tls(Flags(), TlsConfig(secret=b"s" * 32, client_ca_file=tmp_path / "clients.pem"))
+        api.app.extensions[TLS_EXTENSION] = ServerTlsManager(
+            Flags(), TlsConfig(secret=b"s" * 32, client_ca_file=tmp_path / "clients.pem")
+        )
         page, line = await page_with_line(api)
         assert "This server requires a client certificate" in page.id("line").text
         assert " --cert /etc/acme-manager/client.crt --key /etc/acme-manager/client.key " in line

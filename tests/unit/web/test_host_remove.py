@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from acme_manager.domain.access import EVERYTHING
-from acme_manager.domain.host_report import Report
+from acme_manager.domain.access import ALL_CERTIFICATES
+from acme_manager.domain.host_report import AgentHostReport
 from acme_manager.domain.token import Scope
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import ADMIN, Api, open_api
@@ -15,12 +15,16 @@ from tests.unit.web.browser import Element, Page, administrator
 
 async def let_in(api: Api, domain: str, host: str, *, reports: bool = True) -> dict[str, str]:
     """Have a machine use a code, fetch its certificate, and report."""
-    (found,) = [one for one in api.services.host_codes.offered(EVERYTHING, 9) if one.domain == domain]
-    code, _ = await api.services.host_codes.make(found)
+    (found,) = [
+        one
+        for one in api.services.host_codes.list_installable_certificates(ALL_CERTIFICATES, 9)
+        if one.domain == domain
+    ]
+    code, _ = await api.services.host_codes.create_enrollment_code(found)
     joined = await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": host})
     headers = {"Authorization": f"Bearer {(await joined.get_json())['token']}"}
     await api.client.get(f"/api/v1/certificate/test/{domain}", headers=headers)
-    await api.services.fetches.look()
+    await api.services.fetches.flush()
     if reports:
         installed: dict[str, Any] = {"issuer": "test", "domain": domain, "fingerprint": found.fingerprint}
         told = {"host": host, "version": "1", "certificates": [installed]}
@@ -91,7 +95,7 @@ async def test_a_host_whose_report_an_earlier_release_has_taken_is_found_by_its_
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         host = await let_in(api, "example.com", "web-1", reports=False)
-        api.services.reports.take("alice", Report(host="web-1"))
+        api.services.reports.accept_report("alice", AgentHostReport(host="web-1"))
         admin = await administrator(api)
         page = await admin.get("hosts")
         assert not page.root.all(id="unheard")
@@ -104,8 +108,8 @@ async def test_a_host_whose_report_an_earlier_release_has_taken_is_found_by_its_
 async def test_a_leaked_key_is_replaced_and_who_should_not_read_the_new_one_ends_in_the_same_step() -> None:
     async with open_api() as api, audited(api):
         await api.world.certificates.request(ALICE, wish())
-        (found,) = api.services.host_codes.offered(EVERYTHING, 1)
-        code, _ = await api.services.host_codes.make(found)
+        (found,) = api.services.host_codes.list_installable_certificates(ALL_CERTIFICATES, 1)
+        code, _ = await api.services.host_codes.create_enrollment_code(found)
         joined = await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": "stranger"})
         stranger = {"Authorization": f"Bearer {(await joined.get_json())['token']}"}
         script = await (await api.client.get(f"/install/{code.text}")).get_data(as_text=True)

@@ -6,7 +6,7 @@ import json
 from contextlib import suppress
 from typing import Any
 
-from acme_manager.dns.plugin import Description
+from acme_manager.dns.plugin import DnsPluginDescription
 from acme_manager.domain.token import Scope
 from acme_manager.errors import IssuerUnavailable, StorageUnavailable
 from tests.fakes.single_node import SingleNode
@@ -23,9 +23,9 @@ EVE = Things("eve<zqtag onclick=alert(1)>\"'", "zq", HARM)
 class Odd(SingleNode):
     """A cluster with a member whose name means harm, too."""
 
-    def members(self) -> Any:
+    def describe_members(self) -> Any:
         return [
-            *super().members(),
+            *super().describe_members(),
             {"name": f"zqmember{HARM}", "state": f"zqstate{HARM}", "address": f"zqaddress{HARM}"},
         ]
 
@@ -33,13 +33,16 @@ class Odd(SingleNode):
 def plant_more(api: Api) -> None:
     """What is said to the node itself."""
     known = api.services
-    known.issuer_findings.note("test", IssuerUnavailable(f"zqdirectory{HARM}"))
-    with suppress(StorageUnavailable), known.worker_runs.noted(f"zqworker{HARM}", 60.0):
+    known.issuer_findings.record_check("test", IssuerUnavailable(f"zqdirectory{HARM}"))
+    with suppress(StorageUnavailable), known.worker_runs.record_run(f"zqworker{HARM}", 60.0):
         raise StorageUnavailable(f"zqround{HARM}")
     known.health.latest = {"storage": f"zqstorage{HARM}"}
     for plugin in known.settings.common.plugins:
-        known.plugins.context.descriptions._known[plugin.name] = plugin, Description(summary=f"zqsummary{HARM}")
-    known.settings.refused = f"zqrefused{HARM}"
+        known.plugins.context.descriptions._descriptions[plugin.name] = (
+            plugin,
+            DnsPluginDescription(summary=f"zqsummary{HARM}"),
+        )
+    known.settings.reload_error = f"zqrefused{HARM}"
 
 
 def check(page: Page) -> set[str]:
@@ -85,7 +88,7 @@ async def test_what_a_caller_says_of_itself_is_text_too() -> None:
         answered = await api.client.get(path, headers=headers)
         assert answered.status_code == 200
         assert "<" not in answered.headers["X-Request-ID"]
-        await api.services.fetches.look()
+        await api.services.fetches.flush()
         for address in (
             "audit?q=zqforward",
             f"certificate?owner={EVE.owner}&issuer=test&domain={EVE.domain('issued')}",

@@ -5,8 +5,13 @@ from typing import Any
 
 import attrs
 
-from acme_manager.domain.host_report import Foreign, Installed, Report, Served
-from acme_manager.domain.times import rfc3339
+from acme_manager.domain.host_report import (
+    AgentHostReport,
+    InstalledCertificate,
+    ServedCertificateProbe,
+    UnmanagedCertificate,
+)
+from acme_manager.domain.times import format_rfc3339
 from acme_manager.domain.token import Scope
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
@@ -14,12 +19,12 @@ from tests.unit.services.world import NOW, MovableClock
 from tests.unit.web.browser import Form, Page, administrator, owner
 
 
-def report(api: Api, who: str, host: str, *installed: Installed) -> None:
-    api.services.reports.take(who, Report(host=host, version="1.2.3", certificates=installed))
+def report(api: Api, who: str, host: str, *installed: InstalledCertificate) -> None:
+    api.services.reports.accept_report(who, AgentHostReport(host=host, version="1.2.3", certificates=installed))
 
 
-def has(domain: str, **facts: Any) -> Installed:
-    return Installed(issuer="le", domain=domain, **{"fingerprint": f"of {domain}", **facts})
+def has(domain: str, **facts: Any) -> InstalledCertificate:
+    return InstalledCertificate(issuer="le", domain=domain, **{"fingerprint": f"of {domain}", **facts})
 
 
 def rows(page: Page) -> dict[str, str]:
@@ -29,9 +34,15 @@ def rows(page: Page) -> dict[str, str]:
 async def test_it_lists_what_hosts_have_problems_first_and_finds_them_by_all_that_they_show() -> None:
     async with open_api() as api:
         for one in ("a.example", "b.example"):
-            api.world.state.publish(certificate(one))
+            api.world.state.publish_certificate(certificate(one))
         report(api, "alice", "calm", has("a.example"), has("b.example"))
-        report(api, "alice", "lb-1", has("a.example"), has("b.example", served=Served(why="shows 01", serial="1")))
+        report(
+            api,
+            "alice",
+            "lb-1",
+            has("a.example"),
+            has("b.example", served=ServedCertificateProbe(why="shows 01", serial="1")),
+        )
         report(api, "bob", "mail")
         admin = await administrator(api)
         found = rows(await admin.get("hosts"))
@@ -60,8 +71,8 @@ async def test_it_lists_what_hosts_have_problems_first_and_finds_them_by_all_tha
 async def test_a_host_with_old_certificates_says_until_when_they_are_valid_and_which_command_helps() -> None:
     async with open_api() as api:
         for name, days in (("a.example", -1), ("b.example", 9)):
-            api.world.state.publish(certificate(name, age=30))
-            old = Served(serial="1", not_after=rfc3339(NOW + timedelta(days=days)))
+            api.world.state.publish_certificate(certificate(name, age=30))
+            old = ServedCertificateProbe(serial="1", not_after=format_rfc3339(NOW + timedelta(days=days)))
             report(api, "alice", f"host-of-{name}", has(name, fingerprint="before", served=old))
         page = await (await administrator(api)).get("hosts")
         found = rows(page)
@@ -74,10 +85,10 @@ async def test_a_host_with_old_certificates_says_until_when_they_are_valid_and_w
 
 async def test_it_shows_what_services_have_beside_our_certificates() -> None:
     async with open_api() as api:
-        other = Foreign(
+        other = UnmanagedCertificate(
             names="<old>.example", serial="1f", not_after="2026-12-27T00:00:00Z", service="nginx, port 4430"
         )
-        api.services.reports.take("alice", Report(host="web1", foreign=(other,)))
+        api.services.reports.accept_report("alice", AgentHostReport(host="web1", foreign=(other,)))
         found = rows(await (await administrator(api)).get("hosts"))
         assert "1 unmanaged certificate <old>.example nginx, port 4430, expires" in found["web1"]
 
@@ -88,19 +99,19 @@ async def test_a_host_stays_until_somebody_who_may_dismisses_it() -> None:
         for host in ("web-0", "web-1", "web-2"):
             report(api, "alice", host)
         agents = has("a.example"), has("b.example")  # of one host, each with a certificate
-        take = api.services.reports.take
-        take("alice", Report(host="two", certificates=agents[:1]), sees=agents[0].__eq__)
+        take = api.services.reports.accept_report
+        take("alice", AgentHostReport(host="two", certificates=agents[:1]), can_see=agents[0].__eq__)
         clock.at += timedelta(days=8)
-        api.services.reports.notice_silence()
-        take("alice", Report(host="two", certificates=agents[1:]), sees=agents[1].__eq__)
+        api.services.reports.mark_offline_hosts()
+        take("alice", AgentHostReport(host="two", certificates=agents[1:]), can_see=agents[1].__eq__)
         report(api, "alice", "web-3")
         reader = await (await owner(api, Scope.READ)).get("hosts")
         assert list(rows(reader)) == ["two", "web-0", "web-1", "web-2", "web-3"]
         assert not reader.has_form("hosts-dismiss")
         alice = await owner(api, Scope.UPDATE)
-        api.services.reports.take("alice", Report(host="web-4"), sender="revoked")
+        api.services.reports.accept_report("alice", AgentHostReport(host="web-4"), sender="revoked")
         assert (await alice.get("hosts?q=web-4")).has_form("hosts-dismiss")
-        api.services.reports.dismiss("alice/web-4")
+        api.services.reports.remove_host("alice/web-4")
         assert not (await alice.get("hosts?q=web-3")).id("host-list").all("form", action="hosts-dismiss")
         form = Form.read((await alice.get("hosts?q=web-1")).id("host-list").one("form", action="hosts-dismiss"))
         refused = await alice.submit(form, host="web-3")  # which reports
@@ -119,12 +130,14 @@ async def test_agents_hear_for_a_while_that_somebody_who_may_wants_another_deliv
             headers = api.token(*scopes, **facts)
             return (await (await api.client.get("/api/v1/events", headers=headers)).get_json()).get("redeliver")
 
-        api.world.state.publish(certificate("a.example"))
+        api.world.state.publish_certificate(certificate("a.example"))
         old = has("a.example", fingerprint="before")
         report(api, "alice", "web-1", old)
         for why in ("refused", "refused again"):  # the second report comes before the agent has heard
-            fw = Report(host="fw", redelivers=True, certificates=(attrs.evolve(old, served=Served(why=why)),))
-            api.services.reports.take("alice", fw)
+            fw = AgentHostReport(
+                host="fw", redelivers=True, certificates=(attrs.evolve(old, served=ServedCertificateProbe(why=why)),)
+            )
+            api.services.reports.accept_report("alice", fw)
             if why == "refused":
                 assert not (await (await owner(api, Scope.READ)).get("hosts")).has_form("hosts-redeliver")
                 alice = await owner(api, Scope.UPDATE)

@@ -7,8 +7,8 @@ from datetime import timedelta
 import pytest
 
 from acme_manager.domain.renewal_plan import RenewalState
-from acme_manager.domain.times import format_time
-from acme_manager.web.insights import Fleet, png
+from acme_manager.domain.times import format_go_time
+from acme_manager.web.insights import HeatmapLayout, encode_heatmap_png
 from tests.unit.api.world import open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import NOW
@@ -24,7 +24,7 @@ def cells(picture: bytes, total: int) -> list[int]:
     start = picture.index(b"IDAT")
     data = zlib.decompress(picture[start + 4 : start + 4 + struct.unpack(">I", picture[start - 4 : start])[0]])
     lines = [data[row * (width + 1) + 1 : (row + 1) * (width + 1)] for row in range(height)]
-    shape = Fleet(total)
+    shape = HeatmapLayout(total)
     size = height // shape.rows
     half = size // 2
     return [lines[one % shape.rows * size + half][one // shape.rows * size + half] for one in range(total)]
@@ -33,17 +33,17 @@ def cells(picture: bytes, total: int) -> list[int]:
 @pytest.mark.parametrize("total", [1, 2, 30, 1999, 2000, 100_000])
 def test_every_certificate_has_a_cell_and_the_picture_stays_light(total: int) -> None:
     colours = [number * 7 % 4 for number in range(total)]
-    picture = png(bytes(colours), Fleet(total))
+    picture = encode_heatmap_png(bytes(colours), HeatmapLayout(total))
     assert cells(picture, total) == colours
-    assert len(png(bytes([GOOD]) * total, Fleet(total))) < 2000
+    assert len(encode_heatmap_png(bytes([GOOD]) * total, HeatmapLayout(total))) < 2000
 
 
 async def test_it_shows_who_expires_first_and_what_is_planned() -> None:
     async with open_api() as api:
         for age, name in ((60, "c.example"), (50, "a.example"), (40, "b.example")):
-            due = format_time(NOW + timedelta(days=65 - age))
-            api.world.state.publish(certificate(name, issuer="test", age=age, renewal_date=due))
-        api.world.state.publish_renewal(
+            due = format_go_time(NOW + timedelta(days=65 - age))
+            api.world.state.publish_certificate(certificate(name, issuer="test", age=age, renewal_date=due))
+        api.world.state.publish_renewal_state(
             "alice/test/a.example", RenewalState(leaf="of a.example", failures=2, error="no", cause="dns")
         )
         admin = await administrator(api)

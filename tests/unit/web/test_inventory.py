@@ -6,7 +6,7 @@ import csv
 from collections.abc import Iterator
 
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.host_report import Installed, Report
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.web.browser import Browser, Page, administrator, owner
@@ -21,12 +21,12 @@ MANY = (
 
 def keep(api: Api, *certificates: Certificate) -> None:
     for one in certificates:
-        api.world.state.publish(one)
-    api.services.reports.take("alice", Report(host="web-1", certificates=(installed("a.example"),)))
+        api.world.state.publish_certificate(one)
+    api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(installed("a.example"),)))
 
 
-def installed(domain: str) -> Installed:
-    return Installed(issuer="test", domain=domain, fingerprint=f"of {domain}")
+def installed(domain: str) -> InstalledCertificate:
+    return InstalledCertificate(issuer="test", domain=domain, fingerprint=f"of {domain}")
 
 
 def figures(page: Page) -> Iterator[tuple[str, int]]:

@@ -6,9 +6,9 @@ import attrs
 
 from acme_manager.config.model import VAULT_PKI
 from acme_manager.config.ui import UiConfig
-from acme_manager.domain.budget import WantedOrder
+from acme_manager.domain.budget import PlannedOrder
 from acme_manager.domain.names import parse_identifier
-from acme_manager.errors import DirectoryUnavailable, IssuerRateLimited, Problem
+from acme_manager.errors import AcmeDirectoryUnavailable, AcmeProblemDocument, IssuerRateLimited
 from acme_manager.services.settings import Settings
 from tests.fakes.ca import MemoryCa
 from tests.unit.access.private_cas import RecordingPrivateCas
@@ -30,8 +30,8 @@ def card(page: Page, name: str) -> Element:
 
 async def test_it_says_how_each_issuer_is_and_what_it_offers() -> None:
     async with open_api() as api:
-        api.world.state.publish(certificate("a.example", issuer="test"))
-        api.world.findings.note("test", None)
+        api.world.state.publish_certificate(certificate("a.example", issuer="test"))
+        api.world.findings.record_check("test", None)
         page = await (await administrator(api)).get("issuers")
         bare, test = card(page, "bare"), card(page, "test")
         assert "Not checked yet" in bare.text
@@ -46,7 +46,7 @@ async def test_the_root_of_a_ca_of_the_house_is_there_as_a_file() -> None:
         config, admin = settings_of(api).config, await administrator(api)
         assert "Root certificate" not in card(await admin.get("issuers"), "test").text
         house = attrs.evolve(config.issuers["test"], type=VAULT_PKI)
-        settings_of(api).go_by(attrs.evolve(config, issuers={"test": house}))
+        settings_of(api).apply_config(attrs.evolve(config, issuers={"test": house}))
         vars(api.services)["private_cas"] = RecordingPrivateCas(api.world.cluster)
         (link,) = [
             one for one in card(await admin.get("issuers"), "test").all("a") if one.text == "Download root certificate"
@@ -56,12 +56,12 @@ async def test_the_root_of_a_ca_of_the_house_is_there_as_a_file() -> None:
 
 async def test_what_is_wrong_is_told_with_what_stands_in_meanwhile() -> None:
     async with open_api(fallback={"spare": MemoryCa()}) as api:
-        api.world.findings.note("test", None)
-        api.world.findings.note("test", DirectoryUnavailable("no such host"))
+        api.world.findings.record_check("test", None)
+        api.world.findings.record_check("test", AcmeDirectoryUnavailable("no such host"))
         test = card(await (await administrator(api)).get("issuers"), "test")
         for words in ("Unavailable", "no such host", "The CA was last healthy", "can fail over to: spare"):
             assert words in test.text
-        api.world.findings.note("test", None, withdrawn={"tlsclient": 2})
+        api.world.findings.record_check("test", None, withdrawn={"tlsclient": 2})
         test = card(await (await administrator(api)).get("issuers"), "test")
         assert "no longer offers the profile 'tlsclient': 2 certificates can't be renewed" in test.text
 
@@ -69,11 +69,13 @@ async def test_what_is_wrong_is_told_with_what_stands_in_meanwhile() -> None:
 async def test_room_and_pauses_are_shown_with_when_there_is_more() -> None:
     async with open_api() as api:
         with_limits(settings_of(api), "letsencrypt")
-        www = WantedOrder(identifiers=(parse_identifier("www.example.com"),))
+        www = PlannedOrder(identifiers=(parse_identifier("www.example.com"),))
         for _ in range(4):
-            api.world.budgets.admit("test", www)
-        refusal = IssuerRateLimited("too many", Problem("urn:ietf:params:acme:error:rateLimited", "too many"), 600.0)
-        api.world.budgets.refused("test", [parse_identifier("b.example.com")], refusal)
+            api.world.budgets.admit_order("test", www)
+        refusal = IssuerRateLimited(
+            "too many", AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", "too many"), 600.0
+        )
+        api.world.budgets.record_failure("test", [parse_identifier("b.example.com")], refusal)
         admin = await administrator(api)
         test = card(await admin.get("issuers"), "test")
         for words in (
@@ -95,7 +97,7 @@ async def test_room_and_pauses_are_shown_with_when_there_is_more() -> None:
 
 async def test_a_token_sees_the_issuers_that_it_may_use_and_counts_its_own() -> None:
     async with open_api() as api:
-        api.world.state.publish(certificate("a.example", issuer="test"))
+        api.world.state.publish_certificate(certificate("a.example", issuer="test"))
         for issuers, seen in (((), ["bare", "test"]), (("te*",), ["test"]), (("nothing",), [])):
             bob = await owner(api, username=f"bob{len(seen)}", issuers=issuers)
             page = await bob.get("issuers")
@@ -104,14 +106,14 @@ async def test_a_token_sees_the_issuers_that_it_may_use_and_counts_its_own() -> 
             assert "1 certificate" not in page.text
         assert "You may not request certificates from any issuer" in page.text
         settings = api.services.settings
-        settings.go_by(attrs.evolve(settings.config, ui=UiConfig(public_read=True)))
+        settings.apply_config(attrs.evolve(settings.config, ui=UiConfig(public_read=True)))
         assert "1 certificate" in card(await Browser(api).get("issuers"), "test").text
 
 
 async def test_without_any_it_says_where_to_begin() -> None:
     async with open_api() as api:
         settings = api.services.settings
-        settings.go_by(attrs.evolve(settings.config, issuers={}))
+        settings.apply_config(attrs.evolve(settings.config, issuers={}))
         page = await (await administrator(api)).get("issuers")
         assert "No issuers" in page.text
         assert "config.yml" in page.text

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import attrs
 
-from acme_manager.config.model import Common
+from acme_manager.config.model import CommonConfig
 from acme_manager.domain.certificate import Certificate
-from acme_manager.ports.issuance import Step
+from acme_manager.ports.issuance import IssuanceStep
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import ALICE
 from tests.unit.web.browser import Browser, administrator, owner
 from tests.unit.web.test_login import configure
 
-LIMITED = Common(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=2)
+LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=2)
 
 
 def order(api: Api, owner: str, domain: str, times: int = 1) -> None:
     wanted = Certificate(owner=owner, issuer="test", domain=domain)
     for _ in range(times):
-        with api.world.rate_limits.counted(attrs.evolve(ALICE, username=owner), wanted):
-            api.world.progress.publish(wanted.id, Step.PRESENTED)
+        with api.world.rate_limits.counting_order(attrs.evolve(ALICE, username=owner), wanted):
+            api.world.progress.publish_step(wanted.id, IssuanceStep.PRESENTED)
 
 
 async def test_the_fullest_window_comes_first_and_says_when_it_is_free_again() -> None:

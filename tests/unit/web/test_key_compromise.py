@@ -2,10 +2,10 @@
 
 import pytest
 
-from acme_manager.config.model import Common
+from acme_manager.config.model import CommonConfig
 from acme_manager.domain import formats
-from acme_manager.domain.bulk_operation import OperationKind
-from acme_manager.domain.request import Reason
+from acme_manager.domain.bulk_operation import BulkOperationKind
+from acme_manager.domain.request import RevocationReason
 from acme_manager.domain.token import Scope
 from acme_manager.services.bulk_operations.key_compromise import MAX_KEY_REPLACEMENTS_PER_DAY
 from tests.integration.site import csr_for
@@ -14,7 +14,7 @@ from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import ALICE, token_wish, wish
 from tests.unit.web.browser import administrator, owner
 
-LIMITED = Common(rate_limit_enabled=True, rate_limit_window=2880, rate_limit_max_requests=1)
+LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=2880, rate_limit_max_requests=1)
 CERTIFICATE = {"issuer": "test", "domain": "example.com"}
 QUERY = "owner=alice&issuer=test&domain=example.com"
 REPLACE_KEY = "/api/v1/certificate/replace-key"
@@ -49,8 +49,11 @@ async def test_the_rate_limit_is_shown_in_minutes_and_does_not_block_a_key_repla
         form = (await browser.get(f"certificate-replace-key?{QUERY}")).form("certificate-replace-key")
         for _ in range(2):
             assert "said=replacing-key" in (await browser.submit(form)).goes_to
-        [operation] = api.services.operations.list()
-        assert (operation.reason, operation.selector.keys) == (Reason.keyCompromise, ("alice/test/example.com",))
+        [operation] = api.services.operations.list_operations()
+        assert (operation.reason, operation.selector.keys) == (
+            RevocationReason.keyCompromise,
+            ("alice/test/example.com",),
+        )
         assert await send(api, "PUT", api.token(), csr=leaked, days=30) == 400
         assert await send(api, "PUT", api.token(), csr=csr_for("example.com")) == 200
         assert len(api.world.ca.revoked) == 1
@@ -89,9 +92,9 @@ async def test_a_token_replaces_only_keys_within_its_rights_and_only_a_few_times
         assert await replace(api.token(), end_tokens=["t"]) == 400
         assert await replace(api.token(), reason="certificateHold") == 400
         with monkeypatch.context() as older:
-            older.setattr(api.world.cluster, "format", lambda: formats.KEY_REPLACEMENTS - 1)
+            older.setattr(api.world.cluster, "get_data_format", lambda: formats.KEY_REPLACEMENTS - 1)
             assert await replace(api.token(), reason="superseded") == 409
-        assert api.services.operations.list() == []
+        assert api.services.operations.list_operations() == []
 
         for _ in range(MAX_KEY_REPLACEMENTS_PER_DAY):
             assert await replace(api.token()) == 202
@@ -135,7 +138,7 @@ async def test_the_revoke_dialog_says_what_each_agent_does_and_can_revoke_its_to
         form = page.form("certificate-revoke")
         await admin.submit(form, reason="cessationOfOperation", confirm="example.com", end_tokens=shared.id)
         await api.settle()
-        left = {token.id for token in api.services.tokens.list()}
+        left = {token.id for token in api.services.tokens.list_tokens()}
         assert (shared.id in left, reading.id in left, len(api.world.ca.revoked)) == (False, True, 1)
 
 
@@ -155,7 +158,7 @@ async def test_a_lock_out_needs_consent_for_a_shared_token_and_keeps_shared_cert
             preview = await (await api.client.post(LOCK_OUT, json=body | {"preview": True}, headers=ADMIN)).get_json()
             assert [token["shared_with"] for token in preview["tokens"]] == [["db"]]
             assert (await api.client.post(LOCK_OUT, json=body, headers=ADMIN)).status_code == 409
-            assert len(api.services.tokens.list()) == 2
+            assert len(api.services.tokens.list_tokens()) == 2
             confirmed = await api.client.post(LOCK_OUT, json=body | {"revoke_shared_tokens": True}, headers=ADMIN)
             assert confirmed.status_code == 202
         else:
@@ -165,15 +168,17 @@ async def test_a_lock_out_needs_consent_for_a_shared_token_and_keeps_shared_cert
             assert (await admin.submit(page.form("host-lock-out"), typed="mail")).status == 400
             await report(api, headers, "cache")
             outdated = await admin.submit(page.form("host-lock-out"), typed="mail", revoke_shared_tokens="on")
-            assert (outdated.status, len(api.services.tokens.list())) == (409, 2)
+            assert (outdated.status, len(api.services.tokens.list_tokens())) == (409, 2)
             done = await admin.submit(outdated.form("host-lock-out"), typed="mail")
             assert done.goes_to == "hosts?said=locked-out"
 
-        assert api.services.tokens.list() == [bystander]
-        assert {(operation.kind, operation.selector.keys) for operation in api.services.operations.list()} == {
-            (OperationKind.REVOKE, ("alice/test/own.example",)),
-            (OperationKind.REPLACE, ("alice/test/shared.example",)),
+        assert api.services.tokens.list_tokens() == [bystander]
+        assert {
+            (operation.kind, operation.selector.keys) for operation in api.services.operations.list_operations()
+        } == {
+            (BulkOperationKind.REVOKE, ("alice/test/own.example",)),
+            (BulkOperationKind.REPLACE, ("alice/test/shared.example",)),
         }
-        assert api.services.reports.of_host("alice", "mail") == []
+        assert api.services.reports.reports_of_host("alice", "mail") == []
         succeeded = {entry["action"] for entry in await entries(api) if entry.get("status", 500) < 400}
         assert {"host.lock_out", "token.revoke"} <= succeeded

@@ -10,10 +10,10 @@ from urllib.parse import urlencode
 import pytest
 import trio.testing
 
-from acme_manager.config.ui import OidcConfig, rights_of
-from acme_manager.domain.session import Identity, OidcOwner
+from acme_manager.config.ui import OidcConfig, resolve_login_rights
+from acme_manager.domain.session import OidcIdentity, OidcOwner
 from acme_manager.domain.token import Scope
-from acme_manager.web.viewer import COOKIE
+from acme_manager.web.viewer import SESSION_COOKIE
 from tests.unit.api.test_audit import audited
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
@@ -48,9 +48,12 @@ async def member(api: Api) -> Browser:
     entry = OidcOwner("blog", "alice", tuple(Scope), ("mine*",))
     config = OidcConfig(issuer_url="https://login.test", client_id="acme", owners=(entry,))
     configure(api, oidc=config)
-    identity = Identity(subject="1", username="ann", groups=("blog",))
+    identity = OidcIdentity(subject="1", username="ann", groups=("blog",))
     sessions, browser = api.services.sessions, Browser(api)
-    browser.keep(COOKIE, await sessions.seal(sessions.with_identity("ann", rights_of(identity, config, {}))))
+    browser.keep(
+        SESSION_COOKIE,
+        await sessions.encrypt_session(sessions.log_in_with_oidc("ann", resolve_login_rights(identity, config, {}))),
+    )
     return browser
 
 
@@ -122,7 +125,7 @@ async def test_what_is_hidden_is_told_apart_from_what_is_not_there_by_nothing(by
                 told = {name: value for name, value in answer.headers.items() if name.lower() not in own}
                 answers.append((answer.status_code, told, text.replace(answer.headers["X-Request-Id"], "")))
             assert answers[0] == answers[1], (method, path)
-        api.services.reports.dismiss(f"alice/{NOTHING['host']}")
+        api.services.reports.remove_host(f"alice/{NOTHING['host']}")
         after = snapshot(api)
         assert {key for key in before | after if before.get(key) != after.get(key)} == set()
 
@@ -145,9 +148,11 @@ def words_of(page: Any) -> set[str]:
 async def test_the_audit_log_shows_what_was_done_to_its_own_certificates_and_what_it_did_itself() -> None:
     async with with_two(limits_reading=True) as (api, headers), audited(api):
         facts = {"owner": "alice", "status": 200}
-        api.world.audit.note(action="certificate.renew", object="alice/test/one.example", actor="API key", **facts)
-        api.world.audit.note(action="certificate.renew", object="alice/web", actor="API key", **facts)
-        api.world.audit.note(action="certificate.delete", object="alice/gone", actor="token t-alice-", **facts)
+        api.world.audit.record_action(
+            action="certificate.renew", object="alice/test/one.example", actor="API key", **facts
+        )
+        api.world.audit.record_action(action="certificate.renew", object="alice/web", actor="API key", **facts)
+        api.world.audit.record_action(action="certificate.delete", object="alice/gone", actor="token t-alice-", **facts)
         found = await (await api.client.get("/api/v1/audit", headers=headers)).get_json()
         assert [one["object"] for one in found["entries"]] == ["alice/gone", "alice/test/one.example"]
 
@@ -248,13 +253,13 @@ async def test_a_host_reports_only_about_what_its_token_covers() -> None:
         report = {"host": "web1", "certificates": installed}
         answer = await api.client.post("/api/v1/certificate/report", json=report, headers=headers)
         assert answer.status_code == 204
-        assert set(api.services.reports.certificates()) == {"alice/test/one.example"}
+        assert set(api.services.reports.reported_certificate_keys()) == {"alice/test/one.example"}
 
 
 async def test_lookalikes_out_of_sight_are_not_named() -> None:
     async with with_two(limits_reading=True) as (api, headers):
         for name, domain in (("a b", "one.example"), ("ab", "two.example")):
-            api.world.state.publish(certificate(domain, "alice", issuer="test", name=name))
+            api.world.state.publish_certificate(certificate(domain, "alice", issuer="test", name=name))
         for path in ("/api/v1/certificate/metadata?name=a+b", "/certificates"):
             listed = await (await api.client.get(path, headers=headers)).get_json()
             assert not [one for one in listed if "lookalikes" in one]

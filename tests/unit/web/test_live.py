@@ -13,7 +13,7 @@ from trio.testing import MockClock
 from acme_manager.api.hypercorn_connection import ConnectionTimeouts
 from acme_manager.services.activity.signals import TOPICS
 from acme_manager.web import live
-from acme_manager.web.site import HEADERS
+from acme_manager.web.site import SECURITY_HEADERS
 from tests.unit.api.served import SOON, Server, open_server
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.cataloguing import certificate
@@ -54,7 +54,7 @@ async def following(server: Server, headers: Mapping[str, str], query: str = "")
             head = (await stream.until(b"\r\n\r\n")).lower()
             assert head.startswith("http/1.1 200")
             assert "content-type: text/event-stream" in head
-            assert not [one for one in HEADERS.items() if f"{one[0]}: {one[1]}".lower() not in head]
+            assert not [one for one in SECURITY_HEADERS.items() if f"{one[0]}: {one[1]}".lower() not in head]
             await stream.until(b"retry: 500\n\n")
             yield stream
 
@@ -71,9 +71,9 @@ async def test_a_change_is_told_while_the_stream_is_open_and_only_to_those_whom_
         signals, state = server.api.services.signals, server.api.world.state
         alice, bob = server.api.token(), server.api.token(username="bob")
         async with following(server, ADMIN) as admin, following(server, alice) as hers, following(server, bob) as his:
-            state.publish(certificate("a.example", "bob"))
+            state.publish_certificate(certificate("a.example", "bob"))
             assert (await admin.next())[1] == (await his.next())[1] == "certificates"
-            signals.announce("cluster")
+            signals.announce_change("cluster")
             assert (await hers.next())[1] == "cluster"  # nothing before that: it was another's
             assert (await admin.next())[1] == "cluster"
 
@@ -81,21 +81,21 @@ async def test_a_change_is_told_while_the_stream_is_open_and_only_to_those_whom_
 async def test_who_sees_some_certificates_only_is_told_of_these_alone() -> None:
     async with open_server() as server:
         signals, state = server.api.services.signals, server.api.world.state
-        state.publish(certificate("a.example", "alice"))
+        state.publish_certificate(certificate("a.example", "alice"))
         limited = server.api.token(domains=("a.*",), limits_reading=True)
         async with following(server, limited) as stream:
             for hidden, seen in (
                 (
-                    lambda: state.publish(certificate("b.example", "alice")),
-                    lambda: state.withdraw("alice/le/a.example"),
+                    lambda: state.publish_certificate(certificate("b.example", "alice")),
+                    lambda: state.unpublish_certificate("alice/le/a.example"),
                 ),
                 (
-                    lambda: state.withdraw("alice/le/b.example"),
-                    lambda: state.publish(certificate("a.example", "alice")),
+                    lambda: state.unpublish_certificate("alice/le/b.example"),
+                    lambda: state.publish_certificate(certificate("a.example", "alice")),
                 ),
             ):
                 hidden()
-                signals.announce("cluster")
+                signals.announce_change("cluster")
                 assert (await stream.next())[1] == "cluster"
                 seen()
                 assert (await stream.next())[1] == "certificates"
@@ -104,8 +104,8 @@ async def test_who_sees_some_certificates_only_is_told_of_these_alone() -> None:
 async def test_a_browser_that_comes_back_is_told_what_it_has_missed() -> None:
     async with open_server() as server:
         signals, epoch = server.api.services.signals, server.api.services.signals.epoch
-        known = signals.mark
-        signals.announce("issuers")
+        known = signals.cursor
+        signals.announce_change("issuers")
         for query, headers in (("", {"Last-Event-ID": known}), (f"?after={known}", {})):
             async with following(server, ADMIN | headers, query) as stream:
                 assert (await stream.next())[1] == "issuers"
@@ -147,7 +147,7 @@ async def test_who_leaves_gives_their_place_back_and_too_many_are_told_to_wait()
 
 
 async def test_one_owner_can_not_take_the_places_of_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(live, "_MOST_OF_ONE", 1)
+    monkeypatch.setattr(live, "_MAX_STREAMS_PER_OWNER", 1)
     async with open_server() as server, server.client() as client:
         alice, bob = server.api.token(), server.api.token(username="bob")
         async with following(server, alice), following(server, bob), following(server, ADMIN), following(server, ADMIN):
@@ -169,5 +169,5 @@ async def test_strangers_follow_nothing_and_a_head_holds_no_place() -> None:
 
 async def test_a_stream_ends_by_itself_and_says_before_that_it_is_there(autojump_clock: MockClock) -> None:
     async with open_api() as api:
-        said = [piece async for piece in live._stream(api.services.signals, None, None, 10**18)]
+        said = [piece async for piece in live._generate_event_stream(api.services.signals, None, None, 10**18)]
     assert said == [b"retry: 500\n\n", *[b": still here\n\n"] * 4]

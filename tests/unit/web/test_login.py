@@ -8,23 +8,23 @@ from typing import Any
 import attrs
 import pytest
 
-from acme_manager.api.forward import Waits
+from acme_manager.api.forward import ForwardingTimeouts
 from acme_manager.config.ui import UiConfig
-from acme_manager.domain.times import format_time
+from acme_manager.domain.times import format_go_time
 from acme_manager.domain.token import Scope, hash_secret
 from acme_manager.errors import StorageUnavailable
-from acme_manager.web.login import own_page
+from acme_manager.web.login import sanitize_next_page
 from tests.unit.api.served import Follower, Recorder, serving
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.world import NOW, MovableClock
 from tests.unit.web.browser import Browser, administrator, owner
 
-SHORT = Waits(leader=0.1)
+SHORT = ForwardingTimeouts(leader_election=0.1)
 
 
 def configure(api: Api, **ui: Any) -> None:
     settings = api.services.settings
-    settings.go_by(attrs.evolve(settings.config, ui=UiConfig(**ui)))
+    settings.apply_config(attrs.evolve(settings.config, ui=UiConfig(**ui)))
 
 
 async def test_whoever_has_not_logged_in_is_led_to_the_log_in_and_back_again() -> None:
@@ -158,7 +158,7 @@ async def test_who_logs_in_in_one_tab_gets_the_page_in_each_other_that_waits_at_
 async def test_a_session_ends_with_its_token() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
-        ends = format_time(NOW + timedelta(minutes=5))
+        ends = format_go_time(NOW + timedelta(minutes=5))
         browser = await owner(api, Scope.READ, expires=ends)
         assert (await browser.get()).status == 200
         clock.at = NOW + timedelta(minutes=6)
@@ -183,7 +183,7 @@ async def test_a_session_of_the_api_key_ends_when_the_key_is_changed() -> None:
     async with open_api() as api:
         browser, settings = await administrator(api), api.services.settings
         common = attrs.evolve(settings.common, api_key_hash=hash_secret("another"))
-        settings.go_by(attrs.evolve(settings.config, common=common))
+        settings.apply_config(attrs.evolve(settings.config, common=common))
         assert (await browser.get()).status == 303
 
 
@@ -194,7 +194,7 @@ async def test_who_logs_out_is_out_on_every_node_even_with_a_copy_of_the_cookie(
         cookie = browser.cookie("acme_manager_session")
         assert (await browser.submit(page.form("logout"))).goes_to == "login?ended=1"
         assert (await browser.get()).status == 303
-        assert await api.services.sessions.open(cookie) is None
+        assert await api.services.sessions.load_session(cookie) is None
 
 
 async def test_logging_out_works_without_a_leader_and_storage_too() -> None:
@@ -206,7 +206,7 @@ async def test_logging_out_works_without_a_leader_and_storage_too() -> None:
         page = await browser.submit((await browser.get()).form("logout"))
         assert page.goes_to == "login?ended=1"
         assert (await browser.get()).status == 303
-        assert await api.services.sessions.open(cookie) is None
+        assert await api.services.sessions.load_session(cookie) is None
 
 
 async def test_a_node_that_has_read_the_key_once_opens_sessions_while_storage_is_away() -> None:
@@ -248,7 +248,7 @@ async def test_a_form_without_the_token_of_the_session_is_refused() -> None:
     ],
 )  # fmt: skip
 def test_one_is_led_to_pages_of_ours_only(asked: str, goes: str) -> None:
-    assert own_page(asked) == goes
+    assert sanitize_next_page(asked) == goes
 
 
 async def test_a_log_in_at_another_node_is_done_by_the_leader_and_without_one_here() -> None:

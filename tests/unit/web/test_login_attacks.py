@@ -9,7 +9,7 @@ import httpx
 
 from acme_manager.domain.token import Scope
 from acme_manager.errors import InvalidRequest
-from acme_manager.web.page import go_to
+from acme_manager.web.page import redirect_to
 from tests.unit.api.served import SOON, open_server
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import ALICE, wish
@@ -68,7 +68,7 @@ async def test_a_log_in_makes_a_new_session_whatever_the_browser_had_before() ->
         assert first != planted
         assert "acme_manager_login=;" in str(page.headers.getlist("Set-Cookie"))
         again = await (await administrator(api)).get()
-        (one, other) = [await api.services.sessions.open(value) for value in (first, planted)]
+        (one, other) = [await api.services.sessions.load_session(value) for value in (first, planted)]
         assert one is not None
         assert other is not None
         assert one.id != other.id
@@ -187,4 +187,7 @@ async def test_attempts_are_told_apart_by_source_and_locked_out_by_peer() -> Non
 
 
 def test_redirects_are_relative() -> None:
-    assert go_to("certificate", name="//evil\r\nX: y").headers["Location"] == "certificate?name=%2F%2Fevil%0D%0AX%3A+y"
+    assert (
+        redirect_to("certificate", name="//evil\r\nX: y").headers["Location"]
+        == "certificate?name=%2F%2Fevil%0D%0AX%3A+y"
+    )

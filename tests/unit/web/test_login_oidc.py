@@ -18,9 +18,9 @@ from acme_manager.domain.session import OidcOwner
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import Scope
 from acme_manager.errors import StorageUnavailable
-from acme_manager.oidc.id_token import signed_claims
-from acme_manager.oidc.providers import OpenIdProviders
-from acme_manager.web.login import LONGEST_COOKIE
+from acme_manager.oidc.id_token import verify_and_decode_jwt
+from acme_manager.oidc.providers import OidcClientCache
+from acme_manager.web.login import MAX_SEALED_COOKIE_LENGTH
 from tests.fakes.oidc import CLIENT_ID, CLIENT_SECRET, ISSUER, FakeProvider
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import Api, open_api
@@ -65,7 +65,7 @@ class Desk:
 @asynccontextmanager
 async def open_desk(config: OidcConfig = OIDC, outside: str = OUTSIDE, **world: Any) -> AsyncIterator[Desk]:
     provider = FakeProvider()
-    async with open_api(replaced={"oidc": OpenIdProviders(FixedClock(), provider)}, **world) as api:
+    async with open_api(replaced={"oidc": OidcClientCache(FixedClock(), provider)}, **world) as api:
         configure(api, oidc=config, external_url=outside)
         yield Desk(api, provider, Browser(api))
 
@@ -88,7 +88,7 @@ async def test_what_is_kept_of_other_tabs_leaves_room_for_the_latest() -> None:
     async with open_desk() as desk:
         pages = [f"certificates?q={tab}{'x' * 900}" for tab in range(9)]
         tabs = [await desk.begin(page) for page in pages]
-        assert len(desk.browser.cookie("acme_manager_oidc")) <= LONGEST_COOKIE
+        assert len(desk.browser.cookie("acme_manager_oidc")) <= MAX_SEALED_COOKIE_LENGTH
         assert (await desk.come_back(tabs[-1])).goes_to == pages[-1]
 
 
@@ -96,11 +96,11 @@ async def test_somebody_in_dozens_of_teams_logs_in_behind_a_proxy_that_takes_sho
     async with open_desk(attrs.evolve(OIDC, owners=())) as desk:
         groups = [f"cn=certificates of team {number},ou=groups,dc=example,dc=com" for number in range(80)]
         for number, group in enumerate(groups):
-            await desk.api.services.teams.put(f"team-{number}", Team(groups=(group,)))
+            await desk.api.services.teams.save_team(f"team-{number}", Team(groups=(group,)))
         desk.provider.claims["groups"] = groups
         await desk.come_back(await desk.begin())
         assert "team-79" in (await desk.browser.get()).text
-        assert len(desk.browser.cookie("acme_manager_session")) <= LONGEST_COOKIE
+        assert len(desk.browser.cookie("acme_manager_session")) <= MAX_SEALED_COOKIE_LENGTH
 
 
 async def test_a_node_that_does_not_know_the_teams_yet_sends_nobody_away_for_good() -> None:
@@ -117,7 +117,7 @@ async def test_somebody_in_several_teams_changes_between_their_owners() -> None:
     config = attrs.evolve(OIDC, owners=(*OIDC.owners, mail, OidcOwner("others", "secret", (Scope.READ,))))
     async with open_desk(config) as desk, audited(desk.api):
         for owner in ("web", "mail", "secret"):
-            desk.api.world.state.publish(certificate(f"{owner}.example", owner))
+            desk.api.world.state.publish_certificate(certificate(f"{owner}.example", owner))
         await desk.come_back(await desk.begin())
         first = await desk.browser.get("certificates")
         assert "web.example" in first.text
@@ -136,7 +136,7 @@ async def test_who_comes_without_their_groups_is_told_why_there_is_nothing() -> 
         desk.provider.claims["groups"] = []
         await desk.come_back(await desk.begin())
         assert "None of your SSO groups is mapped to a team" in (await desk.browser.get()).text
-        desk.api.world.state.publish(certificate("hers.example", "alice"))
+        desk.api.world.state.publish_certificate(certificate("hers.example", "alice"))
         desk.provider.claims["groups"] = ["web-team"]
         await desk.browser.submit((await desk.browser.get()).form("logout"))
         await desk.come_back(await desk.begin())
@@ -155,7 +155,7 @@ async def test_whoever_may_only_report_looks_without_private_keys(scope: Scope, 
 async def test_an_owner_gets_what_their_group_may_and_to_the_page_they_wanted() -> None:
     async with open_desk() as desk, audited(desk.api):
         for one in (certificate("hers.example", "web"), certificate("other.example", "alice")):
-            desk.api.world.state.publish(one)
+            desk.api.world.state.publish_certificate(one)
         wanted = await desk.browser.get("certificates?q=example")
         login = await desk.browser.follow(wanted)
         (button,) = [one for one in login.root.all("a") if one.text == "Log in with Example"]
@@ -190,7 +190,7 @@ async def test_an_administrator_does_everything_and_logs_out_at_the_provider_too
         query = logout_link(out)
         assert query["post_logout_redirect_uri"] == [f"{OUTSIDE}/ui/login"]
         (id_token,) = query["id_token_hint"]  # Okta refuses the log-out without it
-        assert signed_claims(id_token, KeySet([desk.provider.key]))["sub"] == "alice-1"
+        assert verify_and_decode_jwt(id_token, KeySet([desk.provider.key]))["sub"] == "alice-1"
         assert "id_token_hint" not in logout_link(await desk.browser.get("login?ended=1")), "it is kept for one page"
         assert (await desk.browser.get("tokens")).status == 303
         desk.provider.answers["openid-configuration"] = httpx.ConnectError("away")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from urllib.parse import urlencode
 
-from acme_manager.domain.access import Access
-from acme_manager.domain.certificate import stored_to_json
+from acme_manager.domain.access import CertificateAccessFilter
+from acme_manager.domain.certificate import stored_certificate_to_json
 from acme_manager.domain.token import Scope
 from tests.unit.api.world import open_api
 from tests.unit.services.world import ALICE, wish
@@ -35,8 +35,10 @@ async def test_a_new_one_is_refused_and_existing_ones_stay_apart() -> None:
         assert len(api.world.ca.placed) == 1
 
         # One that an earlier release accepted.
-        await api.world.storage.put("certificates/alice/web ", stored_to_json(first) | {"name": "web "}, expected=0)
-        await api.world.reconciler.run_once()
+        await api.world.storage.put(
+            "certificates/alice/web ", stored_certificate_to_json(first) | {"name": "web "}, expected=0
+        )
+        await api.world.reconciler.resync()
         api.token()  # which is in memory only
         listed = await (await api.client.get(f"{PATH}/metadata", headers=caller)).get_json()
         assert {one["name"]: one["lookalikes"] for one in listed} == {"web": ["web "], "web ": ["web"]}
@@ -45,7 +47,7 @@ async def test_a_new_one_is_refused_and_existing_ones_stay_apart() -> None:
         assert "web not web␣" in (await alice.get("certificates")).text
         form = (await admin.get(f"certificate-delete?{query}")).form("certificate-delete")
         assert (await admin.submit(form, confirm="web")).goes_to.startswith("certificates?said=deleted")
-        assert [one.name for one in api.services.certificates.list(Access("alice"))] == ["web"]
+        assert [one.name for one in api.services.certificates.list(CertificateAccessFilter("alice"))] == ["web"]
         assert "not web" not in (await alice.get("certificates")).text
         other = await api.client.post(
             PATH, json={"domain": "a.example", "issuer": "test", "name": "Web"}, headers=api.token(username="bob")

@@ -92,7 +92,7 @@ async def test_files_are_compressed_cached_and_restricted_to_their_own_scripts(s
 
 
 async def test_only_files_of_the_website_are_served(tmp_path, monkeypatch):
-    monkeypatch.setattr(build, "_MANUAL_SITE", (tmp_path / "site",))
+    monkeypatch.setattr(build, "_MANUAL_SITE_FOLDERS", (tmp_path / "site",))
     (tmp_path / "outside.html").write_text("outside")
     async with open_api() as api:
         missing = await api.client.get("/ui/manual/index.html")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import yaml
 
-from acme_manager.config.model import Common, Receiver, SecretSource
-from acme_manager.web.notifications import ADDRESSES
+from acme_manager.config.model import CommonConfig, NotificationReceiver, SecretSource
+from acme_manager.web.notifications import EXAMPLE_RECEIVER_URLS
 from tests.parts.mailbox import SECRET, mailbox
 from tests.unit.api.world import open_api
 from tests.unit.services.cataloguing import certificate
@@ -15,10 +15,10 @@ from tests.unit.web.browser import Form, administrator
 async def test_a_test_message_shows_what_has_become_of_it_and_no_address_is_shown() -> None:
     async with mailbox() as box:
         receivers = (
-            Receiver(name="hook", to=box.hook, signing_secret=SECRET, owners=("team-*",)),
-            Receiver(name="stored", to=SecretSource("notifications", "chat")),
+            NotificationReceiver(name="hook", to=box.hook, signing_secret=SECRET, owners=("team-*",)),
+            NotificationReceiver(name="stored", to=SecretSource("notifications", "chat")),
         )
-        async with open_api(common=Common(notifications=receivers)) as api:
+        async with open_api(common=CommonConfig(notifications=receivers)) as api:
             browser = await administrator(api)
             page = await browser.get("notifications")
             assert "vault:notifications#chat" in page.root.text
@@ -38,10 +38,13 @@ async def test_without_receivers_the_home_page_says_so_and_this_one_has_the_line
         assert "No notification channels are configured" in (await browser.get("")).root.text
         lines = (await browser.get("notifications")).id("service-1").one("button").attributes["data-copy"]
         config = yaml.safe_load(f"common:\n{lines}")
-        assert config["common"]["notifications"][0]["to"] == ADDRESSES["Mail"]
-    receivers = (Receiver(name="hook", to="https://example.com", signing_secret=SECRET),)
-    receivers += (Receiver(name="mail", to=ADDRESSES["Mail"]), Receiver(name="env", to="env:WHERE"))
-    async with open_api(common=Common(notifications=receivers)) as api:
+        assert config["common"]["notifications"][0]["to"] == EXAMPLE_RECEIVER_URLS["Mail"]
+    receivers = (NotificationReceiver(name="hook", to="https://example.com", signing_secret=SECRET),)
+    receivers += (
+        NotificationReceiver(name="mail", to=EXAMPLE_RECEIVER_URLS["Mail"]),
+        NotificationReceiver(name="env", to="env:WHERE"),
+    )
+    async with open_api(common=CommonConfig(notifications=receivers)) as api:
         browser = await administrator(api)
         assert "notification channel" not in (await browser.get("")).root.text
         page = (await browser.get("notifications")).root.text
@@ -50,12 +53,15 @@ async def test_without_receivers_the_home_page_says_so_and_this_one_has_the_line
 
 
 async def test_whose_problems_no_receiver_hears_of_is_said() -> None:
-    teams = tuple(Receiver(name=one, to=ADDRESSES["Mail"], owners=(f"{one}-*",)) for one in ("web", "mail"))
-    everything = Receiver(name="operations", to=ADDRESSES["Mail"])
+    teams = tuple(
+        NotificationReceiver(name=one, to=EXAMPLE_RECEIVER_URLS["Mail"], owners=(f"{one}-*",))
+        for one in ("web", "mail")
+    )
+    everything = NotificationReceiver(name="operations", to=EXAMPLE_RECEIVER_URLS["Mail"])
     for receivers, unheard in ((teams, True), ((*teams, everything), False)):
-        async with open_api(common=Common(notifications=receivers)) as api:
+        async with open_api(common=CommonConfig(notifications=receivers)) as api:
             for owner in ("web-1", "shop"):
-                api.world.state.publish(certificate("www.example.com", owner))
+                api.world.state.publish_certificate(certificate("www.example.com", owner))
             browser = await administrator(api)
             assert ("Some alerts have no notification channel" in (await browser.get("")).root.text) == unheard
             said = "Nobody is notified of alerts for: CAs, nodes and storage, shop"

@@ -12,17 +12,17 @@ import attrs
 import msgspec
 import pytest
 
-from acme_manager.domain.bulk_operation import OperationKind
-from acme_manager.domain.certificate import API, CertificateId
-from acme_manager.domain.host_report import Installed, Report, Served
+from acme_manager.domain.bulk_operation import BulkOperationKind
+from acme_manager.domain.certificate import API_CERTIFICATE_NAME, CertificateId
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal_plan import RenewalState
-from acme_manager.domain.runbook import entry_of
-from acme_manager.domain.times import rfc3339
-from acme_manager.domain.titles import of_certificate
+from acme_manager.domain.runbook import get_runbook_entry
+from acme_manager.domain.times import format_rfc3339
+from acme_manager.domain.titles import build_certificate_page_url
 from acme_manager.domain.token import Scope
 from acme_manager.errors import CertificateNotFound, IssuanceFailed, WrongStorage
-from acme_manager.services.certificates.actions import SERVER
-from acme_manager.services.runtime.readiness import Findings, Health
+from acme_manager.services.certificates.actions import SERVER_CALLER
+from acme_manager.services.runtime.readiness import HealthResults, NodeHealthChecker
 from acme_manager.services.settings import Settings
 from tests.bench.ui_server import disturb, seed
 from tests.fakes.single_node import SingleNode
@@ -51,10 +51,10 @@ def wrong(page: Page) -> dict[str, Any]:
 
 
 def public(settings: Settings) -> None:
-    settings.go_by(attrs.evolve(settings.config, ui=attrs.evolve(settings.config.ui, public_read=True)))
+    settings.apply_config(attrs.evolve(settings.config, ui=attrs.evolve(settings.config.ui, public_read=True)))
 
 
-async def lacking() -> Findings:
+async def lacking() -> HealthResults:
     return {"forwarding": "no route", "dns route53": "lego provides it", "plugin hook": None, "storage disk": "full"}
 
 
@@ -71,9 +71,13 @@ async def test_it_says_at_once_that_all_is_well_and_what_is_next() -> None:
             )
         ):
             for one in known[: (0, 1, 3)[number]]:
-                shows = Installed(issuer=one.issuer, domain=one.domain, name=one.name, fingerprint=one.fingerprint)
-                shows = attrs.evolve(shows, served=Served(ok=True))
-                api.services.reports.take(one.owner, Report(host=f"of-{one.domain}", certificates=(shows,)))
+                shows = InstalledCertificate(
+                    issuer=one.issuer, domain=one.domain, name=one.name, fingerprint=one.fingerprint
+                )
+                shows = attrs.evolve(shows, served=ServedCertificateProbe(ok=True))
+                api.services.reports.accept_report(
+                    one.owner, AgentHostReport(host=f"of-{one.domain}", certificates=(shows,))
+                )
             page = await admin.get()
             assert page.root.one("h1").text == title
             assert tone in page.id("summary")["class"]
@@ -90,20 +94,24 @@ async def test_it_says_at_once_that_all_is_well_and_what_is_next() -> None:
 async def test_a_deleted_certificate_that_a_host_serves_has_a_date_and_a_way_back() -> None:
     async with open_api() as api:
         known = (await api.world.certificates.request(ALICE, wish())).certificate
-        served = Served(ok=True, serial=known.serial, not_after=rfc3339(NOW + timedelta(days=60)))
-        has = Installed(issuer=known.issuer, domain=known.domain, fingerprint=known.fingerprint, served=served)
-        api.services.reports.take("alice", Report(host="web-1", certificates=(has,)))
+        served = ServedCertificateProbe(
+            ok=True, serial=known.serial, not_after=format_rfc3339(NOW + timedelta(days=60))
+        )
+        has = InstalledCertificate(
+            issuer=known.issuer, domain=known.domain, fingerprint=known.fingerprint, served=served
+        )
+        api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
         admin = await administrator(api)
         await api.services.removal.delete(known.id, revoke=False)
         page = await admin.get()
         (problem,) = wrong(page).values()
-        assert entry_of("deleted").about("web-1", "example.com") in problem.text
+        assert get_runbook_entry("deleted").format_title("web-1", "example.com") in problem.text
         assert "outage expected in 60 days" in problem.text
         assert page.root.one("h1").text.startswith("Outage expected in")
         await admin.submit(page.form("certificate-restore"))
         assert not (await admin.get()).id("wrong").all("li")
-        api.world.state.withdraw(known.id.key)
-        api.world.state.publish(msgspec.structs.replace(known, owner="bob"))  # who has it now
+        api.world.state.unpublish_certificate(known.id.key)
+        api.world.state.publish_certificate(msgspec.structs.replace(known, owner="bob"))  # who has it now
         assert not (await admin.get()).id("wrong").all("li")
 
 
@@ -111,9 +119,13 @@ async def test_what_an_agent_has_imported_is_no_trouble_until_it_should_have_bee
     async with open_api() as api:
         admin = await administrator(api)
         for days, troubles in ((60, 0), (13, 1)):
-            served = Served(ok=True, serial=str(days), not_after=rfc3339(NOW + timedelta(days=days)))
-            has = Installed(issuer="test", domain="example.com", fingerprint="of certbot", served=served, listed=True)
-            api.services.reports.take("alice", Report(host="web-1", certificates=(has,)))
+            served = ServedCertificateProbe(
+                ok=True, serial=str(days), not_after=format_rfc3339(NOW + timedelta(days=days))
+            )
+            has = InstalledCertificate(
+                issuer="test", domain="example.com", fingerprint="of certbot", served=served, listed=True
+            )
+            api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
             page = await admin.get()
             assert len(page.id("wrong").all("li")) == troubles, page.id("wrong").text
             assert ("outage expected in 13 days" in page.text) == bool(troubles)
@@ -154,11 +166,11 @@ async def test_what_was_removed_from_storage_by_hand_can_be_requested_again_or_d
         assert "Failed" not in problem.text
         again = next(one["href"] for one in problem.all("a") if one.text == "Request again")
         assert (await alice.get(again)).form("certificate-request").values["domain"] == "0.example"
-        page = await admin.get(of_certificate(renewed))
+        page = await admin.get(build_certificate_page_url(renewed))
         assert "0.example Removed" in page.root.one("h1").text
         assert "restore its secret in Vault" in page.text
 
-        await world.reconciler.run_once()
+        await world.reconciler.resync()
         home = await admin.get()
         (problem,) = wrong(home).values()
         assert "and 1 more" not in problem.text
@@ -174,11 +186,11 @@ async def test_a_secret_that_was_restored_by_hand_is_no_problem() -> None:
         key = f"certificates/{id.key}"
         secret = await world.storage.get(key)
         await world.storage.purge(key)
-        await world.reconciler.run_once()
+        await world.reconciler.resync()
         admin = await administrator(api)
         assert "1 alert needs attention" in (await admin.get()).text
         await world.storage.put(key, secret.value, expected=0)
-        await world.reconciler.run_once()
+        await world.reconciler.resync()
         assert not (await admin.get()).id("wrong").all("li")
 
 
@@ -194,11 +206,11 @@ async def test_a_zone_is_one_problem_and_all_of_it_is_retried_at_once() -> None:
         }
         for name, age in (("pay", 85), ("old", 85), ("gone", 91)):
             one = certificate(f"{name}.nowhere.example", age=age, issuer="test")
-            state.publish(one)
-            state.publish_renewal(
+            state.publish_certificate(one)
+            state.publish_renewal_state(
                 one.id.key, RenewalState(leaf=one.fingerprint, error=error.format(one.domain), **facts)
             )
-        asked = {"began": rfc3339(NOW), "outcome": "failed", "error": error, "cause": "unknown_zone"}
+        asked = {"began": format_rfc3339(NOW), "outcome": "failed", "error": error, "cause": "unknown_zone"}
         asked["request"] = {"issuer": "test", "domain": "new.nowhere.example", "labels": "env=prod"}
         api.world.cluster.put("attempt/alice/test/new.nowhere.example", json.dumps([asked]).encode())
         admin = await administrator(api)
@@ -211,7 +223,7 @@ async def test_a_zone_is_one_problem_and_all_of_it_is_retried_at_once() -> None:
         assert not any(one.failures for _, one in state.renewals.items())
         assert "being retried" in page.said
         await api.settle()
-        first = api.services.certificates.find(CertificateId("alice", "test", "new.nowhere.example"))
+        first = api.services.certificates.get_metadata(CertificateId("alice", "test", "new.nowhere.example"))
         assert first.labels == "env=prod"
         noted = {(one["action"], one.get("object"), one.get("status")) for one in await entries(api)}
         assert ("certificate.request", "alice/test/new.nowhere.example", 202) in noted
@@ -222,9 +234,9 @@ async def test_hosts_are_told_once_and_not_by_certificate() -> None:
     async with open_api() as api:
         names = ("a.example", "b.example", "c.example")
         for name in names:
-            api.world.state.publish(certificate(name, issuer="test"))
-        old = [Installed(issuer="test", domain=name, fingerprint="before") for name in names]
-        api.services.reports.take("alice", Report(host="lb-1", certificates=tuple(old)))
+            api.world.state.publish_certificate(certificate(name, issuer="test"))
+        old = [InstalledCertificate(issuer="test", domain=name, fingerprint="before") for name in names]
+        api.services.reports.accept_report("alice", AgentHostReport(host="lb-1", certificates=tuple(old)))
         page = await (await administrator(api)).get()
         assert page.root.one("h1").text.startswith("Outage expected in ")
         assert "UTC, a.example on lb-1 will expire" in page.id("summary").text
@@ -257,7 +269,7 @@ async def test_what_is_wrong_with_the_node_is_said_in_plain_words() -> None:
         found = wrong(await (await owner(api)).get())["Issuer test is unavailable"].text
         assert "contact your administrator" in found
         assert "ca_dir_url" not in found
-        await api.services.dependencies.look(lacking)
+        await api.services.dependencies.run_probe(lacking)
         found = wrong(await (await administrator(api)).get())
         assert "Lego provides it." in found["DNS provider route53 can't be used"].text
         assert "This node can't reach the leader" in found
@@ -271,16 +283,18 @@ async def test_a_certificate_that_the_server_itself_lacks_is_one_problem_with_it
     async def refuse(_step: str) -> None:
         raise IssuanceFailed("port 80 is closed")
 
-    async def unordered() -> Findings:
+    async def unordered() -> HealthResults:
         return {"certificate acme.example.com": "port 80 is closed"}
 
     async with open_api() as api:
         api.world.ca._before = refuse
         with pytest.raises(IssuanceFailed):
-            await api.world.certificates.request(SERVER, wish(domain="acme.example.com", name=API))
+            await api.world.certificates.request(
+                SERVER_CALLER, wish(domain="acme.example.com", name=API_CERTIFICATE_NAME)
+            )
         admin = await administrator(api)
         assert list(wrong(await admin.get())) == ["Request failed acme.example.com"]
-        await api.services.dependencies.look(unordered)  # which only the leader knows
+        await api.services.dependencies.run_probe(unordered)  # which only the leader knows
         assert list(wrong(await admin.get())) == ["The server has no TLS certificate for acme.example.com"]
 
 
@@ -290,13 +304,13 @@ async def test_another_storage_is_said_of_this_node_and_of_others_and_so_is_a_re
 
     text = "the storage of this node, A, is not the cluster's, B"
     cluster = SingleNode()
-    cluster.members = lambda: [{"name": "node-2", "state": "ACTIVE", "trouble": text}]  # type: ignore[method-assign]
-    async with open_api(cluster=cluster, replaced={"health": Health({}, [restored])}) as api:
-        await api.services.health.look()
+    cluster.describe_members = lambda: [{"name": "node-2", "state": "ACTIVE", "trouble": text}]  # type: ignore[method-assign]
+    async with open_api(cluster=cluster, replaced={"health": NodeHealthChecker({}, [restored])}) as api:
+        await api.services.health.refresh()
         found = wrong(await (await administrator(api)).get())
         assert text[1:] in found["Node node-2 can't use the cluster's storage"].text
         assert "certificates lost: 1 (a/b)" in found["Storage was restored from a snapshot"].text
-        cluster.storage.trouble = WrongStorage(text)
+        cluster.storage.error = WrongStorage(text)
         found = wrong(await (await administrator(api)).get())
         assert text[1:] in found["This node can't use the cluster's storage"].text
 
@@ -309,7 +323,7 @@ async def test_it_shows_what_is_under_way_and_the_room_at_cas() -> None:
         assert happening.all("li", class_="now")[0].text == "validated (in progress)"
         assert "0 of 300 new orders left, one more available in" in page.id("room").text
         ((id, operation),) = api.world.state.operations.items()
-        for kind in OperationKind:
+        for kind in BulkOperationKind:
             api.world.state.operations.put(id, attrs.evolve(operation, kind=kind))
             page = await (await administrator(api)).get()
             assert f"{kind.capitalize()} 60 certificates" in page.id("happening").text
@@ -382,7 +396,7 @@ async def test_the_page_stays_light_in_the_worst_case_and_says_the_same_to_progr
 
 async def test_certificates_of_a_test_ca_are_offered_for_replacement() -> None:
     async with open_api() as api:
-        api.world.findings.note("test", None, from_before=2, new_ca_since=NOW)
+        api.world.findings.record_check("test", None, from_before=2, new_ca_since=NOW)
         page = await (await administrator(api)).get()
         assert "2 certificates of issuer test came from the issuer's previous CA" in page.text
         assert "If the previous CA was a staging or test CA, replace" in page.text

@@ -15,7 +15,7 @@ from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.request import OperationParams
 from acme_manager.domain.token import Scope
 from acme_manager.errors import InvalidRequest
-from acme_manager.web.bulk_operations import Draft
+from acme_manager.web.bulk_operations import BulkOperationDraft
 from acme_manager.web.forms import Form
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.world import ALICE, MovableClock, token_wish, wish
@@ -69,7 +69,7 @@ async def test_a_certificate_is_changed_and_renewed_for_exactly_its_owner(which:
 
 
 def api_id(api: Api, id: CertificateId) -> CertificateId:
-    return api.services.certificates.find(id).id
+    return api.services.certificates.get_metadata(id).id
 
 
 async def test_an_owner_downloads_their_own_key() -> None:
@@ -102,15 +102,15 @@ async def test_a_token_stays_with_its_owner_when_it_is_replaced_or_revoked() -> 
         id = f"t-{TWIN}-read"
         form = (await admin.get(f"token-replace?{urlencode({'id': id})}")).form("token-replace")
         assert (await admin.submit(form, duration="1d")).status == 200
-        assert api.services.tokens.get(id).username == TWIN
+        assert api.services.tokens.get_token(id).username == TWIN
         form = (await admin.get(f"token-revoke?{urlencode({'id': id})}")).form("token-revoke")
         assert (await admin.submit(form, typed=TWIN)).goes_to == "tokens?said=token-revoked"
 
 
 async def test_an_operation_selects_exactly_its_owners() -> None:
     names = (TWIN, EVE, 'a, "b"')
-    draft = Draft(params=OperationParams(owners=names))
-    assert Draft.read(Form({name: (text,) for name, text in draft.fields})) == draft
+    draft = BulkOperationDraft(params=OperationParams(owners=names))
+    assert BulkOperationDraft.from_form(Form({name: (text,) for name, text in draft.fields})) == draft
     async with with_twins() as (_, admin):
         table = await admin.get(f"certificates?{urlencode({'owner': TWIN})}")
         (link,) = [one["href"] for one in table.root.all("a") if one["href"].startswith("operation-new?")]
@@ -134,13 +134,13 @@ async def test_lookalikes_are_marked() -> None:
 
 async def test_a_new_lookalike_is_refused_and_a_wrong_name_can_be_corrected() -> None:
     async with open_api() as api:
-        wrong, _ = await api.services.tokens.create(token_wish(username="eve "))
+        wrong, _ = await api.services.tokens.create_token(token_wish(username="eve "))
         answer = await api.client.post("/api/v1/token", json={"username": "Eve", "scope": ["read"]}, headers=ADMIN)
         assert answer.status_code == 400
         assert "similar to the existing owner 'eve '" in (await answer.get_json())["detail"]
         with pytest.raises(InvalidRequest, match="'acme-server': choose a different name"):
-            await api.services.tokens.create(token_wish(username="ACME-Server"))
-        await api.services.tokens.create(token_wish(username="eve "))
-        replaced, _ = await api.services.tokens.create(token_wish(username="bob "))
-        await api.services.tokens.replace(token_wish(id=replaced.id, username="bob"))
-        assert api.services.tokens.get(wrong.id).username == "eve "
+            await api.services.tokens.create_token(token_wish(username="ACME-Server"))
+        await api.services.tokens.create_token(token_wish(username="eve "))
+        replaced, _ = await api.services.tokens.create_token(token_wish(username="bob "))
+        await api.services.tokens.replace_token(token_wish(id=replaced.id, username="bob"))
+        assert api.services.tokens.get_token(wrong.id).username == "eve "

@@ -8,28 +8,30 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.domain.times import rfc3339
+from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import InvalidRequest
-from acme_manager.web.templates import compile_with_parts
+from acme_manager.web.templates import compile_template_with_dependencies
 from tests.unit.api.world import open_api
 from tests.unit.services.world import NOW
 from tests.unit.web.browser import Page, administrator
 
 WANTED = "certificate?owner=alice&issuer=test&domain=new.example"
-RUNNING = [{"began": rfc3339(NOW), "outcome": "running", "reason": "requested", "steps": [], "records": []}]
+RUNNING = [{"began": format_rfc3339(NOW), "outcome": "running", "reason": "requested", "steps": [], "records": []}]
 
 
 async def test_who_comes_from_a_form_waits_until_the_node_has_heard_of_it(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    compile_with_parts("certificate_request.html")  # else this happens in a thread, for which this clock doesn't wait
+    compile_template_with_dependencies(
+        "certificate_request.html"
+    )  # else this happens in a thread, for which this clock doesn't wait
     async with open_api() as api, trio.open_nursery() as nursery:
         browser, pages = await administrator(api), list[Page]()
 
         async def ask() -> None:
             pages.append(await browser.get(f"{WANTED}&said=requested"))
 
-        with api.services.signals.following():
+        with api.services.signals.subscribed():
             nursery.start_soon(ask)
             await trio.sleep(1)
             assert pages == []
@@ -39,7 +41,7 @@ async def test_who_comes_from_a_form_waits_until_the_node_has_heard_of_it(
 
 
 async def test_nobody_waits_for_ever_and_without_a_form_nobody_waits(autojump_clock: trio.testing.MockClock) -> None:
-    compile_with_parts("problem.html")
+    compile_template_with_dependencies("problem.html")
     async with open_api() as api:
         browser = await administrator(api)
         began = trio.current_time()
@@ -53,14 +55,14 @@ async def test_who_comes_while_a_node_starts_sees_how_far_it_is_and_then_the_pag
     async with open_api() as api:
         admin, state = await administrator(api), api.world.state
         state.loaded, loaded = trio.Event(), state.loaded
-        state.expect(10_000, range(3_283))
+        state.set_expected_certificate_count(10_000, range(3_283))
         page = await admin.get("certificates", Accept="text/html")
         assert (page.status, page.headers["Retry-After"]) == (503, "2")
         assert page.root.one("h1").text == "Starting"
         assert "3,283 of 10,000 certificates read" in page.text
         assert page.root.one("svg", class_="meter")["aria-label"] == "3,283 of 10,000 certificates"
         assert page.root.one("meta", http_equiv="refresh")["content"] == "2"
-        state.expect(0)
+        state.set_expected_certificate_count(0)
         assert "0 certificates so far read" in (await admin.get("certificates", Accept="text/html")).text
         state.loaded = loaded
         assert (await admin.get("certificates")).status == 200
@@ -69,7 +71,7 @@ async def test_who_comes_while_a_node_starts_sees_how_far_it_is_and_then_the_pag
 async def test_code_in_a_message_is_code_and_what_people_have_typed_stays_as_it_is() -> None:
     async with open_api() as api:
         admin, settings = await administrator(api), api.services.settings
-        settings.refused = str(InvalidRequest("run `init <b>`, not '`date` <b>'; it isn't `x`"))
+        settings.reload_error = str(InvalidRequest("run `init <b>`, not '`date` <b>'; it isn't `x`"))
         said = (await admin.get("")).root.one("li", class_="warn")
         assert [one.text for one in said.all("code")][:2] == ["init <b>", "x"]
         assert "not '`date` <b>'; it isn't x" in said.text

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from acme_manager.api.problem_kinds import ALL_KINDS
+from acme_manager.api.problem_kinds import ALL_PROBLEM_KINDS
 
 FOR_PROGRAMS = re.compile(
     r"`|\b(GET|PUT|POST|DELETE|Retry-After|Authorization|complaints|issuer_problem)\b|/api/|/ready|/ring"
@@ -12,7 +12,7 @@ FOR_PROGRAMS = re.compile(
 
 
 def test_people_are_told_nothing_of_requests_headers_and_members() -> None:
-    for kind in ALL_KINDS:
+    for kind in ALL_PROBLEM_KINDS:
         remedy, _, _ = kind.remedy.partition("For administrators")
         assert kind.title
         assert not FOR_PROGRAMS.search(kind.title + remedy), kind.slug

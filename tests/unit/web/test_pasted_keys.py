@@ -7,8 +7,8 @@ import base64
 import structlog.testing
 import trio.testing
 
-from acme_manager.domain.access import Access
-from acme_manager.domain.keys import KeyType, key_to_pem, make_csr, make_key
+from acme_manager.domain.access import CertificateAccessFilter
+from acme_manager.domain.keys import KeyType, create_csr, generate_private_key, key_to_pem
 from acme_manager.domain.names import parse_identifier
 from tests.unit.api.test_pasted_keys import everything
 from tests.unit.api.world import open_api
@@ -16,10 +16,10 @@ from tests.unit.web.browser import administrator, owner
 from tests.unit.web.planting import ALICE, open_planted
 from tests.unit.web.routes import filled, posts
 
-OWN = make_key(KeyType.EC256)
+OWN = generate_private_key(KeyType.EC256)
 KEY = key_to_pem(OWN)
 BODY = KEY.splitlines()[1]
-DER = base64.encodebytes(make_csr(OWN, (parse_identifier("example.com"),))).decode()
+DER = base64.encodebytes(create_csr(OWN, (parse_identifier("example.com"),))).decode()
 CSR = f"-----BEGIN CERTIFICATE REQUEST-----\n{DER}-----END CERTIFICATE REQUEST-----\n"
 REQUEST = "certificate-request"
 TYPED = {"domain": "example.com", "issuer": "test", "key": "csr", "csr": KEY + CSR, "labels": "env=prod"}
@@ -63,7 +63,7 @@ async def test_the_csr_pasted_with_a_key_stays_in_the_form() -> None:
         assert api.world.ca.placed == []
         assert (await alice.submit(again)).status == 303
         await trio.testing.wait_all_tasks_blocked()
-        (stored,) = api.services.certificates.list(Access("alice"))
+        (stored,) = api.services.certificates.list(CertificateAccessFilter("alice"))
         assert base64.b64decode(stored.csr).decode() == CSR
 
 

@@ -4,16 +4,16 @@ import math
 
 import pytest
 
-from acme_manager.web.cluster import MemberRow, RingPicture, describe
+from acme_manager.web.cluster import ClusterDiagram, ClusterMemberRow, describe_cluster_diagram
 
 
-def some(number: int) -> list[MemberRow]:
-    return [MemberRow(name=f"node-{index}", state="alive", leads=index == 1) for index in range(1, number + 1)]
+def some(number: int) -> list[ClusterMemberRow]:
+    return [ClusterMemberRow(name=f"node-{index}", state="alive", leads=index == 1) for index in range(1, number + 1)]
 
 
 @pytest.mark.parametrize("number", [1, 2, 3, 5, 12, 13, 50])
 def test_any_number_of_nodes_stands_on_the_circle_apart_and_inside_the_picture(number: int) -> None:
-    picture = RingPicture(some(number))
+    picture = ClusterDiagram(some(number))
     places = [(spot.x, spot.y) for spot in picture.spots]
     assert all(math.hypot(*place) == pytest.approx(picture.radius, abs=0.2) for place in places)
     assert places[0] == (0.0, -picture.radius)  # the first is at the top
@@ -26,13 +26,13 @@ def test_any_number_of_nodes_stands_on_the_circle_apart_and_inside_the_picture(n
 
 def test_a_state_is_told_by_shape_and_word_and_in_the_sentence() -> None:
     nodes = [
-        MemberRow(name="a", state="alive", leads=True),
-        MemberRow(name="b", state="suspect"),
-        MemberRow(name="c", state="dead"),
-        MemberRow(name="d", state="left", voter=False),
-        MemberRow(name="e", state="missing"),
+        ClusterMemberRow(name="a", state="alive", leads=True),
+        ClusterMemberRow(name="b", state="suspect"),
+        ClusterMemberRow(name="c", state="dead"),
+        ClusterMemberRow(name="d", state="left", voter=False),
+        ClusterMemberRow(name="e", state="missing"),
     ]
-    drawn = {spot.name: (spot.shape, spot.words) for spot in RingPicture(nodes).spots}
+    drawn = {spot.name: (spot.shape, spot.words) for spot in ClusterDiagram(nodes).spots}
     assert drawn == {
         "a": ("circle", "leader"),
         "b": ("triangle", "suspect"),
@@ -40,16 +40,16 @@ def test_a_state_is_told_by_shape_and_word_and_in_the_sentence() -> None:
         "d": ("dashed", "left, not a voter"),
         "e": ("square", "missing"),
     }
-    assert describe(nodes) == (
+    assert describe_cluster_diagram(nodes) == (
         "A cluster of 5 nodes; a is the leader; 1 of 4 voters are up and 3 are needed; b is suspect; c is dead;"
         " d is left; e is missing; d is not a voter."
     )
 
 
 def test_a_long_name_is_cut_in_the_picture_and_whole_in_the_sentence() -> None:
-    picture = RingPicture([MemberRow(name="node-with-a-very-long-name", state="alive")])
+    picture = ClusterDiagram([ClusterMemberRow(name="node-with-a-very-long-name", state="alive")])
     assert picture.spots[0].name == "node-with-a-ver…"
     assert picture.sentence.startswith("A cluster of 1 node; there is no leader")
-    assert "node-with-a-very-long-name is dead" in describe(
-        [MemberRow(name="node-with-a-very-long-name", state="dead")]
+    assert "node-with-a-very-long-name is dead" in describe_cluster_diagram(
+        [ClusterMemberRow(name="node-with-a-very-long-name", state="dead")]
     )

@@ -4,8 +4,8 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
-from acme_manager.domain.host_report import Installed, Report
-from acme_manager.domain.titles import of_certificate
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.titles import build_certificate_page_url
 from acme_manager.domain.token import Scope
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
@@ -20,10 +20,10 @@ def stock(api: Api) -> None:
         certificate("old.example", san="grafana-old.example", age=100),
         certificate("shop.example", name="grafana"),
     ):
-        api.world.state.publish(one)
-    installed = Installed(issuer="le", domain="wiki.staging.example", fingerprint="x")
-    api.services.reports.take("alice", Report(host="lb-7", version="1", certificates=(installed,)))
-    api.services.reports.take("bob", Report(host="backup-3", version="1", certificates=()))
+        api.world.state.publish_certificate(one)
+    installed = InstalledCertificate(issuer="le", domain="wiki.staging.example", fingerprint="x")
+    api.services.reports.accept_report("alice", AgentHostReport(host="lb-7", version="1", certificates=(installed,)))
+    api.services.reports.accept_report("bob", AgentHostReport(host="backup-3", version="1", certificates=()))
     api.token(Scope.READ, username="alice", purpose="Ben, deployment")
 
 
@@ -78,7 +78,7 @@ async def test_what_was_probably_meant_is_said() -> None:
 async def test_the_first_of_many_lead_to_all() -> None:
     async with open_api() as api:
         for number in range(20):
-            api.world.state.publish(certificate(f"{number:02}.web.example"))
+            api.world.state.publish_certificate(certificate(f"{number:02}.web.example"))
         admin = await administrator(api)
         page = await admin.get("find?q=web")
         *first, last = hits(page)["Certificates"]
@@ -89,8 +89,8 @@ async def test_the_first_of_many_lead_to_all() -> None:
 async def test_names_with_a_number_come_before_serial_numbers_with_it() -> None:
     async with open_api() as api:
         for number in range(10):
-            api.world.state.publish(certificate(f"{number}.example", serial=f"a0012{number}"))
-        api.world.state.publish(certificate("www-0012.example"))
+            api.world.state.publish_certificate(certificate(f"{number}.example", serial=f"a0012{number}"))
+        api.world.state.publish_certificate(certificate("www-0012.example"))
         admin = await administrator(api)
         assert hits(await admin.get("find?q=0012"))["Certificates"][0].startswith("www-0012.example")
 
@@ -113,5 +113,5 @@ async def test_a_certificate_is_found_by_the_fingerprint_that_browsers_show() ->
         made = await api.world.certificates.request(ALICE, wish())
         shown = x509.load_pem_x509_certificate(made.cert.encode()).fingerprint(hashes.SHA256()).hex(":").upper()
         admin = await administrator(api)
-        assert shown in (await admin.get(of_certificate(made.certificate))).text
+        assert shown in (await admin.get(build_certificate_page_url(made.certificate))).text
         assert hits(await admin.get(f"find?q={shown}")) == {"Certificates": ["example.com alice Issued"]}

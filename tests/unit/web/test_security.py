@@ -15,7 +15,7 @@ from werkzeug.datastructures import MultiDict
 from werkzeug.datastructures.structures import TypeConversionDict
 
 from acme_manager.web.forms import Form
-from acme_manager.web.site import HEADERS
+from acme_manager.web.site import SECURITY_HEADERS
 from tests.unit.api.world import ADMIN
 from tests.unit.web.browser import Browser, Element, Page, administrator, owner
 from tests.unit.web.planting import ALICE, open_planted
@@ -40,7 +40,9 @@ LINKS = ("href", "src", "action", "formaction", "data-check", "data-events", "po
 
 
 def check_headers(page: Page) -> None:
-    wrong = {name: page.headers.get(name) for name, value in HEADERS.items() if page.headers.get(name) != value}
+    wrong = {
+        name: page.headers.get(name) for name, value in SECURITY_HEADERS.items() if page.headers.get(name) != value
+    }
     assert not wrong
     assert len(page.headers.getlist("Content-Security-Policy")) == 1
 
@@ -78,8 +80,8 @@ def check_file(page: Page) -> None:
 
 
 async def test_pages_have_the_headers_and_nothing_in_them_that_could_run() -> None:
-    assert dict(part.split(" ", 1) for part in HEADERS["Content-Security-Policy"].split("; ")) == POLICY
-    assert (HEADERS["X-Content-Type-Options"], HEADERS["Cache-Control"]) == ("nosniff", "no-store")
+    assert dict(part.split(" ", 1) for part in SECURITY_HEADERS["Content-Security-Policy"].split("; ")) == POLICY
+    assert (SECURITY_HEADERS["X-Content-Type-Options"], SECURITY_HEADERS["Cache-Control"]) == ("nosniff", "no-store")
     async with open_planted() as api:
         viewers = [await administrator(api), await owner(api), Browser(api)]
         for viewer in viewers:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from acme_manager.domain.alerts import Trouble
+from acme_manager.domain.alerts import Alert
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import MovableClock
@@ -22,9 +22,9 @@ async def request(api: Api, username: str, domain: str, **more: Any) -> None:
     assert answer.status_code == 201, await answer.get_data()
 
 
-async def needs(api: Api, *owners: str) -> list[Trouble]:
+async def needs(api: Api, *owners: str) -> list[Alert]:
     known = api.services.alerts
-    found = known.of(await known.look(), (lambda one: one in owners) if owners else None)
+    found = known.compute_alerts(await known.take_snapshot(), (lambda one: one in owners) if owners else None)
     return [one for one in found.values() if one.key.startswith("name ")]
 
 

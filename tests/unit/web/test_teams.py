@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import attrs
 import pytest
 
-from acme_manager.config.model import Receiver
+from acme_manager.config.model import NotificationReceiver
 from acme_manager.domain.team import Team
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import open_api
@@ -26,15 +26,15 @@ TEAM = Team(groups=(GROUP,))
 async def member(team: Team = TEAM) -> AsyncIterator[Desk]:
     """Somebody of the team `shop`, for which nothing is configured."""
     async with open_desk(BARE) as desk:
-        await desk.api.services.teams.put("shop", team)
+        await desk.api.services.teams.save_team("shop", team)
         assert (await desk.come_back(await desk.begin())).goes_to == "./"
         yield desk
 
 
 async def test_members_of_a_new_team_do_everything_for_it_without_an_administrator() -> None:
     async with member() as desk, audited(desk.api):
-        desk.api.world.state.publish(certificate("hers.example", "shop"))
-        desk.api.world.state.publish(certificate("other.example", "blog"))
+        desk.api.world.state.publish_certificate(certificate("hers.example", "shop"))
+        desk.api.world.state.publish_certificate(certificate("other.example", "blog"))
         page = await desk.browser.get("certificates")
         assert ("hers.example" in page.text, "other.example" in page.text) == (True, False)
         form = (await desk.browser.get("token-create")).form("token-create")
@@ -42,7 +42,7 @@ async def test_members_of_a_new_team_do_everything_for_it_without_an_administrat
         assert "must expire" in (await desk.browser.submit(form, duration="")).wrong()["duration"]
         made = await desk.browser.submit(form, purpose="Kim, contractor", scope=("read",), username="blog")
         assert made.status == 200
-        (token,) = desk.api.services.tokens.list()
+        (token,) = desk.api.services.tokens.list_tokens()
         assert (token.username, token.purpose) == ("shop", "Kim, contractor, made by alice")
         listed = await desk.browser.get("tokens")
         assert "Kim, contractor" in listed.text
@@ -54,20 +54,20 @@ async def test_members_of_a_new_team_do_everything_for_it_without_an_administrat
 
 async def test_members_reach_no_token_of_others() -> None:
     async with member() as desk:
-        other, _ = await desk.api.services.tokens.create(token_wish(username="blog"))
+        other, _ = await desk.api.services.tokens.create_token(token_wish(username="blog"))
         assert other.id not in (await desk.browser.get("tokens")).body
         form = (await desk.browser.get("token-create")).form("token-create")
         for page in ("token-replace", "token-revoke"):
             assert (await desk.browser.get(f"{page}?id={other.id}")).status == 404
             assert (await desk.browser.post(page, form.with_({"id": other.id, "typed": "blog"}))).status == 404
         assert (await desk.browser.post("acme-key", form.with_({"id": other.id}))).status in {403, 404}
-        assert desk.api.services.tokens.get(other.id) == other
+        assert desk.api.services.tokens.get_token(other.id) == other
 
 
 async def test_whoever_is_in_no_group_of_a_team_any_more_is_out_at_once() -> None:
     async with member() as desk:
         assert (await desk.browser.get("tokens")).status == 200
-        await desk.api.services.teams.put("shop", Team(groups=("others",)))
+        await desk.api.services.teams.save_team("shop", Team(groups=("others",)))
         assert (await desk.browser.get("tokens")).goes_to.startswith("login")
         refused = await desk.come_back(await desk.begin())
         assert "not in any of the groups" in refused.text
@@ -75,8 +75,8 @@ async def test_whoever_is_in_no_group_of_a_team_any_more_is_out_at_once() -> Non
 
 async def test_somebody_in_two_teams_changes_between_them() -> None:
     async with member() as desk:
-        await desk.api.services.teams.put("blog", Team(groups=(GROUP,)))
-        desk.api.world.state.publish(certificate("theirs.example", "blog"))
+        await desk.api.services.teams.save_team("blog", Team(groups=(GROUP,)))
+        desk.api.world.state.publish_certificate(certificate("theirs.example", "blog"))
         address = "certificate?owner=blog&issuer=le&domain=theirs.example"
         refused = (await desk.browser.get(address)).root.one("main")
         (change,) = refused.all("form", action="login-owner")
@@ -84,14 +84,14 @@ async def test_somebody_in_two_teams_changes_between_them() -> None:
         assert (await desk.browser.get(address)).status == 200
         form = (await desk.browser.get("token-create")).form("token-create")
         await desk.browser.submit(form, scope=("read",))
-        assert [one.username for one in desk.api.services.tokens.list()] == ["blog"]
+        assert [one.username for one in desk.api.services.tokens.list_tokens()] == ["blog"]
 
 
 @pytest.mark.parametrize("asks_with", ["session", "token"])
 async def test_whoever_asks_can_t_answer_for_their_other_team_with_a_token_of_it(asks_with: str) -> None:
     async with member() as desk:
         client, teams = desk.api.client, desk.api.services.teams
-        await teams.put("security", Team(groups=(GROUP,), guards=("*.pay.example",)))
+        await teams.save_team("security", Team(groups=(GROUP,), guards=("*.pay.example",)))
         callers = dict[str, dict[str, str]]()
         for owner, purpose in (("shop", "robot"), ("security", "made by alice, made by bob")):
             if owner == "security":
@@ -114,10 +114,10 @@ async def test_whoever_asks_can_t_answer_for_their_other_team_with_a_token_of_it
 
 async def test_members_say_where_messages_about_their_own_things_go() -> None:
     async with member() as desk:
-        everybody = Receiver(name="teams", to="mailtos://mail.example?to={contact}", teams=True)
+        everybody = NotificationReceiver(name="teams", to="mailtos://mail.example?to={contact}", teams=True)
         settings = desk.api.world.base.context.settings
         common = attrs.evolve(settings.common, notifications=(everybody,))
-        settings.go_by(attrs.evolve(settings.config, common=common))
+        settings.apply_config(attrs.evolve(settings.config, common=common))
         assert not desk.api.services.notifier.receivers
         form = (await desk.browser.get("teams")).form("team-contact")
         assert (
@@ -125,7 +125,7 @@ async def test_members_say_where_messages_about_their_own_things_go() -> None:
         ).goes_to == "teams?said=contact-changed"
         (one,) = desk.api.services.notifier.receivers
         assert (one.name, one.owners) == ("teams shop", ("shop",))
-        address, _ = await desk.api.services.notifier._address(one)
+        address, _ = await desk.api.services.notifier._resolve_url_and_signing_secret(one)
         assert address == "mailtos://mail.example?to=shop%26to%3Deve%40example.com"
 
 
@@ -138,41 +138,41 @@ async def test_an_administrator_makes_changes_and_ends_a_team() -> None:
         assert wrong.form("team").values["most_certificates"] == "many"
         saved = await admin.submit(form, owner="shop", groups="Web Team\nothers", names="*.shop.example, shop.example")
         assert saved.goes_to == "teams?said=team-changed"
-        assert desk.api.services.teams.all() == {
+        assert desk.api.services.teams.list_teams() == {
             "shop": Team(groups=("Web Team", "others"), names=("*.shop.example", "shop.example"))
         }
         again = (await admin.get("team?owner=shop")).form("team")
         assert again.values["groups"] == "Web Team\nothers"
         assert "can't be renamed" in (await admin.submit(again, owner="store")).wrong()["owner"]
         assert "A team with this name exists" in (await admin.submit(form, owner="shop")).wrong()["owner"]
-        assert list(desk.api.services.teams.all()) == ["shop"]
+        assert list(desk.api.services.teams.list_teams()) == ["shop"]
 
-        await desk.api.services.tokens.create(token_wish(username="shop"))
+        await desk.api.services.tokens.create_token(token_wish(username="shop"))
         page = await admin.get("team-remove?owner=shop")
         assert "Members of Web Team, others lose access" in page.text
         assert "typed" in (await admin.submit(page.form("team-remove"), typed="shp")).wrong()
-        assert desk.api.services.tokens.list()
+        assert desk.api.services.tokens.list_tokens()
         await admin.submit(page.form("team-remove"), typed="shop")
-        assert (desk.api.services.teams.all(), desk.api.services.tokens.list()) == ({}, [])
+        assert (desk.api.services.teams.list_teams(), desk.api.services.tokens.list_tokens()) == ({}, [])
         assert (await admin.submit(again)).status == 404  # a form that was still open doesn't bring the team back
 
 
 async def test_saving_the_form_keeps_issuer_patterns() -> None:
     async with open_api() as api:
-        await api.services.teams.put("shop", Team(issuers=("te*", "bare")))
+        await api.services.teams.save_team("shop", Team(issuers=("te*", "bare")))
         admin = await administrator(api)
         await admin.submit((await admin.get("team?owner=shop")).form("team"), contact="shop@example.com")
-        assert api.services.teams.get("shop") == Team(issuers=("bare", "te*"), contact="shop@example.com")
+        assert api.services.teams.get_team("shop") == Team(issuers=("bare", "te*"), contact="shop@example.com")
 
 
 async def test_a_form_undoes_nothing_that_others_have_set_meanwhile() -> None:
     async with open_desk(BARE) as desk:
         admin, teams = await administrator(desk.api), desk.api.services.teams
-        await teams.put("shop", Team())
+        await teams.save_team("shop", Team())
         form = (await admin.get("team?owner=shop")).form("team")
-        await teams.put("shop", Team(groups=(GROUP,), contact="shop@example.com", agreed=("pay.example",)))
+        await teams.save_team("shop", Team(groups=(GROUP,), contact="shop@example.com", agreed=("pay.example",)))
         page = await admin.submit(form, owner="shop", orders_a_week="50")
         assert "Contact: was empty, is now shop@example.com" in page.text
         assert (await admin.submit(page.form("team"))).goes_to == "teams?said=team-changed"
         team = Team(groups=(GROUP,), contact="shop@example.com", agreed=("pay.example",), orders_a_week=50)
-        assert teams.all() == {"shop": team}
+        assert teams.list_teams() == {"shop": team}

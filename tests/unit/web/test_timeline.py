@@ -9,16 +9,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from acme_manager.services.catalogue.views import Day, Timeline
-from acme_manager.web.certificate import LENGTH, TimelineBar
-from acme_manager.web.overview import FRAME, Histogram
+from acme_manager.services.catalogue.views import CertificateTimeline, RenewalCalendarDay
+from acme_manager.web.certificate import TIMELINE_LENGTH, CertificateLifetimeBar
+from acme_manager.web.overview import HISTOGRAM_HEIGHT, RenewalHistogram
 
 ISSUED = datetime(2026, 11, 1, tzinfo=UTC)
 
 
-def life(length: timedelta, now: float, *, planned: bool = True) -> Timeline:
+def life(length: timedelta, now: float, *, planned: bool = True) -> CertificateTimeline:
     """Its window is from 0.6 to 0.8 of it, and the planned instant at 0.7."""
-    return Timeline(
+    return CertificateTimeline(
         issued=ISSUED,
         expiry=ISSUED + length,
         now=ISSUED + length * now,
@@ -30,28 +30,31 @@ def life(length: timedelta, now: float, *, planned: bool = True) -> Timeline:
 @pytest.mark.parametrize("days", [6, 398])
 @pytest.mark.parametrize(("now", "state"), [(0.5, "early"), (0.65, "open"), (0.9, "late"), (1.1, "over")])
 def test_the_state_follows_the_window_whatever_the_length_of_a_life(days: int, now: float, state: str) -> None:
-    drawn = TimelineBar("www.example", life(timedelta(days=days), now))
+    drawn = CertificateLifetimeBar("www.example", life(timedelta(days=days), now))
     assert drawn.state == state
-    assert (drawn.window, drawn.planned, drawn.now) == ((600, 800), 700, round(LENGTH * min(now, 1)))
+    assert (drawn.window, drawn.planned, drawn.now) == ((600, 800), 700, round(TIMELINE_LENGTH * min(now, 1)))
 
 
 def test_a_line_says_in_words_what_it_shows() -> None:
-    assert TimelineBar("www.example", life(timedelta(days=10), 0.65)).words == (
+    assert CertificateLifetimeBar("www.example", life(timedelta(days=10), 0.65)).words == (
         "www.example is valid from 1 Nov 2026 00:00 UTC to 11 Nov 2026 00:00 UTC. Its renewal window is from 7 Nov 2026"
         " 00:00 UTC to 9 Nov 2026 00:00 UTC. Renewal is planned for 8 Nov 2026 00:00 UTC. 65% of its"
         " lifetime has passed; the renewal window is open."
     )
-    unplanned = TimelineBar("www.example", life(timedelta(days=10), 0.5, planned=False))
+    unplanned = CertificateLifetimeBar("www.example", life(timedelta(days=10), 0.5, planned=False))
     assert (unplanned.window, unplanned.planned, unplanned.state) == (None, None, "unplanned")
     assert unplanned.words.endswith("50% of its lifetime has passed; no renewal is planned.")
 
 
-def days(*renewals: int) -> list[Day]:
-    return [Day(date(2026, 11, 24) + timedelta(days=number), count, 0) for number, count in enumerate(renewals)]
+def days(*renewals: int) -> list[RenewalCalendarDay]:
+    return [
+        RenewalCalendarDay(date(2026, 11, 24) + timedelta(days=number), count, 0)
+        for number, count in enumerate(renewals)
+    ]
 
 
 def test_the_busiest_day_reaches_the_top_and_one_renewal_can_be_seen() -> None:
-    drawn = Histogram(days(1, 0, 1000))
+    drawn = RenewalHistogram(days(1, 0, 1000))
     assert [one.parts for one in drawn.columns] == [{"planned": (116, 4)}, {}, {"planned": (20, 100)}]
     assert drawn.busiest is not None
     assert drawn.words == "Planned renewals in the next 3 days: 1,001 in total, 1 today, at most 1,000 on 26 Nov."
@@ -59,15 +62,15 @@ def test_the_busiest_day_reaches_the_top_and_one_renewal_can_be_seen() -> None:
 
 def test_an_operation_does_not_flatten_the_others() -> None:
     first, second = days(88, 4)
-    drawn = Histogram([replace(first, forced=86), second])
+    drawn = RenewalHistogram([replace(first, forced=86), second])
     assert [one.parts for one in drawn.columns] == [{"planned": (70, 50), "forced": (0, 70)}, {"planned": (20, 100)}]
     assert drawn.columns[0].words == "Tue 24 Nov: 2, and 86 in bulk operations"
     assert drawn.words.endswith("6 in total, 2 today, at most 4 on 25 Nov; 86 more in bulk operations.")
-    assert Histogram([replace(first, renewals=86, forced=86)]).columns[0].parts == {"forced": (20, 100)}
+    assert RenewalHistogram([replace(first, renewals=86, forced=86)]).columns[0].parts == {"forced": (20, 100)}
 
 
 def test_days_without_renewals_are_a_picture_too() -> None:
-    drawn = Histogram(days(0, 0))
+    drawn = RenewalHistogram(days(0, 0))
     assert (drawn.total, drawn.busiest, [one.parts for one in drawn.columns]) == (0, None, [{}, {}])
     assert drawn.words == "Planned renewals in the next 2 days: 0 in total."
 
@@ -75,12 +78,12 @@ def test_days_without_renewals_are_a_picture_too() -> None:
 @given(st.lists(st.tuples(st.integers(0, 10**6), st.integers(0, 10**6)), min_size=1, max_size=60))
 def test_columns_stay_inside_and_do_not_overlap(renewals: list[tuple[int, int]]) -> None:
     forced = [replace(day, forced=min(both)) for day, both in zip(days(*map(max, renewals)), renewals, strict=True)]
-    drawn = Histogram(forced)
+    drawn = RenewalHistogram(forced)
     ends = [0, *(one.x + one.width for one in drawn.columns)]
     for left, one in zip(ends, drawn.columns, strict=False):
         assert left <= one.x
-        assert sum(height for _, height in one.parts.values()) == FRAME - min(
-            [FRAME, *(top for top, _ in one.parts.values())]
+        assert sum(height for _, height in one.parts.values()) == HISTOGRAM_HEIGHT - min(
+            [HISTOGRAM_HEIGHT, *(top for top, _ in one.parts.values())]
         )
         assert all(top >= 0 for top, _ in one.parts.values())
     assert ends[-1] <= drawn.width

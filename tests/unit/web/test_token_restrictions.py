@@ -29,7 +29,7 @@ async def enroll(desk, host):
 
 async def test_an_enrolled_host_token_names_who_created_the_install_command():
     async with member() as desk, audited(desk.api):
-        other, _ = await desk.api.services.tokens.create(token_wish(username="shop"), by="oidc bob")
+        other, _ = await desk.api.services.tokens.create_token(token_wish(username="shop"), by="oidc bob")
         token = await enroll(desk, "laptop")
         assert (token.purpose, token.created_by) == ("host laptop", "oidc alice")
         logged = {(entry["action"], entry.get("actor"), entry.get("object")) for entry in await entries(desk.api)}
@@ -38,20 +38,20 @@ async def test_an_enrolled_host_token_names_who_created_the_install_command():
             rows = (await desk.browser.get(f"tokens?{query}")).id("token-list").text
             assert ("oidc alice" in rows, token.id in rows, other.id in rows) == (True, True, False)
         await submit(desk.browser, "token-rotate", token)
-        assert desk.api.services.tokens.get(token.id).purpose == "host laptop"
+        assert desk.api.services.tokens.get_token(token.id).purpose == "host laptop"
 
 
 async def test_a_member_rotates_only_tokens_that_expire_and_becomes_their_creator():
     async with member() as desk:
         tokens = desk.api.services.tokens
-        eternal, bearer = await tokens.create(token_wish(username="shop"))
+        eternal, bearer = await tokens.create_token(token_wish(username="shop"))
         assert (await submit(desk.browser, "token-rotate", eternal)).status == 400
         assert await status_of(desk.api, bearer) == 200
 
-        before, old = await tokens.create(token_wish(username="shop", duration="9d", purpose="CI, made by bob"))
+        before, old = await tokens.create_token(token_wish(username="shop", duration="9d", purpose="CI, made by bob"))
         new = secret_of(await submit(desk.browser, "token-rotate", before))
         assert [await status_of(desk.api, secret) for secret in (old, new)] == [401, 200]
-        after = tokens.get(before.id)
+        after = tokens.get_token(before.id)
         assert (after.expires, after.purpose, after.created_by) == (before.expires, "CI, made by alice", "oidc alice")
 
 
@@ -61,9 +61,9 @@ async def test_a_member_neither_sets_nor_removes_a_rate_limit():
         assert "rate_limit_max_requests" not in form.values
         assert (await desk.browser.post("token-create", form.with_({"rate_limit_window": "1s"}))).status == 400
         limited = token_wish(username="shop", duration="9d", renewable_for="30d", rate_limit_max_requests=1)
-        before, _ = await desk.api.services.tokens.create(limited)
+        before, _ = await desk.api.services.tokens.create_token(limited)
         assert (await submit(desk.browser, "token-replace", before)).status == 200
-        after = desk.api.services.tokens.get(before.id)
+        after = desk.api.services.tokens.get_token(before.id)
         assert (after.rate_limit_max_requests, after.renewal.until) == (1, before.renewal.until)
 
 
@@ -76,7 +76,7 @@ async def test_a_report_token_submits_discovered_certificates_and_nothing_else()
         for path in ("/api/v1/issuers", "/api/v1/audit", "/ui/cluster", "/ui/dns", "/ui/hosts", "/certificates"):
             assert (await client.get(path, headers=headers)).status_code == 403, path
         report = await client.post("/api/v1/certificate/report", json={"host": "made-up"}, headers=headers)
-        assert (report.status_code, api.services.reports.all()) == (403, {})
+        assert (report.status_code, api.services.reports.all_reports()) == (403, {})
 
         login = await submit(Browser(api), "login", secret=headers["Authorization"].removeprefix("Bearer "))
         assert "only the scope 'report'" in login.text
@@ -87,14 +87,14 @@ async def test_a_report_token_submits_discovered_certificates_and_nothing_else()
 async def test_no_new_secret_outlasts_the_maximum_token_lifetime_of_its_team(monkeypatch):
     async with member() as desk:
         api, tokens = desk.api, desk.api.services.tokens
-        older, _ = await tokens.create(token_wish(username="shop", duration="1y"))
-        foreign, _ = await tokens.create(token_wish(username="blog"))
+        older, _ = await tokens.create_token(token_wish(username="shop", duration="1y"))
+        foreign, _ = await tokens.create_token(token_wish(username="blog"))
 
         async def as_administrator(method, path, **body):
             return (await api.client.open(f"/api/v1/{path}", method=method, json=body, headers=ADMIN)).status_code
 
         with monkeypatch.context() as mixed:
-            mixed.setattr(api.world.cluster, "format", lambda: formats.TOKEN_LIFETIMES - 1)
+            mixed.setattr(api.world.cluster, "get_data_format", lambda: formats.TOKEN_LIFETIMES - 1)
             assert await as_administrator("PUT", "team/shop", groups=[GROUP], max_token_days=30) == 409
         assert await as_administrator("PUT", "team/shop", groups=[GROUP], max_token_days=30) == 204
         assert await as_administrator("PUT", "team/shop", groups=[GROUP]) == 204, "the limit stays"
@@ -115,4 +115,4 @@ async def test_no_new_secret_outlasts_the_maximum_token_lifetime_of_its_team(mon
         page = await desk.browser.get(f"tokens?q={host.id}")
         assert "Allow renewal for 30 days" in page.text
         await desk.browser.submit(page.form("token-renewal"))
-        assert tokens.get(host.id).renewal.until == host.expires
+        assert tokens.get_token(host.id).renewal.until == host.expires

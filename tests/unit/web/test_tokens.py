@@ -10,8 +10,8 @@ import attrs
 import pytest
 
 from acme_manager.domain import formats
-from acme_manager.domain.times import format_time
-from acme_manager.domain.token import NEVER, Scope, Token, hash_secret, token_to_secret
+from acme_manager.domain.times import format_go_time
+from acme_manager.domain.token import NEVER_EXPIRES, Scope, Token, hash_secret, token_to_storage_record
 from tests.fakes.storage import MemoryStorage
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import NOW, MovableClock, token_wish
@@ -40,7 +40,7 @@ async def status_of(api: Api, bearer: str) -> int:
     return int(answer.status_code)
 
 
-def put(api: Api, id: str, expires: str = NEVER) -> Token:
+def put(api: Api, id: str, expires: str = NEVER_EXPIRES) -> Token:
     """A token of an owner of the same name."""
     token = Token(id=id, token_hash=hash_secret(id), username=id, scope=(Scope.READ,), expires=expires)
     api.world.state.tokens.put(id, token)
@@ -51,7 +51,7 @@ async def test_a_new_token_works_and_is_shown_once(monkeypatch: pytest.MonkeyPat
     async with open_api() as api:
         admin = await administrator(api)
         with monkeypatch.context() as older:
-            older.setattr(api.world.cluster, "format", lambda: formats.PURPOSES - 1)
+            older.setattr(api.world.cluster, "get_data_format", lambda: formats.PURPOSES - 1)
             assert "purpose" not in (await admin.get("token-create")).form("token-create").values
         form = (await admin.get("token-create")).form("token-create")
         assert form.values["scope"] == "read"
@@ -114,11 +114,11 @@ async def test_a_token_gets_other_rights_and_its_holder_goes_on_with_it() -> Non
     async with open_api() as api:
         first, second = await administrator(api), await administrator(api)
         bearer = secret_of(await first.submit((await first.get("token-create")).form("token-create"), username="web"))
-        (before,) = api.services.tokens.list()
+        (before,) = api.services.tokens.list_tokens()
         forms = [(await one.get(f"token-replace?id={before.id}")).form("token-replace") for one in (first, second)]
         changes = {"purpose": "shop", "domains": "shop.example", "username": "other", "duration": "9y"}
         assert (await first.submit(forms[0], keep_secret="on", **changes)).goes_to == "tokens?said=token-changed"
-        after = api.services.tokens.get(before.id)
+        after = api.services.tokens.get_token(before.id)
         assert (after.purpose, after.domains, after.limits_reading) == ("shop", ("shop.example",), True)
         assert (after.username, after.expires, after.renewal) == ("web", before.expires, before.renewal)
         assert await status_of(api, bearer) == 200
@@ -166,9 +166,9 @@ async def test_owners_have_no_say_and_the_public_a_look_only() -> None:
 async def test_the_list_says_how_each_is_doing_and_is_searched_and_paged() -> None:
     async with open_api() as api:
         put(api, "never")
-        put(api, "over", format_time(NOW - timedelta(days=1)))
-        put(api, "soon", format_time(NOW + timedelta(days=3)))
-        put(api, "fine", format_time(NOW + timedelta(days=90)))
+        put(api, "over", format_go_time(NOW - timedelta(days=1)))
+        put(api, "soon", format_go_time(NOW + timedelta(days=3)))
+        put(api, "fine", format_go_time(NOW + timedelta(days=90)))
         put(api, "odd", "some day")
         admin = await administrator(api)
         rows = (await admin.get("tokens")).id("token-list").one("tbody").all("tr")
@@ -204,7 +204,7 @@ async def test_a_restricted_token_says_what_it_reaches() -> None:
         form = (await admin.get("token-create")).form("token-create")
         page = await admin.submit(form, username="web", domains="*.a.example", issuers="te*")
         assert "Restricted to *.a.example issuer te*" in page.text
-        (token,) = api.services.tokens.list()
+        (token,) = api.services.tokens.list_tokens()
         assert token.limits_reading
         assert "neither read nor change other certificates" in (await admin.get("token-create")).text
 
@@ -212,8 +212,8 @@ async def test_a_restricted_token_says_what_it_reaches() -> None:
 async def test_a_token_of_the_first_release_is_restricted_in_reading_with_one_click() -> None:
     async with open_api() as api:
         old = Token(id="old", token_hash=hash_secret("s"), username="web", scope=(Scope.READ,), domains=("a.*", "b/"))
-        await api.world.storage.put("tokens/web/old", token_to_secret(old), expected=0)
-        await api.world.reconciler.run_once()
+        await api.world.storage.put("tokens/web/old", token_to_storage_record(old), expected=0)
+        await api.world.reconciler.resync()
         admin = await administrator(api)
         page = await admin.get("tokens")
         assert "The token can still read all certificates of its owner" in page.text
@@ -222,14 +222,14 @@ async def test_a_token_of_the_first_release_is_restricted_in_reading_with_one_cl
         done = await admin.submit(page.form("token-limit"))
         assert "can now read only" in (await admin.follow(done)).said
         assert not (await admin.get("tokens")).has_form("token-limit")
-        await api.world.reconciler.run_once()
-        assert api.services.tokens.get("old") == attrs.evolve(old, limits_reading=True)
+        await api.world.reconciler.resync()
+        assert api.services.tokens.get_token("old") == attrs.evolve(old, limits_reading=True)
 
 
 async def test_a_token_is_made_renewable_for_its_host_with_one_click_or_from_the_start() -> None:
     clock = MovableClock()
     async with open_api(storage=MemoryStorage(clock), clock=clock) as api:
-        made, _ = await api.services.tokens.create(token_wish(duration="300d"))
+        made, _ = await api.services.tokens.create_token(token_wish(duration="300d"))
         admin = await administrator(api)
         done = await admin.submit((await admin.get("tokens")).form("token-renewal"))
         assert "holder can now renew it" in (await admin.follow(done)).said
@@ -243,7 +243,7 @@ async def test_a_token_is_made_renewable_for_its_host_with_one_click_or_from_the
         wrong = await admin.submit(form, duration="", renewable_for="2y")
         assert "never expires" in wrong.text
         await admin.submit(form, renewable_for="")
-        assert api.services.tokens.get(made.id).renewal is None
+        assert api.services.tokens.get_token(made.id).renewal is None
         assert (await admin.get("tokens")).has_form("token-renewal")
         clock.at += timedelta(days=300)
         assert not (await (await administrator(api)).get("tokens")).has_form("token-renewal"), "it has ended"
@@ -269,7 +269,7 @@ async def test_a_token_that_somebody_has_replaced_meanwhile_is_not_revoked() -> 
         first, second = await administrator(api), await administrator(api)
         form = (await second.get("token-revoke?id=web")).form("token-revoke")
         secret = secret_of(await first.submit((await first.get("token-replace?id=web")).form("token-replace")))
-        owner = api.services.tokens.get("web").username
+        owner = api.services.tokens.get_token("web").username
         told = await second.submit(form, typed=owner)
         assert (told.status, await status_of(api, secret)) == (409, 200)
         await second.submit(told.form("token-revoke"), typed=owner)

@@ -17,18 +17,18 @@ import attrs
 import pytest
 
 from acme_manager import errors
-from acme_manager.domain.disclosure import Disclosure, key_of
-from acme_manager.domain.host_report import Installed, Report, Served
-from acme_manager.domain.runbook import entry_of, link_to
+from acme_manager.domain.disclosure import KeyDisclosure, derive_key_identifier
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.runbook import build_runbook_link, get_runbook_entry
 from acme_manager.domain.team import Team
-from acme_manager.domain.token import Scope, expiry_text
-from acme_manager.errors import Problem
-from acme_manager.issuance.documents import CaBroken
-from acme_manager.services.alerts.system import troubles
-from acme_manager.services.backup.backup import BackupNote
-from acme_manager.services.health.monitors import encryption, strangers
-from acme_manager.services.renewal.ari import MovedWindows, moved_windows
-from acme_manager.services.runtime.readiness import Findings
+from acme_manager.domain.token import Scope, format_token_expiry
+from acme_manager.errors import AcmeProblemDocument
+from acme_manager.issuance.documents import CaInternalError
+from acme_manager.services.alerts.system import compute_system_alerts
+from acme_manager.services.backup.backup import LastBackupRecord
+from acme_manager.services.health.monitors import check_foreign_cluster_nodes, check_gossip_encryption
+from acme_manager.services.renewal.ari import MovedRenewalWindows, moved_window_entries
+from acme_manager.services.runtime.readiness import HealthResults
 from tests.fakes.single_node import SingleNode
 from tests.integration.site import case
 from tests.unit.api.test_forecast import issued
@@ -43,17 +43,19 @@ CAUSES = {
     "account": errors.AccountRefused("the account is deactivated"),
     "private_ca": errors.PrivateCaFault("unknown role: clients"),
     "wrong_certificate": errors.CertificateRejected("the certificate does not cover www.example.com", ""),
-    "paused": errors.IssuanceFailed("refused", Problem(f"{ACME}rateLimited", "see https://ca.test/unpause")),
-    "caa": errors.IssuanceFailed("refused", Problem(f"{ACME}caa", "forbidden")),
+    "paused": errors.IssuanceFailed(
+        "refused", AcmeProblemDocument(f"{ACME}rateLimited", "see https://ca.test/unpause")
+    ),
+    "caa": errors.IssuanceFailed("refused", AcmeProblemDocument(f"{ACME}caa", "forbidden")),
     "dns": errors.DnsFailed("the record is not visible"),
     "credentials": errors.DnsFailed("bad signature", cause="credentials"),
     "unknown_zone": errors.DnsFailed("no such zone", cause="zone"),
-    "challenge": errors.IssuanceFailed("refused", Problem(f"{ACME}connection", "nobody answers")),
+    "challenge": errors.IssuanceFailed("refused", AcmeProblemDocument(f"{ACME}connection", "nobody answers")),
     "response": errors.ChallengeFailed("the folder can't be written"),
-    "key": errors.IssuanceFailed("refused", Problem(f"{ACME}badCSR", "this key is known to others")),
-    "rejected": errors.IssuanceFailed("refused", Problem(f"{ACME}rejectedIdentifier", "not for us")),
-    "configuration": errors.Rejected("there is no such profile"),
-    "hook": errors.OrderRefused("the plugin 'quota' says no"),
+    "key": errors.IssuanceFailed("refused", AcmeProblemDocument(f"{ACME}badCSR", "this key is known to others")),
+    "rejected": errors.IssuanceFailed("refused", AcmeProblemDocument(f"{ACME}rejectedIdentifier", "not for us")),
+    "configuration": errors.InputRejected("there is no such profile"),
+    "hook": errors.OrderRejectedByHook("the plugin 'quota' says no"),
     "storage": errors.StorageUnavailable("Vault is sealed"),
     "cluster": errors.NotLeader("there is no leader"),
 }
@@ -70,7 +72,10 @@ async def test_every_cause_of_a_failed_request_is_told_with_what_helps_until_the
         admin = await administrator(api)
         for cause, error in CAUSES.items():
             with case(cause):
-                known, wish = entry_of(cause), {"issuer": "test", "domain": f"{cause.replace('_', '-')}.example.com"}
+                known, wish = (
+                    get_runbook_entry(cause),
+                    {"issuer": "test", "domain": f"{cause.replace('_', '-')}.example.com"},
+                )
                 broken.append(error)
                 answer = await api.client.post("/api/v1/certificate", json=wish, headers=api.token())
                 assert answer.status_code >= 400
@@ -79,7 +84,7 @@ async def test_every_cause_of_a_failed_request_is_told_with_what_helps_until_the
                 assert told["condition"]["cause"] == cause
                 assert told["condition"]["advice"].startswith(known.user_advice or known.advice)
                 if cause in {"hook", "response", "storage", "ca_unavailable", "private_ca"}:
-                    assert known.for_everybody in await explained.get_data(as_text=True)
+                    assert known.combined_advice in await explained.get_data(as_text=True)
                 broken.clear()  # somebody has done that
                 answer = await api.client.post("/api/v1/certificate", json=wish, headers=api.token())
                 assert answer.status_code == 201
@@ -88,12 +93,12 @@ async def test_every_cause_of_a_failed_request_is_told_with_what_helps_until_the
 
 SPECIFIC_CAUSES = {
     "CA stalled": ("ca_unavailable", errors.OrderStalled("the CA is still validating the names")),
-    "CA error": ("ca_unavailable", CaBroken("the CA answered 500")),
+    "CA error": ("ca_unavailable", CaInternalError("the CA answered 500")),
     "order failed": ("rejected", errors.OrderLost("the order is gone")),
     "private CA refused": ("rejected", errors.PrivateCaRefused("common name not allowed by this role")),
     "login refused": ("storage", errors.StorageLoginRefused("invalid role or secret ID")),
     "rights": ("storage", errors.StorageDenied("permission denied")),
-    "dnssec": ("dns", errors.IssuanceFailed("refused", Problem(f"{ACME}dnssec", "bogus"))),
+    "dnssec": ("dns", errors.IssuanceFailed("refused", AcmeProblemDocument(f"{ACME}dnssec", "bogus"))),
     "DNS provider unavailable": ("dns", errors.DnsFailed("status 503", cause="unavailable")),
     "internal": ("internal", errors.AcmeManagerError("unexpected")),
 }
@@ -115,8 +120,8 @@ async def test_failures_with_the_same_api_cause_get_their_own_advice_and_link():
                 )
                 (group,) = (await admin.json()).json["wrong"]
                 assert group["condition"]["cause"] == cause
-                assert entry_of(key).advice in group["condition"]["advice"]
-                assert (await admin.get()).root.one("a", href=link_to(key)).text == "Troubleshooting"
+                assert get_runbook_entry(key).advice in group["condition"]["advice"]
+                assert (await admin.get()).root.one("a", href=build_runbook_link(key)).text == "Troubleshooting"
 
 
 async def test_advice_for_a_failed_issuer_check_depends_on_the_error_and_the_issuer_type():
@@ -126,21 +131,21 @@ async def test_advice_for_a_failed_issuer_check_depends_on_the_error_and_the_iss
             **settings.issuers,
             "bare": attrs.evolve(settings.issuers["bare"], type="vault-pki", restricted=True),
         }
-        settings.go_by(attrs.evolve(settings.config, issuers=issuers))
+        settings.apply_config(attrs.evolve(settings.config, issuers=issuers))
         for key, issuer, error in (
-            ("ca_unavailable", "test", errors.DirectoryUnavailable("no answer")),
+            ("ca_unavailable", "test", errors.AcmeDirectoryUnavailable("no answer")),
             ("issuer account", "test", errors.AccountRefused("the account is deactivated")),
-            ("private CA unavailable", "bare", errors.DirectoryUnavailable("Vault is sealed")),
+            ("private CA unavailable", "bare", errors.AcmeDirectoryUnavailable("Vault is sealed")),
             ("private_ca", "bare", errors.AccountRefused("storage denies read on pki/issuer")),
         ):
-            findings.note(issuer, error)
-            (for_owner,) = troubles(api.services.surroundings, {}, all=False, admin=False)
-            assert for_owner.detail == f"{str(error)[0].upper()}{str(error)[1:]}. {entry_of(key).user_advice}"
+            findings.record_check(issuer, error)
+            (for_owner,) = compute_system_alerts(api.services.surroundings, {}, sees_all=False, is_admin=False)
+            assert for_owner.detail == f"{str(error)[0].upper()}{str(error)[1:]}. {get_runbook_entry(key).user_advice}"
             async with desk.told(key, issuer):
-                findings.note(issuer, None)
-        findings.note("test", None, own_end=NOW)
+                findings.record_check(issuer, None)
+        findings.record_check("test", None, own_end=NOW)
         async with desk.told("CA expiry", "test"):
-            findings.note("test", None)
+            findings.record_check("test", None)
 
 
 async def test_a_key_that_others_know_and_a_late_client_are_told_until_there_is_another_certificate() -> None:
@@ -148,16 +153,16 @@ async def test_a_key_that_others_know_and_a_late_client_are_told_until_there_is_
     async with open_api(clock=clock) as api:
         admin, certificates = await administrator(api), api.world.state.certificates
         one = (await api.world.certificates.request(ALICE, wish(domain="a.example"))).certificate
-        disclosure = Disclosure(certificate=one.id.key, key=key_of(one), found_at=0)
+        disclosure = KeyDisclosure(certificate=one.id.key, key=derive_key_identifier(one), found_at=0)
         api.world.state.disclosures.publish(one.id.key, disclosure)
         (told,) = (await admin.json()).json["wrong"]
-        assert told["condition"]["advice"] == entry_of("disclosed").advice
+        assert told["condition"]["advice"] == get_runbook_entry("disclosed").advice
         await api.world.certificates.renew(one.id, "somebody wants it")
         assert (await admin.json()).json["wrong"] == []
         late = issued("b.example", age=89, acme_account="a")
         certificates.put(late.id.key, late)
         (told,) = (await admin.json()).json["wrong"]
-        assert told["condition"]["advice"] == entry_of("client").advice
+        assert told["condition"]["advice"] == get_runbook_entry("client").advice
         certificates.put(late.id.key, issued("b.example", age=0, acme_account="a"))  # the client has done it
         assert (await admin.json()).json["wrong"] == []
 
@@ -179,16 +184,16 @@ class Desk:
     @asynccontextmanager
     async def told(self, trouble: str, *names: str) -> AsyncIterator[None]:
         """Have the home page tell of a trouble and what helps before the block, which mends it, and not after it."""
-        known = entry_of(trouble)
+        known = get_runbook_entry(trouble)
         (home,) = (await self.admin.json()).json["troubles"]
-        assert home["title"] == known.about(*names)
-        assert home["detail"].endswith(known.standing)
-        assert (await self.admin.get()).root.all("a", href=link_to(trouble))
+        assert home["title"] == known.format_title(*names)
+        assert home["detail"].endswith(known.alert_advice)
+        assert (await self.admin.get()).root.all("a", href=build_runbook_link(trouble))
         yield
         assert (await self.admin.json()).json["troubles"] == []
 
     async def look(self, look: Any) -> None:
-        await self.api.services.dependencies.look(look)
+        await self.api.services.dependencies.run_probe(look)
 
 
 class Node(SingleNode):
@@ -200,17 +205,17 @@ class Node(SingleNode):
         self.figures: dict[str, Any] = {}
         self.why: errors.Unavailable | None = None
 
-    def members(self) -> list[dict[str, Any]]:
+    def describe_members(self) -> list[dict[str, Any]]:
         return [{"name": self.name, "state": "ACTIVE"}, *self.others]
 
-    def statistics(self) -> dict[str, Any]:
+    def get_statistics(self) -> dict[str, Any]:
         return self.figures
 
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return self.why is None
 
-    def why_not(self) -> errors.Unavailable:
-        return self.why or super().why_not()
+    def explain_why_not_writable(self) -> errors.Unavailable:
+        return self.why or super().explain_why_not_writable()
 
 
 async def test_every_fault_of_a_host_is_told_with_what_helps_until_its_agent_reports_that_it_is_mended() -> None:
@@ -218,23 +223,25 @@ async def test_every_fault_of_a_host_is_told_with_what_helps_until_its_agent_rep
     async with open_api(clock=clock) as api:
         desk = Desk(api, await administrator(api))
         one = (await api.world.certificates.request(ALICE, wish(domain="a.example"))).certificate
-        has = partial(Installed, issuer=one.issuer, domain=one.domain, name=one.name)
-        current = has(fingerprint=one.fingerprint, served=Served(ok=True, serial=one.serial))
+        has = partial(InstalledCertificate, issuer=one.issuer, domain=one.domain, name=one.name)
+        current = has(fingerprint=one.fingerprint, served=ServedCertificateProbe(ok=True, serial=one.serial))
         clock.at += timedelta(hours=2)
         for use, installed in {
-            "old_served": attrs.evolve(current, served=Served(serial="1")),
+            "old_served": attrs.evolve(current, served=ServedCertificateProbe(serial="1")),
             "not_installed": has(fingerprint="before"),
-            "refused": has(fingerprint="before", served=Served(why="no space left")),
-            "not_served": attrs.evolve(current, served=Served(why="connection refused")),
+            "refused": has(fingerprint="before", served=ServedCertificateProbe(why="no space left")),
+            "not_served": attrs.evolve(current, served=ServedCertificateProbe(why="connection refused")),
             "undone": current,
         }.items():
             with case(use):
                 undone = ("a.example: nobody lists it",) if use == "undone" else ()
-                api.services.reports.take("alice", Report(host="web-1", certificates=(installed,), undone=undone))
+                api.services.reports.accept_report(
+                    "alice", AgentHostReport(host="web-1", certificates=(installed,), undone=undone)
+                )
                 (home,) = (await desk.admin.json()).json["troubles"]
                 assert "web-1" in home["title"]
-                assert home["detail"].endswith(entry_of(use).standing)
-                api.services.reports.take("alice", Report(host="web-1", certificates=(current,)))
+                assert home["detail"].endswith(get_runbook_entry(use).alert_advice)
+                api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(current,)))
                 assert (await desk.admin.json()).json["troubles"] == []
 
 
@@ -246,7 +253,7 @@ async def test_every_trouble_of_the_cluster_is_told_with_what_helps_until_it_is_
             ("cluster", errors.NotLeader("nobody leads")),
             ("cluster without storage", errors.StorageUnavailable("Vault is sealed")),
             ("quorum", errors.NoQuorum("1 of 3 voters in reach")),
-            ("joining", errors.RingNotReady("it has found nobody yet")),
+            ("joining", errors.ClusterNotReady("it has found nobody yet")),
         ):
             node.why = why
             async with desk.told(known):
@@ -258,8 +265,8 @@ async def test_every_trouble_of_the_cluster_is_told_with_what_helps_until_it_is_
         async with desk.told("wrong storage", "Node node-2"):
             del node.others[0]["trouble"]
         for known, figures, look in (
-            ("encryption", {"unencrypted_and_reachable": True}, partial(encryption, node)),
-            ("strangers", {"strangers": ["10.0.0.9"]}, partial(strangers, node)),
+            ("encryption", {"unencrypted_and_reachable": True}, partial(check_gossip_encryption, node)),
+            ("strangers", {"strangers": ["10.0.0.9"]}, partial(check_foreign_cluster_nodes, node)),
         ):
             node.figures = figures
             await desk.look(look)
@@ -280,11 +287,11 @@ async def test_every_trouble_of_a_node_is_told_with_what_helps_until_it_is_mende
             for part in PARTS:
                 found: dict[str, str | None] = {part: "that is why"}
 
-                async def look(found: Findings = found) -> Findings:
+                async def look(found: HealthResults = found) -> HealthResults:
                     return found
 
                 await desk.look(look)
-                assert entry_of(part).standing in services.dependencies.told()[part]
+                assert get_runbook_entry(part).alert_advice in services.dependencies.errors_with_advice()[part]
                 async with desk.told(part, part.partition(" ")[2]):
                     found.clear()
                     await desk.look(look)
@@ -292,27 +299,27 @@ async def test_every_trouble_of_a_node_is_told_with_what_helps_until_it_is_mende
                 services.health.latest = {trouble: latest}
                 async with desk.told(trouble):
                     services.health.latest = {}
-            services.surroundings.backup.note = BackupNote(NOW - timedelta(days=3), 3600)
+            services.surroundings.backup.record = LastBackupRecord(NOW - timedelta(days=3), 3600)
             async with desk.told("backup"):
-                services.surroundings.backup.note = BackupNote(NOW, 3600)
+                services.surroundings.backup.record = LastBackupRecord(NOW, 3600)
 
         with case("CAs"):
-            findings.note("test", None, withdrawn={"classic": 2})
+            findings.record_check("test", None, withdrawn={"classic": 2})
             async with desk.told("profile", "test"):
-                findings.note("test", None)
-            findings.note("test", None, from_before=2, new_ca_since=NOW)
+                findings.record_check("test", None)
+            findings.record_check("test", None, from_before=2, new_ca_since=NOW)
             async with desk.told("other CA", "2 certificates", "test"):
-                findings.note("test", None)
-            windows = MovedWindows(number=10, latest=(NOW.timestamp(),), many_since=NOW.timestamp())
-            moved_windows(api.world.cluster).put("test", windows)
+                findings.record_check("test", None)
+            windows = MovedRenewalWindows(number=10, latest=(NOW.timestamp(),), many_since=NOW.timestamp())
+            moved_window_entries(api.world.cluster).put("test", windows)
             async with desk.told("windows", "test"):
-                moved_windows(api.world.cluster).remove("test")
-            api.world.budgets.refused("test", [], errors.IssuerRateLimited("too many", retry_after=60))
+                moved_window_entries(api.world.cluster).remove("test")
+            api.world.budgets.record_failure("test", [], errors.IssuerRateLimited("too many", retry_after=60))
             async with desk.told("rate_limit", "test"):
                 clock.at += timedelta(minutes=2)
 
         with case("what a node does by itself"):
-            noted = partial(services.worker_runs.noted, "renewal", 60, leader_only=True)
+            noted = partial(services.worker_runs.record_run, "renewal", 60, leader_only=True)
             with pytest.raises(errors.IssuerUnavailable), noted():
                 raise errors.IssuerUnavailable("no")
             async with desk.told("worker", "renewal", "alone"):
@@ -323,22 +330,22 @@ async def test_every_trouble_of_a_node_is_told_with_what_helps_until_it_is_mende
             services.plain.exposed = True
             async with desk.told("plain http"):
                 services.plain.exposed = False
-            services.plain.serve_beside_tls(True)
-            services.plain.note("10.0.0.5", "alice", "acme-manager-client/1.0")
+            services.plain.set_serves_plain_with_tls(True)
+            services.plain.record_caller("10.0.0.5", "alice", "acme-manager-client/1.0")
             async with desk.told("plain callers"):
-                services.plain.serve_beside_tls(False)
+                services.plain.set_serves_plain_with_tls(False)
 
 
 async def test_unrestricted_private_ca_is_reported_with_its_tokens_until_the_advice_is_followed():
     def configure(name, **changes):
         issuers = {**settings.issuers, name: attrs.evolve(settings.issuers[name], **changes)}
-        settings.go_by(attrs.evolve(settings.config, issuers=issuers))
+        settings.apply_config(attrs.evolve(settings.config, issuers=issuers))
 
     async def reported_owners():
         alerts = api.services.alerts
-        alert = alerts.of(await alerts.look(), None).get("unrestricted CA bare")
+        alert = alerts.compute_alerts(await alerts.take_snapshot(), None).get("unrestricted CA bare")
         home_page = (await admin.get()).text
-        assert (entry_of("unrestricted CA").about("bare") in home_page) is (alert is not None)
+        assert (get_runbook_entry("unrestricted CA").format_title("bare") in home_page) is (alert is not None)
         return re.findall(r"t-\S+ \((\w+)\)", alert.detail) if alert else []
 
     async with open_api() as api:
@@ -347,10 +354,10 @@ async def test_unrestricted_private_ca_is_reported_with_its_tokens_until_the_adv
         api.token(Scope.UPDATE, username="star", domains=("*",), issuers=("*",))
         api.token(username="public", issuers=("test",))
         api.token(username="limited", domains=("*.shop.example",))
-        api.token(username="expired", expires=expiry_text(NOW))
+        api.token(username="expired", expires=format_token_expiry(NOW))
         api.token(Scope.READ, Scope.DELETE, username="reader")
         api.token(username="shop")
-        await api.services.teams.put("shop", Team(names=("*.shop.example",)))
+        await api.services.teams.save_team("shop", Team(names=("*.shop.example",)))
         assert await reported_owners() == []
 
         configure("bare", type="vault-pki")

@@ -10,24 +10,24 @@ import trio
 import trio.testing
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.key_rotation import Replacement
-from acme_manager.config.model import Common, Config, IssuerConfig, VaultConfig
-from acme_manager.errors import Complaint, ConfigInvalid
+from acme_manager.config.key_rotation import ApiKeyReplacement
+from acme_manager.config.model import CommonConfig, Config, IssuerConfig, VaultConfig
+from acme_manager.errors import ConfigInvalid, ValidationError
 from acme_manager.services.settings import Settings
-from acme_manager.util.concurrency import Bell
+from acme_manager.util.concurrency import WakeupEvent
 from acme_manager.workers.config_watcher import ConfigWatcher
 from tests.unit.services.world import audit_on
 
 CA = IssuerConfig(name="le", ca_dir_url="https://ca.example/dir", hmac="a secret")
 VAULT = VaultConfig(url="https://vault", role_id="r", secret_id="s", secret_engine="kv", certificate_prefix="c")
-FIRST = Config(common=Common(), issuers={"le": CA}, vault=VAULT, digest="00000000000a" + 52 * "f")
+FIRST = Config(common=CommonConfig(), issuers={"le": CA}, vault=VAULT, digest="00000000000a" + 52 * "f")
 SECOND = attrs.evolve(
     FIRST,
-    common=Common(cert_timeout=60.0),
+    common=CommonConfig(cert_timeout=60.0),
     issuers={"le": attrs.evolve(CA, hmac="another secret")},
     digest="00000000000b" + 52 * "f",
 )
-BROKEN = ConfigInvalid("config.yml", [Complaint("issuer", "is empty"), Complaint("common", "is wrong")])
+BROKEN = ConfigInvalid("config.yml", [ValidationError("issuer", "is empty"), ValidationError("common", "is wrong")])
 
 
 @attrs.define
@@ -38,7 +38,7 @@ class Reluctant:
     patience: float = 0.0
 
     @asynccontextmanager
-    async def prepared(self, _old: Config, _new: Config) -> AsyncIterator[Callable[[], None]]:
+    async def prepare_reconfiguration(self, _old: Config, _new: Config) -> AsyncIterator[Callable[[], None]]:
         await trio.sleep(self.patience)
         if self.trouble is not None:
             raise self.trouble
@@ -51,7 +51,7 @@ class Stage:
     def __init__(self, *configs: Config | ConfigInvalid) -> None:
         self.files = list(configs)
         self.settings, self.part = Settings(FIRST), Reluctant()
-        self.registry, self.asked = CollectorRegistry(), Bell()
+        self.registry, self.asked = CollectorRegistry(), WakeupEvent()
         self.watcher = ConfigWatcher(self.settings, self._read, [self.part], self.registry, self.asked, audit_on())
 
     def _read(self) -> Config:
@@ -65,7 +65,7 @@ class Stage:
         if config is not None:
             self.files = [config]
         with structlog.testing.capture_logs() as logged:
-            await self.watcher.look()
+            await self.watcher.check_and_apply_changes()
         self.audited = [line for line in logged if line["event"] == "audit"]
         return [
             " ".join(str(line[key]) for key in ("event", "where", "err", "changed") if key in line)
@@ -112,7 +112,7 @@ async def test_files_that_can_not_be_read_change_nothing_and_are_complained_of_o
     assert await stage.look(BROKEN) == told
     assert await stage.look(BROKEN) == []
     assert (stage.settings.config, stage.figures()) == (FIRST, (0, 1, 0))
-    stage.asked.ring()
+    stage.asked.notify()
     assert await stage.look(BROKEN) == told
     assert (await stage.look(FIRST))[0] == "configuration in use matches the files"
     assert stage.figures() == (0, 0, 0)
@@ -123,7 +123,7 @@ async def test_a_part_that_is_not_ready_keeps_all_others_back_until_it_is(
     patience: float, autojump_clock: trio.testing.MockClock
 ) -> None:
     stage = Stage(FIRST)
-    stage.part.trouble = ConfigInvalid("config", [Complaint("storage.vault", "the new login fails")])
+    stage.part.trouble = ConfigInvalid("config", [ValidationError("storage.vault", "the new login fails")])
     stage.part.patience = patience
     why = (
         "this node could not apply the new configuration within 60 s"
@@ -188,7 +188,7 @@ async def test_a_defect_in_a_part_is_shown_as_an_error_of_the_configuration(
 
 async def test_whoever_asks_gets_an_answer() -> None:
     stage = Stage(FIRST)
-    stage.asked.ring()
+    stage.asked.notify()
     answer, wrong = await stage.look()
     assert answer == "configuration in use matches the files"
     assert wrong.startswith("nobody can log in as an administrator")  # as before
@@ -199,8 +199,8 @@ async def test_whoever_asks_while_a_file_is_being_written_has_the_answer_of_the_
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     stage = Stage(attrs.evolve(SECOND, issuers={}), SECOND)
-    stage.asked.ring()
-    assert [await stage.watcher.look() for _ in range(3)] == [False, True, False]
+    stage.asked.notify()
+    assert [await stage.watcher.check_and_apply_changes() for _ in range(3)] == [False, True, False]
 
 
 async def test_pages_are_told_what_is_wrong_with_the_files_until_it_is_mended(
@@ -209,16 +209,19 @@ async def test_pages_are_told_what_is_wrong_with_the_files_until_it_is_mended(
     stage = Stage(FIRST)
     settings = stage.settings
     await stage.look(BROKEN)
-    assert (settings.refused, settings.postponed) == ("issuer: is empty; common: is wrong", "")
+    assert (settings.reload_error, settings.pending_restart) == ("issuer: is empty; common: is wrong", "")
     await stage.look(attrs.evolve(FIRST, vault=attrs.evolve(VAULT, url="https://other")))
-    assert (settings.refused, settings.postponed) == ("", "storage.vault.url: https://vault -> https://other")
+    assert (settings.reload_error, settings.pending_restart) == (
+        "",
+        "storage.vault.url: https://vault -> https://other",
+    )
     await stage.look(FIRST)
-    assert (settings.refused, settings.postponed) == ("", "")
+    assert (settings.reload_error, settings.pending_restart) == ("", "")
 
 
 async def test_the_loss_of_the_last_api_key_is_said_loudly_and_once(autojump_clock: None) -> None:
     stage = Stage(FIRST)
-    with_key = attrs.evolve(FIRST, common=Common(api_key_hash="1" * 64))
+    with_key = attrs.evolve(FIRST, common=CommonConfig(api_key_hash="1" * 64))
     assert await stage.look(with_key) == ["configuration applied common.api_key_hash: changed"]
     assert stage.shown("locked_out") == 0
     first, _ = await stage.look(FIRST)
@@ -229,8 +232,8 @@ async def test_the_loss_of_the_last_api_key_is_said_loudly_and_once(autojump_clo
 
 async def test_a_node_whose_file_has_a_replaced_key_counts_as_one_with_the_same_file(autojump_clock: None) -> None:
     stage, hashes = Stage(FIRST), list[float | None]()
-    stage.settings.replaced_keys = {"1" * 64: Replacement("2" * 64, 0)}
+    stage.settings.replaced_keys = {"1" * 64: ApiKeyReplacement("2" * 64, 0)}
     for key in "123":
-        await stage.look(attrs.evolve(FIRST, common=Common(api_key_hash=key * 64)))
+        await stage.look(attrs.evolve(FIRST, common=CommonConfig(api_key_hash=key * 64)))
         hashes.append(stage.shown("hash"))
     assert hashes[0] == hashes[1] != hashes[2]

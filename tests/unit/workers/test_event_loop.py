@@ -9,8 +9,8 @@ import trio.testing
 from prometheus_client import CollectorRegistry, Histogram
 from structlog.testing import capture_logs
 
-from acme_manager.util.concurrency import background
-from acme_manager.workers.process import measure_delay, spare_records
+from acme_manager.util.concurrency import run_in_background
+from acme_manager.workers.process import freeze_gc_periodically, measure_event_loop_delay
 from tests.bench import machine
 from tests.bench.event_loop import longest_steps
 
@@ -24,7 +24,7 @@ async def test_a_task_that_does_not_let_others_run_shows(autojump_clock: trio.te
         return (registry.get_sample_value("delay_count") or 0) - (within or 0)
 
     with capture_logs() as logs:
-        async with background(partial(measure_delay, delays)):
+        async with run_in_background(partial(measure_event_loop_delay, delays)):
             await trio.sleep(10.05)
             assert (slower_than("0.005"), logs) == (0, [])
             autojump_clock.jump(2.0)  # as time passes while a task computes
@@ -47,7 +47,7 @@ async def test_what_a_node_knows_is_not_searched_for_garbage(autojump_clock: tri
         return sum(id(one) in known for one in gc.get_objects())
 
     try:
-        async with background(lambda: spare_records(loaded)):
+        async with run_in_background(lambda: freeze_gc_periodically(loaded)):
             await trio.sleep(3600)
             assert searched() == 1000
             loaded.set()

@@ -7,10 +7,10 @@ import trio
 import trio.testing
 from structlog.testing import capture_logs
 
-from acme_manager.domain.times import milliseconds
-from acme_manager.ports.storage import Versioned
-from acme_manager.util.concurrency import background
-from acme_manager.workers.leader import LeaderTasks
+from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.ports.storage import VersionedValue
+from acme_manager.util.concurrency import run_in_background
+from acme_manager.workers.leader import LeaderTermRunner
 from tests.unit.services.cleaning import WEB, open_cleaning, put, secret
 from tests.unit.services.state.test_index_snapshot import with_picture
 from tests.unit.services.world import open_world, worker_runs
@@ -19,7 +19,7 @@ from tests.unit.services.world import open_world, worker_runs
 async def test_a_leader_waits_a_while_and_then_cleans_up_each_interval(autojump_clock: trio.testing.MockClock) -> None:
     async with open_cleaning() as it:
         await put(it.storage, WEB, secret(5), secret(60))
-        async with background(lambda: it.cleanup(1)):
+        async with run_in_background(lambda: it.cleanup(1)):
             await trio.sleep(59)
             assert it.revoked == []
             await trio.sleep(2)
@@ -39,45 +39,45 @@ async def test_a_leader_waits_a_while_and_then_cleans_up_each_interval(autojump_
 )
 async def test_a_new_leader_keeps_to_the_pace_of_the_last_one(ago: timedelta, waits: float) -> None:
     async with open_cleaning() as it:
-        it.world.cluster.put("cleanup", str(milliseconds(it.clock.at - ago)).encode())
-        assert it.cleanup.wait() == waits
+        it.world.cluster.put("cleanup", str(to_unix_milliseconds(it.clock.at - ago)).encode())
+        assert it.cleanup.initial_delay_seconds() == waits
 
 
 async def test_after_a_start_from_the_picture_deletions_are_remembered_until_all_secrets_were_compared(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
-    monkeypatch.setattr("acme_manager.services.state.index_snapshot._FEW", 1)
+    monkeypatch.setattr("acme_manager.services.state.index_snapshot._MIN_CHANGES_WHEN_IDLE", 1)
     storage, compared = await with_picture(), list[int]()
     await storage.purge("certificates/alice/n1")
     get = storage.get
 
-    async def slowly(key: str, version: int | None = None) -> Versioned:
+    async def slowly(key: str, version: int | None = None) -> VersionedValue:
         await trio.sleep(1)
         return await get(key, version)
 
     async with open_world(storage, lead=False, load=False) as world:
         runs = worker_runs()
-        leader = LeaderTasks(
+        leader = LeaderTermRunner(
             cluster=world.cluster,
             state=world.state,
             jobs=world.jobs,
             reconciler=world.reconciler,
             worker_runs=runs,
-            reconciled=compared.append,
-            interval=1800,
+            on_reconciled=compared.append,
+            reconcile_interval=1800,
         )
         with capture_logs() as logs:
-            async with background(lambda: leader(5)):
+            async with run_in_background(lambda: leader(5)):
                 await world.state.loaded.wait()
                 assert (len(world.state.certificates), compared) == (20, [])
                 monkeypatch.setattr(storage, "get", slowly)
                 await trio.sleep(10)
-                (told,) = runs.all()
+                (told,) = runs.latest_runs()
                 assert told.under_way
                 assert told.figures["certificates in total"] == 20
                 await trio.sleep(120)
                 assert (len(world.state.certificates), compared) == (19, [5])
-                (told,) = runs.all()
+                (told,) = runs.latest_runs()
                 assert not told.under_way
                 assert told.figures["certificates that differed"] == 1
         assert [one["first"] for one in logs if one["event"].startswith("storage differed")] == ["alice/n1"]

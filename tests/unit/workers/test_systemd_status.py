@@ -3,22 +3,22 @@ from __future__ import annotations
 import trio
 import trio.testing
 
-from acme_manager.config.model import Common
-from acme_manager.services.runtime.readiness import Findings, Health
-from acme_manager.util.systemd import Systemd
-from acme_manager.workers.process import keep_systemd_informed
+from acme_manager.config.model import CommonConfig
+from acme_manager.services.runtime.readiness import HealthResults, NodeHealthChecker
+from acme_manager.util.systemd import SystemdNotifier
+from acme_manager.workers.process import report_status_to_systemd
 from tests.fakes.clock import elapsed
 from tests.unit.services.world import settings_with
 
 
-class Told(Systemd):
+class Told(SystemdNotifier):
     """Keeps what systemd would be told, with the second in which that was."""
 
     def __init__(self) -> None:
         super().__init__({})
         self.lines: list[tuple[int, str]] = []
 
-    def _tell(self, *lines: str) -> None:
+    def _send_notification(self, *lines: str) -> None:
         self.lines.append((int(elapsed()), " ".join(lines)))
 
 
@@ -30,13 +30,13 @@ async def test_a_node_without_storage_keeps_its_start_alive_and_says_what_it_wai
     async def state() -> str | None:
         return wrong["state"]
 
-    async def others() -> Findings:
+    async def others() -> HealthResults:
         return {"storage": wrong["storage"]}
 
-    systemd, health, settings = Told(), Health({"state": state}, [others]), settings_with(Common())
-    await health.look()
+    systemd, health, settings = Told(), NodeHealthChecker({"state": state}, [others]), settings_with(CommonConfig())
+    await health.refresh()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(keep_systemd_informed, systemd, health, settings)
+        nursery.start_soon(report_status_to_systemd, systemd, health, settings)
         await trio.sleep(300)
         waiting = [one for one in systemd.lines if "EXTEND_TIMEOUT_USEC=60000000" in one[1]]
         assert systemd.lines == waiting
@@ -45,13 +45,13 @@ async def test_a_node_without_storage_keeps_its_start_alive_and_says_what_it_wai
             "STATUS=not ready yet: state: nothing has been read yet; storage: Vault is sealed"
         )
         wrong["state"] = wrong["storage"] = None
-        await health.look()
+        await health.refresh()
         await trio.sleep(1)
         wrong["storage"] = "Vault is sealed"
-        await health.look()
+        await health.refresh()
         await trio.sleep(5)
-        wrong["storage"], settings.refused = None, "common: is wrong"
-        await health.look()
+        wrong["storage"], settings.reload_error = None, "common: is wrong"
+        await health.refresh()
         await trio.sleep(5)
         nursery.cancel_scope.cancel()
     assert [line for _, line in systemd.lines[len(waiting) :]] == [
@@ -68,6 +68,6 @@ async def test_checks_that_never_end_do_not_hold_up_the_messages(autojump_clock:
 
     systemd = Told()
     with trio.move_on_after(60):
-        await keep_systemd_informed(systemd, Health({"ring": never}), settings_with(Common()))
+        await report_status_to_systemd(systemd, NodeHealthChecker({"ring": never}), settings_with(CommonConfig()))
     assert len(systemd.lines) == 5
     assert "STATUS=not ready yet: checks: health checks did not finish within 10 s" in systemd.lines[0][1]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.agent.config.devices import lacks
+from acme_manager.agent.config.devices import describe_missing_variables
 from acme_manager.agent.config.model import Destination
 
 KEY = "DEPLOY_PROXMOXBS_API_TOKEN_KEY"
@@ -22,5 +22,7 @@ KEY = "DEPLOY_PROXMOXBS_API_TOKEN_KEY"
 def test_a_script_of_acme_sh_has_the_variables_that_it_needs_by_their_right_names(
     variables: dict[str, str], why: str
 ) -> None:
-    found = lacks(Destination(name="backup", program="acmesh", env={"ACMESH_HOOK": "proxmoxbs", **variables}))
+    found = describe_missing_variables(
+        Destination(name="backup", program="acmesh", env={"ACMESH_HOOK": "proxmoxbs", **variables})
+    )
     assert (why in found, bool(found)) == (True, bool(why))

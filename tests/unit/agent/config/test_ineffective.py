@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from acme_manager.agent.config.ineffective import ineffective_flags
-from acme_manager.agent.config.load import load_client
-from acme_manager.agent.flags import ClientFlags
+from acme_manager.agent.config.ineffective import find_ineffective_flags
+from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.flags import AgentFlags
 from acme_manager.cli.agent import main
 from tests.unit.agent.world import host
 
@@ -26,7 +26,7 @@ def warnings_for(folder, common, entry, *, pull=False, **sections):
     path = folder / "client-config.yml"
     path.write_text(yaml.safe_dump({"common": common, "certificate": [WWW | entry], **sections}))
     path.chmod(0o600)
-    warnings = load_client(path, {}, pull=pull).warnings
+    warnings = load_agent_config(path, {}, pull=pull).warnings
     # Other users can't enter pytest's folders, which causes a warning of its own.
     return {warning.where: warning.message for warning in warnings if "without access to" not in warning.message}
 
@@ -119,7 +119,7 @@ async def test_pull_only_plan_names_request_fields_that_differ_from_the_server(h
     ],
 )
 def test_flags_without_effect_warn(flags, remedy):
-    (warning,) = ineffective_flags(ClientFlags(**flags))
+    (warning,) = find_ineffective_flags(AgentFlags(**flags))
     assert remedy in warning
 
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import yaml
 
-from acme_manager.agent.config.load import load_client
-from acme_manager.agent.config.model import ClientConfig, CommonSection, Format, KeyRenewal
+from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.config.model import AgentConfig, CertificateFileFormat, CommonSection, KeyRenewal
 from acme_manager.errors import ConfigInvalid
 
 GOS = """
@@ -69,16 +69,16 @@ storage:
 """
 
 
-def read(tmp_path: Path, text: str | dict[str, Any]) -> ClientConfig:
+def read(tmp_path: Path, text: str | dict[str, Any]) -> AgentConfig:
     path = tmp_path / "client-config.yml"
     path.write_text(text if isinstance(text, str) else yaml.safe_dump(text))
-    return load_client(path, {}).config
+    return load_agent_config(path, {}).config
 
 
 def complaints(tmp_path: Path, content: dict[str, Any]) -> dict[str, str]:
     with pytest.raises(ConfigInvalid) as caught:
         read(tmp_path, content)
-    return {one.where: one.message for one in caught.value.complaints}
+    return {one.where: one.message for one in caught.value.validation_errors}
 
 
 def test_a_file_of_the_go_original_means_what_it_meant(tmp_path: Path) -> None:
@@ -86,18 +86,22 @@ def test_a_file_of_the_go_original_means_what_it_meant(tmp_path: Path) -> None:
     common = config.common
     assert (common.certificate_dir, common.certificate_file_perm) == (Path("/etc/ssl/certificates"), 0o640)
     assert (common.delay_before_delete, common.post_cmd_timeout) == (7 * 86400.0, 60.0)
-    assert list(config.wanted) == ["letsencrypt/testfgx01.example.com", "letsencrypt/*.example.com", "second"]
+    assert list(config.certificates_by_identity) == [
+        "letsencrypt/testfgx01.example.com",
+        "letsencrypt/*.example.com",
+        "second",
+    ]
     assert config.certificates[0].key_type == "RSA2048"
     assert config.vault is not None
 
 
 def test_an_empty_file_has_the_defaults(tmp_path: Path) -> None:
-    assert read(tmp_path, "") == ClientConfig(common=CommonSection())
+    assert read(tmp_path, "") == AgentConfig(common=CommonSection())
 
 
 def test_a_file_that_is_missing_is_told_with_the_flag_that_names_it(tmp_path: Path) -> None:
     with pytest.raises(ConfigInvalid, match=r"No such file or directory; set the path with -client\.config-path"):
-        load_client(tmp_path / "nope.yml", {})
+        load_agent_config(tmp_path / "nope.yml", {})
 
 
 def test_further_keys_of_ours(tmp_path: Path) -> None:
@@ -111,7 +115,7 @@ def test_further_keys_of_ours(tmp_path: Path) -> None:
     ).certificates
     assert (wanted.domain, wanted.formats, wanted.key_renewal) == (
         "example.com",
-        (Format.JKS, Format.DER),
+        (CertificateFileFormat.JKS, CertificateFileFormat.DER),
         KeyRenewal.RENEW,
     )
 
@@ -120,10 +124,10 @@ def test_names_are_read_as_people_paste_them(tmp_path: Path) -> None:
     san = "“www.example.com.; shop.example.com\nhttps://example.org/”"
     path = tmp_path / "client-config.yml"
     path.write_text(yaml.safe_dump({"certificate": [{"domain": "“https://Example.com/“", "issuer": "ca", "san": san}]}))
-    loaded = load_client(path, {})
+    loaded = load_agent_config(path, {})
     (wanted,) = loaded.config.certificates
     assert (wanted.domain, wanted.san) == ("example.com", "www.example.com,shop.example.com,example.org")
-    assert loaded.objections == ()
+    assert loaded.strict_warnings == ()
 
 
 def test_an_unknown_key_is_a_warning_with_a_guess(tmp_path: Path) -> None:
@@ -131,7 +135,7 @@ def test_an_unknown_key_is_a_warning_with_a_guess(tmp_path: Path) -> None:
     path.write_text(
         "common:\n  certificate_dirr: /x\ncertificate:\n- {domain: a.example, issuer: ca, sann: b}\nmore: 1\n"
     )
-    warnings = {one.where: one.message for one in load_client(path, {}).warnings}
+    warnings = {one.where: one.message for one in load_agent_config(path, {}).warnings}
     assert set(warnings) == {"common.certificate_dirr", "certificate[0].sann", "more"}
     assert "did you mean 'certificate_dir'? (line 2)" in warnings["common.certificate_dirr"]
 
@@ -140,8 +144,8 @@ def test_what_is_missing_may_be_there_with_another_name(tmp_path: Path) -> None:
     path = tmp_path / "client-config.yml"
     path.write_text("common: {more: 1}\ncertificate: [{domain: a.example, isuer: ca}]\n")
     with pytest.raises(ConfigInvalid) as refused:
-        load_client(path, {})
-    told = {one.where: one.message for one in refused.value.complaints}
+        load_agent_config(path, {})
+    told = {one.where: one.message for one in refused.value.validation_errors}
     assert set(told) == {"certificate[0].issuer", "certificate[0].isuer"}
     assert "did you mean 'issuer'?" in told["certificate[0].isuer"]
 
@@ -153,7 +157,7 @@ def test_a_key_in_the_wrong_section_is_told_with_the_right_one(tmp_path: Path) -
         "certificate: [{domain: a.example.com, issuer: le, certificate_keyfile_perm: 0640}]\n"
     )
 
-    assert {one.where: one.message for one in load_client(path, {}).unknown} == {
+    assert {one.where: one.message for one in load_agent_config(path, {}).unknown_keys} == {
         "cmd_enabled": "unknown key here; it belongs in 'common' (line 1)",
         "common.group": "unknown key here; it belongs in 'certificate' (line 2)",
         "certificate[0].certificate_keyfile_perm": "unknown key here; it belongs in 'common' (line 3)",
@@ -168,9 +172,9 @@ def test_unknown_keys_are_told_from_other_warnings_and_those_of_users_cause_none
         "certificate: [{<<: *web, domain: a.example}]\n"
         "certificates: []\n"
     )
-    loaded = load_client(path, {})
+    loaded = load_agent_config(path, {})
     assert [one.issuer for one in loaded.config.certificates] == ["ca"]
-    assert [one.where for one in loaded.unknown] == ["certificates"]
+    assert [one.where for one in loaded.unknown_keys] == ["certificates"]
     assert [one.where for one in loaded.warnings] == ["certificates", "common.post_cmd_run"]
 
 
@@ -178,7 +182,7 @@ def test_unknown_keys_are_told_from_other_warnings_and_those_of_users_cause_none
 def test_a_file_that_lacks_its_last_line_break_can_be_told(tmp_path: Path, text: str, ended: bool) -> None:
     path = tmp_path / "client-config.yml"
     path.write_text(text)
-    assert load_client(path, {}).ended is ended
+    assert load_agent_config(path, {}).ended is ended
 
 
 def test_every_mistake_is_found_at_once(tmp_path: Path) -> None:
@@ -238,10 +242,10 @@ def test_the_folder_of_certificates_is_not_that_of_the_configuration(tmp_path: P
 def test_pull_mode_needs_a_folder_for_the_files(tmp_path: Path) -> None:
     path = tmp_path / "client-config.yml"
     path.write_text("common: {certificate_deploy: false}\n")
-    assert load_client(path, {}).config.common.certificate_dir is None
+    assert load_agent_config(path, {}).config.common.certificate_dir is None
     with pytest.raises(ConfigInvalid) as caught:
-        load_client(path, {}, pull=True)
-    (complaint,) = caught.value.complaints
+        load_agent_config(path, {}, pull=True)
+    (complaint,) = caught.value.validation_errors
     assert complaint.where == "common.certificate_dir"
     assert "-client.pull-only" in complaint.message
 
@@ -253,7 +257,7 @@ def test_commands_that_never_run_cause_warnings(tmp_path: Path, enabled: bool) -
     plain = {"domain": "a.example", "issuer": "ca"}
     certificates = [plain, {**plain, "domain": "b.example", "post_cmd_run": "true", "rollback": True}]
     path.write_text(yaml.safe_dump({"common": common, "certificate": certificates}))
-    warnings = {one.where: one.message for one in load_client(path, {}).warnings}
+    warnings = {one.where: one.message for one in load_agent_config(path, {}).warnings}
     ignored = {"common.pre_cmd_run", "common.post_cmd_run", "certificate[1].post_cmd_run", "certificate[1].rollback"}
     assert set(warnings) == (set() if enabled else ignored)
     assert all("cmd_enabled" in message for message in warnings.values())
@@ -270,7 +274,7 @@ def test_a_wildcard_s_file_in_a_shell_s_command_needs_quotes(tmp_path: Path, quo
         "post_cmd_run": command,
     }
     path.write_text(yaml.safe_dump({"common": common, "certificate": [{"domain": "*.a.example", "issuer": "ca"}]}))
-    loaded = load_client(path, {})
+    loaded = load_agent_config(path, {})
     assert [one.where for one in loaded.warnings] == (["common.post_cmd_run"] if warned else [])
 
 
@@ -291,7 +295,7 @@ def test_a_program_that_can_not_run_on_this_host_causes_a_warning(tmp_path: Path
     for command, trouble in troubles.items():
         wanted = {"domain": "a.example", "issuer": "ca", "post_cmd_run": command}
         path.write_text(yaml.safe_dump({"common": {"cmd_enabled": True}, "certificate": [wanted]}))
-        warnings = [one.message for one in load_client(path, {}).warnings]
+        warnings = [one.message for one in load_agent_config(path, {}).warnings]
         assert [trouble in message for message in warnings] == ([True] if trouble else []), command
 
 

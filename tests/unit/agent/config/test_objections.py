@@ -11,9 +11,9 @@ import pytest
 import yaml
 from structlog.testing import capture_logs
 
-from acme_manager.agent.config.load import load_client
-from acme_manager.agent.config.model import ClientConfig
-from acme_manager.agent.files.formats import new_key
+from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.config.model import AgentConfig
+from acme_manager.agent.files.formats import generate_private_key_pem
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.cli.agent import main
 from tests.unit.agent.world import Host, host
@@ -24,7 +24,7 @@ A: dict[str, Any] = {"domain": "a.example.com", "issuer": "ca"}
 B: dict[str, Any] = {"domain": "b.example.com", "issuer": "ca"}
 NAME = "ca/a.example.com"
 NAS = {"ACMESH_HOOK": "truenas", "DEPLOY_TRUENAS_HOSTNAME": "nas"}
-PASTED = new_key("ec256")
+PASTED = generate_private_key_pem("ec256")
 
 
 @pytest.fixture
@@ -40,15 +40,15 @@ def written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "etc/client-config.yml"
 
 
-def checked(path: Path) -> tuple[ClientConfig, dict[str, str]]:
+def checked(path: Path) -> tuple[AgentConfig, dict[str, str]]:
     """The configuration that the agent runs with, and what the check refuses."""
-    loaded = load_client(path, {})
-    found = {one.where: one.message for one in loaded.objections}
+    loaded = load_agent_config(path, {})
+    found = {one.where: one.message for one in loaded.strict_warnings}
     assert main(["-config-check", f"-client.config-path={path}"]) == (1 if found else 0)
     return loaded.config, found
 
 
-def read(path: Path, common: dict[str, Any], *certificates: dict[str, Any]) -> tuple[ClientConfig, dict[str, str]]:
+def read(path: Path, common: dict[str, Any], *certificates: dict[str, Any]) -> tuple[AgentConfig, dict[str, str]]:
     content = {"common": {"certificate_dir": "certs", **common}, "certificate": list(certificates)}
     path.write_text(yaml.safe_dump(content))
     return checked(path)
@@ -194,7 +194,7 @@ def test_a_device_gets_no_key_of_a_type_that_it_does_not_take(written: Path) -> 
     written.write_text(yaml.safe_dump(content))
     why = "Zyxel GS1900 does not support ec256 keys: set 'key_type: rsa2048' on the certificate (line 2)"
     assert checked(written)[1] == {"certificate[0].key_type": why}
-    assert not load_client(written, {}, pull=True).objections  # the server may have another
+    assert not load_agent_config(written, {}, pull=True).strict_warnings  # the server may have another
 
 
 def test_extensions_may_begin_with_any_sign(written: Path) -> None:
@@ -233,7 +233,7 @@ async def test_a_private_key_is_sent_to_no_server(host: Host) -> None:
 
 async def test_a_host_is_told_of_objections_and_goes_on(host: Host) -> None:
     host.configure({**A, "name": "shop"}, certificate_file_ext="pem")
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.text("shoppem") == host.server.kept["shop"].cert
     assert host.counted("client_config_objections") == 1
     host.configure({**A, "name": "shop"})
@@ -255,7 +255,7 @@ async def test_what_could_not_be_installed_is_not_ordered(host: Host, wanted: di
     await host.run()
     host.configure({**B, "name": "other"}, wanted)
     outcome = await host.run()
-    assert outcome.code == INCOMPLETE
+    assert outcome.exit_code == INCOMPLETE
     assert why in outcome.problems[0]
     assert host.server.calls == ["create"]
 
@@ -271,9 +271,9 @@ async def test_an_owner_that_the_host_no_longer_knows_does_not_stop_renewals(hos
     host.configure(A)
     await host.run()
     host.configure({**A, "owner": "no-such-user"})
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     host.server.renew_by_itself(NAME)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.text(f"{NAME}.crt") == host.server.kept[NAME].cert
 
 
@@ -287,10 +287,10 @@ async def test_hosts_with_names_that_clash_keep_their_files(host: Host, plain: b
     for renewed in ((), names, names[:1], names[1:]):
         for name in renewed:
             host.server.renew_by_itself(name)
-        assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == OK
         for name in names:
             assert host.text(f"{name}.crt") == host.server.kept[name].cert
-        assert {one.step.action for one in (await host.run()).done} == {"keep"}
+        assert {one.step.action for one in (await host.run()).step_results} == {"keep"}
 
 
 @pytest.mark.parametrize("command", ["touch ran && touch ran", "touch ran; true", "touch ran $HOME", "X=1 touch ran"])
@@ -302,11 +302,11 @@ async def test_half_of_a_command_is_never_run(host: Host, monkeypatch: pytest.Mo
     host.configure({**A, "rollback": True}, cmd_enabled=True, post_cmd_run=command)
     for _ in range(2):
         outcome = await host.run()
-        assert outcome.code == COMMAND_FAILED
+        assert outcome.exit_code == COMMAND_FAILED
         assert "'touch' was not run" in outcome.problems[0]
     assert not (host.folder / "ran").exists()
     assert host.text(f"{NAME}.crt") == host.server.kept[NAME].cert  # the new version is not to blame
     assert host.counted("client_config_objections") == 1
     host.configure({**A, "rollback": True}, cmd_enabled=True, cmd_shell=True, post_cmd_run=command)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert (host.folder / "ran").exists()

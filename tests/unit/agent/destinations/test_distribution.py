@@ -15,12 +15,12 @@ from structlog.testing import capture_logs
 from trio.testing import MockClock
 
 from acme_manager.agent import destinations
-from acme_manager.agent.config.load import LastConfiguration
-from acme_manager.agent.run import INCOMPLETE, OK, Runner
-from acme_manager.agent.subcommands import Subcommands
+from acme_manager.agent.config.load import LastValidConfigCache
+from acme_manager.agent.run import INCOMPLETE, OK, AgentRunner
+from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.errors import NotFound
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import background
+from acme_manager.util.concurrency import run_in_background
 from tests.parts.program import PATIENCE
 from tests.unit.agent.destinations.devices import Device, device, noted, program_in
 from tests.unit.agent.world import Host, fill, host
@@ -34,7 +34,7 @@ NAME = "ca/fw.example.com"
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """What a device shows at once is what it shows."""
-    monkeypatch.setattr(destinations, "RELOAD", 0.0)
+    monkeypatch.setattr(destinations, "RELOAD_WAIT_SECONDS", 0.0)
 
 
 def configure(host: Host, *devices: Device, **more: Any) -> None:
@@ -65,14 +65,14 @@ async def test_a_device_that_says_success_and_serves_the_old_one_turns_green_by_
         fw.become("lies")
         configure(host, fw)
         ran = await host.run()
-        assert ran.code == INCOMPLETE
+        assert ran.exit_code == INCOMPLETE
         assert "fw.example.com is not served by fw: 127.0.0.1" in ran.problems[0]
         assert "serves a different certificate" in reported(host, "fw")["served"]["why"]
         await host.run()
         assert fw.runs == ["deploy"]  # a pause, since each try may harm
         fw.become("well")
         later(host, minutes=5)
-        assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == OK
         assert reported(host, "fw")["served"]["ok"]
         assert reported(host, "fw")["fingerprint"] == host.server.kept[NAME].certificate.fingerprint
         later(host, days=1)
@@ -87,13 +87,13 @@ async def test_a_device_that_was_off_for_two_days_has_its_certificate_with_the_n
     host.server.renew_by_itself(NAME)
     fw.become("refuses")  # as it does not answer
     for _ in range(12):
-        assert (await host.run()).code == INCOMPLETE
+        assert (await host.run()).exit_code == INCOMPLETE
         later(host, hours=4)
     tries = len(fw.runs)
     assert tries < 12
     async with device(host.folder, "fw") as fw:
         fw.become("well")
-        assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == OK
         assert (len(fw.runs), host.server.calls) == (tries + 1, ["create"])
 
 
@@ -122,10 +122,10 @@ async def test_what_people_want_delivered_again_waits_for_nothing_once(host: Hos
         two.become("refuses")
         configure(host, one, two, six)
         runner = host.runner()
-        await runner.run()
+        await runner.plan_and_apply()
         for _ in range(2):  # the server says it again and again
-            runner.wishes.hear({"two": 1, "somebody else's": 1}, ["one", "two", "six"])
-            await runner.run()
+            runner.redeliveries.add_redelivery_requests({"two": 1, "somebody else's": 1}, ["one", "two", "six"])
+            await runner.plan_and_apply()
         assert (one.runs, two.runs, six.runs) == (["deploy"], ["deploy"], [])
 
 
@@ -156,7 +156,7 @@ async def test_a_program_that_hangs_is_ended_with_its_children_and_a_changed_one
 
         fw.become("hangs")
         configure(host, fw, timeout=600)
-        async with background(wait_for_its_child):
+        async with run_in_background(wait_for_its_child):
             assert "did not finish within 600 s" in (await host.run()).problems[0]
         with pytest.raises(ProcessLookupError):
             os.kill(int((fw.folder / "child").read_text()), 0)
@@ -174,18 +174,18 @@ async def test_what_has_no_port_is_asked_through_its_program(host: Host) -> None
         assert "it has another one" in (await host.run()).problems[0]
         cloud.become("well")
         later(host, minutes=5)
-        assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == OK
         runs = len(cloud.runs)
         await host.run()
         assert len(cloud.runs) == runs  # that may cost money
         (cloud.folder / "served.pem").write_text("")  # somebody has removed it
         later(host, minutes=61)
-        assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == OK
         assert cloud.runs[runs:] == ["describe", "verify", "deploy", "describe", "verify"]
         (cloud.folder / "password").write_text("another")
         later(host, minutes=61)
         for _ in range(2):
-            assert (await host.run()).code == OK  # that says nothing about the certificate
+            assert (await host.run()).exit_code == OK  # that says nothing about the certificate
             assert "no access" in reported(host, "cloud")["unseen"]
             assert (metric(host, "served"), metric(host, "served_unseen")) == (None, 1)
         assert cloud.runs[-2:] == ["describe", "verify"]
@@ -195,8 +195,8 @@ async def test_what_has_no_port_is_asked_through_its_program(host: Host) -> None
         host.server.renew_by_itself(NAME)
         for _ in range(2):  # the program says that it has it, and nobody can look
             ran = await host.run()
-            assert (ran.code, ran.problems) == (OK, [])  # so that a timer of before does not fail for ever
-            assert "not verified: add 'check: host:port'" in ran.unseen[0]
+            assert (ran.exit_code, ran.problems) == (OK, [])  # so that a timer of before does not fail for ever
+            assert "not verified: add 'check: host:port'" in ran.unverified[0]
             assert host.counted("client_last_run_timestamp_seconds") == host.clock.at.timestamp()
             assert (metric(host, "served"), metric(host, "served_unseen")) == (None, 1)
             assert "the result is not verified" in reported(host, "cloud")["unseen"]
@@ -211,7 +211,7 @@ async def test_failed_verification_is_never_shown_as_served(host: Host, capsys: 
         (cloud.folder / "password").write_text("expired")
         later(host, minutes=61)
         await host.run()
-        commands = Subcommands(runner=host.runner())
+        commands = AgentSubcommands(runner=host.runner())
         assert await commands.run("status", ()) == OK
         assert "cloud: not verified: no access" in capsys.readouterr().out
         assert await commands.run("deliver", ["cloud"]) == INCOMPLETE
@@ -234,7 +234,7 @@ async def test_a_service_that_was_not_reloaded_is_not_served_although_its_files_
         assert not reported(host, "cloud")["served"].get("ok")
         cloud.become("well")
         later(host, minutes=9)
-        assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == OK
         assert reported(host, "cloud")["served"]["ok"]
 
 
@@ -244,15 +244,15 @@ async def test_what_nobody_has_seen_is_delivered_again_when_people_ask_and_revok
         for names in ("", "more.example.com"):
             entry = {**FW, "destinations": ["cloud"], "san": names}
             host.configure(entry, destinations=destinations, revoke_on_update=True)
-            assert (await host.run()).unseen
+            assert (await host.run()).unverified
         assert (cloud.runs.count("deploy"), host.server.revoked) == (2, [])
         (cloud.folder / "served.pem").write_text("")  # it was reset
-        await Subcommands(runner=host.runner()).run("deliver", ["cloud"])
+        await AgentSubcommands(runner=host.runner()).run("deliver", ["cloud"])
         assert host.server.kept[NAME].cert in (cloud.folder / "served.pem").read_text()
         runner = host.runner()
-        runner.wishes.hear({"cloud": 1}, ["cloud"])
+        runner.redeliveries.add_redelivery_requests({"cloud": 1}, ["cloud"])
         for _ in range(2):
-            await runner.run()
+            await runner.plan_and_apply()
         assert cloud.runs.count("deploy") == 4
 
 
@@ -260,7 +260,7 @@ async def test_a_person_delivers_to_one_destination_after_a_look_at_what_that_wo
     host: Host, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def deliver(*names: str, **flags: bool) -> tuple[int, str]:
-        code = await Subcommands(runner=host.runner(**flags)).run("deliver", names)
+        code = await AgentSubcommands(runner=host.runner(**flags)).run("deliver", names)
         return code, capsys.readouterr().out
 
     async with device(host.folder, "one") as one, device(host.folder, "two") as two:
@@ -290,12 +290,12 @@ async def test_a_device_makes_its_own_key_and_nobody_else_ever_has_it(host: Host
         own = {**FW, "destinations": ["bmc"], "device_key": True}
         host.configure(own, destinations=[bmc.entry(program_in(host.folder))])
         with capture_logs() as logs:
-            assert (await host.run()).code == OK
+            assert (await host.run()).exit_code == OK
             host.server.renew_by_itself(NAME)
-            assert (await host.run()).code == OK
+            assert (await host.run()).exit_code == OK
             assert (bmc.runs, host.server.calls) == (["request", "deploy", "deploy"], ["create"])
             host.configure({**own, "san": "more.example.com"}, destinations=[bmc.entry(program_in(host.folder))])
-            assert (await host.run()).code == OK
+            assert (await host.run()).exit_code == OK
         assert (bmc.runs[3:], host.server.calls) == (["request", "deploy"], ["create", "update"])
         assert reported(host, "bmc")["served"]["ok"]
         files = [path.read_text() for path in host.certificates.rglob("*") if path.is_file()]
@@ -313,9 +313,9 @@ async def test_a_device_is_asked_for_one_key_however_long_the_ca_takes(host: Hos
             {**FW, "destinations": ["bmc"], "device_key": True}, destinations=[bmc.entry(program_in(host.folder))]
         )
         runner, host.server.slow = host.runner(), True
-        assert [(await runner.run()).code for _ in range(3)] == [OK] * 3
+        assert [(await runner.plan_and_apply()).exit_code for _ in range(3)] == [OK] * 3
         host.server.slow = False
-        assert (await runner.run()).code == OK
+        assert (await runner.plan_and_apply()).exit_code == OK
         assert bmc.runs == ["request", "deploy"]
 
 
@@ -325,15 +325,15 @@ async def test_a_device_that_was_replaced_gets_a_certificate_for_a_key_of_its_ow
         host.configure(
             {**FW, "destinations": ["bmc"], "device_key": True}, destinations=[bmc.entry(program_in(host.folder))]
         )
-        assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == OK
         (bmc.folder / "served.pem").write_text(maker)
         (bmc.folder / "own.key").unlink()
         host.server.renew_by_itself(NAME)  # with the request that it has, before anybody comes to the device
         later(host, days=1)
-        assert (await host.run()).code == INCOMPLETE
+        assert (await host.run()).exit_code == INCOMPLETE
         assert host.server.calls == ["create"]  # it may have refused that for another reason
         later(host, days=3)
-        assert [(await host.run()).code for _ in range(2)] == [INCOMPLETE, OK]
+        assert [(await host.run()).exit_code for _ in range(2)] == [INCOMPLETE, OK]
         assert host.server.kept[NAME].cert in (bmc.folder / "served.pem").read_text()
         assert bmc.runs == ["request", "deploy", "deploy", "deploy", "request", "deploy"]
         assert host.server.calls == ["create", "update"]
@@ -350,14 +350,14 @@ async def test_a_device_keeps_a_newer_certificate_until_a_restored_server_has_an
         await host.run()
         newer = (bmc.folder / "served.pem").read_text()
         host.server.kept, host.server.failing = snapshot, True
-        assert (await host.run()).code == INCOMPLETE
+        assert (await host.run()).exit_code == INCOMPLETE
         assert (bmc.folder / "served.pem").read_text() == newer
         host.server.failing = False
-        assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == OK
         assert host.server.kept[NAME].cert in (bmc.folder / "served.pem").read_text()
         assert host.server.calls[-1] == "update"
         calls = len(host.server.calls)
-        assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == OK
         assert len(host.server.calls) == calls
 
 
@@ -367,11 +367,11 @@ async def test_a_certificate_that_is_no_longer_listed_stays_while_a_destination_
         for listed, code in ([{**FW, "destinations": ["fw"]}], OK), ([], INCOMPLETE):
             host.configure(stays, *listed, destinations=[fw.entry(program_in(host.folder))], revoke_on_delete=True)
             outcome = await host.run()
-            assert outcome.code == code
+            assert outcome.exit_code == code
         assert "but the destination fw still serves it: deliver another" in outcome.problems[0]
         assert host.server.calls == ["create", "create"]
         (fw.folder / "served.pem").write_text(maker)
-        assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == OK
         assert host.server.calls == ["create", "create", "revoke"]
 
 
@@ -402,7 +402,7 @@ async def test_a_corrected_password_is_tried_at_once_also_by_an_agent_that_was_r
         assert fw.runs == ["deploy"]
         password.write_text("secret of fw")
         host.clock.at = SystemClock().now()
-        assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == OK
 
 
 async def test_a_wrong_password_is_tried_no_more_often_by_a_program_that_can_look(host: Host) -> None:
@@ -416,16 +416,16 @@ async def test_a_wrong_password_is_tried_no_more_often_by_a_program_that_can_loo
 async def test_a_device_that_never_answers_holds_up_nothing_but_its_own_delivery(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(destinations, "_PATIENCE", 0.0)
+    monkeypatch.setattr(destinations, "_FOREGROUND_WAIT_SECONDS", 0.0)
     async with device(host.folder, "fw") as fw, trio.open_nursery() as nursery:
         fw.become("waits")
         configure(host, fw)
         runner = host.runner()
-        runner.keep_open(nursery)
+        runner.keep_resources_between_runs(nursery)
         for _ in range(3):
-            assert "continue in the background" in (await runner.run()).problems[0]
+            assert "continue in the background" in (await runner.plan_and_apply()).problems[0]
         host.server.renew_by_itself(NAME)
-        await runner.run()
+        await runner.plan_and_apply()
         assert host.server.kept[NAME].cert in host.text("ca/fw.example.com.crt")
         fw.become("well")
         with trio.fail_after(PATIENCE):
@@ -437,7 +437,7 @@ async def test_a_device_that_never_answers_holds_up_nothing_but_its_own_delivery
 async def test_status_says_what_has_become_of_deliveries(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
     async def status() -> str:
         capsys.readouterr()
-        await Subcommands(runner=host.runner(json=True)).run("status", ())
+        await AgentSubcommands(runner=host.runner(json=True)).run("status", ())
         return str(json.loads(capsys.readouterr().out)[0]["delivered"])
 
     async with device(host.folder, "one") as one, device(host.folder, "two") as two:
@@ -462,7 +462,7 @@ async def test_two_certificates_do_not_replace_each_other_for_ever(
         host.configure({**FW, "destinations": ["one"]}, {**mail, "destinations": ["one"]}, destinations=there)
         runner = host.runner()
         for _ in range(7):
-            delivered, ran = one.runs.count("deploy"), await runner.run()
+            delivered, ran = one.runs.count("deploy"), await runner.plan_and_apply()
             later(host, hours=12)
         assert one.runs.count("deploy") == delivered <= 5  # which of them comes first in a run is open
         (problem,) = ran.problems
@@ -472,19 +472,19 @@ async def test_two_certificates_do_not_replace_each_other_for_ever(
         )
         capsys.readouterr()
         with structlog.testing.capture_logs():  # in tests, the warning about the unused destination goes to stdout
-            await Subcommands(runner=host.runner(json=True)).run("status", (first,))
+            await AgentSubcommands(runner=host.runner(json=True)).run("status", (first,))
         assert f"the destination serves {second}" in json.loads(capsys.readouterr().out)[0]["delivered"]
 
         host.server.renew_by_itself(second)
         assert (
-            (await runner.run())
+            (await runner.plan_and_apply())
             .problems[0]
             .startswith(f"{first} is not served by one: the destination serves {second}")
         )
         assert one.runs.count("deploy") == delivered + 1
         host.configure({**FW, "destinations": ["one"]}, {**mail, "destinations": ["two"]}, destinations=there)
         later(host, days=1)
-        assert [(await runner.run()).code for _ in range(2)] == [OK, OK]
+        assert [(await runner.plan_and_apply()).exit_code for _ in range(2)] == [OK, OK]
 
 
 async def test_a_device_is_not_given_a_key_that_it_does_not_take(host: Host) -> None:
@@ -503,7 +503,7 @@ async def test_what_nobody_can_see_is_delivered_once_also_after_the_record_was_l
         await host.run()
         (host.certificates / ".acme-manager-client.json").unlink()
         for _ in range(3):
-            assert (await host.run()).unseen
+            assert (await host.run()).unverified
             later(host, minutes=5)
         assert (one.runs.count("deploy"), two.runs.count("deploy")) == (2, 2)
 
@@ -517,45 +517,45 @@ async def test_what_nobody_can_see_is_delivered_once_also_on_a_full_disk(
         with monkeypatch.context() as disk:
             fill(disk)
             for _ in range(3):
-                await agent.run()
+                await agent.plan_and_apply()
                 later(host, minutes=5)
-        assert (await agent.run()).unseen
+        assert (await agent.plan_and_apply()).unverified
         assert one.runs.count("deploy") == 1
 
 
 async def test_a_run_that_begins_during_a_delivery_does_not_take_it_for_one_that_was_cut_off(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(destinations, "_PATIENCE", 0.0)
+    monkeypatch.setattr(destinations, "_FOREGROUND_WAIT_SECONDS", 0.0)
     async with device(host.folder, "slow") as slow:
         configure(host, slow, check="")
         slow.become("waits")
         runner = host.runner()
-        async with trio.open_nursery() as runner.rounds.nursery:
-            await runner.run()
+        async with trio.open_nursery() as runner.delivery_scheduler.nursery:
+            await runner.plan_and_apply()
             with trio.fail_after(PATIENCE):
                 while not slow.runs:  # noqa: ASYNC110 a program writes that
                     await trio.sleep(0.01)
-            await runner.run()
+            await runner.plan_and_apply()
             slow.become("well")
-        runner.rounds.nursery = None
+        runner.delivery_scheduler.nursery = None
         later(host, minutes=5)
-        assert (await runner.run()).problems == []
+        assert (await runner.plan_and_apply()).problems == []
         assert slow.runs.count("deploy") == 1
 
 
 @pytest.mark.parametrize("meanwhile", ["the agent runs", "the agent is off"])
 async def test_a_device_with_another_address_gets_what_nobody_can_see(host: Host, meanwhile: str) -> None:
-    def started() -> Runner:
-        return attrs.evolve(host.runner(), last_configuration=LastConfiguration(host.folder))
+    def started() -> AgentRunner:
+        return attrs.evolve(host.runner(), last_configuration=LastValidConfigCache(host.folder))
 
     async with device(host.folder, "old") as old, device(host.folder, "new") as new:
         configure(host, old, check="")
         runner = started()
-        await runner.run()
+        await runner.plan_and_apply()
         runner = started() if meanwhile == "the agent is off" else runner
         program = program_in(host.folder)
         host.configure({**FW, "destinations": ["old"]}, destinations=[{**new.entry(program, check=""), "name": "old"}])
         for _ in range(2):
-            assert (await runner.run()).unseen
+            assert (await runner.plan_and_apply()).unverified
         assert (old.runs.count("deploy"), new.runs.count("deploy")) == (1, 1)

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import trio
 
-from acme_manager.agent.destinations import Round, Rounds
+from acme_manager.agent.destinations import DeliveryPassResult, DeliveryPassScheduler
 
 
 async def test_a_round_that_fails_altogether_is_a_problem_and_the_next_one_begins() -> None:
-    rounds, made = Rounds(), Round(unseen=("nas",))
+    rounds, made = DeliveryPassScheduler(), DeliveryPassResult(unverified=("nas",))
 
-    async def fail() -> Round:
+    async def fail() -> DeliveryPassResult:
         raise OSError("the disk is full")
 
-    async def succeed() -> Round:
+    async def succeed() -> DeliveryPassResult:
         return made
 
     async with trio.open_nursery() as rounds.nursery:
-        assert (await rounds.make(fail)).problems == ("deliveries failed: the disk is full",)
-        assert await rounds.make(succeed) is made
+        assert (await rounds.run_delivery_pass(fail)).problems == ("deliveries failed: the disk is full",)
+        assert await rounds.run_delivery_pass(succeed) is made

@@ -11,15 +11,20 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
-from acme_manager.agent.files.backup import Backup, BackupRefused
-from acme_manager.agent.files.formats import new_key, read_key, signing_request
-from acme_manager.domain.certificate import Certificate, StoredCertificate, quoted, stored_to_json
+from acme_manager.agent.files.backup import BackupRefused, VaultKeyBackup
+from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem, parse_rsa_or_ecdsa_key
+from acme_manager.domain.certificate import (
+    Certificate,
+    StoredCertificate,
+    encode_quoted_text,
+    stored_certificate_to_json,
+)
 from acme_manager.errors import StaleVersion, StorageUnavailable
 from acme_manager.ports.storage import Storage
 from tests.fakes.storage import MemoryStorage
 
 NOW = datetime(2026, 11, 24, tzinfo=UTC)
-FIRST, SECOND = new_key("ec256"), new_key("rsa2048")
+FIRST, SECOND = generate_private_key_pem("ec256"), generate_private_key_pem("rsa2048")
 SERVERS, GOS_NAMED = "certificates/web/ca/example.com", "certificates/web/ca/shop/example.com"
 OURS = "certificates/web/.acme-manager/keys/by-issuer/ca/example.com"
 
@@ -35,23 +40,23 @@ def storage() -> MemoryStorage:
 
 
 @pytest.fixture
-def backup(storage: MemoryStorage) -> Backup:
-    return Backup(storage=storage, prefix="certificates/")
+def backup(storage: MemoryStorage) -> VaultKeyBackup:
+    return VaultKeyBackup(storage=storage, prefix="certificates/")
 
 
 def issued(key: str, *, day: int = 0, name: str = "") -> StoredCertificate:
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "example.com")])
     begins = NOW + timedelta(days=day)
     builder = x509.CertificateBuilder(
-        subject, subject, read_key(key).public_key(), day + 1, begins, begins + timedelta(days=90)
+        subject, subject, parse_rsa_or_ecdsa_key(key).public_key(), day + 1, begins, begins + timedelta(days=90)
     )
-    pem = builder.sign(read_key(FIRST), hashes.SHA256()).public_bytes(Encoding.PEM).decode()
+    pem = builder.sign(parse_rsa_or_ecdsa_key(FIRST), hashes.SHA256()).public_bytes(Encoding.PEM).decode()
     told = Certificate(
         owner="web",
         issuer="ca",
         domain="example.com",
         name=name,
-        quoted_csr=quoted(signing_request(key, "example.com", "")),
+        quoted_csr=encode_quoted_text(build_base64_csr(key, "example.com", "")),
     )
     return StoredCertificate(certificate=told, cert=pem, ca_issuer=pem, url="https://ca/1")
 
@@ -61,16 +66,19 @@ async def value(storage: Storage, place: str) -> Any:
 
 
 @pytest.mark.parametrize("name", ["", "shop"])
-async def test_a_key_comes_back_from_the_backup(backup: Backup, name: str) -> None:
+async def test_a_key_comes_back_from_the_backup(backup: VaultKeyBackup, name: str) -> None:
     stored = issued(FIRST, name=name)
     assert await backup.load(stored.certificate) is None
     await backup.save(stored, FIRST)
     assert await backup.load(stored.certificate) == FIRST
 
 
-async def test_the_servers_own_secret_is_never_written(backup: Backup, storage: MemoryStorage) -> None:
+async def test_the_servers_own_secret_is_never_written(backup: VaultKeyBackup, storage: MemoryStorage) -> None:
     stored = issued(FIRST)
-    for secret in (stored_to_json(stored), {**stored_to_json(stored), "key": "merged by somebody"}):
+    for secret in (
+        stored_certificate_to_json(stored),
+        {**stored_certificate_to_json(stored), "key": "merged by somebody"},
+    ):
         there = await storage.get(SERVERS)
         await storage.put(SERVERS, secret, expected=there.version)
         await backup.save(issued(SECOND, day=1), SECOND)
@@ -78,17 +86,17 @@ async def test_the_servers_own_secret_is_never_written(backup: Backup, storage: 
     assert await storage.list("certificates") == [OURS, SERVERS]
 
 
-async def test_a_servers_renewal_does_not_take_the_key_away(backup: Backup, storage: MemoryStorage) -> None:
-    await storage.put(SERVERS, stored_to_json(issued(FIRST)), expected=0)
+async def test_a_servers_renewal_does_not_take_the_key_away(backup: VaultKeyBackup, storage: MemoryStorage) -> None:
+    await storage.put(SERVERS, stored_certificate_to_json(issued(FIRST)), expected=0)
     await backup.save(issued(FIRST), FIRST)
     renewed = issued(FIRST, day=60)
-    await storage.put(SERVERS, stored_to_json(renewed), expected=1)
+    await storage.put(SERVERS, stored_certificate_to_json(renewed), expected=1)
     assert await backup.load(renewed.certificate) == FIRST
 
 
 @pytest.mark.parametrize(("name", "place"), [("", SERVERS), ("shop", GOS_NAMED)])
 async def test_a_backup_of_the_go_original_is_read_and_kept_up_to_date(
-    backup: Backup, storage: MemoryStorage, name: str, place: str
+    backup: VaultKeyBackup, storage: MemoryStorage, name: str, place: str
 ) -> None:
     old, new = issued(FIRST, name=name), issued(SECOND, day=1, name=name)
     await storage.put(place, {"cert": old.cert, "key": FIRST, "ca_issuer": "", "note": "by hand"}, expected=0)
@@ -104,25 +112,25 @@ async def test_a_backup_of_the_go_original_is_read_and_kept_up_to_date(
 
 
 async def test_a_key_that_the_server_has_written_over_is_found_in_the_history(
-    backup: Backup, storage: MemoryStorage
+    backup: VaultKeyBackup, storage: MemoryStorage
 ) -> None:
     stored = issued(FIRST)
     await storage.put(SERVERS, {"cert": stored.cert, "key": FIRST, "ca_issuer": ""}, expected=0)
-    await storage.put(SERVERS, stored_to_json(stored), expected=1)
-    await storage.put(SERVERS, stored_to_json(stored), expected=2)
+    await storage.put(SERVERS, stored_certificate_to_json(stored), expected=1)
+    await storage.put(SERVERS, stored_certificate_to_json(stored), expected=2)
     assert await backup.load(stored.certificate) == FIRST
 
 
-async def test_the_key_of_the_request_is_found_among_newer_ones(backup: Backup) -> None:
+async def test_the_key_of_the_request_is_found_among_newer_ones(backup: VaultKeyBackup) -> None:
     old, new = issued(FIRST), issued(SECOND, day=1)
     await backup.save(old, FIRST)
     await backup.save(new, SECOND)
     assert await backup.load(old.certificate) == FIRST
-    unknown = replace(old.certificate, quoted_csr=quoted(""))
+    unknown = replace(old.certificate, quoted_csr=encode_quoted_text(""))
     assert await backup.load(unknown) == SECOND
 
 
-async def test_no_key_takes_the_place_of_a_key(backup: Backup, storage: MemoryStorage) -> None:
+async def test_no_key_takes_the_place_of_a_key(backup: VaultKeyBackup, storage: MemoryStorage) -> None:
     await backup.save(issued(FIRST), FIRST)
     renewed = issued(FIRST, day=60)
     await backup.save(renewed, "")
@@ -134,14 +142,14 @@ async def test_no_key_takes_the_place_of_a_key(backup: Backup, storage: MemorySt
     assert (await storage.get(OURS)).version == 2
 
 
-async def test_the_key_of_another_certificate_is_refused(backup: Backup, storage: MemoryStorage) -> None:
+async def test_the_key_of_another_certificate_is_refused(backup: VaultKeyBackup, storage: MemoryStorage) -> None:
     with pytest.raises(BackupRefused, match="the key does not match the certificate"):
         await backup.save(issued(FIRST), SECOND)
     assert await storage.list("certificates") == []
 
 
 async def test_an_older_certificate_replaces_nothing_and_the_same_is_not_written_twice(
-    backup: Backup, storage: MemoryStorage
+    backup: VaultKeyBackup, storage: MemoryStorage
 ) -> None:
     newest = issued(SECOND, day=1)
     await backup.save(newest, SECOND)
@@ -151,7 +159,7 @@ async def test_an_older_certificate_replaces_nothing_and_the_same_is_not_written
     assert (await storage.get(OURS)).version == 1
 
 
-async def test_hosts_that_write_at_once_come_to_terms(backup: Backup, storage: MemoryStorage) -> None:
+async def test_hosts_that_write_at_once_come_to_terms(backup: VaultKeyBackup, storage: MemoryStorage) -> None:
     first = issued(FIRST)
     put, calls = storage.put, 0
 
@@ -176,7 +184,7 @@ async def test_hosts_that_write_at_once_come_to_terms(backup: Backup, storage: M
         await backup.save(issued(FIRST, day=1), FIRST)
 
 
-async def test_a_vault_that_is_away_is_no_missing_key(backup: Backup, storage: MemoryStorage) -> None:
+async def test_a_vault_that_is_away_is_no_missing_key(backup: VaultKeyBackup, storage: MemoryStorage) -> None:
     storage.down = StorageUnavailable("sealed")
     with pytest.raises(StorageUnavailable):
         await backup.load(issued(FIRST).certificate)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from acme_manager.agent.config.load import load_client
+from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.run import OK
 from tests.unit.agent.earlier import configure, move_in
 from tests.unit.agent.files.openness import open_folder
@@ -25,13 +25,13 @@ def modes(host: Host) -> set[int]:
 
 
 def warnings(host: Host) -> str:
-    return "\n".join(map(str, load_client(host.folder / "client-config.yml", {}).warnings))
+    return "\n".join(map(str, load_agent_config(host.folder / "client-config.yml", {}).warnings))
 
 
 async def actions(host: Host) -> set[str]:
     outcome = await host.run()
-    assert outcome.code == OK
-    return {str(one.step.action) for one in outcome.done}
+    assert outcome.exit_code == OK
+    return {str(one.step.action) for one in outcome.step_results}
 
 
 async def test_folders_of_the_agent_get_the_mode_that_is_configured_later(host: Host) -> None:

@@ -11,52 +11,52 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_der_private_key, pkcs12
 
-from acme_manager.agent.config.model import Format, WantedCertificate
-from acme_manager.agent.files.formats import DEFAULT_PASSWORD, make
-from acme_manager.domain.chain import Parts
-from acme_manager.domain.keys import KeyType, key_to_pem, make_key
+from acme_manager.agent.config.model import CertificateFileFormat, ConfiguredCertificate
+from acme_manager.agent.files.formats import DEFAULT_JKS_PASSWORD, encode_certificate_file
+from acme_manager.domain.chain import PemBundle
+from acme_manager.domain.keys import KeyType, generate_private_key, key_to_pem
 from tests.unit.agent.files.test_install import _signed
 
 NOW = datetime(2026, 11, 24, tzinfo=UTC)
 CA = ec.generate_private_key(ec.SECP256R1())
 
 
-def parts(kind: KeyType = KeyType.EC256) -> Parts:
-    key = make_key(kind)
+def parts(kind: KeyType = KeyType.EC256) -> PemBundle:
+    key = generate_private_key(kind)
     leaf, ca = _signed("leaf", key, "ca", CA), _signed("ca", CA, "ca", CA)  # type: ignore[arg-type]
-    return Parts(certificate=leaf, chain="\n" + ca, key=key_to_pem(key))
+    return PemBundle(certificate=leaf, chain="\n" + ca, key=key_to_pem(key))
 
 
-def made(wanted: Format, of: Parts, password: str = "secret") -> bytes:
-    certificate = WantedCertificate(
+def made(wanted: CertificateFileFormat, of: PemBundle, password: str = "secret") -> bytes:
+    certificate = ConfiguredCertificate(
         domain="example.com", issuer="ca", format_alias="Example.com", format_password=password
     )
-    return make(wanted, of, certificate, NOW)
+    return encode_certificate_file(wanted, of, certificate, NOW)
 
 
 def test_a_full_chain_has_each_certificate_once_be_the_certificate_a_bundle_or_not() -> None:
     one = parts()
-    bundle = Parts(certificate=one.certificate + one.chain, chain=one.chain, key=one.key)
-    assert made(Format.FULLCHAIN, bundle) == made(Format.FULLCHAIN, one)
-    assert len(x509.load_pem_x509_certificates(made(Format.FULLCHAIN, one))) == 2
+    bundle = PemBundle(certificate=one.certificate + one.chain, chain=one.chain, key=one.key)
+    assert made(CertificateFileFormat.FULLCHAIN, bundle) == made(CertificateFileFormat.FULLCHAIN, one)
+    assert len(x509.load_pem_x509_certificates(made(CertificateFileFormat.FULLCHAIN, one))) == 2
 
 
 def test_a_combined_file_begins_with_the_key() -> None:
     one = parts()
-    assert made(Format.COMBINED, one).decode() == one.key.strip() + "\n" + one.fullchain
+    assert made(CertificateFileFormat.COMBINED, one).decode() == one.key.strip() + "\n" + one.fullchain
 
 
 def test_der_is_the_leaf() -> None:
     one = parts()
     leaf = x509.load_pem_x509_certificate(one.certificate.encode())
-    assert made(Format.DER, one) == leaf.public_bytes(Encoding.DER)
+    assert made(CertificateFileFormat.DER, one) == leaf.public_bytes(Encoding.DER)
 
 
 @pytest.mark.parametrize("password", ["secret", ""])
 @pytest.mark.parametrize("kind", [KeyType.EC256, KeyType.RSA2048])
 def test_pkcs12_holds_key_and_chain(kind: KeyType, password: str) -> None:
     one = parts(kind)
-    found = pkcs12.load_pkcs12(made(Format.PKCS12, one, password), password.encode() or None)
+    found = pkcs12.load_pkcs12(made(CertificateFileFormat.PKCS12, one, password), password.encode() or None)
     assert found.key is not None
     assert key_to_pem(found.key) == one.key  # type: ignore[arg-type]
     assert found.cert is not None
@@ -67,7 +67,7 @@ def test_pkcs12_holds_key_and_chain(kind: KeyType, password: str) -> None:
 @pytest.mark.parametrize(("kind", "password"), [(KeyType.EC256, "secret"), (KeyType.RSA2048, "")])
 def test_a_java_keystore_holds_key_and_chain(kind: KeyType, password: str) -> None:
     one = parts(kind)
-    alias, key, chain = read_jks(made(Format.JKS, one, password), password or DEFAULT_PASSWORD)
+    alias, key, chain = read_jks(made(CertificateFileFormat.JKS, one, password), password or DEFAULT_JKS_PASSWORD)
     assert alias == "example.com"
     assert key_to_pem(load_der_private_key(key, None)) == one.key  # type: ignore[arg-type]
     assert [each.subject.rfc4514_string() for each in chain] == ["CN=leaf", "CN=ca"]
@@ -75,7 +75,7 @@ def test_a_java_keystore_holds_key_and_chain(kind: KeyType, password: str) -> No
 
 def test_a_key_that_can_not_be_read_is_refused() -> None:
     with pytest.raises(ValueError, match="PEM"):
-        made(Format.PKCS12, Parts(certificate=parts().certificate, key="no key"))
+        made(CertificateFileFormat.PKCS12, PemBundle(certificate=parts().certificate, key="no key"))
 
 
 def read_jks(store: bytes, password: str, made_at: datetime = NOW) -> tuple[str, bytes, list[x509.Certificate]]:

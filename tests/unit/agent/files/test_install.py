@@ -16,33 +16,35 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.agent.config.model import CommonSection, Format
+from acme_manager.agent.config.model import CertificateFileFormat, CommonSection
 from acme_manager.agent.files.install import (
+    FileToInstall,
     InstallRefused,
-    NewFile,
-    changing,
-    check_together,
-    install,
-    point,
-    remove,
-    roll_back,
+    install_certificate_files,
+    lock_certificate_folder,
+    remove_certificate_files,
+    replace_symlink_atomically,
+    roll_back_to_previous_version,
+    validate_key_and_chain,
 )
-from acme_manager.agent.files.layout import Paths, paths_of
-from acme_manager.agent.files.permissions import Ownership
-from acme_manager.domain.keys import KeyType, key_to_pem, make_key
+from acme_manager.agent.files.layout import CertificatePaths, get_certificate_paths
+from acme_manager.agent.files.permissions import FileOwnership
+from acme_manager.domain.keys import KeyType, generate_private_key, key_to_pem
 
 
-def paths(folder: Path, identity: str = "ca/example.com", *, plain: bool = False) -> Paths:
-    return paths_of(CommonSection(certificate_dir=folder, certificate_plain_files=plain), identity)
+def paths(folder: Path, identity: str = "ca/example.com", *, plain: bool = False) -> CertificatePaths:
+    return get_certificate_paths(CommonSection(certificate_dir=folder, certificate_plain_files=plain), identity)
 
 
-def files(at: Paths, text: str, *, chain: bool = True) -> list[NewFile]:
+def files(at: CertificatePaths, text: str, *, chain: bool = True) -> list[FileToInstall]:
     publics = [at.certificate, at.key, *([at.chain] if chain else [])]
-    return [NewFile(public=public, content=f"{text} {public.suffix}".encode(), mode=0o640) for public in publics]
+    return [
+        FileToInstall(public_path=public, content=f"{text} {public.suffix}".encode(), mode=0o640) for public in publics
+    ]
 
 
-def put(at: Paths, text: str, *, chain: bool = True) -> None:
-    install(at, files(at, text, chain=chain), Ownership(), folder_mode=0o700)
+def put(at: CertificatePaths, text: str, *, chain: bool = True) -> None:
+    install_certificate_files(at, files(at, text, chain=chain), FileOwnership(), folder_mode=0o700)
 
 
 def test_the_public_names_show_the_newest_version_with_its_modes(tmp_path: Path) -> None:
@@ -59,7 +61,7 @@ def test_the_public_names_show_the_newest_version_with_its_modes(tmp_path: Path)
 def test_a_service_whose_settings_lead_to_an_old_version_can_still_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("acme_manager.agent.verification.service_config._SETTINGS", tmp_path / "etc")
+    monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", tmp_path / "etc")
     at, settings = paths(tmp_path), tmp_path / "etc/nginx.conf"
     put(at, "one")
     key = at.key.resolve()
@@ -76,13 +78,13 @@ def test_a_service_whose_settings_lead_to_an_old_version_can_still_start(
 def test_going_back_shows_all_files_of_the_version_before(tmp_path: Path) -> None:
     at = paths(tmp_path)
     put(at, "one")
-    assert not roll_back(at)
+    assert not roll_back_to_previous_version(at)
     put(at, "two")
-    assert roll_back(at)
+    assert roll_back_to_previous_version(at)
     assert (at.certificate.read_text(), at.key.read_text()) == ("one .crt", "one .key")
     put(at, "three")
     assert at.key.read_text() == "three .key"
-    assert roll_back(at)
+    assert roll_back_to_previous_version(at)
     assert at.key.read_text() == "one .key"  # not the version that was given up
 
 
@@ -94,7 +96,7 @@ def test_plain_files_become_a_version_to_go_back_to(tmp_path: Path) -> None:
     at.key.chmod(0o600)
     put(at, "new")
     assert at.key.read_text() == "new .key"
-    assert roll_back(at)
+    assert roll_back_to_previous_version(at)
     assert (at.certificate.read_text(), at.key.read_text()) == ("by the Go original", "its key")
     assert at.key.stat().st_mode & 0o777 == 0o600
 
@@ -106,7 +108,7 @@ def test_a_file_that_somebody_put_over_a_link_is_replaced_and_can_be_gone_back_t
     at.certificate.write_text("by hand")
     put(at, "two")
     assert at.certificate.read_text() == "two .crt"
-    assert roll_back(at)
+    assert roll_back_to_previous_version(at)
     assert (at.certificate.read_text(), at.key.read_text()) == ("by hand", "one .key")
 
 
@@ -129,7 +131,7 @@ def test_a_copy_without_its_links_is_renewed_like_the_original(
     put(at, "three")
     assert (at.certificate.read_text(), at.key.read_text()) == ("three .crt", "three .key")
     assert at.certificate.is_symlink() is not plain
-    assert roll_back(at)
+    assert roll_back_to_previous_version(at)
     assert (at.certificate.read_text(), at.key.read_text()) == ("two .crt", "two .key")
 
 
@@ -147,7 +149,7 @@ def test_a_certificate_named_like_an_issuer_has_versions_of_its_own(tmp_path: Pa
     put(other, "other")
     put(named, "newer")
     assert (named.key.read_text(), other.key.read_text()) == ("newer .key", "other .key")
-    remove(named)
+    remove_certificate_files(named)
     assert other.key.read_text() == "other .key"
 
 
@@ -156,7 +158,7 @@ def test_only_links_of_ours_are_removed(tmp_path: Path) -> None:
     put(at, "one")
     at.key.unlink()
     at.key.write_text("by hand")
-    assert remove(at) == [at.certificate, at.chain]
+    assert remove_certificate_files(at) == [at.certificate, at.chain]
     assert at.key.read_text() == "by hand"
     assert not at.versions.exists()
 
@@ -165,7 +167,7 @@ def test_a_version_that_can_not_be_written_changes_nothing_and_says_why(tmp_path
     at = paths(tmp_path)
     put(at, "one")
     with pytest.raises(InstallRefused, match="no-such-user"):
-        install(at, files(at, "two"), Ownership(owner="no-such-user"), folder_mode=0o700)
+        install_certificate_files(at, files(at, "two"), FileOwnership(owner="no-such-user"), folder_mode=0o700)
     assert at.certificate.read_text() == "one .crt"
     put(at, "three")
     assert at.certificate.read_text() == "three .crt"
@@ -187,7 +189,7 @@ def test_a_file_that_is_a_mount_says_which_setting_helps(tmp_path: Path, monkeyp
     def refuse(link: Path, _target: str) -> None:
         raise OSError(errno.EBUSY, os.strerror(errno.EBUSY), str(link))
 
-    monkeypatch.setattr("acme_manager.agent.files.install.point", refuse)
+    monkeypatch.setattr("acme_manager.agent.files.install.replace_symlink_atomically", refuse)
     with pytest.raises(InstallRefused, match=r"busy .*certificate_plain_files: true"):
         put(paths(tmp_path), "one")
 
@@ -196,7 +198,7 @@ def test_folders_have_the_mode_that_is_asked_for(tmp_path: Path) -> None:
     at = paths(tmp_path / "certificates")
     before = os.umask(0o077)
     try:
-        install(at, files(at, "one"), Ownership(), folder_mode=0o755)
+        install_certificate_files(at, files(at, "one"), FileOwnership(), folder_mode=0o755)
     finally:
         os.umask(before)
     folders = [at.certificate.parent.parent, at.certificate.parent, at.current.resolve()]
@@ -205,7 +207,7 @@ def test_folders_have_the_mode_that_is_asked_for(tmp_path: Path) -> None:
 
 def test_files_stay_readable_for_services_that_do_not_run_as_root(tmp_path: Path) -> None:
     at = paths(tmp_path)
-    with changing(at, folder_mode=0o700):
+    with lock_certificate_folder(at, folder_mode=0o700):
         pass
     put(at, "one")
     below = [at.store, at.versions.parent, at.versions]
@@ -218,7 +220,7 @@ def test_files_stay_readable_for_services_that_do_not_run_as_root(tmp_path: Path
 
 def test_a_key_that_is_stored_first_creates_the_folder_with_the_mode_that_is_asked_for(tmp_path: Path) -> None:
     at = paths(tmp_path / "certificates")
-    with changing(at, folder_mode=0o750):
+    with lock_certificate_folder(at, folder_mode=0o750):
         pass
     assert at.store.parent.stat().st_mode & 0o777 == 0o750
 
@@ -249,21 +251,23 @@ def test_key_certificate_and_chain_must_belong_together() -> None:
     leaf_key, ca_key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     leaf, ca = _signed("leaf", leaf_key, "ca", ca_key), _signed("ca", ca_key, "ca", ca_key)
     key = key_to_pem(leaf_key)
-    check_together(leaf, ca, key)
-    check_together(leaf + ca, "", key)
-    check_together(leaf + ca, ca, key)
-    check_together(leaf, ca + _signed("another ca", leaf_key, "root", ca_key), key)  # as CAs do that change theirs
+    validate_key_and_chain(leaf, ca, key)
+    validate_key_and_chain(leaf + ca, "", key)
+    validate_key_and_chain(leaf + ca, ca, key)
+    validate_key_and_chain(
+        leaf, ca + _signed("another ca", leaf_key, "root", ca_key), key
+    )  # as CAs do that change theirs
     with pytest.raises(InstallRefused, match="does not match the key"):
-        check_together(leaf, ca, key_to_pem(make_key(KeyType.EC256)))
+        validate_key_and_chain(leaf, ca, key_to_pem(generate_private_key(KeyType.EC256)))
     with pytest.raises(InstallRefused, match="not signed by"):
-        check_together(leaf, _signed("ca", leaf_key, "ca", leaf_key), key)
+        validate_key_and_chain(leaf, _signed("ca", leaf_key, "ca", leaf_key), key)
     with pytest.raises(InstallRefused, match="can't be read"):
-        check_together(leaf, ca, "no key")
+        validate_key_and_chain(leaf, ca, "no key")
 
 
 @pytest.mark.parametrize("plain", [False, True])
 def test_agents_that_install_at_the_same_time_take_turns(tmp_path: Path, plain: bool) -> None:
-    at = paths_of(CommonSection(certificate_dir=tmp_path, certificate_plain_files=plain), "ca/example.com")
+    at = get_certificate_paths(CommonSection(certificate_dir=tmp_path, certificate_plain_files=plain), "ca/example.com")
     with ThreadPoolExecutor(4) as agents:
         list(agents.map(partial(put, at), "abcdefgh"))
     assert at.certificate.read_text()[0] == at.key.read_text()[0] == at.chain.read_text()[0]
@@ -272,17 +276,17 @@ def test_agents_that_install_at_the_same_time_take_turns(tmp_path: Path, plain: 
 
 @pytest.mark.parametrize("plain", [False, True])
 def test_other_formats_that_somebody_made_stay(tmp_path: Path, plain: bool) -> None:
-    at = paths_of(CommonSection(certificate_dir=tmp_path, certificate_plain_files=plain), "ca/example.com")
-    by_hand = [at.formats[Format.PKCS12], at.formats[Format.COMBINED]]
+    at = get_certificate_paths(CommonSection(certificate_dir=tmp_path, certificate_plain_files=plain), "ca/example.com")
+    by_hand = [at.formats[CertificateFileFormat.PKCS12], at.formats[CertificateFileFormat.COMBINED]]
     at.certificate.parent.mkdir()
     at.certificate.write_text("by the Go original")
     for path in by_hand:
         path.write_text("by a script")
     put(at, "one")
     if plain:
-        point(at.copied, 0)  # as if it had been interrupted
+        replace_symlink_atomically(at.copied, 0)  # as if it had been interrupted
     put(at, "two")
     assert at.certificate.read_text() == "two .crt"
     assert {path.read_text() for path in by_hand} == {"by a script"}
-    remove(at)
+    remove_certificate_files(at)
     assert {path.read_text() for path in by_hand} == {"by a script"}

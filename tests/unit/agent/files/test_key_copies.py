@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.agent.config.load import load_client
-from acme_manager.agent.files.permissions import give_rights, read_rights, remove_acl
+from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.files.permissions import apply_file_permissions, read_file_permissions, remove_acl
 from acme_manager.agent.run import OK
 from tests.unit.agent.world import host
 
@@ -31,7 +31,7 @@ async def test_tightened_mode_reaches_earlier_versions_and_dropped_formats(host,
     await host.run()
     host.configure(WWW, certificate_keyfile_perm="0600", certificate_plain_files=plain)
     assert (await host.run()).code == OK
-    assert {read_rights(path).mode for path in key_copies(host)} == {0o600}
+    assert {read_file_permissions(path).mode for path in key_copies(host)} == {0o600}
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
@@ -49,23 +49,25 @@ async def test_manual_change_reaches_stored_copies_without_a_new_version(host, p
     await host.run()
     key = host.certificates / "www.key"
     with key.open() as file:
-        give_rights(file.fileno(), read_rights(key).with_mode(0o644).letting_in(NAMED_USER, NOBODY, READ))
+        apply_file_permissions(
+            file.fileno(), read_file_permissions(key).with_mode(0o644).with_acl_entry(NAMED_USER, NOBODY, READ)
+        )
     host.server.renew_by_itself("www")
     await host.run()
     before = key_copies(host)
-    assert {read_rights(path).mode for path in before} == {0o644}
+    assert {read_file_permissions(path).mode for path in before} == {0o644}
 
     with key.open() as file:
         remove_acl(file.fileno())
     key.chmod(0o600)
     await host.run()
     assert key_copies(host) == before
-    assert {(read_rights(path).mode, read_rights(path).acl) for path in before} == {(0o600, b"")}
+    assert {(read_file_permissions(path).mode, read_file_permissions(path).acl) for path in before} == {(0o600, b"")}
 
 
 async def test_key_that_every_user_can_read_causes_a_warning(host):
     def warnings():
-        return [warning.message for warning in load_client(host.folder / "client-config.yml", {}).warnings]
+        return [warning.message for warning in load_agent_config(host.folder / "client-config.yml", {}).warnings]
 
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # pytest's own folders are closed to other users
         host.folder = Path(folder)

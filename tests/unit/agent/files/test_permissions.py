@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from acme_manager.agent.files.layout import RECORD
-from acme_manager.agent.files.permissions import read_rights
+from acme_manager.agent.files.layout import STATE_FILE_NAME
+from acme_manager.agent.files.permissions import read_file_permissions
 from acme_manager.agent.run import INCOMPLETE, OK
 from tests.unit.agent.earlier import FOLDER, move_in
 from tests.unit.agent.files.openness import open_folder
@@ -32,7 +32,7 @@ def public(host: Host, name: str = NAME) -> dict[str, Path]:
 
 
 def rights(host: Host) -> dict[str, Any]:
-    return {end: read_rights(one) for end, one in public(host).items()}
+    return {end: read_file_permissions(one) for end, one in public(host).items()}
 
 
 def let_in(path: Path, *, user: int = GUEST, may: int = 4, kind: str = "access") -> None:
@@ -49,7 +49,7 @@ def let_in(path: Path, *, user: int = GUEST, may: int = 4, kind: str = "access")
 
 def changed_at(folder: Path) -> dict[Path, int]:
     """When the files of certificates and their folders have changed; the agent may add to its record."""
-    return {path: path.lstat().st_ctime_ns for path in folder.rglob("*") if path.name != RECORD}
+    return {path: path.lstat().st_ctime_ns for path in folder.rglob("*") if path.name != STATE_FILE_NAME}
 
 
 def write_plain(host: Host) -> None:
@@ -80,8 +80,8 @@ async def test_what_was_set_by_hand_survives_renewals(host: Host, before: str) -
     assert len(seen) == 6
     for _ in range(2):
         host.server.renew_by_itself(NAME)
-        assert [one.step.action for one in (await host.run()).done] == ["fetch"]
-        assert [one.step.action for one in (await host.run()).done] == ["keep"]
+        assert [one.step.action for one in (await host.run()).step_results] == ["fetch"]
+        assert [one.step.action for one in (await host.run()).step_results] == ["keep"]
         assert rights(host) == seen
     assert {folder.stat().st_mode & 0o7777 for folder in folders} == {0o2751}
 
@@ -96,13 +96,13 @@ async def test_only_what_the_configuration_asks_for_is_put_right(host: Host) -> 
         path.chmod(0o660)
         let_in(path)
     host.configure({**WWW, "group": "1234"}, certificate_keyfile_perm=0o400)
-    assert [one.step.action for one in (await host.run()).done] == ["repair"]
-    assert [one.step.action for one in (await host.run()).done] == ["keep"]
-    found = read_rights(key)
+    assert [one.step.action for one in (await host.run()).step_results] == ["repair"]
+    assert [one.step.action for one in (await host.run()).step_results] == ["keep"]
+    found = read_file_permissions(key)
     assert (found.uid, found.gid, found.mode) == (GUEST, 1234, 0o400)
-    assert found.let_pass(GUEST, ()) is False
-    assert len(found.acl) == len(read_rights(certificate).acl) > 0
-    assert read_rights(certificate).mode == 0o660
+    assert found.can_user_traverse(GUEST, ()) is False
+    assert len(found.acl) == len(read_file_permissions(certificate).acl) > 0
+    assert read_file_permissions(certificate).mode == 0o660
 
 
 async def test_a_mode_holds_for_owner_group_and_others_not_for_whom_an_acl_lets_in(host: Host) -> None:
@@ -111,7 +111,7 @@ async def test_a_mode_holds_for_owner_group_and_others_not_for_whom_an_acl_lets_
     key = public(host)[".key"]
     let_in(key)
     assert key.stat().st_mode & 0o777 == 0o640  # as `ls` shows it
-    assert [one.step.action for one in (await host.run()).done] == ["keep"]
+    assert [one.step.action for one in (await host.run()).step_results] == ["keep"]
 
 
 @as_root
@@ -130,11 +130,11 @@ async def test_a_folder_of_format_version_1_stays_as_it_is_and_goes_on_working(h
     move_in(host)
     before = changed_at(host.certificates)
     outcome = await host.run()
-    assert (outcome.code, {one.step.action for one in outcome.done}) == (OK, {"keep"})
+    assert (outcome.exit_code, {one.step.action for one in outcome.step_results}) == (OK, {"keep"})
     assert changed_at(host.certificates) == before
     old = host.text(f"{NAME}.crt")
     host.server.renew_by_itself(NAME)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.text(f"{NAME}.crt") == host.server.kept[NAME].cert != old
     assert host.text(f"{NAME}.key") == FOLDER["files"][f".acme-manager/{NAME}.d/2/www.example.com.key"]["text"]
     assert {end: one.mode for end, one in rights(host).items()} == {
@@ -147,9 +147,9 @@ async def test_a_configured_mode_holds_where_files_inherit_an_acl(host: Host, mo
     host.certificates.mkdir(mode=0o700)
     let_in(host.certificates, kind="default")
     host.configure(WWW, certificate_keyfile_perm=mode)
-    assert (await host.run()).code == OK
-    assert read_rights(public(host)[".key"]).mode == mode
-    assert [one.step.action for one in (await host.run()).done] == ["keep"]
+    assert (await host.run()).exit_code == OK
+    assert read_file_permissions(public(host)[".key"]).mode == mode
+    assert [one.step.action for one in (await host.run()).step_results] == ["keep"]
 
 
 @pytest.fixture
@@ -186,8 +186,8 @@ async def test_without_root_services_still_read_what_they_were_given(
         path.chmod(0o640)
     for _ in range(2):
         host.server.renew_by_itself(NAME)
-        assert [one.step.action for one in (await host.run()).done] == ["fetch"]
-        assert [one.step.action for one in (await host.run()).done] == ["keep"]
+        assert [one.step.action for one in (await host.run()).step_results] == ["fetch"]
+        assert [one.step.action for one in (await host.run()).step_results] == ["keep"]
         for path in files:
             assert can_read(path, user=GUEST)
             assert can_read(path, group=GUEST)
@@ -213,8 +213,8 @@ async def test_a_renewal_that_would_shut_a_service_out_is_reported_instead(
     host.server.renew_by_itself(NAME)
     outcome = await host.run()
     if plain:  # the same file is written again
-        assert (outcome.code, key.stat().st_gid) == (OK, GUEST)
+        assert (outcome.exit_code, key.stat().st_gid) == (OK, GUEST)
     else:
-        assert outcome.code == INCOMPLETE
+        assert outcome.exit_code == INCOMPLETE
         assert f"{key}: the file's owner or group would lose read access" in outcome.problems[0]
         assert host.text(f"{NAME}.crt") == before

@@ -15,31 +15,33 @@ import pytest
 import trio
 import trustme
 
-from acme_manager.agent.flags import ClientFlags
-from acme_manager.agent.server.client import Access, why_none
-from acme_manager.agent.server.credentials import CREDENTIAL, access
-from acme_manager.api.tls import Tls
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.server.client import ServerConnectionSettings, describe_connection_error
+from acme_manager.agent.server.credentials import TOKEN_CREDENTIAL_NAME, build_connection_settings
+from acme_manager.api.tls import ServerTlsManager
 from acme_manager.config.model import Flags, TlsConfig
 from acme_manager.domain.server_identity import ServerIdentity
-from acme_manager.domain.token import bearer_value
+from acme_manager.domain.token import encode_bearer_token
 from acme_manager.errors import ConfigInvalid
-from acme_manager.net.errors import NEEDS_CERTIFICATE
-from acme_manager.net.pool import Connections
+from acme_manager.net.errors import CLIENT_CERTIFICATE_REQUIRED_MESSAGE
+from acme_manager.net.pool import ProxyAwareHttpTransport
 from tests.parts.program import LOOPBACK
 from tests.parts.tls import authority, client_context, server_files
 from tests.unit.api.served import Recorder, serving
 from tests.unit.domain.test_sanitize import DAMAGE, SECRET
 
-TOKEN = bearer_value("id", "secret")
+TOKEN = encode_bearer_token("id", "secret")
 
 
-def read(environ: dict[str, str] | None = None, **flags: Any) -> Access:
-    return access(ClientFlags(**flags), environ or {})
+def read(environ: dict[str, str] | None = None, **flags: Any) -> ServerConnectionSettings:
+    return build_connection_settings(AgentFlags(**flags), environ or {})
 
 
 def test_the_first_token_that_is_there_counts(tmp_path: Path) -> None:
-    variable, systemd, file, flag = (bearer_value("id", source) for source in ("variable", "systemd", "file", "flag"))
-    (tmp_path / CREDENTIAL).write_text(f"{systemd}\n")
+    variable, systemd, file, flag = (
+        encode_bearer_token("id", source) for source in ("variable", "systemd", "file", "flag")
+    )
+    (tmp_path / TOKEN_CREDENTIAL_NAME).write_text(f"{systemd}\n")
     (tmp_path / "file").write_text(f"{file}\n")
     environ = {"ACME_MANAGER_TOKEN": variable}
     assert read(environ).token == variable
@@ -53,9 +55,9 @@ def test_the_first_token_that_is_there_counts(tmp_path: Path) -> None:
 
 def from_everywhere(folder: Path, content: bytes) -> list[tuple[dict[str, str], dict[str, str]]]:
     """Variables and flags with the same token: in a file, as systemd's credential, in a variable, in a flag."""
-    (folder / CREDENTIAL).write_bytes(content)
+    (folder / TOKEN_CREDENTIAL_NAME).write_bytes(content)
     ways: list[tuple[dict[str, str], dict[str, str]]] = [
-        ({}, {"token_file": str(folder / CREDENTIAL)}),
+        ({}, {"token_file": str(folder / TOKEN_CREDENTIAL_NAME)}),
         ({"CREDENTIALS_DIRECTORY": str(folder)}, {}),
     ]
     if not content.startswith((b"\xff\xfe", b"\0")):
@@ -105,7 +107,7 @@ def test_a_proxy_that_can_not_be_used_is_told_if_no_server_is_reached_without_it
         assert here in read(environ, manager_token=TOKEN, manager_url=url).urls
     with pytest.raises(ConfigInvalid, match="ALL_PROXY") as caught:
         read(environ, manager_token=TOKEN, manager_url=behind)
-    assert [one.where for one in caught.value.complaints] == ["ALL_PROXY"]
+    assert [one.where for one in caught.value.validation_errors] == ["ALL_PROXY"]
 
 
 def test_the_variable_counts_only_while_the_flag_has_its_default() -> None:
@@ -154,7 +156,7 @@ def test_what_can_t_be_used_is_said_with_the_flag(flags: dict[str, Any], where: 
     given = flags if "token_file" in flags else {"manager_token": TOKEN, **flags}
     with pytest.raises(ConfigInvalid) as caught:
         read(**given)
-    assert [one.where for one in caught.value.complaints] == [where]
+    assert [one.where for one in caught.value.validation_errors] == [where]
     assert "hush" not in str(caught.value)
 
 
@@ -167,7 +169,7 @@ async def ask(url: str, pins: str) -> int:
     """The status of an answer, for an agent that knows the server by its key."""
     found = read(manager_token=TOKEN, manager_url=f"{url}/api/v1", tls_pinned_key=pins)
     assert found.tls is not None
-    wire = Connections(found.tls, {}, most=1, idle=1)
+    wire = ProxyAwareHttpTransport(found.tls, {}, max_connections=1, idle_timeout=1)
     async with httpx.AsyncClient(transport=wire) as client:
         return (await client.get(f"{url}/health")).status_code
 
@@ -176,14 +178,14 @@ async def test_a_server_is_known_by_its_key_whatever_its_certificate_says() -> N
     settings = TlsConfig(secret=bytes(32))
     pin, other = ServerIdentity(bytes(32)).pin, ServerIdentity(bytes(31)).pin
     recorder = Recorder()
-    async with serving(recorder.app, tls=Tls(Flags(), settings, ["elsewhere"])) as server:
+    async with serving(recorder.app, tls=ServerTlsManager(Flags(), settings, ["elsewhere"])) as server:
         for right in (pin, f'"{pin}"', pin.removeprefix("sha256//"), f"{other};{pin}", f"{pin}, {other}"):
             assert await ask(server.url, right) == 200
         asked = len(recorder.scopes)
         with pytest.raises(httpx.ConnectError) as caught:
             await ask(server.url, other)
         assert f"the server's key is {pin}, which is not the pinned key" in str(caught.value)
-        assert "-client.tls-pinned-key" in why_none(server.url, caught.value)
+        assert "-client.tls-pinned-key" in describe_connection_error(server.url, caught.value)
         assert len(recorder.scopes) == asked
 
 
@@ -221,11 +223,11 @@ async def test_a_certificate_that_is_not_trusted_comes_with_what_helps(
         serve = partial(trio.serve_ssl_over_tcp, ssl_context=context, host=LOOPBACK)
         listeners = await nursery.start(serve, greet, 0)
         port = listeners[0].transport_listener.socket.getsockname()[1]
-        wire = Connections(client_context(), {}, most=1, idle=1)
+        wire = ProxyAwareHttpTransport(client_context(), {}, max_connections=1, idle_timeout=1)
         async with httpx.AsyncClient(transport=wire) as client:
             with pytest.raises(httpx.ConnectError) as caught:
                 await client.get(f"https://{LOOPBACK}:{port}")
-        assert said in why_none("the server", caught.value)
+        assert said in describe_connection_error("the server", caught.value)
         nursery.cancel_scope.cancel()
 
 
@@ -242,19 +244,19 @@ async def test_a_certificate_that_is_not_trusted_comes_with_what_helps(
 def test_a_pinned_key_that_would_not_protect_is_refused(flags: dict[str, str], said: str) -> None:
     with pytest.raises(ConfigInvalid, match=said) as caught:
         read(**{"manager_token": TOKEN, "manager_url": "https://x/api/v1", **flags})
-    assert [one.where for one in caught.value.complaints] == ["-client.tls-pinned-key"]
+    assert [one.where for one in caught.value.validation_errors] == ["-client.tls-pinned-key"]
 
 
 def test_the_unit_s_file_is_read_each_time_and_an_agent_that_may_not_read_it_has_a_copy(tmp_path: Path) -> None:
-    copied, file = bearer_value("id", "copied"), tmp_path / "token"
-    (tmp_path / CREDENTIAL).write_text(copied)
+    copied, file = encode_bearer_token("id", "copied"), tmp_path / "token"
+    (tmp_path / TOKEN_CREDENTIAL_NAME).write_text(copied)
     environ = {"CREDENTIALS_DIRECTORY": str(tmp_path)}
     assert read(environ, token_file=str(file)).token == copied
     file.touch()
     assert read(environ, token_file=str(file)).token == copied
     for secret in ("one", "two"):
-        file.write_text(bearer_value("id", secret))
-        assert read(environ, token_file=str(file)).token == bearer_value("id", secret)
+        file.write_text(encode_bearer_token("id", secret))
+        assert read(environ, token_file=str(file)).token == encode_bearer_token("id", secret)
     with pytest.raises(ConfigInvalid, match="can't be read"):
         read(token_file="/nowhere")
 
@@ -270,5 +272,5 @@ def test_the_unit_s_file_is_read_each_time_and_an_agent_that_may_not_read_it_has
     ],
 )
 def test_advice_about_a_client_certificate_depends_on_what_is_set(settings, advice):
-    way = Access(urls=("https://acme.test/api/v1",), token="token", **settings)
-    assert advice in why_none("the server", httpx.ReadError(NEEDS_CERTIFICATE), way)
+    way = ServerConnectionSettings(urls=("https://acme.test/api/v1",), token="token", **settings)
+    assert advice in describe_connection_error("the server", httpx.ReadError(CLIENT_CERTIFICATE_REQUIRED_MESSAGE), way)

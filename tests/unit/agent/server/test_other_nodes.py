@@ -8,8 +8,8 @@ import httpx
 import pytest
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.server.client import Access, Manager
-from acme_manager.agent.server.credentials import note_nodes, with_others
+from acme_manager.agent.server.client import ServerClient, ServerConnectionSettings
+from acme_manager.agent.server.credentials import add_saved_node_urls, save_node_urls
 
 ONCE = CommonSection(http_client_retry_max=0)
 A, B, C = (f"https://{name}.test:8989/api/v1" for name in "abc")
@@ -20,14 +20,14 @@ async def visit(folder: Path, url: str = A, told: str | None = "", *, verified: 
     headers = {} if told is None else {"Cluster-Nodes": told}
     server = httpx.MockTransport(lambda _: httpx.Response(200, json=[], headers=headers))
     async with httpx.AsyncClient(transport=server) as client:
-        manager = Manager(
-            Access(urls=with_others(folder, (url,)), token="", verified=verified),
+        manager = ServerClient(
+            ServerConnectionSettings(urls=add_saved_node_urls(folder, (url,)), token="", verifies_tls=verified),
             ONCE,
             client,
         )
-        await manager.certificates()
-    note_nodes(folder, manager)
-    return with_others(folder, (url,))
+        await manager.list_certificates()
+    save_node_urls(folder, manager)
+    return add_saved_node_urls(folder, (url,))
 
 
 async def test_an_agent_knows_all_nodes_from_its_first_run_on_and_forgets_those_that_are_gone(tmp_path: Path) -> None:
@@ -35,7 +35,7 @@ async def test_an_agent_knows_all_nodes_from_its_first_run_on_and_forgets_those_
     assert await visit(folder, told="https://a.test:8989,https://b.test:8989") == (A, B)
     assert await visit(folder, told=None) == (A, B), "an older server says nothing"
     assert await visit(folder, told="https://c.test:8989") == (A, C)
-    assert with_others(folder, (B,)) == (B,), "somebody has configured another server"
+    assert add_saved_node_urls(folder, (B,)) == (B,), "somebody has configured another server"
     assert await visit(folder, told="") == (A,), "there is a load balancer now"
 
 
@@ -60,10 +60,13 @@ async def test_every_server_is_asked_even_if_there_are_more_than_attempts(tmp_pa
         return httpx.Response(200, json=[])
 
     async with httpx.AsyncClient(transport=httpx.MockTransport(answer)) as client:
-        assert await Manager(Access(urls=(A, B, C), token=""), ONCE, client).certificates() == []
+        assert (
+            await ServerClient(ServerConnectionSettings(urls=(A, B, C), token=""), ONCE, client).list_certificates()
+            == []
+        )
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", '{"of": 1, "nodes": [1]}', f'{{"of": "{A}", "nodes": ["x"]}}'])
 def test_what_can_not_be_read_counts_as_nothing(text: str, tmp_path: Path) -> None:
     (tmp_path / ".acme-manager-client.nodes").write_text(text)
-    assert with_others(tmp_path, (A,)) == (A,)
+    assert add_saved_node_urls(tmp_path, (A,)) == (A,)

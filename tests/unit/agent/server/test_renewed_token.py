@@ -9,9 +9,9 @@ import attrs
 import httpx
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.files.layout import TOKENS
-from acme_manager.agent.server.client import Access, Manager
-from acme_manager.agent.server.credentials import RenewedToken
+from acme_manager.agent.files.layout import TOKENS_FILE_NAME
+from acme_manager.agent.server.client import ServerClient, ServerConnectionSettings
+from acme_manager.agent.server.credentials import RenewedTokenStore
 
 ONCE = CommonSection(http_client_retry_max=0)
 FIRST, SECOND, THIRD, OTHER = "Zmlyc3Q=", "c2Vjb25k", "dGhpcmQ=", "b3RoZXI="
@@ -37,58 +37,62 @@ class Server:
         return httpx.Response(200, json=[], headers={"Token-Renewal": "due"} if token in self.following else {})
 
 
-async def visit(server: Server, kept: RenewedToken, folder: Path | None, given: str = FIRST) -> str:
+async def visit(server: Server, kept: RenewedTokenStore, folder: Path | None, given: str = FIRST) -> str:
     """What a run does with its token; return what is wrong."""
-    token, *earlier = kept.tokens(folder, given)
+    token, *earlier = kept.list_tokens(folder, given)
     async with httpx.AsyncClient(transport=httpx.MockTransport(server)) as client:
-        manager = Manager(Access(urls=(URL,), token=token, earlier=tuple(earlier)), ONCE, client)
-        await manager.certificates()
-        await kept.renew(manager)
+        manager = ServerClient(
+            ServerConnectionSettings(urls=(URL,), token=token, fallback_tokens=tuple(earlier)), ONCE, client
+        )
+        await manager.list_certificates()
+        await kept.renew_token_if_due(manager)
     return kept.save(folder)
 
 
 async def test_it_survives_the_agent_and_is_used_from_then_on(tmp_path: Path) -> None:
     server, folder = Server({FIRST: SECOND}, {FIRST}), tmp_path / "certificates"
-    assert await visit(server, RenewedToken(), folder) == ""
-    assert RenewedToken().tokens(folder, FIRST) == (SECOND, FIRST)
+    assert await visit(server, RenewedTokenStore(), folder) == ""
+    assert RenewedTokenStore().list_tokens(folder, FIRST) == (SECOND, FIRST)
     server.following[SECOND] = THIRD
-    assert await visit(server, RenewedToken(), folder) == ""
-    assert RenewedToken().tokens(folder, FIRST) == (THIRD, SECOND, FIRST)
-    assert await visit(server, RenewedToken(), folder) == ""
+    assert await visit(server, RenewedTokenStore(), folder) == ""
+    assert RenewedTokenStore().list_tokens(folder, FIRST) == (THIRD, SECOND, FIRST)
+    assert await visit(server, RenewedTokenStore(), folder) == ""
     assert server.asked[-1] == ("GET", THIRD)
 
 
 async def test_a_copy_of_the_folder_lets_nobody_in_and_a_new_token_takes_its_place(tmp_path: Path) -> None:
     server = Server({FIRST: SECOND, OTHER: THIRD}, {FIRST, OTHER})
-    await visit(server, RenewedToken(), tmp_path)
-    assert RenewedToken().tokens(tmp_path, OTHER) == (OTHER,)
-    await visit(server, RenewedToken(), tmp_path, OTHER)
-    assert RenewedToken().tokens(tmp_path, OTHER) == (THIRD, OTHER)
-    assert RenewedToken().tokens(tmp_path, FIRST) == (SECOND, FIRST), "an agent with another token shares the folder"
-    file = tmp_path / TOKENS
+    await visit(server, RenewedTokenStore(), tmp_path)
+    assert RenewedTokenStore().list_tokens(tmp_path, OTHER) == (OTHER,)
+    await visit(server, RenewedTokenStore(), tmp_path, OTHER)
+    assert RenewedTokenStore().list_tokens(tmp_path, OTHER) == (THIRD, OTHER)
+    assert RenewedTokenStore().list_tokens(tmp_path, FIRST) == (SECOND, FIRST), (
+        "an agent with another token shares the folder"
+    )
+    file = tmp_path / TOKENS_FILE_NAME
     assert file.stat().st_mode & 0o777 == 0o600
     assert not any(one in file.read_text() for one in (FIRST, SECOND, THIRD, OTHER))
 
 
 async def test_a_server_that_has_gone_back_in_time_gets_the_token_that_it_knows(tmp_path: Path) -> None:
     server = Server({FIRST: SECOND}, {FIRST})
-    await visit(server, RenewedToken(), tmp_path)
+    await visit(server, RenewedTokenStore(), tmp_path)
     server.known = {FIRST}
     server.asked.clear()
-    assert await visit(server, RenewedToken(), tmp_path) == ""
+    assert await visit(server, RenewedTokenStore(), tmp_path) == ""
     assert server.asked == [("GET", SECOND), ("GET", FIRST), ("POST", FIRST)]
 
 
 async def test_what_can_not_be_written_is_used_told_and_written_later(tmp_path: Path) -> None:
-    server, kept = Server({FIRST: SECOND}, {FIRST}), RenewedToken()
-    obstacle = tmp_path / f"{TOKENS}.new"
+    server, kept = Server({FIRST: SECOND}, {FIRST}), RenewedTokenStore()
+    obstacle = tmp_path / f"{TOKENS_FILE_NAME}.new"
     obstacle.mkdir()
     assert "lost when the agent stops" in await visit(server, kept, tmp_path)
     server.known = {SECOND}
     assert str(obstacle) in await visit(server, kept, tmp_path)
     obstacle.rmdir()
     assert await visit(server, kept, tmp_path) == ""
-    assert RenewedToken().tokens(tmp_path, FIRST) == (SECOND, FIRST)
+    assert RenewedTokenStore().list_tokens(tmp_path, FIRST) == (SECOND, FIRST)
     server.following[SECOND] = THIRD
     assert "set certificate_dir" in await visit(server, kept, None, SECOND)
 
@@ -96,7 +100,7 @@ async def test_what_can_not_be_written_is_used_told_and_written_later(tmp_path: 
 async def test_a_damaged_file_counts_as_none_and_is_replaced(tmp_path: Path) -> None:
     damage: list[Any] = [b"", b"\xff\n", b"c2hvcnQ=\n", b"{}\n"]
     for content in damage:
-        (tmp_path / TOKENS).write_bytes(content)
-        assert RenewedToken().tokens(tmp_path, FIRST) == (FIRST,)
-        await visit(Server({FIRST: SECOND}, {FIRST}), RenewedToken(), tmp_path)
-        assert RenewedToken().tokens(tmp_path, FIRST) == (SECOND, FIRST)
+        (tmp_path / TOKENS_FILE_NAME).write_bytes(content)
+        assert RenewedTokenStore().list_tokens(tmp_path, FIRST) == (FIRST,)
+        await visit(Server({FIRST: SECOND}, {FIRST}), RenewedTokenStore(), tmp_path)
+        assert RenewedTokenStore().list_tokens(tmp_path, FIRST) == (SECOND, FIRST)

@@ -15,8 +15,8 @@ from structlog.testing import capture_logs
 
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.run import INCOMPLETE, OK
-from acme_manager.agent.state.model import Delivery, KnownCertificate, read_record
-from acme_manager.agent.state.state_file import locked, open_state_file, reported
+from acme_manager.agent.state.model import CertificateStateEntry, LocalDeploymentState, parse_state_file
+from acme_manager.agent.state.state_file import collecting_state_write_errors, lock_folder, open_state_file
 from acme_manager.domain.certificate import Certificate
 from tests.parts.program import PATIENCE
 from tests.unit.agent.earlier import FOLDER, move_in
@@ -36,28 +36,30 @@ async def test_agents_with_one_folder_do_not_overwrite_what_the_others_note(tmp_
     async def take_notes(number: int) -> None:
         for each in range(5):
             name = f"{number}-{each}"
-            await agents[number].note(name, KnownCertificate(issuer="ca", domain=name))
-            await agents[number].change(lambda notes, name=name: notes.with_deliveries({name: Delivery()}))
-        await agents[number].note(f"{number}-0", None)
+            await agents[number].set_entry(name, CertificateStateEntry(issuer="ca", domain=name))
+            await agents[number].apply_change(
+                lambda notes, name=name: notes.with_deployments({name: LocalDeploymentState()})
+            )
+        await agents[number].set_entry(f"{number}-0", None)
 
     async with trio.open_nursery() as nursery:
         for number in range(4):
             nursery.start_soon(take_notes, number)
     notes = await open_state_file(common)
-    assert sorted(notes.record) == [f"{number}-{each}" for number in range(4) for each in range(1, 5)]
-    assert len(notes.notes.deliveries) == 20
+    assert sorted(notes.entries) == [f"{number}-{each}" for number in range(4) for each in range(1, 5)]
+    assert len(notes.state.deliveries) == 20
 
 
 async def test_what_was_requested_here_is_claimed_and_keeps_what_is_known_of_it(tmp_path: Path) -> None:
     common = CommonSection(certificate_dir=tmp_path / "new", certificate_dir_perm=0o750)
     for state_file in (await open_state_file(common), await open_state_file(CommonSection())):  # one has no folder
-        await state_file.claim("web", Certificate(issuer="ca", domain="a", name="web"))
-        await state_file.amend("web", fingerprint="f")
+        await state_file.mark_as_created_here("web", Certificate(issuer="ca", domain="a", name="web"))
+        await state_file.update_entry("web", fingerprint="f")
         written = (tmp_path / "new" / RECORD).stat()
-        await state_file.claim("web", Certificate(issuer="other", domain="a", name="web"))
+        await state_file.mark_as_created_here("web", Certificate(issuer="other", domain="a", name="web"))
         assert (tmp_path / "new" / RECORD).stat() == written  # nothing has changed
-        web = KnownCertificate(issuer="ca", domain="a", name="web", ours=True, fingerprint="f")
-        assert (await open_state_file(common)).record == state_file.record == {"web": web}
+        web = CertificateStateEntry(issuer="ca", domain="a", name="web", ours=True, fingerprint="f")
+        assert (await open_state_file(common)).entries == state_file.entries == {"web": web}
     assert (tmp_path / "new").stat().st_mode & 0o777 == 0o750
 
 
@@ -66,11 +68,11 @@ async def test_a_record_that_can_not_be_read_is_moved_aside_and_one_that_can_not
 ) -> None:
     (tmp_path / RECORD).write_text("{")
     with capture_logs() as logs:
-        assert (await open_state_file(CommonSection(certificate_dir=tmp_path))).record == {}
+        assert (await open_state_file(CommonSection(certificate_dir=tmp_path))).entries == {}
     aside = tmp_path / f"{RECORD}.unreadable"
     assert [(one["moved_to"], aside.read_text()) for one in logs if one["err"]] == [(str(aside), "{")]
     problems: list[str] = []
-    with reported(problems):
+    with collecting_state_write_errors(problems):
         raise OSError("disk full")
     assert problems == ["the agent's state file can't be written: disk full"]
 
@@ -78,17 +80,17 @@ async def test_a_record_that_can_not_be_read_is_moved_aside_and_one_that_can_not
 async def test_a_change_waits_for_the_lock_but_not_forever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     state_file, entry = (
         await open_state_file(CommonSection(certificate_dir=tmp_path)),
-        KnownCertificate(issuer="ca", domain="a"),
+        CertificateStateEntry(issuer="ca", domain="a"),
     )
-    with locked(tmp_path), monkeypatch.context() as hasty:
-        hasty.setattr("acme_manager.agent.files.folders._PATIENCE", 0.05)
+    with lock_folder(tmp_path), monkeypatch.context() as hasty:
+        hasty.setattr("acme_manager.agent.files.folders._LOCK_TIMEOUT_SECONDS", 0.05)
         with pytest.raises(TimeoutError, match=f"another agent process keeps the directory locked: '{tmp_path}'"):
-            await state_file.note("a", entry)
-    assert state_file.record == {}
+            await state_file.set_entry("a", entry)
+    assert state_file.entries == {}
     release = threading.Event()
 
     def hold() -> None:
-        with locked(tmp_path):
+        with lock_folder(tmp_path):
             held.set()
             release.wait(PATIENCE)
 
@@ -97,12 +99,12 @@ async def test_a_change_waits_for_the_lock_but_not_forever(tmp_path: Path, monke
     holder.start()
     held.wait(PATIENCE)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(state_file.note, "a", entry)
+        nursery.start_soon(state_file.set_entry, "a", entry)
         await trio.testing.wait_all_tasks_blocked()
         assert not (tmp_path / RECORD).exists()
         release.set()
     holder.join()
-    assert (await open_state_file(CommonSection(certificate_dir=tmp_path))).record == {"a": entry}
+    assert (await open_state_file(CommonSection(certificate_dir=tmp_path))).entries == {"a": entry}
 
 
 @pytest.mark.parametrize("first", [True, False], ids=["first run", "renewal"])
@@ -122,20 +124,20 @@ async def test_a_full_disk_is_told_with_the_file_and_the_exit_code_of_failed_ste
     with monkeypatch.context() as disk:
         disk.setattr(os, "fsync", full)
         outcome = await host.run()
-    assert outcome.code == INCOMPLETE
+    assert outcome.exit_code == INCOMPLETE
     assert all(f"{host.certificates}/" in problem for problem in outcome.problems)
     assert not told.exists()
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert told.exists()
     assert host.server.calls == ["create"]
 
 
 async def test_in_a_folder_of_the_first_release_a_certificate_is_deleted_like_in_any_other(host: Host) -> None:
     move_in(host)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.server.calls == []
     configure_the_last(host)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert list(host.server.kept) == ["shop"]
     assert not (host.certificates / f"{NAME}.crt").exists()
 
@@ -146,9 +148,9 @@ async def test_the_first_release_may_use_the_folder_in_between(host: Host) -> No
     await host.run()
     (host.certificates / RECORD).write_text(as_written_by(released, host.text(RECORD)))
     configure_the_last(host)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert list(host.server.kept) == ["shop"]
-    notes = read_record(host.text(RECORD))
+    notes = parse_state_file(host.text(RECORD))
     assert [one.certificates for one in notes.configurations.values()] == [{"shop"}]
 
 

@@ -20,11 +20,17 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.agent.verification import services
-from acme_manager.agent.verification.installed import Installed
-from acme_manager.agent.verification.listeners import Listener, Service
-from acme_manager.agent.verification.probe import Leaf, ServiceCheck, hostnames, look, probe
-from acme_manager.domain.keys import common_name, key_to_pem
-from acme_manager.domain.verification import NameStatus, judge_name
+from acme_manager.agent.verification.installed import InstalledCertificateIndex
+from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
+from acme_manager.agent.verification.probe import (
+    LeafCertificate,
+    ProbeTarget,
+    fetch_served_certificate,
+    list_hostnames_to_probe,
+    verify_served_certificate,
+)
+from acme_manager.domain.keys import build_x509_name, key_to_pem
+from acme_manager.domain.verification import ServedNameStatus, classify_served_certificate
 from acme_manager.util.clock import SystemClock
 from tests.unit.agent.verification.test_probe import no_haste, server
 
@@ -45,9 +51,9 @@ def key_of(kind):
 
 def issue(names: Collection[str], key_type: str, days: tuple[int, int], *, self_signed: bool = False) -> str:
     """Return a certificate in PEM that is valid between these days from now. Without names, it is the CA's."""
-    subject = common_name("leaf" if names else CA)
+    subject = build_x509_name("leaf" if names else CA)
     begins, ends = (SystemClock().now() + timedelta(days=day) for day in days)
-    issuer = subject if self_signed else common_name(CA)
+    issuer = subject if self_signed else build_x509_name(CA)
     key = key_of(key_type)
     builder = x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number(), begins, ends)
     builder = builder.add_extension(x509.BasicConstraints(not names, None), critical=True)
@@ -71,19 +77,21 @@ def random_case(chance: random.Random) -> tuple[str, str, str]:
     return installed, served, served_key_type
 
 
-async def status_by_openssl(check: ServiceCheck, name: str, ca_file: Path, installed: Leaf) -> NameStatus:
+async def status_by_openssl(
+    check: ProbeTarget, name: str, ca_file: Path, installed: LeafCertificate
+) -> ServedNameStatus:
     command = ["openssl", "s_client", "-connect", str(check), "-servername", name, "-verify_hostname", name]
     command += ["-CAfile", str(ca_file), "-no-CApath", "-no-CAstore"]
     done = await trio.run_process(command, capture_stdout=True, stderr=subprocess.STDOUT, check=False)
     errors = {int(number) for number in re.findall(rb"verify error:num=(\d+)", done.stdout)}
     assert errors <= {EXPIRED, SELF_SIGNED, HOSTNAME_MISMATCH}, done.stdout
     if errors:
-        return NameStatus.EXPIRED if errors == {EXPIRED} else NameStatus.FOREIGN
+        return ServedNameStatus.EXPIRED if errors == {EXPIRED} else ServedNameStatus.FOREIGN
     # The client accepts the certificate, so only its identity and age are left to decide.
     received = x509.load_pem_x509_certificate(done.stdout)
     if received.fingerprint(SHA256()) == installed.fingerprint:
-        return NameStatus.CURRENT
-    return NameStatus.OUTDATED if received.not_valid_before_utc < installed.begins else NameStatus.FOREIGN
+        return ServedNameStatus.CURRENT
+    return ServedNameStatus.OUTDATED if received.not_valid_before_utc < installed.begins else ServedNameStatus.FOREIGN
 
 
 @pytest.mark.parametrize(("seed", "cases"), [(1, 25), pytest.param(2, 200, marks=pytest.mark.long)])
@@ -93,33 +101,39 @@ async def test_verification_agrees_with_openssl(
     chance = random.Random(seed)
     ca_file = tmp_path / "ca.pem"
     ca_file.write_text(issue((), CA, (-100, 100), self_signed=True))
-    monkeypatch.setattr(services, "_is_web", lambda port: True)
-    outcomes = Counter[NameStatus]()
+    monkeypatch.setattr(services, "_is_https_port", lambda port: True)
+    outcomes = Counter[ServedNameStatus]()
     for _ in range(cases):
         installed_pem, served_pem, key_type = random_case(chance)
-        installed = Leaf.installed(installed_pem)
+        installed = LeafCertificate.from_pem_chain(installed_pem)
         (tmp_path / "served.pem").write_text(served_pem + key_to_pem(key_of(key_type)))
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         tls.load_cert_chain(tmp_path / "served.pem")
         async with server(tls) as check:
             expected = {}
-            for name in hostnames(installed.names):
+            for name in list_hostnames_to_probe(installed.names):
                 expected[name] = await status_by_openssl(check, name, ca_file, installed)
-                status = judge_name(name, await look(check, name), installed, SystemClock().now())
+                status = classify_served_certificate(
+                    name, await fetch_served_certificate(check, name), installed, SystemClock().now()
+                )
                 assert status == expected[name], (name, served_pem)
             outcomes.update(expected.values())
 
             # Starting a program for the other key type is the slowest part, and has a test of its own.
-            monkeypatch.setattr("acme_manager.agent.verification.probe.shown_by_any_version", no_such_certificate)
-            result = await probe(check, installed_pem, name=min(installed.names), patience=0)
-            assert result.ok == (set(expected.values()) == {NameStatus.CURRENT})
+            monkeypatch.setattr(
+                "acme_manager.agent.verification.probe.fetch_leaf_for_key_type_in_subprocess", no_such_certificate
+            )
+            result = await verify_served_certificate(check, installed_pem, name=min(installed.names), retry_timeout=0)
+            assert result.ok == (set(expected.values()) == {ServedNameStatus.CURRENT})
 
-            listeners = [Listener(Service(unit="web"), "web", check.host, check.port, frozenset())]
-            monkeypatch.setattr(services, "listeners", listeners.copy)
-            sights = (await services.Sights().look(Installed({"ours": installed}, {}))).get("ours", ())
+            listeners = [TcpListener(LocalServiceId(unit="web"), "web", check.host, check.port, frozenset())]
+            monkeypatch.setattr(services, "find_tcp_listeners", listeners.copy)
+            sights = (
+                await services.LocalServiceProber().probe_services(InstalledCertificateIndex({"ours": installed}, {}))
+            ).get("ours", ())
             found = {sight.name: sight.status for sight in sights}
-            assert {name: found.get(name, NameStatus.FOREIGN) for name in expected} == expected
-    assert set(outcomes) == set(NameStatus)
+            assert {name: found.get(name, ServedNameStatus.FOREIGN) for name in expected} == expected
+    assert set(outcomes) == set(ServedNameStatus)
 
 
 async def no_such_certificate(*_arguments, **_options):

@@ -12,7 +12,7 @@ import trio
 import trio.testing
 
 from acme_manager.agent.verification import listeners
-from acme_manager.agent.verification.listeners import Readers, Service
+from acme_manager.agent.verification.listeners import CertificateFileAccessMonitor, LocalServiceId
 from tests.parts.hosts import why_no_hosts
 from tests.parts.program import PATIENCE
 
@@ -57,7 +57,7 @@ def proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Proc:
 
 
 def found() -> dict[str, tuple[str, int]]:
-    return {str(one): (one.address, one.port) for one in listeners.listeners()}
+    return {str(one): (one.address, one.port) for one in listeners.find_tcp_listeners()}
 
 
 def test_units_containers_and_programs_are_told_apart(proc: Proc) -> None:
@@ -76,8 +76,8 @@ def test_units_containers_and_programs_are_told_apart(proc: Proc) -> None:
         "caddy in container 0123456789ab": ("127.0.0.1", 443),
         "redis in container 0123456789ab": ("127.0.0.1", 6380),
     }
-    assert listeners.service_of(11) == Service(unit="postgresql@15-main")
-    assert listeners.service_of(99) is None
+    assert listeners.identify_service_of_process(11) == LocalServiceId(unit="postgresql@15-main")
+    assert listeners.identify_service_of_process(99) is None
 
 
 def test_a_port_is_there_once_whatever_addresses_it_has(proc: Proc) -> None:
@@ -86,7 +86,7 @@ def test_a_port_is_there_once_whatever_addresses_it_has(proc: Proc) -> None:
     proc.listen(1, "050200C0", 443)
     proc.listen(2, "00000000000000000000000000000000", 443)
     proc.listen(3, "0100007F", 50000, state="01")  # a connection
-    (one,) = listeners.listeners()
+    (one,) = listeners.find_tcp_listeners()
     assert (one.address, one.port, one.processes) == ("::1", 443, {(10, 77), (11, 77)})
 
 
@@ -102,7 +102,7 @@ def test_what_a_connection_would_start_or_lead_elsewhere_is_left_out(proc: Proc)
 async def test_an_agent_that_is_not_root_says_once_that_it_can_not_look(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with structlog.testing.capture_logs() as logged:
-        await Readers(lambda *_: None).run()
+        await CertificateFileAccessMonitor(lambda *_: None).run()
     assert [line["event"] for line in logged] == [
         "the agent is not running as root and may not find all services that use its certificates. "
         "To verify a service, add 'check: host:port' to the certificate's entry in the agent's configuration"
@@ -118,7 +118,7 @@ async def test_an_agent_that_is_not_root_says_once_that_it_can_not_look(monkeypa
 )
 def test_container_is_recognized_by_its_cgroup(proc: Proc, group: str) -> None:
     proc.process(10, "nginx", group)
-    assert listeners.service_of(10) == Service(container=ID[:12])
+    assert listeners.identify_service_of_process(10) == LocalServiceId(container=ID[:12])
 
 
 @pytest.mark.parametrize("program", ["conmon", "passt.avx2"])
@@ -154,13 +154,13 @@ async def test_reader_is_heard_under_another_path(tmp_path: Path) -> None:
         (tmp_path / folder).mkdir()
     (tmp_path / "host/www.crt").write_text("certificate")
     send, heard = trio.open_memory_channel[str](10)
-    readers = Readers(lambda _service, identity: send.send_nowait(identity))
+    readers = CertificateFileAccessMonitor(lambda _service, identity: send.send_nowait(identity))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(readers.run)
         await trio.testing.wait_all_tasks_blocked()
         if not nursery.child_tasks:
             pytest.skip("this kernel has no fanotify")
-        readers.watch("www", [tmp_path / "host/www.crt"])
+        readers.watch_certificate_files("www", [tmp_path / "host/www.crt"])
         script = "mount --bind host container; cat container/www.crt"
         await trio.run_process(["unshare", "--mount", "sh", "-ec", script], cwd=tmp_path, capture_stdout=True)
         with trio.fail_after(PATIENCE):

@@ -15,8 +15,14 @@ import pytest
 import trio
 import trustme
 
-from acme_manager.agent.verification.probe import Leaf, ProbeResult, ServiceCheck, parse_check, probe
-from acme_manager.agent.verification.probe import look as probe_look
+from acme_manager.agent.verification.probe import (
+    LeafCertificate,
+    ProbeTarget,
+    TlsProbeResult,
+    parse_probe_target,
+    verify_served_certificate,
+)
+from acme_manager.agent.verification.probe import fetch_served_certificate as probe_look
 from acme_manager.errors import InvalidRequest
 from acme_manager.util.clock import SystemClock
 from tests.parts.tls import authority
@@ -56,7 +62,7 @@ SCRIPTS: dict[str, Script] = {
 @pytest.fixture(autouse=True)
 def no_haste(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give a busy machine time for an attempt."""
-    monkeypatch.setattr("acme_manager.agent.verification.probe._ATTEMPT", 60.0)
+    monkeypatch.setattr("acme_manager.agent.verification.probe._ATTEMPT_TIMEOUT_SECONDS", 60.0)
 
 
 def leaf(name: str = "example.test", *, rsa: bool = False, ends: datetime | None = None) -> trustme.LeafCert:
@@ -82,7 +88,7 @@ async def server(
     done: trio.Event | None = None,
     host: str = LOCALHOST,
     port: int = 0,
-) -> AsyncIterator[ServiceCheck]:
+) -> AsyncIterator[ProbeTarget]:
     """Speaks a script, then TLS, and there another one; each line is sent in many pieces."""
 
     async def speak(stream: trio.abc.Stream, script: Script) -> None:
@@ -108,13 +114,13 @@ async def server(
 
     async with trio.open_nursery() as nursery:
         [listener] = await nursery.start(partial(trio.serve_tcp, serve, port, host=host))
-        yield ServiceCheck(host=host, port=listener.socket.getsockname()[1])
+        yield ProbeTarget(host=host, port=listener.socket.getsockname()[1])
         nursery.cancel_scope.cancel()
 
 
-async def look(at: ServiceCheck, protocol: str, expected: str, name: str = "example.test") -> ProbeResult:
-    check = ServiceCheck(host=at.host, port=at.port, protocol=protocol)
-    return await probe(check, expected, name=name, patience=0)
+async def look(at: ProbeTarget, protocol: str, expected: str, name: str = "example.test") -> TlsProbeResult:
+    check = ProbeTarget(host=at.host, port=at.port, protocol=protocol)
+    return await verify_served_certificate(check, expected, name=name, retry_timeout=0)
 
 
 @pytest.mark.parametrize("protocol", SCRIPTS)
@@ -122,11 +128,11 @@ async def test_the_leaf_is_compared_with_what_is_expected(protocol: str) -> None
     one, other = leaf(), leaf()
     async with server(context(one), SCRIPTS[protocol]) as at:
         served = await look(at, protocol, pem(one))
-        assert served.ok, served.why
+        assert served.ok, served.message
         assert served.not_after is not None
         refused = await look(at, protocol, pem(other))
         assert not refused.ok
-        assert f"serial {served.serial}" in refused.why
+        assert f"serial {served.serial}" in refused.message
         assert refused.serial == served.serial
 
 
@@ -158,8 +164,8 @@ async def test_what_is_in_the_way_is_said(protocol: str, script: Script, why: st
     one = leaf()
     async with server(context(one), script) as at:
         served = await look(at, protocol, pem(one))
-    assert served.wrong
-    assert why in served.why
+    assert served.is_failure
+    assert why in served.message
     assert served.not_after is None
 
 
@@ -179,12 +185,12 @@ async def test_a_server_that_does_not_talk_to_us_may_serve_the_right_one(
     protocol: str, script: Script, why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if b"never" in script[0]:
-        monkeypatch.setattr("acme_manager.agent.verification.probe._GREETING", 0.2)
+        monkeypatch.setattr("acme_manager.agent.verification.probe._GREETING_TIMEOUT_SECONDS", 0.2)
     async with server(context(), script) as at:
         served = await look(at, protocol, pem(leaf()))
-    assert served.unseen
-    assert not served.wrong
-    assert why in served.why
+    assert served.unverified
+    assert not served.is_failure
+    assert why in served.message
 
 
 async def test_a_database_does_not_count_us_among_those_who_give_up_before_they_log_in() -> None:
@@ -193,7 +199,7 @@ async def test_a_database_does_not_count_us_among_those_who_give_up_before_they_
     tls, asked, done = context(leaf()), list[str](), trio.Event()
     tls.sni_callback = lambda _connection, name, _context: asked.append(name)
     async with server(tls, SCRIPTS["mysql"], login, done) as at:
-        assert (await look(at, "mysql", pem(leaf(rsa=True)))).wrong
+        assert (await look(at, "mysql", pem(leaf(rsa=True)))).is_failure
         with trio.fail_after(60):
             await done.wait()
     assert len(asked) == 1, "a handshake for a key that it doesn't have would fail"
@@ -211,8 +217,8 @@ async def test_mysql_without_tls_gets_a_login_before_the_connection_ends() -> No
 
     async with trio.open_nursery() as nursery:
         [listener] = await nursery.start(partial(trio.serve_tcp, serve, 0, host=LOCALHOST))
-        check = ServiceCheck(host=LOCALHOST, port=listener.socket.getsockname()[1])
-        assert "does not support TLS" in (await look(check, "mysql", pem(leaf()))).why
+        check = ProbeTarget(host=LOCALHOST, port=listener.socket.getsockname()[1])
+        assert "does not support TLS" in (await look(check, "mysql", pem(leaf()))).message
         nursery.cancel_scope.cancel()
     assert received.endswith(login[0])
     assert (received[3], received[5] & 0x08) == (1, 0), "it is the first answer, and doesn't request TLS"
@@ -228,8 +234,12 @@ def sites(default: trustme.LeafCert, by_name: dict[str, trustme.LeafCert]) -> ss
 async def test_wildcard_is_verified_under_a_name_that_has_no_certificate_of_its_own() -> None:
     wildcard, www = leaf("*.example.test"), leaf("www.example.test")
     async with server(sites(wildcard, {"www.example.test": www})) as at:
-        for neighbors in ([], [Leaf.installed(pem(www))]):
-            assert (await probe(at, pem(wildcard), name="*.example.test", patience=0, neighbors=neighbors)).ok
+        for neighbors in ([], [LeafCertificate.from_pem_chain(pem(www))]):
+            assert (
+                await verify_served_certificate(
+                    at, pem(wildcard), name="*.example.test", retry_timeout=0, neighbors=neighbors
+                )
+            ).ok
         assert (await look(at, "", pem(leaf("*.example.test")), "*.example.test")).status == "outdated"
 
 
@@ -238,7 +248,7 @@ async def test_host_in_check_must_get_the_certificate_if_it_is_covered() -> None
     trio.socket.set_custom_hostname_resolver(Names(LOCALHOST))
     async with server(sites(leaf("default.test"), {"shop.example.test": wildcard})) as at:
         for host, ok in (("shop.example.test", True), ("blog.example.test", False)):
-            assert (await look(ServiceCheck(host=host, port=at.port), "", pem(wildcard), "*.example.test")).ok == ok
+            assert (await look(ProbeTarget(host=host, port=at.port), "", pem(wildcard), "*.example.test")).ok == ok
 
 
 async def test_other_names_may_be_served_elsewhere_but_not_with_an_outdated_certificate() -> None:
@@ -247,15 +257,15 @@ async def test_other_names_may_be_served_elsewhere_but_not_with_an_outdated_cert
     async with server(sites(leaf("default.test"), {"a.test": ours})) as at:
         assert (await look(at, "", pem(ours), "a.test")).ok
     async with server(sites(predecessor, {"a.test": ours})) as at:
-        assert "different certificate for b.test" in (await look(at, "", pem(ours), "a.test")).why
+        assert "different certificate for b.test" in (await look(at, "", pem(ours), "a.test")).message
 
 
 async def test_nobody_there_and_nobody_answering(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("acme_manager.agent.verification.probe._ATTEMPT", 0.2)
+    monkeypatch.setattr("acme_manager.agent.verification.probe._ATTEMPT_TIMEOUT_SECONDS", 0.2)
     one = pem(leaf())
     async with server(context(), [(b"never", b"")]) as at:
-        assert "no answer within" in (await look(at, "", one)).why
-    assert "no answer: Connection refused" in (await look(at, "", one)).why
+        assert "no answer within" in (await look(at, "", one)).message
+    assert "no answer: Connection refused" in (await look(at, "", one)).message
 
 
 class Names(trio.abc.HostnameResolver):
@@ -278,12 +288,12 @@ async def test_visitors_come_to_all_addresses_so_one_with_an_old_certificate_or_
         at = await stack.enter_async_context(server(context(one)))
         for host, other in theirs.items():
             await stack.enter_async_context(server(context(other), host=f"127.0.0.{host}", port=at.port))
-        name, others = ServiceCheck(host="www.example.test", port=at.port), ("127.0.0.2", "127.0.0.3")
+        name, others = ProbeTarget(host="www.example.test", port=at.port), ("127.0.0.2", "127.0.0.3")
         for last, wrong in (("127.0.0.4", ""), ("127.0.0.5", "instead of"), ("127.0.0.6", "for shop.test)")):
             trio.socket.set_custom_hostname_resolver(Names("127.0.0.4", LOCALHOST, *others, last))  # nobody is at .4
             served = await look(name, "", pem(one))
-            assert (served.ok, wrong in served.why) == (not wrong, True), served.why
-            assert not wrong or served.why.startswith(f"{name} at {last} serves a different certificate")
+            assert (served.ok, wrong in served.message) == (not wrong, True), served.message
+            assert not wrong or served.message.startswith(f"{name} at {last} serves a different certificate")
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
@@ -294,23 +304,23 @@ async def test_a_server_that_has_both_kinds_of_key_is_asked_for_the_one(version:
     async with server(both) as at:
         for one in (ecdsa, rsa):
             served = await look(at, "", pem(one))
-            assert served.ok, served.why
-        assert (await look(at, "", pem(leaf(rsa=True)))).wrong
+            assert served.ok, served.message
+        assert (await look(at, "", pem(leaf(rsa=True)))).is_failure
     async with server(one_only) as at:
         served = await look(at, "", pem(rsa))
-        assert served.wrong
-        assert "serves a different certificate" in served.why
+        assert served.is_failure
+        assert "serves a different certificate" in served.message
 
 
 async def test_where_openssl_can_not_be_told_which_one_to_ask_for_it_is_unknown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("acme_manager.agent.verification.probe._CONFIGURATION", "{}")
+    monkeypatch.setattr("acme_manager.agent.verification.probe._OPENSSL_CONFIG_TEMPLATE", "{}")
     ecdsa, rsa = leaf(), leaf(rsa=True)
     both = context(ecdsa, rsa)
     both.minimum_version = ssl.TLSVersion.TLSv1_3
     async with server(both) as at:
-        assert (await look(at, "", pem(rsa))).unseen
+        assert (await look(at, "", pem(rsa))).unverified
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
@@ -322,7 +332,7 @@ async def test_a_server_that_wants_a_certificate_from_us_shows_its_own_before(ve
     async with server(tls) as at:
         assert (await look(at, "", pem(one))).ok
         served = await look(at, "", pem(leaf()))
-        assert "serves a different certificate" in served.why
+        assert "serves a different certificate" in served.message
 
 
 async def test_the_intermediate_certificate_that_the_ca_had_before_does_not_count(tmp_path: Path) -> None:
@@ -334,7 +344,7 @@ async def test_the_intermediate_certificate_that_the_ca_had_before_does_not_coun
         file.write_bytes(one.private_key_pem.bytes() + certificate + sent)
         tls.load_cert_chain(file)
         async with server(tls) as at:
-            alone.append((await probe_look(at, "example.test")).alone)
+            alone.append((await probe_look(at, "example.test")).lacks_intermediate)
     assert alone == [False, True]
 
 
@@ -365,28 +375,28 @@ async def test_a_server_gets_a_moment_to_reload() -> None:
             new.configure_cert(tls)
 
         nursery.start_soon(reload)
-        assert (await probe(at, pem(new), name="example.test", patience=60)).ok
+        assert (await verify_served_certificate(at, pem(new), name="example.test", retry_timeout=60)).ok
 
 
 @pytest.mark.parametrize(
     ("text", "check"),
     [
-        ("localhost:443", ServiceCheck(host="localhost", port=443)),
-        ("[::1]:25/smtp", ServiceCheck(host="::1", port=25, protocol="smtp")),
-        ("db.example:5432/postgres", ServiceCheck(host="db.example", port=5432, protocol="postgres")),
+        ("localhost:443", ProbeTarget(host="localhost", port=443)),
+        ("[::1]:25/smtp", ProbeTarget(host="::1", port=25, protocol="smtp")),
+        ("db.example:5432/postgres", ProbeTarget(host="db.example", port=5432, protocol="postgres")),
     ],
 )
-def test_a_check_is_read_and_written(text: str, check: ServiceCheck) -> None:
-    assert parse_check(text) == check
+def test_a_check_is_read_and_written(text: str, check: ProbeTarget) -> None:
+    assert parse_probe_target(text) == check
     assert str(check) == text
 
 
 @pytest.mark.parametrize("text", ["", "localhost", ":443", "localhost:0", "localhost:x", "a@b:1", "localhost:99999"])
 def test_a_check_without_host_and_port_is_refused(text: str) -> None:
     with pytest.raises(InvalidRequest, match=r"host:port\[/protocol\]"):
-        parse_check(text)
+        parse_probe_target(text)
 
 
 def test_an_unknown_protocol_is_refused() -> None:
     with pytest.raises(InvalidRequest, match="'gopher' is not a supported STARTTLS protocol: use one of smtp"):
-        parse_check("localhost:70/gopher")
+        parse_probe_target("localhost:70/gopher")

@@ -10,7 +10,7 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.agent.verification import service_config
-from acme_manager.agent.verification.service_config import OtherFiles
+from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
 from tests.parts.program import PATIENCE
 from tests.unit.domain.test_pem_files import made, pem
 
@@ -30,9 +30,9 @@ def test_certificates_in_the_settings_of_services_are_found_but_ours(
         f"ssl_certificate {ours}/shop.pem;\n"
     )
     (etc / "blob").write_text("/aB+9" * 200_000)  # a long line, as of minified JSON, holds nothing up
-    monkeypatch.setattr("acme_manager.agent.verification.service_config._SETTINGS", etc)
+    monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", etc)
     began = time.process_time()
-    assert [*OtherFiles().read(ours)] == [str(etc / "www.pem")]
+    assert [*UnmanagedCertificateScanner().scan_config_files(ours)] == [str(etc / "www.pem")]
     assert time.process_time() - began < 5
 
 
@@ -43,17 +43,22 @@ def test_settings_that_hang_may_need_a_file_and_hold_up_one_search(
     drive, reads, key = Event(), list[Path](), tmp_path / "www.key"
     key.touch()
     (tmp_path / "link").touch()
-    monkeypatch.setattr(service_config, "_SETTINGS", tmp_path)
-    monkeypatch.setattr(service_config, "_PATIENCE", 0.01)
+    monkeypatch.setattr(service_config, "_CONFIG_ROOT", tmp_path)
+    monkeypatch.setattr(service_config, "_SEARCH_TIMEOUT_SECONDS", 0.01)
     with monkeypatch.context() as away:
-        away.setattr(service_config, "_text_of", lambda path: bytes(reads.append(path) or drive.wait(PATIENCE)))
+        away.setattr(
+            service_config, "_read_small_file_or_empty", lambda path: bytes(reads.append(path) or drive.wait(PATIENCE))
+        )
         for _ in range(3):
-            assert service_config.place_of([key]) == f"a file in {tmp_path} that could not be read in time"
+            assert (
+                service_config.find_config_file_referencing([key])
+                == f"a file in {tmp_path} that could not be read in time"
+            )
         assert len(reads) == 1
         drive.set()
-        service_config._HUNG[0].join(PATIENCE)
-    monkeypatch.setattr(service_config, "_PATIENCE", PATIENCE)
-    assert service_config.place_of([key]) == ""
+        service_config._HUNG_SEARCHES[0].join(PATIENCE)
+    monkeypatch.setattr(service_config, "_SEARCH_TIMEOUT_SECONDS", PATIENCE)
+    assert service_config.find_config_file_referencing([key]) == ""
 
 
 @pytest.mark.parametrize(
@@ -66,5 +71,5 @@ def test_an_odd_certificate_hides_no_other(tmp_path: Path, monkeypatch: pytest.M
     (tmp_path / "odd.cer").write_bytes(octets.replace(bytes.fromhex(old), bytes.fromhex(new)))
     (tmp_path / "www.pem").write_text(pem(made("www", "www")))
     (tmp_path / "site.conf").write_text(f"{tmp_path}/odd.cer {tmp_path}/www.pem")
-    monkeypatch.setattr("acme_manager.agent.verification.service_config._SETTINGS", tmp_path)
-    assert len(OtherFiles().read(None)) == 2
+    monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", tmp_path)
+    assert len(UnmanagedCertificateScanner().scan_config_files(None)) == 2

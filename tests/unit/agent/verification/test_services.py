@@ -13,8 +13,8 @@ from cryptography import x509
 
 from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.agent.verification import services, verifier
-from acme_manager.agent.verification.listeners import Listener, Service
-from acme_manager.agent.verification.probe import Leaf
+from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
+from acme_manager.agent.verification.probe import LeafCertificate
 from tests.unit.agent.verification.test_probe import context, server
 from tests.unit.agent.world import Host, host
 from tests.unit.domain.test_pem_files import made
@@ -26,7 +26,7 @@ async def test_what_can_not_be_seen_is_neither_served_nor_not_served(host: Host)
     async def look(greeting: bytes) -> tuple[int, dict[str, Any]]:
         async with server(context(), [(b"", greeting)]) as at:
             host.configure({"domain": "mail.example.com", "issuer": "ca", "check": f"{at}/smtp"})
-            code = (await host.run()).code
+            code = (await host.run()).exit_code
         return code, host.server.reports[-1]["certificates"][0]
 
     def metric(name: str) -> float | None:
@@ -46,30 +46,30 @@ async def test_what_can_not_be_seen_is_neither_served_nor_not_served(host: Host)
 async def test_a_service_that_shows_an_old_certificate_is_told_at_every_door(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    place = Listener(Service(session=7), "dovecot", "127.0.0.1", 993, frozenset())
+    place = TcpListener(LocalServiceId(session=7), "dovecot", "127.0.0.1", 993, frozenset())
     shown: list[str] = []
 
-    async def look(*_: object) -> Leaf:
-        return Leaf.of(x509.load_pem_x509_certificate(shown[-1].encode()))
+    async def look(*_: object) -> LeafCertificate:
+        return LeafCertificate.from_certificate(x509.load_pem_x509_certificate(shown[-1].encode()))
 
     def metric() -> float | None:
         labels = {"issuer": "ca", "name": "", "domain": "mail.example.com"}
         return host.registry.get_sample_value("acme_manager_local_certificate_served", labels)
 
     host.configure({"domain": "mail.example.com", "issuer": "ca"})
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     shown.append(host.text("ca/mail.example.com.crt"))
-    monkeypatch.setattr(services, "listeners", lambda: [place])
-    monkeypatch.setattr(services, "look", look)
-    monkeypatch.setattr(verifier, "RELOAD", 0)
+    monkeypatch.setattr(services, "find_tcp_listeners", lambda: [place])
+    monkeypatch.setattr(services, "fetch_served_certificate", look)
+    monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
     host.server.ahead += timedelta(days=60)
     host.server.renew_by_itself("ca/mail.example.com")
     ran = await host.run()
-    assert (ran.code, metric()) == (INCOMPLETE, 0)
+    assert (ran.exit_code, metric()) == (INCOMPLETE, 0)
     assert "dovecot serves an outdated certificate for mail.example.com" in ran.problems[0]
     assert "reload or restart dovecot" in host.server.reports[-1]["certificates"][0]["served"]["why"]
     shown.append(host.text("ca/mail.example.com.crt"))
-    assert ((await host.run()).code, metric()) == (OK, 1)
+    assert ((await host.run()).exit_code, metric()) == (OK, 1)
 
 
 async def test_a_service_that_leaves_out_the_chain_is_told_until_it_sends_that(host: Host) -> None:
@@ -83,7 +83,7 @@ async def test_a_service_that_leaves_out_the_chain_is_told_until_it_sends_that(h
             host.configure({"domain": "www.example.com", "issuer": "ca", "bundle": bundle, "check": str(at)})
             ran = await host.run()
         report = host.server.reports[-1]
-        assert (ran.code, report["certificates"][0]["served"]["ok"]) == (OK, True), ran.problems
+        assert (ran.exit_code, report["certificates"][0]["served"]["ok"]) == (OK, True), ran.problems
         told.append(report.get("undone", []))
     assert ["bundle: true" in one for one in told[0]] == [True]
     assert told[1] == []
@@ -92,17 +92,17 @@ async def test_a_service_that_leaves_out_the_chain_is_told_until_it_sends_that(h
 async def test_an_agent_without_any_certificate_tells_what_its_host_serves_until_it_shall_not_look(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    place = Listener(Service(unit="nginx"), "nginx", "127.0.0.1", 443, frozenset())
+    place = TcpListener(LocalServiceId(unit="nginx"), "nginx", "127.0.0.1", 443, frozenset())
 
-    async def look(*_: object) -> Leaf:
-        return Leaf.of(made("blog", "blog"))
+    async def look(*_: object) -> LeafCertificate:
+        return LeafCertificate.from_certificate(made("blog", "blog"))
 
-    monkeypatch.setattr(services, "listeners", lambda: [place])
-    monkeypatch.setattr(services, "look", look)
+    monkeypatch.setattr(services, "find_tcp_listeners", lambda: [place])
+    monkeypatch.setattr(services, "fetch_served_certificate", look)
     for common, number in (("{look: false}", 0), ("{cmd_enabled: true}", 1)):
         host.write(f"common: {common}\n")
         ran = await host.run()
-        assert ran.code == OK, ran.problems
+        assert ran.exit_code == OK, ran.problems
         assert len(host.server.found.get("found", ())) == number
     assert [one["program"] for one in host.server.found["found"]] == ["nginx"]
 
@@ -122,21 +122,25 @@ async def test_an_agent_without_any_certificate_tells_what_its_host_serves_until
 async def test_verification_and_discovery_are_switched_separately(
     host: Host, monkeypatch: pytest.MonkeyPatch, settings: dict[str, bool], verifies: bool, discovers: bool
 ) -> None:
-    dovecot = Listener(Service(session=7), "dovecot", "127.0.0.1", 993, frozenset())
-    nginx = Listener(Service(session=8), "nginx", "127.0.0.1", 443, frozenset())
-    unmanaged = Leaf.of(made("blog", "blog"))
+    dovecot = TcpListener(LocalServiceId(session=7), "dovecot", "127.0.0.1", 993, frozenset())
+    nginx = TcpListener(LocalServiceId(session=8), "nginx", "127.0.0.1", 443, frozenset())
+    unmanaged = LeafCertificate.from_certificate(made("blog", "blog"))
     probed_ports = set()
 
     async def look(place, *_):
         probed_ports.add(place.port)
-        return Leaf.installed(host.text("ca/mail.example.com.crt")) if place.port == dovecot.port else unmanaged
+        return (
+            LeafCertificate.from_pem_chain(host.text("ca/mail.example.com.crt"))
+            if place.port == dovecot.port
+            else unmanaged
+        )
 
-    monkeypatch.setattr(services, "listeners", lambda: [dovecot, nginx])
-    monkeypatch.setattr(services, "look", look)
+    monkeypatch.setattr(services, "find_tcp_listeners", lambda: [dovecot, nginx])
+    monkeypatch.setattr(services, "fetch_served_certificate", look)
     host.configure({"domain": "mail.example.com", "issuer": "ca"}, **settings)
     result = await host.run()
 
-    assert result.code == OK, result.problems
+    assert result.exit_code == OK, result.problems
     report = host.server.reports[-1]
     assert ("served" in report["certificates"][0]) is verifies
     assert bool(report.get("foreign")) is discovers
@@ -147,10 +151,12 @@ async def test_verification_and_discovery_are_switched_separately(
 async def test_failed_discovery_without_verification_marks_no_certificate(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(services.Sights, "look", AsyncMock(side_effect=OSError("/proc is not mounted")))
+    monkeypatch.setattr(
+        services.LocalServiceProber, "probe_services", AsyncMock(side_effect=OSError("/proc is not mounted"))
+    )
     host.configure({"domain": "mail.example.com", "issuer": "ca"}, verify=False)
 
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.counted("client_optional_failures_total", task="discovery", reason="error") == 1
     assert not host.server.reports[-1]["certificates"][0].get("unseen")
     assert not host.server.found, "an incomplete list would make the server forget certificates"
@@ -158,8 +164,8 @@ async def test_failed_discovery_without_verification_marks_no_certificate(
 
 async def test_the_command_that_helps_can_be_typed_whatever_the_unit_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "")  # no systemctl
-    listener = Listener(Service(unit=r"web@a\x2db"), "web", "127.0.0.1", 443, frozenset())
-    remedy = await verifier.remedy_for(listener)
+    listener = TcpListener(LocalServiceId(unit=r"web@a\x2db"), "web", "127.0.0.1", 443, frozenset())
+    remedy = await verifier.get_reload_instruction(listener)
     assert shlex.split(remedy) == ["systemctl", "restart", r"web@a\x2db"]
 
 
@@ -174,33 +180,33 @@ async def test_nothing_is_revoked_until_somebody_has_looked(host: Host, monkeypa
 
     with monkeypatch.context() as slow:
         slow.setattr(verifier, "_HOST_TIMEOUT_SECONDS", 0.01)
-        slow.setattr(services.Sights, "look", look)
-        assert [(await host.run()).code for _ in range(2)] == [OK, OK]
+        slow.setattr(services.LocalServiceProber, "probe_services", look)
+        assert [(await host.run()).exit_code for _ in range(2)] == [OK, OK]
         assert host.server.revoked == []
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.server.revoked == ["www.example.com"]
 
 
 async def test_a_reload_that_has_failed_is_made_again(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    place = Listener(Service(unit="dovecot"), "dovecot", "127.0.0.1", 993, frozenset())
+    place = TcpListener(LocalServiceId(unit="dovecot"), "dovecot", "127.0.0.1", 993, frozenset())
     file, answers = host.certificates / "ca/mail.example.com.crt", ["its configuration has a typo", ""]
 
-    async def look(*_: object) -> Leaf:
-        return Leaf.of(x509.load_pem_x509_certificate(shown if answers else file.read_bytes()))
+    async def look(*_: object) -> LeafCertificate:
+        return LeafCertificate.from_certificate(x509.load_pem_x509_certificate(shown if answers else file.read_bytes()))
 
     async def reload(*_: object) -> str:
         return answers.pop(0)
 
     host.configure({"domain": "mail.example.com", "issuer": "ca"}, cmd_enabled=True, reload=True)
     runner = host.runner()
-    await runner.run()
+    await runner.plan_and_apply()
     shown = file.read_bytes()
-    monkeypatch.setattr(services, "listeners", lambda: [place])
-    monkeypatch.setattr(services, "look", look)
-    monkeypatch.setattr(verifier, "RELOAD", 0)
-    monkeypatch.setattr(verifier, "run_command", reload)
-    monkeypatch.setattr(verifier, "remedy_for", AsyncMock(return_value="systemctl reload dovecot"))
+    monkeypatch.setattr(services, "find_tcp_listeners", lambda: [place])
+    monkeypatch.setattr(services, "fetch_served_certificate", look)
+    monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
+    monkeypatch.setattr(verifier, "run_hook_command", reload)
+    monkeypatch.setattr(verifier, "get_reload_instruction", AsyncMock(return_value="systemctl reload dovecot"))
     host.server.ahead += timedelta(days=60)
     host.server.renew_by_itself("ca/mail.example.com")
-    assert [(await runner.run()).code for _ in range(3)] == [INCOMPLETE, OK, OK]
+    assert [(await runner.plan_and_apply()).exit_code for _ in range(3)] == [INCOMPLETE, OK, OK]
     assert answers == []

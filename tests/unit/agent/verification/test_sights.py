@@ -11,62 +11,64 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from acme_manager.agent.verification import services
-from acme_manager.agent.verification.installed import Installed
-from acme_manager.agent.verification.listeners import Listener, Service
-from acme_manager.agent.verification.probe import Leaf, ServiceCheck
-from acme_manager.agent.verification.services import Sights
-from acme_manager.agent.verification.starttls import HandshakeRefused, NoTls
-from acme_manager.domain.verification import NameStatus
+from acme_manager.agent.verification.installed import InstalledCertificateIndex
+from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
+from acme_manager.agent.verification.probe import LeafCertificate, ProbeTarget
+from acme_manager.agent.verification.services import LocalServiceProber
+from acme_manager.agent.verification.starttls import TlsHandshakeRefused, TlsUnavailable
+from acme_manager.domain.verification import ServedNameStatus
 from tests.unit.domain.test_pem_files import made
 
-NGINX, DOVECOT = Service(unit="nginx"), Service(unit="dovecot")
+NGINX, DOVECOT = LocalServiceId(unit="nginx"), LocalServiceId(unit="dovecot")
 START = datetime(2026, 1, 1, tzinfo=UTC)
 NOW = START + timedelta(days=10)
 
 
-def leaf(name: str, version: int = 1, key_type: str = "ECDSA") -> Leaf:
+def leaf(name: str, version: int = 1, key_type: str = "ECDSA") -> LeafCertificate:
     begins = START + timedelta(days=version)
-    return Leaf(f"{name}{version}{key_type}".encode(), "1", frozenset({name}), key_type, begins, begins + timedelta(90))
+    return LeafCertificate(
+        f"{name}{version}{key_type}".encode(), "1", frozenset({name}), key_type, begins, begins + timedelta(90)
+    )
 
 
 @attrs.define
 class Host:
     """Its listeners, and what they show by port and name; "" is for those who give none."""
 
-    listeners: list[Listener] = attrs.field(factory=list)
-    shown: dict[tuple[int, str], Leaf] = attrs.field(factory=dict)
+    listeners: list[TcpListener] = attrs.field(factory=list)
+    shown: dict[tuple[int, str], LeafCertificate] = attrs.field(factory=dict)
     asked: list[tuple[int, str]] = attrs.field(factory=list)
     strict_ports: tuple[int, ...] = ()  # they refuse handshakes for unknown names
-    sights: Sights = attrs.field(factory=Sights)
+    sights: LocalServiceProber = attrs.field(factory=LocalServiceProber)
 
-    def serve(self, service: Service, port: int, *processes: int, **shown: Leaf) -> None:
+    def serve(self, service: LocalServiceId, port: int, *processes: int, **shown: LeafCertificate) -> None:
         self.listeners = [one for one in self.listeners if (one.service, one.port) != (service, port)]
         holders = frozenset((one, 0) for one in processes or (7,))
-        self.listeners.append(Listener(service, service.unit, "127.0.0.1", port, holders))
+        self.listeners.append(TcpListener(service, service.unit, "127.0.0.1", port, holders))
         self.shown |= {(port, name.replace("_", ".")): one for name, one in shown.items()}
 
-    async def look(self, place: ServiceCheck, name: str, key_type: str = "") -> Leaf:
+    async def look(self, place: ProbeTarget, name: str, key_type: str = "") -> LeafCertificate:
         self.asked.append((place.port, name))
         found = self.shown.get((place.port, name), self.shown.get((place.port, "")))
         if key_type:
             found = self.shown.get((place.port, f"{name} {key_type}"), found)
         if found is None and place.port in self.strict_ports:
-            raise HandshakeRefused("unrecognized name")
+            raise TlsHandshakeRefused("unrecognized name")
         if found is None:
-            raise NoTls("nothing")
+            raise TlsUnavailable("nothing")
         return found
 
-    async def old(self, **installed: Leaf) -> dict[str, list[int]]:
+    async def old(self, **installed: LeafCertificate) -> dict[str, list[int]]:
         """The ports that show an earlier version, by certificate; those that nobody shows are left out."""
-        found = await self.sights.look(Installed(installed, {}, NOW))
-        return {name: [one.listener.port for one in places if not one.current] for name, places in found.items()}
+        found = await self.sights.probe_services(InstalledCertificateIndex(installed, {}, NOW))
+        return {name: [one.listener.port for one in places if not one.is_current] for name, places in found.items()}
 
 
 @pytest.fixture
 def host(monkeypatch: pytest.MonkeyPatch) -> Host:
     made = Host()
-    monkeypatch.setattr(services, "listeners", lambda: made.listeners)
-    monkeypatch.setattr(services, "look", made.look)
+    monkeypatch.setattr(services, "find_tcp_listeners", lambda: made.listeners)
+    monkeypatch.setattr(services, "fetch_served_certificate", made.look)
     return made
 
 
@@ -85,7 +87,7 @@ async def test_it_finds_who_still_shows_the_old_one_until_that_is_reloaded(
     assert await host.old(www=leaf("www", 2)) == {"www": [993]}
     assert host.asked == []  # nothing has changed
     host.serve(DOVECOT, 993, **{"": leaf("www", 2)})
-    assert host.sights.note_reading(DOVECOT, "www")
+    assert host.sights.record_file_read(DOVECOT, "www")
     assert await host.old(www=leaf("www", 2)) == {"www": []}
 
 
@@ -93,9 +95,11 @@ async def test_who_has_begun_to_use_a_certificate_unnoticed_is_asked_once_that_i
     host.serve(DOVECOT, 993, **{"": leaf("mail")})
     assert await host.old(mail=leaf("mail"), www=leaf("www")) == {"mail": []}
     host.serve(DOVECOT, 993, **{"": leaf("mail"), "www": leaf("www")})
-    found = await host.sights.look(Installed({"mail": leaf("mail"), "www": leaf("www", 2)}, {}, NOW), {"www"})
-    assert [one.current for one in found["www"]] == [False]
-    assert host.sights.old == {"www"}
+    found = await host.sights.probe_services(
+        InstalledCertificateIndex({"mail": leaf("mail"), "www": leaf("www", 2)}, {}, NOW), {"www"}
+    )
+    assert [one.is_current for one in found["www"]] == [False]
+    assert host.sights.outdated_identities == {"www"}
 
 
 async def test_a_certificate_of_others_is_not_told_to_end_long_after_they_have_renewed_it(
@@ -109,7 +113,7 @@ async def test_a_certificate_of_others_is_not_told_to_end_long_after_they_have_r
     for _ in range(10):
         await trio.sleep(900)
         await host.old()
-    assert [one.serial for one in host.sights.foreign] == ["2"]
+    assert [one.serial for one in host.sights.unmanaged] == ["2"]
     assert len(host.asked) == 2
 
 
@@ -119,7 +123,7 @@ async def test_a_web_server_is_asked_for_every_name_and_others_for_what_they_hav
     ours = {name: leaf(name) for name in ("www", "shop", "api", "mail", *(f"other{number}" for number in range(7)))}
     assert await host.old(**ours) == {name: [] for name in ("www", "shop", "api", "mail")}
     assert [name for port, name in host.asked if port == 993] == [""]
-    host.sights.note_reading(DOVECOT, "shop")
+    host.sights.record_file_read(DOVECOT, "shop")
     await host.old(**ours)
     assert (993, "shop") in host.asked
     host.asked.clear()
@@ -136,7 +140,7 @@ async def test_a_name_for_which_visitors_now_get_the_certificate_of_another_site
     host.serve(NGINX, 443, 8, shop=leaf("www"))  # it has been reloaded
     for _ in range(2):
         assert await host.old(**ours) == {"www": [], "shop": [443]}
-    assert not host.sights.old
+    assert not host.sights.outdated_identities
     host.serve(DOVECOT, 993, **{"": leaf("shop")})
     assert await host.old(**ours) == {"www": [], "shop": []}
 
@@ -150,18 +154,18 @@ async def test_a_place_that_may_not_speak_tls_is_left_alone(host: Host, port: in
 
 async def test_newer_unmanaged_certificate_for_a_managed_name_is_foreign(host: Host) -> None:
     host.serve(NGINX, 443, **{"": leaf("www", 3)})
-    sights = await host.sights.look(Installed({"www": leaf("www", 2)}, {}, NOW))
-    assert [sight.status for sight in sights["www"]] == [NameStatus.FOREIGN]
-    assert [(one.names, one.service) for one in host.sights.foreign] == [("www", "nginx, port 443")]
-    assert not host.sights.old
+    sights = await host.sights.probe_services(InstalledCertificateIndex({"www": leaf("www", 2)}, {}, NOW))
+    assert [sight.status for sight in sights["www"]] == [ServedNameStatus.FOREIGN]
+    assert [(one.names, one.service) for one in host.sights.unmanaged] == [("www", "nginx, port 443")]
+    assert not host.sights.outdated_identities
 
 
 async def test_hundreds_of_logins_that_have_read_a_certificate_are_forgotten(host: Host) -> None:
     host.serve(DOVECOT, 993)
-    for one in (DOVECOT, *(Service(session=number) for number in range(300))):
-        host.sights.note_reading(one, "www")
+    for one in (DOVECOT, *(LocalServiceId(session=number) for number in range(300))):
+        host.sights.record_file_read(one, "www")
     await host.old(www=leaf("www"))
-    assert list(host.sights.readings) == [DOVECOT]
+    assert list(host.sights.file_reads) == [DOVECOT]
 
 
 async def test_who_shows_nothing_is_asked_again_less_and_less_often(host: Host, autojump_clock: MockClock) -> None:
@@ -177,35 +181,35 @@ async def test_who_shows_nothing_is_asked_again_less_and_less_often(host: Host, 
 
 async def test_who_leaves_out_the_chain_is_asked_again_once_that_may_have_changed(host: Host) -> None:
     async def lacks() -> list[bool]:
-        found = await host.sights.look(Installed({"www": leaf("www")}, {}, NOW))
-        return [one.leaf.alone for one in found["www"]]
+        found = await host.sights.probe_services(InstalledCertificateIndex({"www": leaf("www")}, {}, NOW))
+        return [one.leaf.lacks_intermediate for one in found["www"]]
 
-    host.serve(NGINX, 443, **{"": leaf("other"), "www": replace(leaf("www"), alone=True)})
+    host.serve(NGINX, 443, **{"": leaf("other"), "www": replace(leaf("www"), lacks_intermediate=True)})
     assert [await lacks(), await lacks()] == [[True], [True]]
     host.serve(NGINX, 443, 8, **{"": leaf("other"), "www": leaf("www")})
     assert await lacks() == [False]
 
 
 async def test_certificates_of_others_are_told_with_port_program_and_file(host: Host) -> None:
-    theirs = {name: Leaf.of(made(name, name)) for name in ("blog", "shop", "unused")}
+    theirs = {name: LeafCertificate.from_certificate(made(name, name)) for name in ("blog", "shop", "unused")}
     host.serve(NGINX, 443, **{"": theirs["blog"], "shop": theirs["shop"], "www": leaf("www")})
     files = {f"/etc/ssl/{name}.pem": one for name, one in theirs.items()}
     files["/etc/letsencrypt/live/www/cert.pem"] = leaf("www")  # it was imported from there
-    assert [*await host.sights.look(Installed({"www": leaf("www")}, files, NOW))] == ["www"]
-    told = {one["file"].rpartition("/")[2]: one.get("place", "").rpartition(":")[2] for one in host.sights.found}
+    assert [*await host.sights.probe_services(InstalledCertificateIndex({"www": leaf("www")}, files, NOW))] == ["www"]
+    told = {one["file"].rpartition("/")[2]: one.get("place", "").rpartition(":")[2] for one in host.sights.discovered}
     assert told == {"blog.pem": "443", "shop.pem": "443", "unused.pem": ""}
-    assert host.sights.old == frozenset()
+    assert host.sights.outdated_identities == frozenset()
 
 
-def named(*names: str, version: int = 1, key_type: str = "ECDSA", **facts) -> Leaf:
+def named(*names: str, version: int = 1, key_type: str = "ECDSA", **facts) -> LeafCertificate:
     return replace(leaf(" ".join(names), version, key_type), names=frozenset(names), **facts)
 
 
-async def faults(host: Host, **installed: Leaf) -> dict[str, set[tuple[str, str]]]:
+async def faults(host: Host, **installed: LeafCertificate) -> dict[str, set[tuple[str, str]]]:
     """Return the names that get another certificate with their status, for each certificate that has a result."""
-    found = await host.sights.look(Installed(installed, {}, NOW))
+    found = await host.sights.probe_services(InstalledCertificateIndex(installed, {}, NOW))
     return {
-        identity: {(sight.name, sight.status) for sight in sights if not sight.current}
+        identity: {(sight.name, sight.status) for sight in sights if not sight.is_current}
         for identity, sights in found.items()
     }
 
@@ -237,14 +241,14 @@ async def test_site_with_its_own_certificate_is_a_fault_only_while_the_wildcard_
     assert await faults(host, wild=wildcard) == {"wild": {("www.example.test", "outdated")}}
     host.serve(NGINX, 443, 8, **{"": wildcard})
     assert await faults(host, wild=wildcard) == {"wild": set()}
-    assert [one.names for one in host.sights.foreign] == ["www.example.test"]
+    assert [one.names for one in host.sights.unmanaged] == ["www.example.test"]
 
 
 async def test_placeholders_and_wildcards_of_others_raise_no_alarm(host: Host) -> None:
-    host.serve(Service(unit="postgresql"), 5432, **{"": named("db.example.test", self_signed=True)})
+    host.serve(LocalServiceId(unit="postgresql"), 5432, **{"": named("db.example.test", self_signed=True)})
     host.serve(NGINX, 443, **{"": named("*.example.test", issuer="Another CA")})
     assert await faults(host, ours=named("db.example.test", version=2, issuer="Our CA")) == {}
-    assert len(host.sights.foreign) == 2
+    assert len(host.sights.unmanaged) == 2
 
 
 async def test_client_certificate_does_not_replace_a_server_certificate(host: Host) -> None:
@@ -270,7 +274,7 @@ async def test_mail_server_is_asked_for_a_limited_number_of_names(host: Host) ->
 
 @pytest.mark.parametrize(("strict_ports", "probes"), [((), 3), ((3306,), 1)], ids=["no TLS", "failed handshake"])
 async def test_mysql_without_a_certificate_is_rarely_probed(host: Host, autojump_clock, strict_ports, probes) -> None:
-    mariadb = Service(unit="mariadb")
+    mariadb = LocalServiceId(unit="mariadb")
     host.strict_ports = strict_ports
     host.serve(mariadb, 3306)
     for _ in range(12):

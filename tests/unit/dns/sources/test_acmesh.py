@@ -12,11 +12,11 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import DnsConfig
-from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.plugin import PluginProvider
-from acme_manager.dns.sources.acmesh import AcmeShSource
+from acme_manager.dns.lookup import DnsLookup
+from acme_manager.dns.plugin import PluginDnsProvider
+from acme_manager.dns.sources.acmesh import AcmeShProviderSource
 from acme_manager.errors import ConfigInvalid, DnsFailed
-from acme_manager.plugin_runner import PluginMetrics, PluginRunner, plugin_file
+from acme_manager.plugin_runner import PluginMetrics, PluginRunner, locate_shipped_plugin
 from acme_manager.util.clock import SystemClock
 
 MAIN = """
@@ -51,11 +51,11 @@ def environ(tmp_path: Path) -> dict[str, str]:
     }
 
 
-def provider(environ: dict[str, str]) -> PluginProvider:
-    source = AcmeShSource(PluginRunner(PluginMetrics(CollectorRegistry()), SystemClock()))
-    lookup = Lookup(DnsConfig(resolvers=(("127.0.0.1", 9),), timeout=0.1))
-    found = source.provider("acmesh", environ, lookup)
-    assert isinstance(found, PluginProvider)
+def provider(environ: dict[str, str]) -> PluginDnsProvider:
+    source = AcmeShProviderSource(PluginRunner(PluginMetrics(CollectorRegistry()), SystemClock()))
+    lookup = DnsLookup(DnsConfig(resolvers=(("127.0.0.1", 9),), timeout=0.1))
+    found = source.create_provider("acmesh", environ, lookup)
+    assert isinstance(found, PluginDnsProvider)
     return found
 
 
@@ -80,7 +80,7 @@ async def test_a_failure_repeats_what_the_script_said_without_the_secret(environ
 def test_what_is_missing_is_named_before_anything_runs(environ: dict[str, str]) -> None:
     with pytest.raises(ConfigInvalid) as caught:
         provider({"ACMESH_PROVIDER": "dns_pretend", "ACMESH_VARIABLES": "PRETEND_TOKEN"})
-    assert [one.where for one in caught.value.complaints] == ["ACMESH_HOME", "PRETEND_TOKEN"]
+    assert [one.where for one in caught.value.validation_errors] == ["ACMESH_HOME", "PRETEND_TOKEN"]
 
 
 @pytest.mark.parametrize(
@@ -95,7 +95,7 @@ def test_what_is_missing_is_named_before_anything_runs(environ: dict[str, str]) 
     ],
 )
 def test_by_hand_it_says_what_is_wrong(environ: dict[str, str], change: dict[str, str], error: str) -> None:
-    command = [sys.executable, "-I", str(plugin_file("acmesh")), "present", f"{NAME}.", "one"]
+    command = [sys.executable, "-I", str(locate_shipped_plugin("acmesh")), "present", f"{NAME}.", "one"]
     env = {"PATH": os.defpath, **environ, **change}
     done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 1

@@ -8,27 +8,27 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.dns.lego_providers import lego_providers
-from acme_manager.dns.sources.lexicon import LexiconProvider, lexicon_providers
+from acme_manager.dns.lego_providers import load_lego_providers
+from acme_manager.dns.sources.lexicon import LexiconProviderSpec, load_lexicon_providers
 from acme_manager.errors import ConfigInvalid
 
 SPEC = find_spec("lexicon")
 assert SPEC
 PROVIDERS = Path(SPEC.origin or "").parent / "_private" / "providers"
-MAIN = [one for name, one in lexicon_providers().items() if name == one.name]
+MAIN = [one for name, one in load_lexicon_providers().items() if name == one.name]
 
 
 @pytest.mark.parametrize("one", MAIN, ids=lambda one: one.name)
-def test_lexicon_has_the_provider_and_all_of_its_options_and_lego_the_variables(one: LexiconProvider) -> None:
+def test_lexicon_has_the_provider_and_all_of_its_options_and_lego_the_variables(one: LexiconProviderSpec) -> None:
     text = (PROVIDERS / f"{one.lexicon}.py").read_text()
     wanted = {*(option.name for option in one.options), *(option.more for option in one.options), *one.fixed} - {""}
     wanted |= {name.removeprefix(f"LEXICON_{one.lexicon.upper()}_").lower() for name in one.own}
     assert {name for name in wanted if f"--{name}" not in text and f"--{name.replace('_', '-')}" not in text} == set()
-    lego = lego_providers().get(one.name)
+    lego = load_lego_providers().get(one.name)
     if lego is None:
         assert one.name == "dnspod" or not one.options
     else:
-        assert all(lego.reads(option.variable) for option in one.options)
+        assert all(lego.reads_variable(option.variable) for option in one.options)
 
 
 @pytest.mark.parametrize(
@@ -52,14 +52,16 @@ def test_lexicon_has_the_provider_and_all_of_its_options_and_lego_the_variables(
     ],
 )  # fmt: skip
 def test_variables_become_options(name: str, environ: dict[str, str], expected: dict[str, str]) -> None:
-    one = lexicon_providers()[name]
-    found = one.environment({**environ, "HOME": "/root", "VAULT_TOKEN": "secret"})
+    one = load_lexicon_providers()[name]
+    found = one.build_environment({**environ, "HOME": "/root", "VAULT_TOKEN": "secret"})
     assert found == {"LEXICON_PROVIDER": one.lexicon, **{f"LEXICON_{key}": value for key, value in expected.items()}}
 
 
 def test_the_content_of_a_file_is_handed_over_where_lexicon_wants_content(tmp_path: Path) -> None:
     (tmp_path / "key.json").write_text('{"type": "service_account"}')
-    found = lexicon_providers()["gcloud"].environment({"GCE_SERVICE_ACCOUNT_FILE": str(tmp_path / "key.json")})
+    found = load_lexicon_providers()["gcloud"].build_environment(
+        {"GCE_SERVICE_ACCOUNT_FILE": str(tmp_path / "key.json")}
+    )
     content = b64encode(b'{"type": "service_account"}').decode()
     assert found["LEXICON_GOOGLECLOUDDNS_AUTH_SERVICE_ACCOUNT_INFO"] == f"base64::{content}"
 
@@ -67,8 +69,8 @@ def test_the_content_of_a_file_is_handed_over_where_lexicon_wants_content(tmp_pa
 def test_what_is_missing_and_what_lexicon_can_not_use_are_named() -> None:
     ovh = {"OVH_ENDPOINT": "ovh-eu", "OVH_APPLICATION_KEY": "a", "OVH_APPLICATION_SECRET": "b"}
     with pytest.raises(ConfigInvalid, match="OVH_CONSUMER_KEY: is not set"):
-        lexicon_providers()["ovh"].environment(ovh)
+        load_lexicon_providers()["ovh"].build_environment(ovh)
     with pytest.raises(ConfigInvalid, match=r"OVH_CLIENT_ID: is supported only by lego, .*lego\.lock"):
-        lexicon_providers()["ovh"].environment({**ovh, "OVH_CONSUMER_KEY": "c", "OVH_CLIENT_ID": "d"})
+        load_lexicon_providers()["ovh"].build_environment({**ovh, "OVH_CONSUMER_KEY": "c", "OVH_CLIENT_ID": "d"})
     with pytest.raises(ConfigInvalid, match="LEXICON_HOVER_AUTH_USERNAME: is not set"):
-        lexicon_providers()["hover"].environment({})
+        load_lexicon_providers()["hover"].build_environment({})

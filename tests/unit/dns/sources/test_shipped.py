@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from acme_manager.config.model import DnsConfig
-from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.plugin import PluginProvider
-from acme_manager.dns.sources.base import web_variables
-from acme_manager.dns.sources.shipped import read_variables
+from acme_manager.dns.lookup import DnsLookup
+from acme_manager.dns.plugin import PluginDnsProvider
+from acme_manager.dns.sources.base import get_http_plugin_variables
+from acme_manager.dns.sources.shipped import read_shipped_plugin_variables
 from acme_manager.errors import ConfigInvalid
-from acme_manager.plugin_runner import INTERPRETER, plugin_file
+from acme_manager.plugin_runner import SHIPPED_PLUGIN_INTERPRETER, locate_shipped_plugin
 from acme_manager.shipped_plugin import SHIPPED, Shipped
 from tests.integration.dns.shipped import shipped_source
 
@@ -25,7 +25,7 @@ BY_NAME = {one.name: one for one in SHIPPED}
 
 @pytest.mark.parametrize("shipped", SHIPPED, ids=lambda one: one.name)
 def test_a_plugin_says_of_itself_what_we_know_of_it(shipped: Shipped) -> None:
-    command = [sys.executable, "-I", str(plugin_file(shipped.name)), "describe"]
+    command = [sys.executable, "-I", str(locate_shipped_plugin(shipped.name)), "describe"]
     described = json.loads(subprocess.run(command, env={}, capture_output=True, check=True).stdout)
     assert (described["version"], described["name"], described["summary"]) == (1, shipped.name, shipped.summary)
     assert described["required"] == list(shipped.required)
@@ -37,7 +37,7 @@ def test_a_plugin_says_of_itself_what_we_know_of_it(shipped: Shipped) -> None:
 def test_a_plugin_finds_what_it_shares_with_others_wherever_that_is_installed() -> None:
     """As with `pip install --user`, or where the server's path is set by whoever starts it."""
     bare = Path(sys.base_prefix) / "bin/python3"
-    command = [bare, *INTERPRETER[1:], plugin_file("pdns"), "describe"]
+    command = [bare, *SHIPPED_PLUGIN_INTERPRETER[1:], locate_shipped_plugin("pdns"), "describe"]
     assert b'"name": "pdns"' in subprocess.run(command, env={}, capture_output=True, check=True).stdout
 
 
@@ -45,7 +45,7 @@ def test_a_plugin_gets_its_own_variables_and_no_others(tmp_path: Path) -> None:
     (tmp_path / "key").write_text("the key\n")
     mine = {"PDNS_API_URL": "http://127.0.0.1:8081", "PDNS_API_KEY_FILE": str(tmp_path / "key"), "PDNS_TTL": "60"}
     others = {"HOME": "/root", "VAULT_TOKEN": "secret", "CLOUDFLARE_API_KEY": "secret", "PDNS_SERVER_NAME": ""}
-    env, timing = read_variables(BY_NAME["pdns"], {**mine, **others, "https_proxy": "http://proxy:3128"})
+    env, timing = read_shipped_plugin_variables(BY_NAME["pdns"], {**mine, **others, "https_proxy": "http://proxy:3128"})
     assert env == {**mine, "https_proxy": "http://proxy:3128"}
     assert (timing.timeout, timing.interval) == (120, 2)
 
@@ -64,11 +64,11 @@ def test_a_plugin_gets_its_own_variables_and_no_others(tmp_path: Path) -> None:
 def test_a_proxy_for_everything_is_also_that_of_programs_that_do_not_know_its_variable(
     set_: dict[str, str], told: dict[str, str]
 ) -> None:
-    assert web_variables(set_) == told
+    assert get_http_plugin_variables(set_) == told
 
 
 def test_the_waits_of_the_server_are_those_of_legos_variables() -> None:
-    _, timing = read_variables(
+    _, timing = read_shipped_plugin_variables(
         BY_NAME["pdns"], {**PDNS, "PDNS_PROPAGATION_TIMEOUT": "300", "PDNS_POLLING_INTERVAL": "5"}
     )
     assert (timing.timeout, timing.interval) == (300, 5)
@@ -77,8 +77,8 @@ def test_the_waits_of_the_server_are_those_of_legos_variables() -> None:
 def test_everything_that_is_wrong_with_the_variables_is_said_at_once() -> None:
     environ = {"PDNS_API_KEY_FILE": "/nowhere", "PDNS_SERVER": "x", "PDNS_POLLING_INTERVAL": "often"}
     with pytest.raises(ConfigInvalid) as caught:
-        read_variables(BY_NAME["pdns"], environ)
-    assert [one.where for one in caught.value.complaints] == [
+        read_shipped_plugin_variables(BY_NAME["pdns"], environ)
+    assert [one.where for one in caught.value.validation_errors] == [
         "PDNS_API_URL",
         "PDNS_API_KEY_FILE",
         "PDNS_SERVER",
@@ -87,7 +87,7 @@ def test_everything_that_is_wrong_with_the_variables_is_said_at_once() -> None:
 
 
 def test_a_variable_without_effect_is_let_pass() -> None:
-    read_variables(BY_NAME["exec"], {"EXEC_PATH": "/bin/true", "EXEC_SEQUENCE_INTERVAL": "60"})
+    read_shipped_plugin_variables(BY_NAME["exec"], {"EXEC_PATH": "/bin/true", "EXEC_SEQUENCE_INTERVAL": "60"})
 
 
 def test_cloudflare_wants_a_token_or_a_key() -> None:
@@ -95,27 +95,27 @@ def test_cloudflare_wants_a_token_or_a_key() -> None:
         ConfigInvalid,
         match=r"CLOUDFLARE_DNS_API_TOKEN: is not set in the server's environment .* Alternatives: .*CF_API_KEY",
     ):
-        read_variables(BY_NAME["cloudflare"], {"CLOUDFLARE_EMAIL": "ops@example.org"})
+        read_shipped_plugin_variables(BY_NAME["cloudflare"], {"CLOUDFLARE_EMAIL": "ops@example.org"})
     with pytest.raises(ConfigInvalid, match=r"CF_API_TOKEN: .*did you mean CF_DNS_API_TOKEN\?"):
-        read_variables(BY_NAME["cloudflare"], {"CF_API_TOKEN": "x"})
+        read_shipped_plugin_variables(BY_NAME["cloudflare"], {"CF_API_TOKEN": "x"})
     for name in BY_NAME["cloudflare"].one_of:
-        read_variables(BY_NAME["cloudflare"], {name: "x"})
+        read_shipped_plugin_variables(BY_NAME["cloudflare"], {name: "x"})
 
 
 def test_a_provider_is_set_up_with_the_checksum_of_the_file_as_it_was_at_the_start() -> None:
-    source, lookup = shipped_source(), Lookup(DnsConfig())
-    assert source.provider("no-such-provider", PDNS, lookup) is None
-    provider = source.provider("pdns", {**PDNS, "OTHER": "x"}, lookup)
-    assert isinstance(provider, PluginProvider)
+    source, lookup = shipped_source(), DnsLookup(DnsConfig())
+    assert source.create_provider("no-such-provider", PDNS, lookup) is None
+    provider = source.create_provider("pdns", {**PDNS, "OTHER": "x"}, lookup)
+    assert isinstance(provider, PluginDnsProvider)
     assert provider.plugin.env == PDNS
     assert len(provider.plugin.checksum) == 64
-    assert provider.interpreter == INTERPRETER
+    assert provider.interpreter == SHIPPED_PLUGIN_INTERPRETER
 
 
 def test_both_of_legos_names_for_acme_dns_are_known() -> None:
-    assert {one.name for one in shipped_source().providers()} == {*BY_NAME, "acme-dns"}
+    assert {one.name for one in shipped_source().list_providers()} == {*BY_NAME, "acme-dns"}
 
 
 def test_a_plugin_that_an_installation_lacks_is_named() -> None:
     with pytest.raises(FileNotFoundError, match=r"the plugin .*_plugins/none is missing; reinstall acme-manager"):
-        plugin_file("none")
+        locate_shipped_plugin("none")

@@ -8,11 +8,17 @@ from msgspec.structs import replace
 
 from acme_manager.domain.certificate import certificate_from_json
 from acme_manager.errors import InvalidRequest
-from acme_manager.ring.election.fence import Candidate, Fence, fence_from_json, fence_to_json, in_line
+from acme_manager.ring.election.fence import (
+    ElectionPeer,
+    FenceRecord,
+    fence_from_json,
+    fence_to_json,
+    rank_leader_candidates,
+)
 from acme_manager.ring.types import MemberStatus
 from acme_manager.storage import keys
 
-FENCE = Fence(term=7, holder="node1", voters=("node1", "node2", "node3"), since="2026-11-24T11:27:27Z")
+FENCE = FenceRecord(term=7, holder="node1", voters=("node1", "node2", "node3"), since="2026-11-24T11:27:27Z")
 
 
 @pytest.mark.parametrize("change", [{}, {"claimant": "node4"}, {"voters": ()}])
@@ -32,17 +38,19 @@ def test_a_record_is_readable_as_a_certificate_without_contents() -> None:
 
 
 def test_its_key_lies_where_no_certificate_and_no_order_can() -> None:
-    key = keys.FENCE.at("/certificates/")
+    key = keys.FENCE.build_path("/certificates/")
     assert key == "certificates/.acme-manager/fence"
-    assert keys.certificate_id_from_key("certificates", key) is None
-    assert keys.certificate_id_from_key(keys.ORDER.at("certificates"), key) is None
+    assert keys.parse_certificate_path("certificates", key) is None
+    assert keys.parse_certificate_path(keys.ORDER.build_path("certificates"), key) is None
     with pytest.raises(InvalidRequest, match="reserved"):
-        keys.certificate_key("certificates", certificate_from_json({"owner": ".acme-manager", "name": "fence"}).id)
+        keys.build_certificate_path(
+            "certificates", certificate_from_json({"owner": ".acme-manager", "name": "fence"}).id
+        )
 
 
 def test_fields_of_later_versions_are_ignored_and_voters_are_put_in_order() -> None:
     record = {"term": 1, "holder": "b", "voters": ["b", "a", "b"], "colour": "red"}
-    assert fence_from_json(record) == Fence(term=1, holder="b", voters=("a", "b"))
+    assert fence_from_json(record) == FenceRecord(term=1, holder="b", voters=("a", "b"))
 
 
 @pytest.mark.parametrize(
@@ -60,11 +68,11 @@ def test_a_damaged_record_is_refused_by_the_name_of_the_field(field: str, value:
 
 def test_whoever_is_well_and_has_been_here_longest_is_first_in_line() -> None:
     line = [
-        Candidate(name="c", joined=1),
-        Candidate(name="a", joined=2, status=MemberStatus.SUSPECT),
-        Candidate(name="b", joined=2),
-        Candidate(name="d", joined=0, health=1),
-        Candidate(name="e", joined=0, health=2),
+        ElectionPeer(name="c", joined_at=1),
+        ElectionPeer(name="a", joined_at=2, status=MemberStatus.SUSPECT),
+        ElectionPeer(name="b", joined_at=2),
+        ElectionPeer(name="d", joined_at=0, health=1),
+        ElectionPeer(name="e", joined_at=0, health=2),
     ]
-    absent = [Candidate(name="f", status=MemberStatus.DEAD), Candidate(name="g", capable=False)]
-    assert in_line([*absent, *reversed(line)]) == ["c", "a", "b", "d", "e"]
+    absent = [ElectionPeer(name="f", status=MemberStatus.DEAD), ElectionPeer(name="g", capable=False)]
+    assert rank_leader_candidates([*absent, *reversed(line)]) == ["c", "a", "b", "d", "e"]

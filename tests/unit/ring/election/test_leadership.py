@@ -6,22 +6,22 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.ring.election.fence import Candidate, Fence
-from acme_manager.ring.election.leadership import Leadership
+from acme_manager.ring.election.fence import ElectionPeer, FenceRecord
+from acme_manager.ring.election.leadership import ElectionStateMachine
 from acme_manager.ring.election.messages import (
     BecameLeader,
     Effect,
+    FenceWriteOutcome,
     LeaderChanged,
+    LeaseRelease,
+    LeaseRenewalReply,
+    LeaseRenewalRequest,
     LostLeadership,
     ReadFence,
-    Release,
-    Renew,
-    RenewReply,
-    Send,
+    SendElectionMessage,
     VoteReply,
     VoteRequest,
     WriteFence,
-    Written,
 )
 from acme_manager.ring.types import MemberStatus
 from tests.unit.ring.leadership_script import CONFIG, THREE, Script, leader_of, three
@@ -31,7 +31,7 @@ def test_a_node_that_finds_no_record_founds_the_ring_at_once_and_alone() -> None
     script = Script(["node1"])
     script.run(0.1)
     assert script.leader() == "node1"
-    assert script.fence == Fence(term=1, holder="node1", voters=("node1",))
+    assert script.fence == FenceRecord(term=1, holder="node1", voters=("node1",))
     assert script.last_word("node1") == "node1"
 
 
@@ -44,21 +44,23 @@ def test_of_three_that_start_together_one_founds_the_ring_and_takes_the_others_i
 
 
 def test_the_list_keeps_the_time_of_its_term_when_it_changes() -> None:
-    core = Leadership(CONFIG, "node1", random.Random(1), 0)
+    core = ElectionStateMachine(CONFIG, "node1", random.Random(1), 0)
     assert core.tick(0) == [ReadFence()]
-    (write,) = core.fence_read(None, 0, 0)
+    (write,) = core.on_fence_read(None, 0, 0)
     assert isinstance(write, WriteFence)
-    stamped = WriteFence(Fence(term=1, holder="node1", voters=("node1",), since="noon"), 0)
-    assert BecameLeader(1, CONFIG.trusted(CONFIG.lease)) in core.fence_written(stamped, Written.OK, 0)
+    stamped = WriteFence(FenceRecord(term=1, holder="node1", voters=("node1",), since="noon"), 0)
+    assert BecameLeader(1, CONFIG.compute_trusted_seconds(CONFIG.lease)) in core.on_fence_written(
+        stamped, FenceWriteOutcome.OK, 0
+    )
     (renew,) = [
         effect
-        for effect in core.members_changed([Candidate(name="node2")], 0) + core.tick(1)
-        if isinstance(effect, Send)
+        for effect in core.update_members([ElectionPeer(name="node2")], 0) + core.tick(1)
+        if isinstance(effect, SendElectionMessage)
     ]
-    assert isinstance(renew.message, Renew)
-    reply = RenewReply(1, renew.message.life, renew.message.number, granted=True, known=1)
-    (change,) = core.receive("node2", reply, 1)
-    assert change == WriteFence(Fence(term=1, holder="node1", voters=("node1", "node2"), since="noon"), 1)
+    assert isinstance(renew.message, LeaseRenewalRequest)
+    reply = LeaseRenewalReply(1, renew.message.boot_id, renew.message.request_number, granted=True, established_term=1)
+    (change,) = core.handle_message("node2", reply, 1)
+    assert change == WriteFence(FenceRecord(term=1, holder="node1", voters=("node1", "node2"), since="noon"), 1)
 
 
 def test_a_lost_leader_is_replaced_within_two_leases() -> None:
@@ -75,7 +77,7 @@ def test_the_successor_whom_a_dead_leader_named_leads_as_soon_as_the_last_promis
     script = three()
     lost = leader_of(script)
     script.stop(lost)
-    script.run(CONFIG.renewal)
+    script.run(CONFIG.renewal_promise_seconds)
     assert leader_of(script) == min({*THREE} - {lost})
 
 
@@ -101,7 +103,7 @@ def test_a_leader_that_lost_the_majority_stops_before_others_may_elect() -> None
             script.stop(name)
     script.run(10)
     (lost,) = [when for when, _, effect in script.log if isinstance(effect, LostLeadership)]
-    assert lost <= began + CONFIG.trusted(CONFIG.lease)
+    assert lost <= began + CONFIG.compute_trusted_seconds(CONFIG.lease)
     assert script.leader() is None
     assert script.voters() == tuple(THREE)
 
@@ -109,18 +111,18 @@ def test_a_leader_that_lost_the_majority_stops_before_others_may_elect() -> None
 def test_a_paused_leader_knows_by_arithmetic_alone_that_it_leads_no_more() -> None:
     script = three()
     core = script.cores[leader_of(script)]
-    assert core.leads(script.now) == 1
-    assert core.leads(script.now + CONFIG.lease) is None
-    assert core.leader(script.now + CONFIG.lease) is None
+    assert core.get_leader_term(script.now) == 1
+    assert core.get_leader_term(script.now + CONFIG.lease) is None
+    assert core.get_leader_name(script.now + CONFIG.lease) is None
 
 
 def test_late_answers_do_not_bring_back_a_lease_that_ran_out_unnoticed() -> None:
     script = three()
     name = leader_of(script)
     core, woken = script.cores[name], script.now + CONFIG.lease
-    effects = core.receive("node9", RenewReply(1, 0, 1, granted=True, known=1), woken)
+    effects = core.handle_message("node9", LeaseRenewalReply(1, 0, 1, granted=True, established_term=1), woken)
     assert effects[0] == LostLeadership(1, "the lease expired")
-    assert core.leads(woken) is None
+    assert core.get_leader_term(woken) is None
 
 
 def test_a_winner_whose_lease_ran_out_while_it_wrote_the_record_does_not_lead() -> None:
@@ -129,16 +131,16 @@ def test_a_winner_whose_lease_ran_out_while_it_wrote_the_record_does_not_lead() 
     held_back: list[tuple[str, WriteFence]] = []
     script.stop(lost)
 
-    def hold(write: WriteFence) -> Written:
+    def hold(write: WriteFence) -> FenceWriteOutcome:
         held_back.append((write.fence.holder, write))
-        return Written.UNKNOWN
+        return FenceWriteOutcome.UNKNOWN
 
     script.write = hold
     script.run(4)
     name, write = held_back[0]
     core = script.cores[name]
-    script.run(CONFIG.trusted(CONFIG.lease))
-    script.do(name, core.fence_written(write, Written.OK, script.now))
+    script.run(CONFIG.compute_trusted_seconds(CONFIG.lease))
+    script.do(name, core.on_fence_written(write, FenceWriteOutcome.OK, script.now))
     assert script.leader() is None
     script.write = None
     script.run(10)
@@ -148,7 +150,7 @@ def test_a_winner_whose_lease_ran_out_while_it_wrote_the_record_does_not_lead() 
 def test_a_winner_finds_out_that_somebody_else_wrote_the_record_first_and_starts_again() -> None:
     script = three()
     script.stop(leader_of(script))
-    outcomes = [Written.STALE]
+    outcomes = [FenceWriteOutcome.STALE]
     script.write = lambda write: outcomes.pop() if outcomes else script.put(write)
     script.run(10)
     assert outcomes == []
@@ -207,29 +209,31 @@ def test_forgetting_a_dead_voter_takes_it_off_at_once_and_a_living_one_stays() -
     dead, alive = (name for name in THREE if name != leader)
     script.stop(dead)
     script.run(4)
-    script.do(leader, script.cores[leader].forget(dead, script.now))
-    script.do(leader, script.cores[leader].forget(alive, script.now))
+    script.do(leader, script.cores[leader].forget_voter(dead, script.now))
+    script.do(leader, script.cores[leader].forget_voter(alive, script.now))
     assert script.voters() == tuple(sorted([leader, alive]))
-    assert script.cores[alive].forget(leader, script.now) == []
+    assert script.cores[alive].forget_voter(leader, script.now) == []
 
 
 def test_a_node_of_another_program_never_becomes_a_voter() -> None:
     script = Script(["node1"])
     script.run(1)
-    peers = [Candidate(name="node1"), Candidate(name="serf", capable=False)]
-    assert script.cores["node1"].members_changed(peers, script.now) == []
-    assert [effect.to for effect in script.cores["node1"].tick(script.now + 1) if isinstance(effect, Send)] == []
+    peers = [ElectionPeer(name="node1"), ElectionPeer(name="serf", capable=False)]
+    assert script.cores["node1"].update_members(peers, script.now) == []
+    assert [
+        effect.to for effect in script.cores["node1"].tick(script.now + 1) if isinstance(effect, SendElectionMessage)
+    ] == []
 
 
 def test_a_node_that_is_no_voter_does_not_found_a_second_ring() -> None:
-    script = Script(["node9"], fence=Fence(term=4, holder="node1", voters=tuple(THREE)), version=7)
+    script = Script(["node9"], fence=FenceRecord(term=4, holder="node1", voters=tuple(THREE)), version=7)
     script.run(60)
     assert script.leader() is None
     assert script.version == 7
 
 
 def test_a_minority_that_restarts_waits_for_the_others() -> None:
-    script = Script(["node1"], fence=Fence(term=4, holder="node1", voters=tuple(THREE)), version=7)
+    script = Script(["node1"], fence=FenceRecord(term=4, holder="node1", voters=tuple(THREE)), version=7)
     script.run(60)
     assert script.leader() is None
     script.start("node2")
@@ -240,13 +244,13 @@ def test_a_minority_that_restarts_waits_for_the_others() -> None:
 
 
 def test_a_forced_node_becomes_the_only_voter_after_one_lease() -> None:
-    script = Script([], fence=Fence(term=4, holder="node1", voters=tuple(THREE)), version=7)
+    script = Script([], fence=FenceRecord(term=4, holder="node1", voters=tuple(THREE)), version=7)
     script.start("node2").force_new_cluster()
     script.run(CONFIG.lease - 0.1)
     assert script.leader() is None
     script.run(3)
     assert script.leader() == "node2"
-    assert script.fence == Fence(term=5, holder="node2", voters=("node2",))
+    assert script.fence == FenceRecord(term=5, holder="node2", voters=("node2",))
 
 
 def test_a_forced_node_leaves_a_leader_alone_who_is_there_after_all() -> None:
@@ -274,15 +278,15 @@ def test_storage_that_is_away_lets_nobody_become_leader_and_everything_resumes_b
 def test_a_leader_without_storage_makes_room_after_a_while() -> None:
     script = three()
     script.away = True
-    script.run(CONFIG.storage_patience + CONFIG.sign_every)
+    script.run(CONFIG.storage_outage_timeout + CONFIG.fence_heartbeat_interval)
     assert script.losses() == ["storage is unavailable"]
 
 
 def test_a_leader_that_reads_a_newer_term_stops() -> None:
     script = three()
     leader = leader_of(script)
-    newer = Fence(term=9, holder="node7", voters=("node7",))
-    effects = script.cores[leader].fence_read(newer, script.version + 1, script.now)
+    newer = FenceRecord(term=9, holder="node7", voters=("node7",))
+    effects = script.cores[leader].on_fence_read(newer, script.version + 1, script.now)
     assert effects[0] == LostLeadership(1, "term 9 of node7 has started")
     assert script.cores[leader].fence == newer
 
@@ -291,13 +295,13 @@ def test_a_leader_that_reads_a_newer_term_stops() -> None:
     ("fence", "step", "reason"),
     [
         (None, 0, "the fence record is gone"),
-        (Fence(term=1, holder="node7", voters=("node7",)), 1, "another node has written the fence record"),
+        (FenceRecord(term=1, holder="node7", voters=("node7",)), 1, "another node has written the fence record"),
     ],
 )
-def test_a_leader_stops_when_its_record_is_not_there(fence: Fence | None, step: int, reason: str) -> None:
+def test_a_leader_stops_when_its_record_is_not_there(fence: FenceRecord | None, step: int, reason: str) -> None:
     script = three()
     leader = leader_of(script)
-    effects = script.cores[leader].fence_read(fence, script.version + step, script.now)
+    effects = script.cores[leader].on_fence_read(fence, script.version + step, script.now)
     assert effects[0] == LostLeadership(1, reason)
 
 
@@ -317,10 +321,10 @@ def test_a_change_of_the_list_with_unknown_outcome_is_repeated_until_it_is_known
     script.run(1)
     writes: list[WriteFence] = []
 
-    def lose(write: WriteFence) -> Written:
+    def lose(write: WriteFence) -> FenceWriteOutcome:
         writes.append(write)
-        done = script.put(write) if len(writes) == 3 else Written.UNKNOWN
-        return done if len(writes) > 3 else Written.UNKNOWN
+        done = script.put(write) if len(writes) == 3 else FenceWriteOutcome.UNKNOWN
+        return done if len(writes) > 3 else FenceWriteOutcome.UNKNOWN
 
     script.write = lose
     script.down.clear()
@@ -334,7 +338,7 @@ def test_while_a_change_is_on_its_way_the_lease_must_run_over_both_lists() -> No
     script = Script(["node1", "node2"])
     script.down.add("node2")
     script.run(1)
-    script.write = lambda write: Written.UNKNOWN
+    script.write = lambda write: FenceWriteOutcome.UNKNOWN
     script.down.clear()
     script.run(2)
     script.stop("node2")
@@ -343,20 +347,26 @@ def test_while_a_change_is_on_its_way_the_lease_must_run_over_both_lists() -> No
 
 
 def test_a_trial_binds_nobody_and_a_vote_does() -> None:
-    core = Leadership(CONFIG, "node1", random.Random(1), -10)
+    core = ElectionStateMachine(CONFIG, "node1", random.Random(1), -10)
     for trial, number in ((True, 1), (True, 2), (False, 3)):
-        (sent,) = core.receive("node2", VoteRequest(5, 1, number, trial), 0)
-        assert sent == Send("node2", VoteReply(5, 1, number, trial, granted=True, known=0 if trial else 5))
-    (refused,) = core.receive("node3", VoteRequest(6, 1, 1, trial=False), 0)
-    assert refused == Send("node3", VoteReply(6, 1, 1, trial=False, granted=False, known=5))
+        (sent,) = core.handle_message("node2", VoteRequest(5, 1, number, trial), 0)
+        assert sent == SendElectionMessage(
+            "node2", VoteReply(5, 1, number, trial, granted=True, highest_known_term=0 if trial else 5)
+        )
+    (refused,) = core.handle_message("node3", VoteRequest(6, 1, 1, pre_vote=False), 0)
+    assert refused == SendElectionMessage(
+        "node3", VoteReply(6, 1, 1, pre_vote=False, granted=False, highest_known_term=5)
+    )
 
 
 def test_every_node_is_told_once_who_leads_and_that_nobody_does() -> None:
-    core = Leadership(CONFIG, "node1", random.Random(1), 0)
-    assert core.receive("node2", Renew(3, 8, 1), 0)[0] == LeaderChanged("node2", 3)
-    assert not any(isinstance(effect, LeaderChanged) for effect in core.receive("node2", Renew(3, 8, 2), 1))
-    assert core.leader(3.9) == "node2"
-    assert core.leader(4) is None
+    core = ElectionStateMachine(CONFIG, "node1", random.Random(1), 0)
+    assert core.handle_message("node2", LeaseRenewalRequest(3, 8, 1), 0)[0] == LeaderChanged("node2", 3)
+    assert not any(
+        isinstance(effect, LeaderChanged) for effect in core.handle_message("node2", LeaseRenewalRequest(3, 8, 2), 1)
+    )
+    assert core.get_leader_name(3.9) == "node2"
+    assert core.get_leader_name(4) is None
     assert core.tick(4)[0] == LeaderChanged(None, 3)
 
 
@@ -366,85 +376,89 @@ def test_after_a_tick_the_next_one_is_due_later() -> None:
         script.run(seconds)
         for name in THREE:
             script.do(name, script.cores[name].tick(script.now))
-            assert script.cores[name].deadline() > script.now
+            assert script.cores[name].next_deadline() > script.now
 
 
 def test_who_waits_for_storage_has_nothing_due() -> None:
-    core = Leadership(CONFIG, "node1", random.Random(1), 5)
-    assert core.deadline() == 5
+    core = ElectionStateMachine(CONFIG, "node1", random.Random(1), 5)
+    assert core.next_deadline() == 5
     assert core.tick(5) == [ReadFence()]
-    assert core.deadline() == math.inf
+    assert core.next_deadline() == math.inf
 
 
-def asked_for_votes(core: Leadership) -> list[Effect]:
+def asked_for_votes(core: ElectionStateMachine) -> list[Effect]:
     """What a node does that has read the record of three at time 0, and to which one of them has said yes."""
     assert core.tick(0) == [ReadFence()]
-    trial = core.fence_read(Fence(term=4, holder="node2", voters=tuple(THREE)), 7, 0)
+    trial = core.on_fence_read(FenceRecord(term=4, holder="node2", voters=tuple(THREE)), 7, 0)
     assert [send.to for send in trial] == ["node2", "node3"]
     asked = trial[0].message
-    return core.receive("node2", VoteReply(0, asked.life, asked.number, trial=True, granted=True, known=4), 0)
+    return core.handle_message(
+        "node2", VoteReply(0, asked.boot_id, asked.request_number, pre_vote=True, granted=True, highest_known_term=4), 0
+    )
 
 
 @pytest.mark.parametrize("stopped", [False, True])
 def test_voters_that_gave_a_vote_in_vain_are_released(stopped: bool) -> None:
-    core = Leadership(CONFIG, "node1", random.Random(1), -CONFIG.lease)
-    life = asked_for_votes(core)[0].message.life
-    assert core.deadline() == CONFIG.repeat_every
-    after = core.resign(0.5) if stopped else core.tick(CONFIG.round)
-    assert after == [Send(name, Release(5, life, "")) for name in ("node2", "node3")]
+    core = ElectionStateMachine(CONFIG, "node1", random.Random(1), -CONFIG.lease)
+    life = asked_for_votes(core)[0].message.boot_id
+    assert core.next_deadline() == CONFIG.resend_interval
+    after = core.resign(0.5) if stopped else core.tick(CONFIG.vote_timeout)
+    assert after == [SendElectionMessage(name, LeaseRelease(5, life, "")) for name in ("node2", "node3")]
     if stopped:
-        assert core.deadline() == math.inf
+        assert core.next_deadline() == math.inf
     else:
-        assert CONFIG.round < core.deadline() < CONFIG.round + 3 * CONFIG.stagger
-        assert core.tick(core.deadline()) == [ReadFence()]
+        assert CONFIG.vote_timeout < core.next_deadline() < CONFIG.vote_timeout + 3 * CONFIG.candidacy_stagger
+        assert core.tick(core.next_deadline()) == [ReadFence()]
 
 
 def test_the_last_node_that_stops_says_that_nobody_leads_and_no_other_does() -> None:
-    core = Leadership(CONFIG, "node1", random.Random(1), 0)
+    core = ElectionStateMachine(CONFIG, "node1", random.Random(1), 0)
     core.tick(0)
-    (write,) = core.fence_read(None, 0, 0)
-    core.fence_written(write, Written.OK, 0)
+    (write,) = core.on_fence_read(None, 0, 0)
+    core.on_fence_written(write, FenceWriteOutcome.OK, 0)
     fence = write.fence
-    core.members_changed([Candidate(name="node2", status=MemberStatus.LEFT), Candidate(name="node3")], 0)
-    assert core.vacate(fence, 1) is None  # it leads
+    core.update_members([ElectionPeer(name="node2", status=MemberStatus.LEFT), ElectionPeer(name="node3")], 0)
+    assert core.build_vacancy_write(fence, 1) is None  # it leads
     core.resign(0)
     vacant = replace(fence, voters=())
-    assert core.vacate(replace(fence, claimant="node4"), 1) == WriteFence(vacant, 1)
-    assert core.vacate(replace(fence, voters=("node1", "node2")), 1) == WriteFence(vacant, 1)
+    assert core.build_vacancy_write(replace(fence, claimant="node4"), 1) == WriteFence(vacant, 1)
+    assert core.build_vacancy_write(replace(fence, voters=("node1", "node2")), 1) == WriteFence(vacant, 1)
     for other in (None, replace(fence, term=2), replace(fence, holder="node2")):
-        assert core.vacate(other, 1) is None
+        assert core.build_vacancy_write(other, 1) is None
     for alive in ("node3", "node4"):
-        assert core.vacate(replace(fence, voters=("node1", "node2", alive)), 1) is None
+        assert core.build_vacancy_write(replace(fence, voters=("node1", "node2", alive)), 1) is None
 
 
 def test_a_node_without_a_majority_knows_who_writes_the_record_or_when_it_takes_over() -> None:
     core, fence = (
-        Leadership(CONFIG, "node9", random.Random(1), -CONFIG.lease),
-        Fence(term=4, holder="node1", voters=("node1",)),
+        ElectionStateMachine(CONFIG, "node9", random.Random(1), -CONFIG.lease),
+        FenceRecord(term=4, holder="node1", voters=("node1",)),
     )
 
-    def read(found: Fence, version: int) -> float:
+    def read(found: FenceRecord, version: int) -> float:
         """Let it read the record when it next does."""
-        now = core.deadline()
+        now = core.next_deadline()
         while core.tick(now) != [ReadFence()]:
-            now = core.deadline()
-        core.fence_read(found, version, now)
+            now = core.next_deadline()
+        core.on_fence_read(found, version, now)
         return now
 
-    assert core.takes_over_in(0) is None
-    core.may_claim = True
-    assert core.takes_over_in(0) is None  # it has read nothing yet
+    assert core.seconds_until_takeover(0) is None
+    core.takeover_enabled = True
+    assert core.seconds_until_takeover(0) is None  # it has read nothing yet
     now = read(fence, 7)
-    assert core.leads_elsewhere(now) is None
-    assert core.takes_over_in(now) == pytest.approx(CONFIG.quiet + 2 * CONFIG.storage_patience * 1.05 / 0.95)
+    assert core.get_unreachable_leader(now) is None
+    assert core.seconds_until_takeover(now) == pytest.approx(
+        CONFIG.takeover_quiet_period + 2 * CONFIG.storage_outage_timeout * 1.05 / 0.95
+    )
     now = read(fence, 8)
-    assert core.leads_elsewhere(now) == "node1"
+    assert core.get_unreachable_leader(now) == "node1"
     for version, other in enumerate((replace(fence, claimant="node8"), replace(fence, holder="node9")), 9):
-        assert core.leads_elsewhere(read(other, version)) is None
+        assert core.get_unreachable_leader(read(other, version)) is None
     now = read(fence, 11)
-    core.receive("node1", Renew(4, 1, 1), now)
-    assert core.leads_elsewhere(now) is None
-    assert core.takes_over_in(now) is None
-    assert core.leads_elsewhere(now + CONFIG.lease) == "node1"
+    core.handle_message("node1", LeaseRenewalRequest(4, 1, 1), now)
+    assert core.get_unreachable_leader(now) is None
+    assert core.seconds_until_takeover(now) is None
+    assert core.get_unreachable_leader(now + CONFIG.lease) == "node1"
     core.resign(now + CONFIG.lease)
-    assert core.takes_over_in(now + CONFIG.lease) is None
+    assert core.seconds_until_takeover(now + CONFIG.lease) is None

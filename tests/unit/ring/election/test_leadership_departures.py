@@ -63,7 +63,7 @@ def test_a_voter_that_was_stopped_can_be_forgotten_at_once() -> None:
     leave(script, stopped)
     script.run(CONFIG.lease)
     leader = leader_of(script)
-    script.do(leader, script.cores[leader].forget(stopped, script.now))
+    script.do(leader, script.cores[leader].forget_voter(stopped, script.now))
     assert stopped not in script.voters()
 
 

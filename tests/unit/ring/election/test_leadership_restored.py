@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.ring.election.fence import Fence
-from acme_manager.ring.election.messages import Written
+from acme_manager.ring.election.fence import FenceRecord
+from acme_manager.ring.election.messages import FenceWriteOutcome
 from tests.unit.ring.leadership_script import CONFIG, THREE, Script, leader_of, three
 
-NOTICED = 2 * CONFIG.sign_every
+NOTICED = 2 * CONFIG.fence_heartbeat_interval
 
 
 def restored(script: Script) -> Script:
     """The leader of three nodes after storage went back to when it was the only voter."""
     first = script.fence
     assert first is not None
-    script.fence, script.version = Fence(term=1, holder=first.holder, voters=(first.holder,)), 1
+    script.fence, script.version = FenceRecord(term=1, holder=first.holder, voters=(first.holder,)), 1
     return script
 
 
@@ -55,7 +55,7 @@ def test_the_list_of_voters_changes_again() -> None:
 
 def test_a_change_whose_outcome_was_unknown_is_made_after_all() -> None:
     script = three()
-    script.write = lambda write: Written.UNKNOWN
+    script.write = lambda write: FenceWriteOutcome.UNKNOWN
     script.start("node4")
     script.run(2)
     script.write = None
@@ -105,9 +105,9 @@ def test_a_read_that_was_in_progress_during_a_write_is_no_sign_of_a_snapshot() -
     script.run(2)
     assert script.voters() == ("node1", "node2")
     written = script.version
-    script.do("node1", script.cores["node1"].fence_read(*before, script.now))
+    script.do("node1", script.cores["node1"].on_fence_read(*before, script.now))
     script.run(NOTICED)
-    assert script.version == written + NOTICED // CONFIG.sign_every
+    assert script.version == written + NOTICED // CONFIG.fence_heartbeat_interval
     assert script.losses() == []
 
 
@@ -115,7 +115,7 @@ def test_the_leader_stops_if_another_node_has_led_its_term_since() -> None:
     script = three()
     script.run(NOTICED)
     leader = leader_of(script)
-    script.fence, script.version = Fence(term=1, holder="node7", voters=("node7",)), 2
+    script.fence, script.version = FenceRecord(term=1, holder="node7", voters=("node7",)), 2
     script.run(NOTICED)
     assert script.losses() == ["another node has written the fence record"]
-    assert script.cores[leader].leads(script.now) is None
+    assert script.cores[leader].get_leader_term(script.now) is None

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.ring.election.leases import LeaderClaim, Lease, LeaseConfig, Voter, majority
+from acme_manager.ring.election.leases import LeaderClaim, LeaderLease, LeaseConfig, LeaseVoter, majority_size
 
 CONFIG = LeaseConfig()
 A1, A2, B1, B2, B3 = (LeaderClaim(term, name, 1) for term, name in [(1, "a"), (2, "a"), (1, "b"), (2, "b"), (3, "b")])
@@ -27,91 +27,93 @@ def test_all_durations_follow_from_the_lease() -> None:
         "claim_every": 2.0,
     }
     assert (CONFIG.lease, CONFIG.drift, CONFIG.forget_after) == (3, 0.05, 180)
-    assert CONFIG.trusted(2) == pytest.approx(2 * 0.95 / 1.05 - 0.05)
+    assert CONFIG.compute_trusted_seconds(2) == pytest.approx(2 * 0.95 / 1.05 - 0.05)
     for times in (1, 10):
         config = LeaseConfig(lease=3.0 * times)
         assert {name: getattr(config, name) / times for name in durations} == pytest.approx(durations)
-        assert config.trusted(config.lease) == pytest.approx(times * CONFIG.trusted(CONFIG.lease))
+        assert config.compute_trusted_seconds(config.lease) == pytest.approx(
+            times * CONFIG.compute_trusted_seconds(CONFIG.lease)
+        )
 
 
-def voter() -> Voter:
+def voter() -> LeaseVoter:
     """One that has been up for long enough, at time 0."""
-    return Voter(CONFIG, -CONFIG.lease)
+    return LeaseVoter(CONFIG, -CONFIG.lease)
 
 
 def test_a_voter_that_has_just_started_grants_nothing_but_renews() -> None:
-    fresh = Voter(CONFIG, 0)
-    assert not fresh.would_grant(A1, 2.9)
-    assert not fresh.grant(A1, 2.9)
-    assert fresh.renew(B2, 2.9, CONFIG.lease)
-    assert fresh.bound_to(5.8) == B2
-    assert not fresh.grant(LeaderClaim(3, "a", 1), 5.8)
-    assert fresh.grant(LeaderClaim(3, "a", 1), 5.9)
+    fresh = LeaseVoter(CONFIG, 0)
+    assert not fresh.would_grant_vote(A1, 2.9)
+    assert not fresh.grant_vote(A1, 2.9)
+    assert fresh.renew_lease(B2, 2.9, CONFIG.lease)
+    assert fresh.get_promised_claim(5.8) == B2
+    assert not fresh.grant_vote(LeaderClaim(3, "a", 1), 5.8)
+    assert fresh.grant_vote(LeaderClaim(3, "a", 1), 5.9)
 
 
 def test_the_only_voter_there_is_need_not_wait_for_itself() -> None:
-    assert Voter(CONFIG, 0).grant(A1, 0, alone=True)
+    assert LeaseVoter(CONFIG, 0).grant_vote(A1, 0, is_sole_voter=True)
 
 
 def test_nobody_else_gets_a_vote_while_a_promise_runs() -> None:
     one = voter()
-    assert one.grant(A1, 0)
-    assert not one.would_grant(B2, 2.99)
-    assert not one.grant(B2, 2.99)
-    assert one.grant(B2, 3)
+    assert one.grant_vote(A1, 0)
+    assert not one.would_grant_vote(B2, 2.99)
+    assert not one.grant_vote(B2, 2.99)
+    assert one.grant_vote(B2, 3)
 
 
 def test_a_term_is_granted_once_even_when_the_promise_is_over() -> None:
     one = voter()
-    assert one.grant(A1, 0)
-    assert not one.grant(B1, 4)
-    assert not one.grant(A1, 4)
-    assert one.known == 1
+    assert one.grant_vote(A1, 0)
+    assert not one.grant_vote(B1, 4)
+    assert not one.grant_vote(A1, 4)
+    assert one.highest_known_term == 1
 
 
 def test_a_request_that_comes_twice_prolongs_the_promise() -> None:
     one = voter()
-    assert one.grant(A1, 0)
-    assert one.grant(A1, 2)
-    assert one.bound_to(4.9) == A1
+    assert one.grant_vote(A1, 0)
+    assert one.grant_vote(A1, 2)
+    assert one.get_promised_claim(4.9) == A1
 
 
 def test_another_life_of_the_same_name_is_another_claim() -> None:
     one = voter()
-    assert one.would_grant(A1, 0)
-    assert one.grant(A1, 0)
-    assert one.would_grant(A2, 1)
-    assert not one.would_grant(LeaderClaim(2, "a", 2), 1)
-    assert not one.grant(LeaderClaim(1, "a", 2), 1)
-    assert not one.grant(LeaderClaim(2, "a", 2), 1)
+    assert one.would_grant_vote(A1, 0)
+    assert one.grant_vote(A1, 0)
+    assert one.would_grant_vote(A2, 1)
+    assert not one.would_grant_vote(LeaderClaim(2, "a", 2), 1)
+    assert not one.grant_vote(LeaderClaim(1, "a", 2), 1)
+    assert not one.grant_vote(LeaderClaim(2, "a", 2), 1)
 
 
 def test_a_released_promise_frees_the_voter_at_once_but_not_the_term() -> None:
     one = voter()
-    assert one.grant(A1, 0)
-    assert not one.release(B1, 1)
-    assert one.bound_to(1) == A1
-    assert one.release(A1, 1)
-    assert not one.grant(B1, 1)
-    assert one.grant(B2, 1)
+    assert one.grant_vote(A1, 0)
+    assert not one.release_promise(B1, 1)
+    assert one.get_promised_claim(1) == A1
+    assert one.release_promise(A1, 1)
+    assert not one.grant_vote(B1, 1)
+    assert one.grant_vote(B2, 1)
 
 
 def test_a_late_renewal_of_a_released_term_binds_nobody() -> None:
     one = voter()
-    assert one.renew(A1, 0, CONFIG.lease)
-    assert one.release(A1, 1)
-    assert not one.renew(A1, 1, CONFIG.lease)
-    assert one.bound_to(1) is None
+    assert one.renew_lease(A1, 0, CONFIG.lease)
+    assert one.release_promise(A1, 1)
+    assert not one.renew_lease(A1, 1, CONFIG.lease)
+    assert one.get_promised_claim(1) is None
 
 
 def test_a_leader_of_a_higher_term_takes_over_a_promise_and_one_of_a_lower_term_does_not() -> None:
     one = voter()
-    assert one.grant(A2, 0)
-    assert not one.renew(B1, 1, CONFIG.lease)
-    assert not one.renew(B2, 1, CONFIG.lease)
-    assert one.renew(B3, 1, CONFIG.lease)
-    assert not one.renew(A2, 1, CONFIG.lease)
-    assert not one.renew(A2, 10, CONFIG.lease)
+    assert one.grant_vote(A2, 0)
+    assert not one.renew_lease(B1, 1, CONFIG.lease)
+    assert not one.renew_lease(B2, 1, CONFIG.lease)
+    assert one.renew_lease(B3, 1, CONFIG.lease)
+    assert not one.renew_lease(A2, 1, CONFIG.lease)
+    assert not one.renew_lease(A2, 10, CONFIG.lease)
 
 
 CLAIMS = st.sampled_from([LeaderClaim(term, name, life) for term in range(1, 5) for name in "ab" for life in (1, 2)])
@@ -124,16 +126,16 @@ def test_a_vote_never_breaks_a_promise_that_runs(steps: list[tuple[str, LeaderCl
     votes: list[LeaderClaim] = []
     for what, claim, passed in steps:
         now += passed
-        before = one.bound_to(now)
-        if what == "grant" and one.grant(claim, now):
+        before = one.get_promised_claim(now)
+        if what == "grant" and one.grant_vote(claim, now):
             assert before in {None, claim}
             votes += [claim] if before is None else []
-        elif what == "renew" and one.renew(claim, now, CONFIG.lease):
+        elif what == "renew" and one.renew_lease(claim, now, CONFIG.lease):
             assert before is None or before == claim or before.term < claim.term
         elif what == "release":
-            one.release(claim, now)
-            assert one.bound_to(now) == (None if before == claim else before)
-        assert one.bound_to(now + CONFIG.lease) is None
+            one.release_promise(claim, now)
+            assert one.get_promised_claim(now) == (None if before == claim else before)
+        assert one.get_promised_claim(now + CONFIG.lease) is None
     assert [claim.term for claim in votes] == sorted({claim.term for claim in votes})
 
 
@@ -142,83 +144,83 @@ def test_a_holder_gives_up_before_a_voter_lets_go_however_their_clocks_drift(
     lease: float, slow: float, fast: float
 ) -> None:
     config = LeaseConfig(lease=lease)
-    for promise in (config.lease, config.renewal):
-        assert config.trusted(promise) / (1 + slow) < promise / (1 + fast)
-        assert config.trusted(promise) > 0.85 * promise
+    for promise in (config.lease, config.renewal_promise_seconds):
+        assert config.compute_trusted_seconds(promise) / (1 + slow) < promise / (1 + fast)
+        assert config.compute_trusted_seconds(promise) > 0.85 * promise
 
 
 def test_two_renewals_in_a_row_may_be_lost_and_the_third_may_take_a_quarter_of_a_second() -> None:
-    assert CONFIG.trusted(CONFIG.renewal) > 3 * CONFIG.renew_every + 0.25
+    assert CONFIG.compute_trusted_seconds(CONFIG.renewal_promise_seconds) > 3 * CONFIG.renew_interval + 0.25
 
 
 def test_a_promise_lasts_as_long_as_the_leader_asks_and_never_ends_an_earlier_longer_one() -> None:
     one = voter()
-    assert one.grant(A1, 0)
-    assert one.renew(A1, 0.5, 2)
-    assert one.bound_until == CONFIG.lease
-    assert one.renew(A1, 2, 2)
-    assert one.bound_until == 4
-    assert one.renew(A2, 3, 0.5)
-    assert one.bound_until == 3.5
+    assert one.grant_vote(A1, 0)
+    assert one.renew_lease(A1, 0.5, 2)
+    assert one.promise_expires_at == CONFIG.lease
+    assert one.renew_lease(A1, 2, 2)
+    assert one.promise_expires_at == 4
+    assert one.renew_lease(A2, 3, 0.5)
+    assert one.promise_expires_at == 3.5
 
 
 def test_nobody_gets_a_promise_for_longer_than_a_voter_waits_after_its_start() -> None:
     one = voter()
-    assert not one.renew(A1, 0, CONFIG.lease + 0.001)
-    assert one.bound_to(0) is None
+    assert not one.renew_lease(A1, 0, CONFIG.lease + 0.001)
+    assert one.get_promised_claim(0) is None
 
 
 @given(st.integers(1, 9))
 def test_two_majorities_have_a_member_in_common_also_when_the_lists_differ_by_one(voters: int) -> None:
     names = range(voters + 1)
-    old = [set(chosen) for chosen in combinations(names[:-1], majority(voters))]
-    new = [set(chosen) for chosen in combinations(names, majority(voters + 1))]
+    old = [set(chosen) for chosen in combinations(names[:-1], majority_size(voters))]
+    new = [set(chosen) for chosen in combinations(names, majority_size(voters + 1))]
     assert all(one & other for one in old for other in [*old, *new])
 
 
 def test_a_lease_ends_when_a_majority_no_longer_stands_behind_it() -> None:
-    lease = Lease(CONFIG, CONFIG.lease)
-    first = lease.ask(10)
-    assert lease.until("abc") == -math.inf
-    lease.promised("a", first)
-    assert lease.until("abc") == -math.inf
-    lease.promised("b", first)
-    assert lease.until("abc") == 10 + lease.held
-    second = lease.ask(11)
-    lease.promised("c", second)
-    assert lease.until("abc") == 10 + lease.held
-    lease.promised("b", second)
-    assert lease.until("abc") == 11 + lease.held
-    lease.promised("b", first)  # an answer that was overtaken
-    assert lease.until("abc") == 11 + lease.held
+    lease = LeaderLease(CONFIG, CONFIG.lease)
+    first = lease.register_request(10)
+    assert lease.get_majority_expiry("abc") == -math.inf
+    lease.record_promise("a", first)
+    assert lease.get_majority_expiry("abc") == -math.inf
+    lease.record_promise("b", first)
+    assert lease.get_majority_expiry("abc") == 10 + lease.trusted_seconds
+    second = lease.register_request(11)
+    lease.record_promise("c", second)
+    assert lease.get_majority_expiry("abc") == 10 + lease.trusted_seconds
+    lease.record_promise("b", second)
+    assert lease.get_majority_expiry("abc") == 11 + lease.trusted_seconds
+    lease.record_promise("b", first)  # an answer that was overtaken
+    assert lease.get_majority_expiry("abc") == 11 + lease.trusted_seconds
 
 
 def test_an_answer_to_a_question_that_was_never_asked_counts_for_nothing() -> None:
-    lease = Lease(CONFIG, CONFIG.lease)
-    lease.promised("a", 5)
-    assert lease.until("a") == -math.inf
+    lease = LeaderLease(CONFIG, CONFIG.lease)
+    lease.record_promise("a", 5)
+    assert lease.get_majority_expiry("a") == -math.inf
 
 
 def test_an_answer_that_comes_after_its_promise_has_ended_counts_for_nothing() -> None:
-    lease = Lease(CONFIG, CONFIG.lease)
-    first = lease.ask(0)
-    lease.ask(lease.held)
-    lease.promised("a", first)
-    assert lease.since("a") == -math.inf
+    lease = LeaderLease(CONFIG, CONFIG.lease)
+    first = lease.register_request(0)
+    lease.register_request(lease.trusted_seconds)
+    lease.record_promise("a", first)
+    assert lease.get_promise_start("a") == -math.inf
 
 
 def test_an_answer_counts_from_when_its_question_was_sent() -> None:
-    lease = Lease(CONFIG, CONFIG.lease)
-    first = lease.ask(0)
-    lease.ask(1)
-    lease.promised("a", first)
-    assert lease.since("a") == 0
-    assert lease.fresh("a", lease.held - 0.1)
-    assert not lease.fresh("a", lease.held)
-    assert lease.until("a") == lease.held
-    assert lease.until("ab") == -math.inf
+    lease = LeaderLease(CONFIG, CONFIG.lease)
+    first = lease.register_request(0)
+    lease.register_request(1)
+    lease.record_promise("a", first)
+    assert lease.get_promise_start("a") == 0
+    assert lease.has_valid_promise("a", lease.trusted_seconds - 0.1)
+    assert not lease.has_valid_promise("a", lease.trusted_seconds)
+    assert lease.get_majority_expiry("a") == lease.trusted_seconds
+    assert lease.get_majority_expiry("ab") == -math.inf
 
 
 @pytest.mark.parametrize(("voters", "enough"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3)])
 def test_a_majority_is_more_than_half(voters: int, enough: int) -> None:
-    assert majority(voters) == enough
+    assert majority_size(voters) == enough

@@ -9,14 +9,14 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from acme_manager.ring.election.messages import (
+    LeaseRelease,
+    LeaseRenewalReply,
+    LeaseRenewalRequest,
     Message,
-    Release,
-    Renew,
-    RenewReply,
     VoteReply,
     VoteRequest,
-    encode,
-    parse_untrusted,
+    encode_election_message,
+    parse_election_message_untrusted,
 )
 from acme_manager.ring.types import BadPacket
 
@@ -26,71 +26,75 @@ NAMES = st.text(min_size=1, max_size=255)
 MESSAGES = st.one_of(
     st.builds(VoteRequest, COUNTS, LIVES, COUNTS, st.booleans(), COUNTS),
     st.builds(VoteReply, COUNTS, LIVES, COUNTS, st.booleans(), st.booleans(), COUNTS),
-    st.builds(Renew, COUNTS, LIVES, COUNTS, COUNTS),
-    st.builds(RenewReply, COUNTS, LIVES, COUNTS, st.booleans(), COUNTS),
-    st.builds(Release, COUNTS, LIVES, st.text(max_size=255)),
+    st.builds(LeaseRenewalRequest, COUNTS, LIVES, COUNTS, COUNTS),
+    st.builds(LeaseRenewalReply, COUNTS, LIVES, COUNTS, st.booleans(), COUNTS),
+    st.builds(LeaseRelease, COUNTS, LIVES, st.text(max_size=255)),
 )
 
 
 @given(NAMES, MESSAGES)
 def test_what_is_sent_is_what_arrives(sender: str, message: Message) -> None:
-    assert parse_untrusted(encode(sender, message)) == (sender, message)
+    assert parse_election_message_untrusted(encode_election_message(sender, message)) == (sender, message)
 
 
-MOST = VoteReply(2**53 - 1, 2**63 - 1, 2**53 - 1, trial=False, granted=True, known=2**53 - 1)
+MOST = VoteReply(2**53 - 1, 2**63 - 1, 2**53 - 1, pre_vote=False, granted=True, highest_known_term=2**53 - 1)
 
 
 def test_a_message_fits_into_any_packet() -> None:
-    assert len(encode("n" * 63, MOST)) < 200
+    assert len(encode_election_message("n" * 63, MOST)) < 200
 
 
 def test_what_is_larger_than_any_node_says_is_a_bad_packet() -> None:
     longest = "n" * 255
-    for message in (MOST, Release(1, 2, longest), Renew(1, 2, 3, successor=longest)):
-        assert parse_untrusted(encode(longest, message)) == (longest, message)
+    for message in (MOST, LeaseRelease(1, 2, longest), LeaseRenewalRequest(1, 2, 3, successor=longest)):
+        assert parse_election_message_untrusted(encode_election_message(longest, message)) == (longest, message)
     for field in ("term", "life", "number", "known"):
         with pytest.raises(BadPacket):
-            parse_untrusted(encode("n", replace(MOST, **{field: getattr(MOST, field) + 1})))
+            parse_election_message_untrusted(
+                encode_election_message("n", replace(MOST, **{field: getattr(MOST, field) + 1}))
+            )
     for sender, message in (
         (longest + "n", MOST),
-        ("n", Release(1, 2, longest + "n")),
-        ("n", Renew(1, 2, 3, successor=longest + "n")),
-        ("n", Renew(1, -2, 3)),
+        ("n", LeaseRelease(1, 2, longest + "n")),
+        ("n", LeaseRenewalRequest(1, 2, 3, successor=longest + "n")),
+        ("n", LeaseRenewalRequest(1, -2, 3)),
     ):
         with pytest.raises(BadPacket):
-            parse_untrusted(encode(sender, message))
+            parse_election_message_untrusted(encode_election_message(sender, message))
 
 
 @pytest.mark.parametrize(
     ("ours", "sent"),
     [
-        (VoteRequest(1, 2, 3, trial=True, version=0), [1, 1, 2, 3, True]),
-        (VoteReply(1, 2, 3, trial=True, granted=False, known=4), [2, 1, 2, 3, True, False, 4]),
-        (Renew(1, 2, 3, version=0, promise=0, successor=""), [3, 1, 2, 3]),
-        (RenewReply(1, 2, 3, granted=True, known=4), [4, 1, 2, 3, True, 4]),
-        (Release(1, 2, "a"), [5, 1, 2, "a"]),
+        (VoteRequest(1, 2, 3, pre_vote=True, version=0), [1, 1, 2, 3, True]),
+        (VoteReply(1, 2, 3, pre_vote=True, granted=False, highest_known_term=4), [2, 1, 2, 3, True, False, 4]),
+        (LeaseRenewalRequest(1, 2, 3, version=0, promise_ms=0, successor=""), [3, 1, 2, 3]),
+        (LeaseRenewalReply(1, 2, 3, granted=True, established_term=4), [4, 1, 2, 3, True, 4]),
+        (LeaseRelease(1, 2, "a"), [5, 1, 2, "a"]),
     ],
 )
 def test_the_first_release_reads_our_messages_and_we_read_its(ours: Message, sent: list[object]) -> None:
-    assert parse_untrusted(msgspec.msgpack.encode(("node1", sent))) == ("node1", ours)
-    assert msgspec.msgpack.decode(encode("node1", ours))[1][: len(sent)] == sent  # it ignores what follows
+    assert parse_election_message_untrusted(msgspec.msgpack.encode(("node1", sent))) == ("node1", ours)
+    assert (
+        msgspec.msgpack.decode(encode_election_message("node1", ours))[1][: len(sent)] == sent
+    )  # it ignores what follows
 
 
 @given(st.binary(max_size=100))
 def test_arbitrary_bytes_are_a_message_or_a_bad_packet(body: bytes) -> None:
     try:
-        sender, message = parse_untrusted(body)
+        sender, message = parse_election_message_untrusted(body)
     except BadPacket:
         return
-    assert parse_untrusted(encode(sender, message)) == (sender, message)
+    assert parse_election_message_untrusted(encode_election_message(sender, message)) == (sender, message)
 
 
 @given(NAMES, MESSAGES, st.data())
 def test_damaged_bytes_are_a_message_or_a_bad_packet(sender: str, message: Message, data: st.DataObject) -> None:
-    body = bytearray(encode(sender, message))
+    body = bytearray(encode_election_message(sender, message))
     body[data.draw(st.integers(0, len(body) - 1))] ^= data.draw(st.integers(1, 255))
     with contextlib.suppress(BadPacket):
-        parse_untrusted(bytes(body))
+        parse_election_message_untrusted(bytes(body))
 
 
 @pytest.mark.parametrize(
@@ -100,11 +104,11 @@ def test_damaged_bytes_are_a_message_or_a_bad_packet(sender: str, message: Messa
         b"\x92",
         b"\xc0" * 1000,
         b"\x91" * 5000,
-        encode("", Renew(1, 2, 3)),
-        encode("a", Renew(-1, 2, 3)),
+        encode_election_message("", LeaseRenewalRequest(1, 2, 3)),
+        encode_election_message("a", LeaseRenewalRequest(-1, 2, 3)),
         b"\x92\xa1\xff\x90",
     ],
 )
 def test_nonsense_is_a_bad_packet(body: bytes) -> None:
     with pytest.raises(BadPacket):
-        parse_untrusted(body)
+        parse_election_message_untrusted(body)

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.ring.election.fence import Candidate, Fence
-from acme_manager.ring.election.leases import LeaderClaim, Lease, LeaseConfig, Voter
-from acme_manager.ring.election.messages import Renew, WriteFence, Written
+from acme_manager.ring.election.fence import ElectionPeer, FenceRecord
+from acme_manager.ring.election.leases import LeaderClaim, LeaderLease, LeaseConfig, LeaseVoter
+from acme_manager.ring.election.messages import FenceWriteOutcome, LeaseRenewalRequest, WriteFence
 from acme_manager.ring.election.term import LeaderTerm
 from acme_manager.ring.types import MemberStatus
 
@@ -19,51 +19,55 @@ BEGAN = 100.0
 
 def led(voters: tuple[str, ...] = THREE) -> LeaderTerm:
     """A term of node1 that has just begun."""
-    votes = Lease(CONFIG, CONFIG.lease)
-    number = votes.ask(BEGAN)
+    votes = LeaderLease(CONFIG, CONFIG.lease)
+    number = votes.register_request(BEGAN)
     for name in voters:
-        votes.promised(name, number)
-    fence = Fence(term=5, holder="node1", voters=voters, since="noon")
+        votes.record_promise(name, number)
+    fence = FenceRecord(term=5, holder="node1", voters=voters, since="noon")
     claim = LeaderClaim(5, "node1", 8)
-    return LeaderTerm(claim=claim, config=CONFIG, fence=fence, version=7, votes=votes, began=BEGAN, written_at=BEGAN)
+    return LeaderTerm(
+        claim=claim, config=CONFIG, fence=fence, version=7, votes=votes, started_at=BEGAN, written_at=BEGAN
+    )
 
 
-def members(**changes: Any) -> dict[str, Candidate]:
+def members(**changes: Any) -> dict[str, ElectionPeer]:
     """Three nodes that are well, and others; None: nobody knows that one."""
     facts = {name: changes.get(name, {}) for name in {**dict.fromkeys(THREE), **changes}}
-    return {name: Candidate(name=name, **fact) for name, fact in facts.items() if fact is not None}
+    return {name: ElectionPeer(name=name, **fact) for name, fact in facts.items() if fact is not None}
 
 
 def test_all_are_asked_for_a_renewal_and_those_who_do_not_answer_again() -> None:
-    term, voter = led(), Voter(CONFIG, 0)
+    term, voter = led(), LeaseVoter(CONFIG, 0)
     peers = members(node3={"status": MemberStatus.DEAD}, node4={}, serf={"capable": False})
 
-    def asked(now: float) -> dict[str, Renew]:
-        return {send.to: send.message for send in term.renewals(voter, peers, now)}
+    def asked(now: float) -> dict[str, LeaseRenewalRequest]:
+        return {send.to: send.message for send in term.build_due_renewals(voter, peers, now)}
 
-    assert asked(BEGAN) == dict.fromkeys(["node2", "node3", "node4"], Renew(5, 8, 1, 7, 2000, ""))
-    assert voter.bound_until == BEGAN + CONFIG.renewal
+    assert asked(BEGAN) == dict.fromkeys(["node2", "node3", "node4"], LeaseRenewalRequest(5, 8, 1, 7, 2000, ""))
+    assert voter.promise_expires_at == BEGAN + CONFIG.renewal_promise_seconds
     assert asked(BEGAN + 0.1) == {}
-    again = BEGAN + CONFIG.repeat_every
-    assert term.deadline() == again
-    assert asked(again) == dict.fromkeys(["node2", "node3", "node4"], Renew(5, 8, 2, 7, 2000, ""))
-    term.lease.promised("node2", 2)
-    again += CONFIG.repeat_every
-    assert asked(again) == {"node4": Renew(5, 8, 3, 7, 2000, "node2")}  # node3 is dead, and there is a majority
-    term.lease.promised("node4", 3)
-    assert asked(BEGAN + CONFIG.renew_every - 0.1) == {}
-    assert term.deadline() == BEGAN + CONFIG.renew_every
-    now = BEGAN + CONFIG.renew_every
-    assert asked(now) == dict.fromkeys(["node2", "node3", "node4"], Renew(5, 8, 4, 7, 2000, "node2"))
-    assert asked(now + CONFIG.repeat_every).keys() == {"node2", "node3", "node4"}  # nobody has answered since
-    term.lease.promised("node2", 4)
-    assert asked(now + 2 * CONFIG.repeat_every).keys() == {"node4"}
+    again = BEGAN + CONFIG.resend_interval
+    assert term.next_deadline() == again
+    assert asked(again) == dict.fromkeys(["node2", "node3", "node4"], LeaseRenewalRequest(5, 8, 2, 7, 2000, ""))
+    term.lease.record_promise("node2", 2)
+    again += CONFIG.resend_interval
+    assert asked(again) == {
+        "node4": LeaseRenewalRequest(5, 8, 3, 7, 2000, "node2")
+    }  # node3 is dead, and there is a majority
+    term.lease.record_promise("node4", 3)
+    assert asked(BEGAN + CONFIG.renew_interval - 0.1) == {}
+    assert term.next_deadline() == BEGAN + CONFIG.renew_interval
+    now = BEGAN + CONFIG.renew_interval
+    assert asked(now) == dict.fromkeys(["node2", "node3", "node4"], LeaseRenewalRequest(5, 8, 4, 7, 2000, "node2"))
+    assert asked(now + CONFIG.resend_interval).keys() == {"node2", "node3", "node4"}  # nobody has answered since
+    term.lease.record_promise("node2", 4)
+    assert asked(now + 2 * CONFIG.resend_interval).keys() == {"node4"}
 
 
 def test_who_leads_alone_has_nobody_to_ask_again() -> None:
     term = led(("node1",))
-    assert term.renewals(Voter(CONFIG, 0), {}, BEGAN) == []
-    assert term.deadline() == BEGAN + CONFIG.renew_every
+    assert term.build_due_renewals(LeaseVoter(CONFIG, 0), {}, BEGAN) == []
+    assert term.next_deadline() == BEGAN + CONFIG.renew_interval
 
 
 @pytest.mark.parametrize(
@@ -90,11 +94,11 @@ def test_the_list_changes_by_one_name_that_can_go_or_come(
     changes: dict[str, Any], passed: float, voters: str | None
 ) -> None:
     term = led()
-    number = term.lease.ask(BEGAN)
+    number = term.lease.register_request(BEGAN)
     for name in (*THREE, "node4"):
-        term.lease.promised(name, number)
+        term.lease.record_promise(name, number)
     expected = tuple(f"node{one}" for one in voters) if voters else None
-    assert term.next_voters(members(**changes), BEGAN + passed) == expected
+    assert term.propose_next_voter_list(members(**changes), BEGAN + passed) == expected
 
 
 @pytest.mark.parametrize("known", [True, False])
@@ -104,71 +108,71 @@ def test_a_voter_is_dead_once_it_was_gone_for_long_or_is_forgotten(known: bool) 
     peers = members(node3={"status": MemberStatus.DEAD, "since": since} if known else None)
 
     def voters(now: float, *answered: str) -> tuple[str, ...] | None:
-        number = term.lease.ask(now)
+        number = term.lease.register_request(now)
         for name in ("node1", "node2", *answered):
-            term.lease.promised(name, number)
-        return term.next_voters(peers, now)
+            term.lease.record_promise(name, number)
+        return term.propose_next_voter_list(peers, now)
 
     assert voters(end - 0.1) is None
     assert voters(end) == ("node1", "node2")
     assert voters(end, "node3") is None  # it answers
-    term.forgotten.add("node3")
+    term.forgotten_voters.add("node3")
     assert voters(end + 1, "node3") is None
     assert voters(end + 5) == ("node1", "node2")
     term = led()
-    term.forgotten.add("node3")
+    term.forgotten_voters.add("node3")
     assert voters(BEGAN) == ("node1", "node2")
 
 
 def test_the_record_is_written_as_a_sign_of_life_and_sooner_after_a_failure() -> None:
     term, before = led(), led().fence
-    shown, due = term.fence, BEGAN + CONFIG.sign_every
-    assert term.write_due(members(), due - 0.1) is None
-    write = term.write_due(members(), due)
+    shown, due = term.fence, BEGAN + CONFIG.fence_heartbeat_interval
+    assert term.start_due_fence_write(members(), due - 0.1) is None
+    write = term.start_due_fence_write(members(), due)
     assert write == WriteFence(before, 7)
-    assert term.write_due(members(), due + 1) is None  # it is on its way
-    assert not term.written(WriteFence(before, 6), Written.OK, due + 1)
-    assert not term.written(write, Written.UNKNOWN, due + 1)
-    assert term.write_due(members(), due + 1) is None
-    due += 1 + CONFIG.renew_every
-    assert term.write_due(members(), due - 0.1) is None
-    assert term.write_due(members(), due) == write
-    assert not term.written(write, Written.OK, due + 2)
-    assert (term.version, term.pending, term.written_at) == (8, None, due)
+    assert term.start_due_fence_write(members(), due + 1) is None  # it is on its way
+    assert not term.handle_write_outcome(WriteFence(before, 6), FenceWriteOutcome.OK, due + 1)
+    assert not term.handle_write_outcome(write, FenceWriteOutcome.UNKNOWN, due + 1)
+    assert term.start_due_fence_write(members(), due + 1) is None
+    due += 1 + CONFIG.renew_interval
+    assert term.start_due_fence_write(members(), due - 0.1) is None
+    assert term.start_due_fence_write(members(), due) == write
+    assert not term.handle_write_outcome(write, FenceWriteOutcome.OK, due + 2)
+    assert (term.version, term.pending_write, term.written_at) == (8, None, due)
     assert term.fence is shown  # nobody need be told
-    assert not term.written(write, Written.OK, due + 2)
+    assert not term.handle_write_outcome(write, FenceWriteOutcome.OK, due + 2)
     assert term.version == 8
-    assert term.gives_up_at == due + CONFIG.storage_patience
-    assert term.write_due(members(), due + CONFIG.sign_every - 0.1) is None
-    assert term.write_due(members(), due + CONFIG.sign_every) == WriteFence(before, 8)
+    assert term.storage_deadline == due + CONFIG.storage_outage_timeout
+    assert term.start_due_fence_write(members(), due + CONFIG.fence_heartbeat_interval - 0.1) is None
+    assert term.start_due_fence_write(members(), due + CONFIG.fence_heartbeat_interval) == WriteFence(before, 8)
 
 
 def test_a_change_of_the_list_is_written_again_until_storage_has_it() -> None:
     term, peers, now = led(), members(node4={}), BEGAN
-    number = term.lease.ask(BEGAN)
+    number = term.lease.register_request(BEGAN)
     for name in peers:
-        term.lease.promised(name, number)
+        term.lease.record_promise(name, number)
     change = WriteFence(replace(term.fence, voters=(*THREE, "node4")), 7)
-    assert term.seen(term.fence, 7, now) == ""
-    assert term.write_due(members(), now) is None  # a read alone is no reason to write
-    assert term.write_due(peers, now) == change
-    assert term.seen(term.fence, 3, now) == ""
-    assert term.write_due(peers, now) is None  # it is on its way, and was not refused yet
-    assert not term.written(change, Written.UNKNOWN, now)
-    assert term.seen(term.fence, 3, now) == ""
-    assert term.write_due(peers, now) == change  # storage answers again
-    assert term.written(change, Written.STALE, now)
-    assert term.seen(term.fence, 3, now) == ""
-    assert term.write_due(peers, now) == WriteFence(change.fence, 3)
-    assert not term.written(WriteFence(change.fence, 3), Written.OK, now)
+    assert term.handle_fence_read(term.fence, 7, now) == ""
+    assert term.start_due_fence_write(members(), now) is None  # a read alone is no reason to write
+    assert term.start_due_fence_write(peers, now) == change
+    assert term.handle_fence_read(term.fence, 3, now) == ""
+    assert term.start_due_fence_write(peers, now) is None  # it is on its way, and was not refused yet
+    assert not term.handle_write_outcome(change, FenceWriteOutcome.UNKNOWN, now)
+    assert term.handle_fence_read(term.fence, 3, now) == ""
+    assert term.start_due_fence_write(peers, now) == change  # storage answers again
+    assert term.handle_write_outcome(change, FenceWriteOutcome.STALE, now)
+    assert term.handle_fence_read(term.fence, 3, now) == ""
+    assert term.start_due_fence_write(peers, now) == WriteFence(change.fence, 3)
+    assert not term.handle_write_outcome(WriteFence(change.fence, 3), FenceWriteOutcome.OK, now)
     assert (term.fence, term.version) == (change.fence, 4)
 
 
 def test_a_term_lasts_as_long_as_there_is_a_majority_of_both_lists() -> None:
     term = led()
-    end = term.until()
-    assert end == BEGAN + term.votes.held
-    term.pending = WriteFence(replace(term.fence, voters=("node1", "node4")), 7)
-    assert term.until() == -math.inf
-    term.pending = WriteFence(replace(term.fence, voters=("node1", "node2")), 7)
-    assert term.until() == end
+    end = term.get_leadership_expiry()
+    assert end == BEGAN + term.votes.trusted_seconds
+    term.pending_write = WriteFence(replace(term.fence, voters=("node1", "node4")), 7)
+    assert term.get_leadership_expiry() == -math.inf
+    term.pending_write = WriteFence(replace(term.fence, voters=("node1", "node2")), 7)
+    assert term.get_leadership_expiry() == end

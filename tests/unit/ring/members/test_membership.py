@@ -2,10 +2,17 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.ring.members.rules import HIGHEST
-from acme_manager.ring.protocol.messages import Alive, UnreadablePart, User
+from acme_manager.ring.members.rules import MAX_INCARNATION
+from acme_manager.ring.protocol.messages import AliveMessage, UnreadableCompoundPart, User
 from acme_manager.ring.protocol.meta import ClusterOrigin, encode_meta
-from acme_manager.ring.types import Delivered, MemberStatus, Refused, StartPushPull, StatusChanged, StrangerMet
+from acme_manager.ring.types import (
+    ForeignNodeSeen,
+    MemberClaimRejected,
+    MemberStatus,
+    MemberStatusChanged,
+    StartPushPull,
+    UserMessageReceived,
+)
 from tests.unit.ring.membership_script import (
     ELSEWHERE,
     HERE,
@@ -29,36 +36,36 @@ from tests.unit.ring.membership_script import (
 
 def test_an_unknown_member_joins_and_is_passed_on() -> None:
     ring = core()
-    effects = ring.receive(alive(meta=b"theirs"), THERE, 3.0)
-    assert effects == [StatusChanged(member(ring), None)]
+    effects = ring.handle_message(alive(meta=b"theirs"), THERE, 3.0)
+    assert effects == [MemberStatusChanged(member(ring), None)]
     assert member(ring).since == 3.0
     assert alive(meta=b"theirs") in queued(ring)
 
 
 def test_a_member_without_an_incarnation_is_not_let_in() -> None:
     ring = core()
-    assert ring.receive(alive(incarnation=0), THERE, 0.0) == []
+    assert ring.handle_message(alive(incarnation=0), THERE, 0.0) == []
     assert status(ring) is None
 
 
 @pytest.mark.parametrize("incarnation", [0, 1])
 def test_old_news_of_a_live_member_changes_nothing(incarnation: int) -> None:
     ring = knowing(1)
-    assert ring.receive(alive(incarnation=incarnation, meta=b"other"), THERE, 1.0) == []
+    assert ring.handle_message(alive(incarnation=incarnation, meta=b"other"), THERE, 1.0) == []
     assert member(ring).meta == b""
     assert queued(ring) == []
 
 
 def test_newer_meta_is_taken_and_told() -> None:
     ring = knowing(1)
-    [change] = ring.receive(alive(incarnation=2, meta=b"new"), THERE, 1.0)
-    assert change == StatusChanged(member(ring), MemberStatus.ALIVE)
+    [change] = ring.handle_message(alive(incarnation=2, meta=b"new"), THERE, 1.0)
+    assert change == MemberStatusChanged(member(ring), MemberStatus.ALIVE)
     assert (member(ring).meta, member(ring).since) == (b"new", 0.0)
 
 
 def test_a_mere_new_incarnation_is_passed_on_without_a_word_to_the_layers_above() -> None:
     ring = knowing(1)
-    assert ring.receive(alive(incarnation=2), THERE, 1.0) == []
+    assert ring.handle_message(alive(incarnation=2), THERE, 1.0) == []
     assert queued(ring) == [alive(incarnation=2)]
 
 
@@ -79,22 +86,22 @@ def test_a_mere_new_incarnation_is_passed_on_without_a_word_to_the_layers_above(
 )
 def test_a_member_that_we_could_not_talk_to_is_refused(vsn: bytes, why: str) -> None:
     ring = core()
-    assert ring.receive(alive(vsn=vsn), THERE, 0.0) == [Refused("b", why, THERE)]
+    assert ring.handle_message(alive(vsn=vsn), THERE, 0.0) == [MemberClaimRejected("b", why, THERE)]
     assert status(ring) is None
 
 
 @pytest.mark.parametrize("vsn", [bytes((1, 5, 5, 0, 7, 0)), bytes((1, 2, 2, 0, 0, 0)), bytes((2, 255, 2, 0, 255, 0))])
 def test_other_ranges_of_versions_are_welcome_where_they_overlap(vsn: bytes) -> None:
     ring = core()
-    ring.receive(alive(vsn=vsn), THERE, 0.0)
+    ring.handle_message(alive(vsn=vsn), THERE, 0.0)
     assert member(ring).vsn == vsn
 
 
 def test_a_node_that_speaks_as_serf_does_takes_serf_in_and_not_its_own_kind() -> None:
     ring = core(delegate_version=5)
-    assert ring.local_state()[0].vsn == bytes((1, 5, 2, 2, 5, 5))
-    ring.receive(alive("serf", vsn=bytes((1, 5, 2, 2, 5, 5))), THERE, 0.0)
-    ring.receive(alive("other", vsn=VSN), THERE, 0.0)
+    assert ring.list_push_pull_members()[0].vsn == bytes((1, 5, 2, 2, 5, 5))
+    ring.handle_message(alive("serf", vsn=bytes((1, 5, 2, 2, 5, 5))), THERE, 0.0)
+    ring.handle_message(alive("other", vsn=VSN), THERE, 0.0)
     assert (status(ring, "serf"), status(ring, "other")) == (MemberStatus.ALIVE, None)
 
 
@@ -102,8 +109,8 @@ def test_a_node_that_speaks_as_serf_does_takes_serf_in_and_not_its_own_kind() ->
 def test_an_incarnation_that_would_leave_no_room_to_refute_is_not_believed(kind: type) -> None:
     ring = knowing(1)
     for node in ("a", "b"):
-        ring.receive(kind(node=node, incarnation=HIGHEST + 1), THERE, 0.0)
-    assert [one.incarnation for one in ring.members()] == [1, 1]
+        ring.handle_message(kind(node=node, incarnation=MAX_INCARNATION + 1), THERE, 0.0)
+    assert [one.incarnation for one in ring.list_members()] == [1, 1]
 
 
 # --- whose name it is ---
@@ -113,17 +120,17 @@ def test_an_incarnation_that_would_leave_no_room_to_refute_is_not_believed(kind:
 def test_a_name_in_use_is_not_given_away(state: MemberStatus) -> None:
     ring = knowing(1)
     if state is MemberStatus.SUSPECT:
-        ring.receive(suspect(), ELSEWHERE, 0.0)
-    [refused] = ring.receive(alive(incarnation=9, address=ELSEWHERE), ELSEWHERE, 1.0)
-    assert isinstance(refused, Refused)
+        ring.handle_message(suspect(), ELSEWHERE, 0.0)
+    [refused] = ring.handle_message(alive(incarnation=9, address=ELSEWHERE), ELSEWHERE, 1.0)
+    assert isinstance(refused, MemberClaimRejected)
     assert "conflicting address" in refused.reason
     assert (member(ring).address, member(ring).incarnation, status(ring)) == (THERE, 1, state)
 
 
 def test_the_name_of_a_member_that_left_may_be_taken_at_once() -> None:
     ring = knowing(1)
-    ring.receive(dead(by="b"), THERE, 0.0)
-    ring.receive(alive(incarnation=2, address=ELSEWHERE), ELSEWHERE, 0.0)
+    ring.handle_message(dead(by="b"), THERE, 0.0)
+    ring.handle_message(alive(incarnation=2, address=ELSEWHERE), ELSEWHERE, 0.0)
     assert (status(ring), member(ring).address) == (MemberStatus.ALIVE, ELSEWHERE)
 
 
@@ -134,23 +141,23 @@ def test_the_name_of_a_dead_member_may_be_taken_at_once_unless_told_otherwise() 
         ({"dead_reclaim": 9.0}, 9.0, ELSEWHERE),
     ):
         ring = knowing(1, **knobs)
-        ring.receive(dead(), ELSEWHERE, 0.0)
-        ring.receive(alive(incarnation=2, address=ELSEWHERE), ELSEWHERE, later)
+        ring.handle_message(dead(), ELSEWHERE, 0.0)
+        ring.handle_message(alive(incarnation=2, address=ELSEWHERE), ELSEWHERE, later)
         assert member(ring).address == expected
 
 
 def test_who_takes_a_name_with_an_old_incarnation_is_told_the_one_to_beat() -> None:
     ring = knowing(1)
-    ring.receive(dead(incarnation=7), ELSEWHERE, 0.0)
-    effects = ring.receive(alive(address=ELSEWHERE), ELSEWHERE, 0.0)
+    ring.handle_message(dead(incarnation=7), ELSEWHERE, 0.0)
+    effects = ring.handle_message(alive(address=ELSEWHERE), ELSEWHERE, 0.0)
     assert sent(effects, ELSEWHERE) == [dead(incarnation=7, by="a")]
     assert member(ring).incarnation == 7
 
 
 def test_a_second_node_with_our_name_does_not_make_us_raise_our_incarnation() -> None:
     ring = core()
-    [refused] = ring.receive(alive("a", incarnation=5, address=ELSEWHERE), ELSEWHERE, 0.0)
-    assert isinstance(refused, Refused)
+    [refused] = ring.handle_message(alive("a", incarnation=5, address=ELSEWHERE), ELSEWHERE, 0.0)
+    assert isinstance(refused, MemberClaimRejected)
     assert member(ring, "a").incarnation == 1
 
 
@@ -161,90 +168,90 @@ def test_a_second_node_with_our_name_does_not_make_us_raise_our_incarnation() ->
 def test_bad_news_of_an_unknown_member_is_nothing(message: object) -> None:
     ring = core()
     quiet(ring)
-    assert ring.receive(message, THERE, 0.0) == []  # type: ignore[arg-type]
-    assert (len(ring.members()), queued(ring)) == (1, [])
+    assert ring.handle_message(message, THERE, 0.0) == []  # type: ignore[arg-type]
+    assert (len(ring.list_members()), queued(ring)) == (1, [])
 
 
 @pytest.mark.parametrize("kind", [suspect, dead])
 def test_bad_news_of_an_earlier_incarnation_is_nothing(kind: type) -> None:
     ring = knowing(1)
-    ring.receive(alive(incarnation=3), THERE, 0.0)
+    ring.handle_message(alive(incarnation=3), THERE, 0.0)
     quiet(ring)
-    assert ring.receive(kind(incarnation=2), ELSEWHERE, 0.0) == []
+    assert ring.handle_message(kind(incarnation=2), ELSEWHERE, 0.0) == []
     assert (status(ring), queued(ring)) == (MemberStatus.ALIVE, [])
 
 
 def test_an_accusation_starts_a_suspicion_that_ends_in_death() -> None:
     ring = knowing(3)
-    [change] = ring.receive(suspect(), ELSEWHERE, 0.0)
-    assert change == StatusChanged(member(ring), MemberStatus.ALIVE)
+    [change] = ring.handle_message(suspect(), ELSEWHERE, 0.0)
+    assert change == MemberStatusChanged(member(ring), MemberStatus.ALIVE)
     assert queued(ring) == [suspect()]
-    ring.receive(suspect(by="d"), ELSEWHERE, 0.0)
-    due = ring._common.timers.when(("suspicion", "b"))
+    ring.handle_message(suspect(by="d"), ELSEWHERE, 0.0)
+    due = ring._state.timers.get_due_time(("suspicion", "b"))
     assert due is not None
     assert due == pytest.approx(11.381)  # of 4 to 24 s, one of two confirmations
-    changes = [effect for _, effect in run(ring, 0.0, due) if isinstance(effect, StatusChanged)]
-    assert StatusChanged(member(ring), MemberStatus.SUSPECT) in changes
+    changes = [effect for _, effect in run(ring, 0.0, due) if isinstance(effect, MemberStatusChanged)]
+    assert MemberStatusChanged(member(ring), MemberStatus.SUSPECT) in changes
     assert status(ring) is MemberStatus.DEAD
 
 
 def test_a_second_accuser_counts_once_and_is_passed_on_once() -> None:
     ring = knowing(3)
-    ring.receive(suspect(by="c"), ELSEWHERE, 0.0)
+    ring.handle_message(suspect(by="c"), ELSEWHERE, 0.0)
     for _ in range(2):
         quiet(ring)
-        assert ring.receive(suspect(by="d"), ELSEWHERE, 0.0) == []
+        assert ring.handle_message(suspect(by="d"), ELSEWHERE, 0.0) == []
     assert queued(ring) == []
 
 
 def test_a_refuted_suspicion_is_over() -> None:
     ring = knowing(1)
-    ring.receive(suspect(), ELSEWHERE, 0.0)
-    [change] = ring.receive(alive(incarnation=2), THERE, 1.0)
-    assert change == StatusChanged(member(ring), MemberStatus.SUSPECT)
-    assert ring._common.timers.when(("suspicion", "b")) is None
+    ring.handle_message(suspect(), ELSEWHERE, 0.0)
+    [change] = ring.handle_message(alive(incarnation=2), THERE, 1.0)
+    assert change == MemberStatusChanged(member(ring), MemberStatus.SUSPECT)
+    assert ring._state.timers.get_due_time(("suspicion", "b")) is None
 
 
 def test_life_at_the_suspected_incarnation_refutes_nothing() -> None:
     ring = knowing(1)
-    ring.receive(suspect(), ELSEWHERE, 0.0)
-    ring.receive(alive(), THERE, 1.0)
+    ring.handle_message(suspect(), ELSEWHERE, 0.0)
+    ring.handle_message(alive(), THERE, 1.0)
     assert status(ring) is MemberStatus.SUSPECT
 
 
 @pytest.mark.parametrize(("by", "expected"), [("c", MemberStatus.DEAD), ("b", MemberStatus.LEFT)])
 def test_who_says_so_himself_has_left(by: str, expected: MemberStatus) -> None:
     ring = knowing(1)
-    [change] = ring.receive(dead(by=by), ELSEWHERE, 2.0)
-    assert change == StatusChanged(member(ring), MemberStatus.ALIVE)
+    [change] = ring.handle_message(dead(by=by), ELSEWHERE, 2.0)
+    assert change == MemberStatusChanged(member(ring), MemberStatus.ALIVE)
     assert (status(ring), queued(ring)) == (expected, [dead(by=by)])
-    assert ring.receive(dead(by="d"), ELSEWHERE, 3.0) == []
+    assert ring.handle_message(dead(by="d"), ELSEWHERE, 3.0) == []
 
 
 def test_a_goodbye_that_comes_after_the_news_of_a_death_still_counts() -> None:
     ring = knowing(1)
-    ring.receive(dead(), ELSEWHERE, 0.0)
-    ring.receive(dead(by="b"), THERE, 0.0)
+    ring.handle_message(dead(), ELSEWHERE, 0.0)
+    ring.handle_message(dead(by="b"), THERE, 0.0)
     assert status(ring) is MemberStatus.LEFT
 
 
 @pytest.mark.parametrize("by", ["c", "b"])
 def test_who_shows_an_old_claim_of_life_for_the_dead_is_told_so(by: str) -> None:
     ring = knowing(1)
-    ring.receive(dead(by=by), ELSEWHERE, 0.0)
-    effects = ring.receive(alive(), THERE, 1.0)
+    ring.handle_message(dead(by=by), ELSEWHERE, 0.0)
+    effects = ring.handle_message(alive(), THERE, 1.0)
     assert sent(effects, THERE) == [dead(by="a" if by == "c" else "b")]
     assert status(ring) is not MemberStatus.ALIVE
 
 
 def test_a_member_that_comes_back_from_the_dead_is_visited() -> None:
     ring = knowing(1)
-    ring.receive(dead(), ELSEWHERE, 0.0)
-    effects = ring.receive(alive(incarnation=2), THERE, 5.0)
-    assert effects == [StatusChanged(member(ring), MemberStatus.DEAD), StartPushPull(THERE, "b")]
-    ring.receive(dead(incarnation=2), ELSEWHERE, 6.0)
-    secondhand = ring.receive(alive(incarnation=3), ELSEWHERE, 7.0)
-    assert secondhand == [StatusChanged(member(ring), MemberStatus.DEAD)]
+    ring.handle_message(dead(), ELSEWHERE, 0.0)
+    effects = ring.handle_message(alive(incarnation=2), THERE, 5.0)
+    assert effects == [MemberStatusChanged(member(ring), MemberStatus.DEAD), StartPushPull(THERE, "b")]
+    ring.handle_message(dead(incarnation=2), ELSEWHERE, 6.0)
+    secondhand = ring.handle_message(alive(incarnation=3), ELSEWHERE, 7.0)
+    assert secondhand == [MemberStatusChanged(member(ring), MemberStatus.DEAD)]
 
 
 # --- about ourselves ---
@@ -253,9 +260,9 @@ def test_a_member_that_comes_back_from_the_dead_is_visited() -> None:
 @pytest.mark.parametrize("message", [suspect("a"), dead("a"), dead("a", by="a"), alive("a", address=HERE, meta=b"no")])
 def test_what_is_wrong_about_us_is_refuted_to_all_and_to_who_said_it(message: object) -> None:
     ring = core()
-    effects = ring.receive(message, THERE, 0.0)  # type: ignore[arg-type]
+    effects = ring.handle_message(message, THERE, 0.0)  # type: ignore[arg-type]
     [refutation] = sent(effects, THERE)
-    assert refutation == Alive(incarnation=2, node="a", address=HERE, meta=b"ours", vsn=VSN)
+    assert refutation == AliveMessage(incarnation=2, node="a", address=HERE, meta=b"ours", vsn=VSN)
     assert queued(ring) == [refutation]
     assert ring.health_score == 1
     assert status(ring, "a") is MemberStatus.ALIVE
@@ -263,22 +270,22 @@ def test_what_is_wrong_about_us_is_refuted_to_all_and_to_who_said_it(message: ob
 
 def test_a_refutation_beats_the_accusation_it_answers() -> None:
     ring = core()
-    ring.receive(dead("a", incarnation=41), THERE, 0.0)
+    ring.handle_message(dead("a", incarnation=41), THERE, 0.0)
     assert member(ring, "a").incarnation == 42
 
 
 def test_what_is_right_about_us_is_not_refuted() -> None:
     ring = core(meta=b"")
-    assert ring.receive(alive("a", address=HERE), THERE, 0.0) == []
+    assert ring.handle_message(alive("a", address=HERE), THERE, 0.0) == []
     assert (member(ring, "a").incarnation, ring.health_score) == (1, 0)
 
 
 def test_a_late_accusation_is_answered_without_a_new_incarnation() -> None:
     ring = core()
-    ring.receive(suspect("a"), THERE, 0.0)
-    effects = ring.receive(suspect("a"), ELSEWHERE, 1.0)
+    ring.handle_message(suspect("a"), THERE, 0.0)
+    effects = ring.handle_message(suspect("a"), ELSEWHERE, 1.0)
     [again] = sent(effects, ELSEWHERE)
-    assert isinstance(again, Alive)
+    assert isinstance(again, AliveMessage)
     assert (again.incarnation, member(ring, "a").incarnation, ring.health_score) == (2, 2, 1)
 
 
@@ -286,7 +293,7 @@ def test_new_meta_is_announced_under_a_new_incarnation_and_the_same_is_not() -> 
     ring = core()
     quiet(ring)
     [change] = ring.update_meta(b"changed", 1.0)
-    assert change == StatusChanged(member(ring, "a"), MemberStatus.ALIVE)
+    assert change == MemberStatusChanged(member(ring, "a"), MemberStatus.ALIVE)
     assert queued(ring) == [alive("a", incarnation=2, address=HERE, meta=b"changed")]
     assert ring.update_meta(b"changed", 2.0) == []
 
@@ -296,26 +303,26 @@ def test_new_meta_is_announced_under_a_new_incarnation_and_the_same_is_not() -> 
 
 def test_leaving_is_over_when_the_goodbye_has_been_sent_often_enough() -> None:
     ring = knowing(3)
-    assert not ring.left()
+    assert not ring.has_left()
     ring.leave(0.0)
     assert queued(ring) == [dead("a", by="a")]
-    assert not ring.left()
+    assert not ring.has_left()
     goodbyes = [message for _, effect in run(ring, 0.0, 0.3) for message in sent([effect])]
     assert goodbyes.count(dead("a", by="a")) == 8
-    assert ring.left()
+    assert ring.has_left()
 
 
 def test_leaving_a_ring_of_one_is_over_at_once() -> None:
     ring = core()
     ring.leave(0.0)
-    assert ring.left()
+    assert ring.has_left()
 
 
 def test_who_leaves_refutes_and_probes_no_more() -> None:
     ring = knowing(2)
     ring.leave(0.0)
     for message in (suspect("a"), dead("a"), alive("a", incarnation=5, address=HERE)):
-        assert ring.receive(message, THERE, 0.0) == []
+        assert ring.handle_message(message, THERE, 0.0) == []
     assert status(ring, "a") is MemberStatus.LEFT
     happened = run(ring, 0.0, 100.0)
     assert {type(message).__name__ for _, effect in happened for message in sent([effect])} == {"Dead"}
@@ -327,28 +334,28 @@ def test_who_leaves_refutes_and_probes_no_more() -> None:
 
 def test_a_dead_member_can_be_made_one_that_left() -> None:
     ring = knowing(1)
-    ring.receive(dead(), ELSEWHERE, 0.0)
-    [change] = ring.forget("b", 1.0)
-    assert change == StatusChanged(member(ring), MemberStatus.DEAD)
+    ring.handle_message(dead(), ELSEWHERE, 0.0)
+    [change] = ring.forget_dead_member("b", 1.0)
+    assert change == MemberStatusChanged(member(ring), MemberStatus.DEAD)
     assert (status(ring), queued(ring)) == (MemberStatus.LEFT, [dead(by="b")])
 
 
 @pytest.mark.parametrize("name", ["a", "b", "nobody"])
 def test_who_is_not_dead_is_not_forgotten(name: str) -> None:
     ring = knowing(1)
-    assert ring.forget(name, 1.0) == []
+    assert ring.forget_dead_member(name, 1.0) == []
     assert status(ring) is MemberStatus.ALIVE
 
 
 def test_the_dead_are_listed_for_a_day_and_who_left_for_five_minutes() -> None:
     ring = knowing(2, probe_interval=5.0, call_interval=600.0)  # a day of every second takes seconds
-    ring.receive(dead("b"), ELSEWHERE, 0.0)
-    ring.receive(dead("c", by="c"), ELSEWHERE, 0.0)
+    ring.handle_message(dead("b"), ELSEWHERE, 0.0)
+    ring.handle_message(dead("c", by="c"), ELSEWHERE, 0.0)
     times = {}
     for now in (299, 301, 24 * 3600 - 9, 24 * 3600 + 9):
-        ring.tick(ring.deadline())
+        ring.tick(ring.next_deadline())
         run(ring, ring._now, now - ring._now)
-        times[now] = {one.name for one in ring.members()} - {"a"}
+        times[now] = {one.name for one in ring.list_members()} - {"a"}
     assert times == {299: {"b", "c"}, 301: {"b"}, 24 * 3600 - 9: {"b"}, 24 * 3600 + 9: set()}
 
 
@@ -357,12 +364,12 @@ def test_the_dead_are_listed_for_a_day_and_who_left_for_five_minutes() -> None:
 
 def test_a_user_message_is_handed_up() -> None:
     ring = core()
-    assert ring.receive(User(b"\x01x"), THERE, 0.0) == [Delivered(b"\x01x", THERE)]
+    assert ring.handle_message(User(b"\x01x"), THERE, 0.0) == [UserMessageReceived(b"\x01x", THERE)]
 
 
 def test_an_unreadable_part_is_counted() -> None:
     ring = core()
-    assert ring.receive(UnreadablePart("why"), THERE, 0.0) == []
+    assert ring.handle_message(UnreadableCompoundPart("why"), THERE, 0.0) == []
     assert ring.statistics()["membership"]["unreadable"] == 1
 
 
@@ -390,8 +397,8 @@ def test_who_is_alone_keeps_no_news() -> None:
 def test_names_from_nowhere_do_not_fill_the_memory() -> None:
     ring = core(max_members=10)
     for number in range(50):
-        ring.receive(alive(f"n{number}", address=("10.1.0.1", number + 1)), THERE, 0.0)
-    assert len(ring.members()) == 10
+        ring.handle_message(alive(f"n{number}", address=("10.1.0.1", number + 1)), THERE, 0.0)
+    assert len(ring.list_members()) == 10
     assert ring.statistics()["membership"]["refused"] == 41
     assert ring.statistics()["queue"]["length"] <= 10
 
@@ -399,17 +406,17 @@ def test_names_from_nowhere_do_not_fill_the_memory() -> None:
 def test_the_longest_gone_make_room_for_the_living() -> None:
     ring = core(max_members=3)
     for node, now in (("b", 0.0), ("c", 40.0)):
-        ring.receive(alive(node), THERE, now)
-        ring.receive(dead(node), THERE, now)
+        ring.handle_message(alive(node), THERE, now)
+        ring.handle_message(dead(node), THERE, now)
         run(ring, now, 40.0)  # then it is buried
-    ring.receive(alive("d"), THERE, 80.0)
-    assert {one.name for one in ring.members()} == {"a", "c", "d"}
+    ring.handle_message(alive("d"), THERE, 80.0)
+    assert {one.name for one in ring.list_members()} == {"a", "c", "d"}
 
 
 def test_statistics_say_who_is_there_and_what_waits() -> None:
     ring = knowing(3)
-    ring.receive(suspect("b"), ELSEWHERE, 0.0)
-    ring.receive(dead("c", by="d"), ELSEWHERE, 0.0)
+    ring.handle_message(suspect("b"), ELSEWHERE, 0.0)
+    ring.handle_message(dead("c", by="d"), ELSEWHERE, 0.0)
     figures = ring.statistics()
     assert figures["members"] == {"alive": 2, "suspect": 1, "dead": 1, "left": 0}
     assert figures["queue"]["length"] == 2
@@ -425,20 +432,20 @@ OURS, THEIRS = (encode_meta("", ClusterOrigin(storage, joined=True)) for storage
 def test_a_node_of_another_cluster_is_no_member_whatever_its_name_is() -> None:
     ring = knowing(1)
     ring.update_meta(OURS, 0.0)
-    [met] = ring.receive(alive(incarnation=9, address=ELSEWHERE, meta=THEIRS), ELSEWHERE, 1.0)
-    assert isinstance(met, StrangerMet)
+    [met] = ring.handle_message(alive(incarnation=9, address=ELSEWHERE, meta=THEIRS), ELSEWHERE, 1.0)
+    assert isinstance(met, ForeignNodeSeen)
     assert (member(ring).address, member(ring).incarnation) == (THERE, 1)
-    [met] = ring.receive(
-        alive(incarnation=9, node=ring.local_state()[0].name, address=ELSEWHERE, meta=THEIRS), THERE, 1.0
+    [met] = ring.handle_message(
+        alive(incarnation=9, node=ring.list_push_pull_members()[0].name, address=ELSEWHERE, meta=THEIRS), THERE, 1.0
     )
-    assert isinstance(met, StrangerMet)
-    assert ring.local_state()[0].incarnation == 2  # nothing to refute
+    assert isinstance(met, ForeignNodeSeen)
+    assert ring.list_push_pull_members()[0].incarnation == 2  # nothing to refute
 
 
 def test_a_member_that_has_changed_over_to_another_cluster_has_left() -> None:
     ring = knowing(5)
     ring.update_meta(OURS, 0.0)
-    changed, met = ring.receive(alive(incarnation=1, meta=THEIRS), THERE, 1.0)
-    assert isinstance(changed, StatusChanged)
-    assert isinstance(met, StrangerMet)
+    changed, met = ring.handle_message(alive(incarnation=1, meta=THEIRS), THERE, 1.0)
+    assert isinstance(changed, MemberStatusChanged)
+    assert isinstance(met, ForeignNodeSeen)
     assert status(ring) is MemberStatus.LEFT

@@ -47,7 +47,7 @@ def test_what_is_wrapped_around_a_packet_leaves_less_room_for_messages(knobs: di
     ("members", "times"), [(1, 8), (9, 8), (10, 8), (99, 8), (100, 12), (999, 12), (1000, 16), (9999, 16)]
 )
 def test_a_message_is_sent_more_often_in_a_larger_ring_and_eight_times_at_least(members: int, times: int) -> None:
-    assert RingConfig().transmits(members) == times
+    assert RingConfig().transmit_limit(members) == times
 
 
 @pytest.mark.parametrize(("version", "vsn"), [(0, (1, 5, 2, 0, 0, 0)), (5, (1, 5, 2, 2, 5, 5))])

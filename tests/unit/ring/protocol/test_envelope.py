@@ -4,32 +4,34 @@ from itertools import pairwise
 
 import pytest
 
-from acme_manager.ring.protocol.envelope import OVERHEAD, Envelope, Keyring
+from acme_manager.ring.protocol.envelope import ENCRYPTION_OVERHEAD_BYTES, GossipEnvelope, Keyring
 from acme_manager.ring.types import BadPacket
 
 KEYRING = Keyring(bytes(16))
 ENVELOPES = [
-    Envelope(label=label, keyring=keyring)
+    GossipEnvelope(label=label, keyring=keyring)
     for label in (b"", b"prod", b"l" * 255)
-    for keyring in (Envelope().keyring, KEYRING)
+    for keyring in (GossipEnvelope().keyring, KEYRING)
 ]
 
 
 @pytest.mark.parametrize("envelope", ENVELOPES)
 @pytest.mark.parametrize("payload", [b"", b"payload", b"\xf4"], ids=str)
-def test_what_is_wrapped_can_be_unwrapped(envelope: Envelope, payload: bytes) -> None:
-    if payload == b"\xf4" and envelope == Envelope():
+def test_what_is_wrapped_can_be_unwrapped(envelope: GossipEnvelope, payload: bytes) -> None:
+    if payload == b"\xf4" and envelope == GossipEnvelope():
         return  # no message begins with the byte that begins a label
     packet = envelope.wrap_packet(payload)
-    assert len(packet) == len(payload) + len(envelope.header()) + (OVERHEAD if envelope.keyring.encrypts else 0)
+    assert len(packet) == len(payload) + len(envelope.encode_label_header()) + (
+        ENCRYPTION_OVERHEAD_BYTES if envelope.keyring.encrypts else 0
+    )
     assert envelope.unwrap_packet_untrusted(packet) == payload
 
 
 @pytest.mark.parametrize("theirs", ENVELOPES)
 @pytest.mark.parametrize("ours", ENVELOPES)
-def test_only_the_same_label_and_key_unwrap_a_packet(theirs: Envelope, ours: Envelope) -> None:
+def test_only_the_same_label_and_key_unwrap_a_packet(theirs: GossipEnvelope, ours: GossipEnvelope) -> None:
     packet = theirs.wrap_packet(b"\x08payload")
-    if theirs.label == ours.label and ours.keyring.reads_plaintext:
+    if theirs.label == ours.label and ours.keyring.accepts_plaintext:
         assert ours.unwrap_packet_untrusted(packet)  # a plain node takes anything for a message
     elif theirs == ours:
         assert ours.unwrap_packet_untrusted(packet) == b"\x08payload"
@@ -39,15 +41,15 @@ def test_only_the_same_label_and_key_unwrap_a_packet(theirs: Envelope, ours: Env
 
 
 def test_a_label_that_was_exchanged_on_the_way_is_noticed() -> None:
-    sealed = Envelope(label=b"prod", keyring=KEYRING).wrap_packet(b"payload")[6:]
+    sealed = GossipEnvelope(label=b"prod", keyring=KEYRING).wrap_packet(b"payload")[6:]
     with pytest.raises(BadPacket, match="this node does not use"):
-        Envelope(label=b"test", keyring=KEYRING).unwrap_packet_untrusted(b"\xf4\x04test" + sealed)
+        GossipEnvelope(label=b"test", keyring=KEYRING).unwrap_packet_untrusted(b"\xf4\x04test" + sealed)
 
 
 def test_any_label_is_accepted_while_labels_change() -> None:
-    envelope = Envelope(label=b"new", keyring=KEYRING, any_label=True)
+    envelope = GossipEnvelope(label=b"new", keyring=KEYRING, accepts_any_label=True)
     for other in (b"old", b"", b"new"):
-        packet = Envelope(label=other, keyring=KEYRING).wrap_packet(b"payload")
+        packet = GossipEnvelope(label=other, keyring=KEYRING).wrap_packet(b"payload")
         assert envelope.unwrap_packet_untrusted(packet) == b"payload"
 
 
@@ -55,12 +57,12 @@ def test_any_label_is_accepted_while_labels_change() -> None:
 def test_a_label_that_is_empty_or_cut_off_is_refused(packet: bytes) -> None:
     for label in (b"", b"prod"):
         with pytest.raises(BadPacket, match="empty or truncated"):
-            Envelope(label=label).unwrap_packet_untrusted(packet)
+            GossipEnvelope(label=label).unwrap_packet_untrusted(packet)
 
 
 def test_a_label_has_at_most_255_bytes() -> None:
     with pytest.raises(ValueError, match="label"):
-        Envelope(label=b"l" * 256)
+        GossipEnvelope(label=b"l" * 256)
 
 
 KEYS = [bytes([number]) * size for number, size in enumerate((16, 24, 32), start=1)]
@@ -69,20 +71,20 @@ KEYS = [bytes([number]) * size for number, size in enumerate((16, 24, 32), start
 @pytest.mark.parametrize("key", KEYS, ids=len)
 @pytest.mark.parametrize("text", [b"", b"text", bytes(100_000)], ids=len)
 def test_what_is_sealed_can_be_opened(key: bytes, text: bytes) -> None:
-    sealed = Keyring(key).seal(text, b"label")
-    assert len(sealed) == len(text) + OVERHEAD
+    sealed = Keyring(key).encrypt(text, b"label")
+    assert len(sealed) == len(text) + ENCRYPTION_OVERHEAD_BYTES
     assert sealed[0] == 1
-    assert Keyring(key).open_untrusted(sealed, b"label") == text
+    assert Keyring(key).decrypt_untrusted(sealed, b"label") == text
 
 
 def test_no_nonce_is_used_twice() -> None:
     keyring = Keyring(KEYS[0])
-    assert len({keyring.seal(b"", b"")[1:13] for _ in range(1000)}) == 1000
+    assert len({keyring.encrypt(b"", b"")[1:13] for _ in range(1000)}) == 1000
 
 
 def test_keys_are_changed_by_adding_the_new_one_moving_it_to_the_front_and_dropping_the_old_one() -> None:
     for old, new in [(KEYS[0], KEYS[1]), (None, KEYS[0])]:
-        stages = [Envelope(keyring=Keyring(*keys)) for keys in ((old,), (old, new), (new, old), (new,))]
+        stages = [GossipEnvelope(keyring=Keyring(*keys)) for keys in ((old,), (old, new), (new, old), (new,))]
         for one, another in [*pairwise(stages), *pairwise(reversed(stages))]:
             for text in (b"text", b"\0" * 40, b"\1" * 40):  # encrypted bytes may begin like these
                 assert another.unwrap_packet_untrusted(one.wrap_packet(text)) == text
@@ -92,25 +94,25 @@ def test_keys_are_changed_by_adding_the_new_one_moving_it_to_the_front_and_dropp
 
 @pytest.mark.parametrize("associated", [b"", b"label", b"\x0a\0\0\0\x21label"])
 def test_other_associated_bytes_do_not_open_it(associated: bytes) -> None:
-    sealed = Keyring(KEYS[0]).seal(b"text", b"other")
+    sealed = Keyring(KEYS[0]).encrypt(b"text", b"other")
     with pytest.raises(BadPacket, match="this node does not use"):
-        Keyring(KEYS[0]).open_untrusted(sealed, associated)
+        Keyring(KEYS[0]).decrypt_untrusted(sealed, associated)
 
 
 def test_any_changed_bit_is_noticed() -> None:
     keyring = Keyring(KEYS[0])
-    sealed = keyring.seal(b"text", b"")
+    sealed = keyring.encrypt(b"text", b"")
     for bit in range(len(sealed) * 8):
         changed = bytearray(sealed)
         changed[bit // 8] ^= 1 << bit % 8
         with pytest.raises(BadPacket, match="encrypted"):
-            keyring.open_untrusted(bytes(changed), b"")
+            keyring.decrypt_untrusted(bytes(changed), b"")
 
 
 @pytest.mark.parametrize("blob", [b"", b"\1", bytes(28), b"\2" + bytes(40), b"\x0c" + bytes(40)])
 def test_what_is_too_short_or_not_encrypted_is_refused(blob: bytes) -> None:
     with pytest.raises(BadPacket, match="encrypted"):
-        Keyring(KEYS[0]).open_untrusted(blob, b"")
+        Keyring(KEYS[0]).decrypt_untrusted(blob, b"")
 
 
 @pytest.mark.parametrize("key", [b"", b"secret"], ids=len)

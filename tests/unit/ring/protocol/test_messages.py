@@ -9,21 +9,21 @@ import msgpack
 import pytest
 
 from acme_manager.ring.protocol.messages import (
-    MAX_INFLATED,
-    MAX_MESSAGES,
+    MAX_DECOMPRESSED_BYTES,
+    MAX_MESSAGES_PER_PACKET,
     Ack,
-    Alive,
-    Dead,
+    AliveMessage,
+    DeadMessage,
     IndirectPing,
+    MessageType,
     Nack,
     Ping,
-    Suspect,
-    Type,
-    UnreadablePart,
+    SuspectMessage,
+    UnreadableCompoundPart,
     User,
-    compound,
-    encode,
-    parse_untrusted,
+    encode_compound_packet,
+    encode_message,
+    parse_packet_untrusted,
 )
 from acme_manager.ring.types import BadPacket
 from tests.data.vectors import PACKETS, Vector
@@ -33,20 +33,20 @@ VSN = bytes([1, 5, 2, 0, 0, 0])
 ALIVE: dict[str, Any] = {"Incarnation": 1, "Node": "n", "Addr": b"\x7f\0\0\1", "Port": 7946, "Meta": b"", "Vsn": VSN}
 
 
-def _raw(kind: Type, body: object, *, old: bool = True) -> bytes:
+def _raw(kind: MessageType, body: object, *, old: bool = True) -> bytes:
     packed: bytes = msgpack.packb(body, use_bin_type=not old)
     return bytes([kind]) + packed
 
 
-def _alive(**fields: object) -> Alive:
-    (message,) = parse_untrusted(_raw(Type.ALIVE, ALIVE | fields))
-    assert isinstance(message, Alive)
+def _alive(**fields: object) -> AliveMessage:
+    (message,) = parse_packet_untrusted(_raw(MessageType.ALIVE, ALIVE | fields))
+    assert isinstance(message, AliveMessage)
     return message
 
 
 def _by_hand(parts: Sequence[bytes]) -> bytes:
     lengths = b"".join(len(part).to_bytes(2) for part in parts)
-    return bytes([Type.COMPOUND, len(parts)]) + lengths + b"".join(parts)
+    return bytes([MessageType.COMPOUND, len(parts)]) + lengths + b"".join(parts)
 
 
 # --- what peers sent ---------------------------------------------------------------------------------------------
@@ -54,12 +54,12 @@ def _by_hand(parts: Sequence[bytes]) -> bytes:
 
 @pytest.mark.parametrize("vector", PACKETS, ids=lambda vector: vector.name)
 def test_a_packet_from_a_live_peer_says_what_it_said(vector: Vector) -> None:
-    assert parse_untrusted(vector.envelope.unwrap_packet_untrusted(vector.octets)) == vector.messages
+    assert parse_packet_untrusted(vector.envelope.unwrap_packet_untrusted(vector.octets)) == vector.messages
 
 
 @pytest.mark.parametrize("vector", PACKETS, ids=lambda vector: vector.name)
 def test_we_write_the_same_bytes_as_a_live_peer(vector: Vector) -> None:
-    ours = compound([encode(message) for message in vector.messages])
+    ours = encode_compound_packet([encode_message(message) for message in vector.messages])
     theirs = vector.envelope.unwrap_packet_untrusted(vector.octets)
     assert theirs in (ours, with_crc(ours))
 
@@ -68,16 +68,18 @@ def test_we_write_the_same_bytes_as_a_live_peer(vector: Vector) -> None:
 
 
 def test_unknown_fields_are_skipped_and_missing_ones_are_zero() -> None:
-    assert parse_untrusted(_raw(Type.ACK, {"SeqNo": 5, "New": {"a": [1, {}]}, 7: None})) == [Ack(sequence=5)]
-    assert parse_untrusted(_raw(Type.PING, {})) == [Ping(sequence=0)]
+    assert parse_packet_untrusted(_raw(MessageType.ACK, {"SeqNo": 5, "New": {"a": [1, {}]}, 7: None})) == [
+        Ack(sequence=5)
+    ]
+    assert parse_packet_untrusted(_raw(MessageType.PING, {})) == [Ping(sequence=0)]
 
 
 def test_bytes_after_a_message_are_ignored_as_peers_do() -> None:
-    assert parse_untrusted(encode(Nack(sequence=5)) + b"rest") == [Nack(sequence=5)]
+    assert parse_packet_untrusted(encode_message(Nack(sequence=5)) + b"rest") == [Nack(sequence=5)]
 
 
 def test_new_kinds_of_strings_nil_and_lists_of_numbers_are_read_too() -> None:
-    (message,) = parse_untrusted(_raw(Type.ALIVE, ALIVE | {"Meta": b"m"}, old=False))
+    (message,) = parse_packet_untrusted(_raw(MessageType.ALIVE, ALIVE | {"Meta": b"m"}, old=False))
     assert message == _alive(Meta=b"m")
     assert _alive(Meta=None) == _alive(Meta=b"")
     assert _alive(Vsn=list(VSN)).vsn == VSN
@@ -87,13 +89,13 @@ def test_new_kinds_of_strings_nil_and_lists_of_numbers_are_read_too() -> None:
     "packed", ["07", "cc07", "cd0007", "ce00000007", "cf0000000000000007", "d007", "d10007", "d200000007"]
 )
 def test_integers_of_any_width_are_read(packed: str) -> None:
-    assert parse_untrusted(bytes.fromhex("0b81a5") + b"SeqNo" + bytes.fromhex(packed)) == [Nack(sequence=7)]
+    assert parse_packet_untrusted(bytes.fromhex("0b81a5") + b"SeqNo" + bytes.fromhex(packed)) == [Nack(sequence=7)]
 
 
 @pytest.mark.parametrize("value", [-1, 2**32, 1.0, "1", True, [], {}])
 def test_a_sequence_that_is_no_32_bit_number_is_refused(value: object) -> None:
     with pytest.raises(BadPacket, match="SeqNo"):
-        parse_untrusted(_raw(Type.ACK, {"SeqNo": value}))
+        parse_packet_untrusted(_raw(MessageType.ACK, {"SeqNo": value}))
 
 
 @pytest.mark.parametrize(
@@ -122,27 +124,27 @@ def test_a_node_with_an_impossible_field_is_refused_by_the_fields_name(field: st
 def test_a_flag_may_be_a_number() -> None:
     fields = {"SeqNo": 1, "Target": b"\x7f\0\0\1", "Port": 0, "Node": "n"}
     expected = IndirectPing(sequence=1, target=("127.0.0.1", 0), node="n", nack=True)
-    assert parse_untrusted(_raw(Type.INDIRECT_PING, fields | {"Nack": 1})) == [expected]
+    assert parse_packet_untrusted(_raw(MessageType.INDIRECT_PING, fields | {"Nack": 1})) == [expected]
     with pytest.raises(BadPacket, match="Nack"):
-        parse_untrusted(_raw(Type.INDIRECT_PING, fields | {"Nack": 2}))
+        parse_packet_untrusted(_raw(MessageType.INDIRECT_PING, fields | {"Nack": 2}))
 
 
 def test_addresses_are_ipv4_also_when_dressed_as_ipv6_or_they_are_ipv6() -> None:
     assert _alive(Addr=b"\0" * 10 + b"\xff\xff\x0a\0\0\1").address == ("10.0.0.1", 7946)
     ipv6 = _alive(Addr=b"\x20\x01\x0d\xb8" + b"\0" * 11 + b"\1")
     assert ipv6.address == ("2001:db8::1", 7946)
-    assert parse_untrusted(encode(ipv6)) == [ipv6]
+    assert parse_packet_untrusted(encode_message(ipv6)) == [ipv6]
 
 
 def test_an_answer_goes_elsewhere_only_if_address_and_port_are_both_given() -> None:
     for fields in ({"SourceAddr": b"\x0a\0\0\1"}, {"SourcePort": 7946}):
-        assert parse_untrusted(_raw(Type.PING, {"SeqNo": 1} | fields)) == [Ping(sequence=1)]
+        assert parse_packet_untrusted(_raw(MessageType.PING, {"SeqNo": 1} | fields)) == [Ping(sequence=1)]
 
 
 def test_six_versions_are_written_or_nothing_and_longer_ones_are_cut() -> None:
     for vsn in (b"", VSN[:5], VSN + b"\0"):
         with pytest.raises(ValueError, match="instead of 6"):
-            encode(Alive(incarnation=1, node="n", address=("127.0.0.1", 1), vsn=vsn))
+            encode_message(AliveMessage(incarnation=1, node="n", address=("127.0.0.1", 1), vsn=vsn))
     assert _alive(Vsn=VSN + b"\7").vsn == VSN
 
 
@@ -151,54 +153,59 @@ def test_six_versions_are_written_or_nothing_and_longer_ones_are_cut() -> None:
     [
         Ack(sequence=2**32),
         Nack(sequence=-1),
-        Suspect(incarnation=1, node="", by="n"),
-        Dead(incarnation=1, node="n" * 256, by="n"),
-        Alive(incarnation=1, node="n", address=("localhost", 1), vsn=VSN),
-        Alive(incarnation=1, node="n", address=("127.0.0.1", 65536), vsn=VSN),
-        Alive(incarnation=1, node="n", address=("127.0.0.1", 1), meta=b"m" * 513, vsn=VSN),
+        SuspectMessage(incarnation=1, node="", by="n"),
+        DeadMessage(incarnation=1, node="n" * 256, by="n"),
+        AliveMessage(incarnation=1, node="n", address=("localhost", 1), vsn=VSN),
+        AliveMessage(incarnation=1, node="n", address=("127.0.0.1", 65536), vsn=VSN),
+        AliveMessage(incarnation=1, node="n", address=("127.0.0.1", 1), meta=b"m" * 513, vsn=VSN),
     ],
 )
-def test_what_a_peer_could_not_read_is_not_written(message: Alive | Ack | Nack | Suspect | Dead) -> None:
+def test_what_a_peer_could_not_read_is_not_written(
+    message: AliveMessage | Ack | Nack | SuspectMessage | DeadMessage,
+) -> None:
     with pytest.raises(ValueError, match=r"bytes|bits|address"):
-        encode(message)
+        encode_message(message)
 
 
 @pytest.mark.parametrize(
     "packet",
     [
         b"",
-        bytes([Type.ACK]),
-        bytes([Type.ACK, 0xC1]),
-        bytes([Type.ACK, 0x81]),
-        bytes([Type.ACK, 0x93, 1, 2, 3]),
-        bytes([Type.ACK, 0x81, 0x91, 1, 1]),  # a list as a key
-        bytes([Type.ACK, 0x81, 0xD6, 0xFF, 1]),  # a time that is cut off
-        bytes([Type.ACK]) + b"\x91" * 60_000,
-        bytes([Type.ACK]) + b"\xdd\xff\xff\xff\xff",
+        bytes([MessageType.ACK]),
+        bytes([MessageType.ACK, 0xC1]),
+        bytes([MessageType.ACK, 0x81]),
+        bytes([MessageType.ACK, 0x93, 1, 2, 3]),
+        bytes([MessageType.ACK, 0x81, 0x91, 1, 1]),  # a list as a key
+        bytes([MessageType.ACK, 0x81, 0xD6, 0xFF, 1]),  # a time that is cut off
+        bytes([MessageType.ACK]) + b"\x91" * 60_000,
+        bytes([MessageType.ACK]) + b"\xdd\xff\xff\xff\xff",
     ],
 )
 def test_what_is_no_msgpack_map_is_refused(packet: bytes) -> None:
     with pytest.raises(BadPacket, match=r"msgpack|too early|a message is missing"):
-        parse_untrusted(packet)
+        parse_packet_untrusted(packet)
 
 
-@pytest.mark.parametrize("kind", [Type.PUSH_PULL, Type.ENCRYPT, Type.CRC, Type.ERR, 14, 99, Type.LABEL, 255])
+@pytest.mark.parametrize(
+    "kind",
+    [MessageType.PUSH_PULL, MessageType.ENCRYPT, MessageType.CRC, MessageType.ERR, 14, 99, MessageType.LABEL, 255],
+)
 def test_types_that_are_unknown_or_belong_elsewhere_are_refused(kind: int) -> None:
     message = bytes([kind, 0x80])
-    first, second = parse_untrusted(_by_hand([message, b"\x08"]))
-    assert isinstance(first, UnreadablePart)
+    first, second = parse_packet_untrusted(_by_hand([message, b"\x08"]))
+    assert isinstance(first, UnreadableCompoundPart)
     assert str(kind) in first.reason
     assert second == User(b"")
     with pytest.raises(BadPacket, match=str(kind)):
-        parse_untrusted(compressed(message))
+        parse_packet_untrusted(compressed(message))
 
 
 def test_lists_that_announce_more_than_they_have_take_no_memory() -> None:
-    nested = bytes([Type.ACK]) + b"\xdd\x00\x00\xff\xff" * 500
+    nested = bytes([MessageType.ACK]) + b"\xdd\x00\x00\xff\xff" * 500
     tracemalloc.start()
     try:
         with pytest.raises(BadPacket):
-            parse_untrusted(nested)
+            parse_packet_untrusted(nested)
         assert tracemalloc.get_traced_memory()[1] < 1 << 20
     finally:
         tracemalloc.stop()
@@ -208,78 +215,83 @@ def test_lists_that_announce_more_than_they_have_take_no_memory() -> None:
 
 
 def test_one_message_is_a_packet_by_itself_and_the_longest_fit_beside_others() -> None:
-    assert compound([b"a"]) == b"a"
+    assert encode_compound_packet([b"a"]) == b"a"
     small, longest = b"\x08s", b"\x08" + bytes(65_534)
-    assert parse_untrusted(compound([longest, small])) == [User(bytes(65_534)), User(b"s")]
+    assert parse_packet_untrusted(encode_compound_packet([longest, small])) == [User(bytes(65_534)), User(b"s")]
 
 
 def test_a_checksum_is_checked_and_belongs_outermost() -> None:
-    packet = with_crc(encode(Nack(sequence=1)))
+    packet = with_crc(encode_message(Nack(sequence=1)))
     assert packet[1:5] == zlib.crc32(packet[5:]).to_bytes(4)
-    assert parse_untrusted(packet) == [Nack(sequence=1)]
+    assert parse_packet_untrusted(packet) == [Nack(sequence=1)]
     for bad in (packet[:-1] + b"\2", packet[:4], b"\x0c"):
         with pytest.raises(BadPacket, match="checksum"):
-            parse_untrusted(bad)
+            parse_packet_untrusted(bad)
     with pytest.raises(BadPacket, match="12"):
-        parse_untrusted(with_crc(packet))
+        parse_packet_untrusted(with_crc(packet))
 
 
 def test_compression_may_be_around_a_compound_inside_one_and_under_a_checksum() -> None:
     ack, nack = Ack(sequence=1, payload=b"p"), Nack(sequence=2)
-    pair = _by_hand([encode(ack), encode(nack)])
-    assert parse_untrusted(with_crc(compressed(pair))) == [ack, nack]
-    assert parse_untrusted(_by_hand([compressed(encode(ack)), pair])) == [ack, ack, nack]
+    pair = _by_hand([encode_message(ack), encode_message(nack)])
+    assert parse_packet_untrusted(with_crc(compressed(pair))) == [ack, nack]
+    assert parse_packet_untrusted(_by_hand([compressed(encode_message(ack)), pair])) == [ack, ack, nack]
 
 
 def test_an_algorithm_that_we_do_not_know_is_named() -> None:
     with pytest.raises(BadPacket, match="an unknown algorithm: 1"):
-        parse_untrusted(compressed(b"\x08", algorithm=1))
+        parse_packet_untrusted(compressed(b"\x08", algorithm=1))
 
 
 def test_a_compound_whose_lengths_do_not_add_up_is_refused_as_a_whole() -> None:
-    good = _by_hand([encode(Nack(sequence=1))] * 3)
+    good = _by_hand([encode_message(Nack(sequence=1))] * 3)
     for bad in (good[:-1], good + b"\0", good[:3], b"\x07", b"\x07\x03"):
         with pytest.raises(BadPacket, match="add up"):
-            parse_untrusted(bad)
+            parse_packet_untrusted(bad)
 
 
 def test_a_bad_part_does_not_cost_its_neighbours() -> None:
-    ack = encode(Ack(sequence=1))
-    odd = _raw(Type.ALIVE, ALIVE | {"Node": b"\xff"})
-    first, second, third, last = parse_untrusted(_by_hand([ack, odd, b"", ack]))
+    ack = encode_message(Ack(sequence=1))
+    odd = _raw(MessageType.ALIVE, ALIVE | {"Node": b"\xff"})
+    first, second, third, last = parse_packet_untrusted(_by_hand([ack, odd, b"", ack]))
     assert first == last == Ack(sequence=1)
-    assert second == UnreadablePart("Node is not UTF-8 text")
-    assert isinstance(third, UnreadablePart)
+    assert second == UnreadableCompoundPart("Node is not UTF-8 text")
+    assert isinstance(third, UnreadableCompoundPart)
 
 
 def test_layers_are_bounded() -> None:
-    packet = encode(Nack(sequence=1))
+    packet = encode_message(Nack(sequence=1))
     for _ in range(4):
         packet = _by_hand([packet])
-    assert parse_untrusted(packet) == [Nack(sequence=1)]
+    assert parse_packet_untrusted(packet) == [Nack(sequence=1)]
     for deeper in (_by_hand([packet]), compressed(packet)):
         with pytest.raises(BadPacket, match="too many layers"):
-            parse_untrusted(deeper)
+            parse_packet_untrusted(deeper)
 
 
 def test_messages_are_bounded() -> None:
     parts = [_by_hand([b"\x08"] * 255)] * 5
-    assert len(parse_untrusted(_by_hand([*parts[:4], b"\x08", b"\x08", b"\x08", b"\x08"]))) == MAX_MESSAGES
+    assert (
+        len(parse_packet_untrusted(_by_hand([*parts[:4], b"\x08", b"\x08", b"\x08", b"\x08"])))
+        == MAX_MESSAGES_PER_PACKET
+    )
     for excess in (_by_hand(parts), _by_hand([_by_hand([b""] * 255)] * 5)):
         with pytest.raises(BadPacket, match="more than 1024 messages"):
-            parse_untrusted(excess)
+            parse_packet_untrusted(excess)
 
 
 def test_all_that_is_compressed_in_a_packet_shares_one_bound() -> None:
-    half = compressed(b"\x08" + bytes(MAX_INFLATED // 2))
-    assert len(parse_untrusted(half)) == 1
-    messages = parse_untrusted(_by_hand([half, half, half]))
-    assert [type(message) for message in messages] == [User, UnreadablePart, UnreadablePart]
+    half = compressed(b"\x08" + bytes(MAX_DECOMPRESSED_BYTES // 2))
+    assert len(parse_packet_untrusted(half)) == 1
+    messages = parse_packet_untrusted(_by_hand([half, half, half]))
+    assert [type(message) for message in messages] == [User, UnreadableCompoundPart, UnreadableCompoundPart]
 
 
 def test_after_a_part_that_can_not_be_decompressed_no_other_is() -> None:
-    messages = parse_untrusted(_by_hand([wrapped(bomb(2 * MAX_INFLATED)), compressed(b"\x08u"), b"\x08v"]))
-    assert [type(message) for message in messages] == [UnreadablePart, UnreadablePart, User]
+    messages = parse_packet_untrusted(
+        _by_hand([wrapped(bomb(2 * MAX_DECOMPRESSED_BYTES)), compressed(b"\x08u"), b"\x08v"])
+    )
+    assert [type(message) for message in messages] == [UnreadableCompoundPart, UnreadableCompoundPart, User]
 
 
 def test_neither_contents_nor_payloads_are_shown() -> None:

@@ -7,22 +7,24 @@ import msgpack
 import pytest
 
 from acme_manager.ring.protocol import streams
-from acme_manager.ring.protocol.envelope import Envelope, Keyring
-from acme_manager.ring.protocol.messages import Ack, Err, Ping, PushNode, Type, User, encode
-from acme_manager.ring.protocol.streams import PushPull, StreamMessage, StreamReader, encode_stream
+from acme_manager.ring.protocol.envelope import GossipEnvelope, Keyring
+from acme_manager.ring.protocol.messages import Ack, Err, MessageType, Ping, PushPullNodeState, User, encode_message
+from acme_manager.ring.protocol.streams import PushPull, StreamMessage, StreamMessageParser, encode_stream_message
 from acme_manager.ring.types import BadPacket, MemberStatus
 from tests.data.vectors import STREAMS, Vector
 from tests.fuzz.compress import bomb, compressed, wrapped
 
 VSN = bytes([1, 5, 2, 0, 0, 0])
-PLAIN = Envelope()
-SEALED = Envelope(label=b"prod", keyring=Keyring(bytes(32)))
+PLAIN = GossipEnvelope()
+SEALED = GossipEnvelope(label=b"prod", keyring=Keyring(bytes(32)))
 MEGABYTE = 1 << 20
 
 
-def _node(number: int) -> PushNode:
+def _node(number: int) -> PushPullNodeState:
     address = (f"10.0.{number // 256}.{number % 256}", 7946)
-    return PushNode(incarnation=number, name=f"n{number}", address=address, vsn=VSN, status=MemberStatus(number % 4))
+    return PushPullNodeState(
+        incarnation=number, name=f"n{number}", address=address, vsn=VSN, status=MemberStatus(number % 4)
+    )
 
 
 MESSAGES: list[StreamMessage] = [
@@ -36,11 +38,11 @@ MESSAGES: list[StreamMessage] = [
 ]
 
 
-def _read(octets: bytes, envelope: Envelope = PLAIN, *, dialled: bool = True) -> StreamMessage | None:
-    return StreamReader(envelope, dialled=dialled).feed_untrusted(octets)
+def _read(octets: bytes, envelope: GossipEnvelope = PLAIN, *, dialled: bool = True) -> StreamMessage | None:
+    return StreamMessageParser(envelope, from_initiator=dialled).feed_untrusted(octets)
 
 
-def _packed(kind: Type, *parts: object) -> bytes:
+def _packed(kind: MessageType, *parts: object) -> bytes:
     packed = (part if isinstance(part, bytes) else msgpack.packb(part, use_bin_type=False) for part in parts)
     return bytes([kind]) + b"".join(packed)
 
@@ -51,7 +53,7 @@ def _packed(kind: Type, *parts: object) -> bytes:
 @pytest.mark.parametrize("vector", STREAMS, ids=lambda vector: vector.name)
 @pytest.mark.parametrize("size", [1, 7, 65_536])
 def test_a_stream_from_a_live_peer_says_what_it_said_however_it_is_cut(vector: Vector, size: int) -> None:
-    reader = StreamReader(vector.envelope, dialled=False)
+    reader = StreamMessageParser(vector.envelope, from_initiator=False)
     cuts = [vector.octets[at : at + size] for at in range(0, len(vector.octets), size)]
     answers = [reader.feed_untrusted(cut) for cut in cuts]
     assert answers == [*[None] * (len(cuts) - 1), *vector.messages]
@@ -61,8 +63,8 @@ def test_a_stream_from_a_live_peer_says_what_it_said_however_it_is_cut(vector: V
 def test_we_write_the_same_bytes_as_a_live_peer(vector: Vector) -> None:
     theirs, keyring = vector.octets, vector.envelope.keyring
     if keyring.encrypts:
-        theirs = keyring.open_untrusted(theirs[5:], theirs[:5] + vector.envelope.label)
-    ours = encode_stream(vector.messages[0])
+        theirs = keyring.decrypt_untrusted(theirs[5:], theirs[:5] + vector.envelope.label)
+    ours = encode_stream_message(vector.messages[0])
     assert theirs in (ours, compressed(ours))
 
 
@@ -70,24 +72,24 @@ def test_we_write_the_same_bytes_as_a_live_peer(vector: Vector) -> None:
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-@pytest.mark.parametrize("envelope", [PLAIN, Envelope(label=b"prod"), SEALED], ids=["plain", "label", "sealed"])
-def test_questions_and_answers_come_through(message: StreamMessage, envelope: Envelope) -> None:
-    plain = encode_stream(message)
-    server = StreamReader(envelope, dialled=True)
+@pytest.mark.parametrize("envelope", [PLAIN, GossipEnvelope(label=b"prod"), SEALED], ids=["plain", "label", "sealed"])
+def test_questions_and_answers_come_through(message: StreamMessage, envelope: GossipEnvelope) -> None:
+    plain = encode_stream_message(message)
+    server = StreamMessageParser(envelope, from_initiator=True)
     assert server.feed_untrusted(envelope.wrap_stream(plain)) == message
     answer = envelope.wrap_reply(plain, server.label)
     assert _read(answer, envelope, dialled=False) == message
 
 
 def test_what_comes_after_the_message_is_left_alone() -> None:
-    reader = StreamReader(PLAIN, dialled=True)
-    assert reader.feed_untrusted(encode(Ack(sequence=1)) + b"rest") == Ack(sequence=1)
+    reader = StreamMessageParser(PLAIN, from_initiator=True)
+    assert reader.feed_untrusted(encode_message(Ack(sequence=1)) + b"rest") == Ack(sequence=1)
     assert reader.feed_untrusted(b"more") == Ack(sequence=1)
 
 
 def test_an_incomplete_message_is_none_yet() -> None:
-    octets = SEALED.wrap_stream(encode_stream(MESSAGES[1]))
-    reader = StreamReader(SEALED, dialled=True)
+    octets = SEALED.wrap_stream(encode_stream_message(MESSAGES[1]))
+    reader = StreamMessageParser(SEALED, from_initiator=True)
     assert reader.feed_untrusted(octets[:-1]) is None
     assert reader.feed_untrusted(b"") is None
     assert reader.feed_untrusted(octets[-1:]) == MESSAGES[1]
@@ -95,41 +97,41 @@ def test_an_incomplete_message_is_none_yet() -> None:
 
 def test_compression_is_read_plain_and_under_encryption() -> None:
     for envelope in (PLAIN, SEALED):
-        assert _read(envelope.wrap_stream(compressed(encode_stream(MESSAGES[1]))), envelope) == MESSAGES[1]
+        assert _read(envelope.wrap_stream(compressed(encode_stream_message(MESSAGES[1]))), envelope) == MESSAGES[1]
 
 
 def test_a_node_that_can_not_be_read_is_left_out_and_counted() -> None:
     good, header = _node(1), {"Nodes": 2, "UserStateLen": 1, "Join": False}
     odd = {"Name": b"\xff", "Addr": b"\x7f\0\0\1", "Port": 1, "Vsn": VSN}
-    nodes = encode_stream(PushPull([good]))
-    octets = _packed(Type.PUSH_PULL, header, odd, nodes[nodes.index(b"\x87") :], b"s")
-    assert _read(octets) == PushPull([good], b"s", unreadable=1)
+    nodes = encode_stream_message(PushPull([good]))
+    octets = _packed(MessageType.PUSH_PULL, header, odd, nodes[nodes.index(b"\x87") :], b"s")
+    assert _read(octets) == PushPull([good], b"s", unreadable_count=1)
 
 
 # --- label and keys ----------------------------------------------------------------------------------------------
 
 
 def test_another_label_or_none_is_refused() -> None:
-    octets = encode_stream(Ack(sequence=1))
+    octets = encode_stream_message(Ack(sequence=1))
     for theirs, ours in ((b"test", b"prod"), (b"", b"prod"), (b"test", b"")):
         with pytest.raises(BadPacket, match="label"):
-            _read(Envelope(label=theirs).wrap_stream(octets), Envelope(label=ours))
+            _read(GossipEnvelope(label=theirs).wrap_stream(octets), GossipEnvelope(label=ours))
     with pytest.raises(BadPacket, match="empty"):
         _read(b"\xf4\0" + octets)
 
 
 def test_the_answer_is_sealed_for_the_label_of_the_question_while_labels_change() -> None:
-    old = Envelope(label=b"old", keyring=SEALED.keyring)
-    new = Envelope(label=b"new", keyring=SEALED.keyring, any_label=True)
-    server = StreamReader(new, dialled=True)
-    assert server.feed_untrusted(old.wrap_stream(encode(Ping(sequence=1)))) == Ping(sequence=1)
-    answer = new.wrap_reply(encode(Ack(sequence=1)), server.label)
+    old = GossipEnvelope(label=b"old", keyring=SEALED.keyring)
+    new = GossipEnvelope(label=b"new", keyring=SEALED.keyring, accepts_any_label=True)
+    server = StreamMessageParser(new, from_initiator=True)
+    assert server.feed_untrusted(old.wrap_stream(encode_message(Ping(sequence=1)))) == Ping(sequence=1)
+    answer = new.wrap_reply(encode_message(Ack(sequence=1)), server.label)
     assert _read(answer, old, dialled=False) == Ack(sequence=1)
 
 
 def test_encryption_on_one_side_only_is_called_by_its_name() -> None:
-    octets = encode_stream(Ack(sequence=1))
-    unlabelled = Envelope(keyring=SEALED.keyring)
+    octets = encode_stream_message(Ack(sequence=1))
+    unlabelled = GossipEnvelope(keyring=SEALED.keyring)
     with pytest.raises(BadPacket, match="this node does not use"):
         _read(unlabelled.wrap_stream(octets))
     with pytest.raises(BadPacket, match="has a key"):
@@ -137,10 +139,10 @@ def test_encryption_on_one_side_only_is_called_by_its_name() -> None:
 
 
 def test_the_header_before_sealed_bytes_is_authenticated() -> None:
-    octets = bytearray(Envelope(keyring=SEALED.keyring).wrap_stream(encode_stream(Ack(sequence=1))))
+    octets = bytearray(GossipEnvelope(keyring=SEALED.keyring).wrap_stream(encode_stream_message(Ack(sequence=1))))
     octets[4] -= 1
     with pytest.raises(BadPacket, match="this node does not use"):
-        _read(bytes(octets), Envelope(keyring=SEALED.keyring))
+        _read(bytes(octets), GossipEnvelope(keyring=SEALED.keyring))
 
 
 # --- bounds ------------------------------------------------------------------------------------------------------
@@ -149,10 +151,10 @@ def test_the_header_before_sealed_bytes_is_authenticated() -> None:
 @pytest.mark.parametrize(
     "octets",
     [
-        _packed(Type.PUSH_PULL, {"Nodes": 65_537, "UserStateLen": 0}),
-        _packed(Type.PUSH_PULL, {"Nodes": 0, "UserStateLen": (20 << 20) + 1}),
-        _packed(Type.USER, {"UserMsgLen": (20 << 20) + 1}),
-        _packed(Type.COMPRESS) + b"\x82\xa4Algo\0\xa3Buf\xdb\xff\xff\xff\xff",
+        _packed(MessageType.PUSH_PULL, {"Nodes": 65_537, "UserStateLen": 0}),
+        _packed(MessageType.PUSH_PULL, {"Nodes": 0, "UserStateLen": (20 << 20) + 1}),
+        _packed(MessageType.USER, {"UserMsgLen": (20 << 20) + 1}),
+        _packed(MessageType.COMPRESS) + b"\x82\xa4Algo\0\xa3Buf\xdb\xff\xff\xff\xff",
     ],
 )
 def test_a_length_beyond_the_limit_is_refused_before_the_bytes_come(octets: bytes) -> None:
@@ -162,20 +164,20 @@ def test_a_length_beyond_the_limit_is_refused_before_the_bytes_come(octets: byte
 
 def test_a_sealed_length_beyond_the_limit_is_refused_before_the_bytes_come() -> None:
     with pytest.raises(BadPacket, match="allowed"):
-        _read(bytes([Type.ENCRYPT]) + b"\x7f\xff\xff\xff", Envelope(keyring=SEALED.keyring))
+        _read(bytes([MessageType.ENCRYPT]) + b"\x7f\xff\xff\xff", GossipEnvelope(keyring=SEALED.keyring))
 
 
 @pytest.mark.parametrize(
     "octets",
     [
-        bytes([Type.COMPOUND, 0]),
-        bytes([Type.CRC, 0x80]),
-        bytes([Type.ALIVE, 0x80]),
+        bytes([MessageType.COMPOUND, 0]),
+        bytes([MessageType.CRC, 0x80]),
+        bytes([MessageType.ALIVE, 0x80]),
         bytes([200]),
         b"\0\xc1",
-        bytes([Type.PUSH_PULL]) + b"\x93\1\2\3",
-        _packed(Type.PUSH_PULL, {"Nodes": -1}),
-        _packed(Type.USER, {"UserMsgLen": 1.5}),
+        bytes([MessageType.PUSH_PULL]) + b"\x93\1\2\3",
+        _packed(MessageType.PUSH_PULL, {"Nodes": -1}),
+        _packed(MessageType.USER, {"UserMsgLen": 1.5}),
         compressed(b"\x02\x80", algorithm=1),
         compressed(compressed(b"\x02\x80")),
         compressed(b"\x02"),
@@ -191,39 +193,39 @@ def test_nonsense_is_refused(octets: bytes) -> None:
 
 
 def test_a_map_that_never_ends_is_refused_while_it_is_small() -> None:
-    reader = StreamReader(PLAIN, dialled=True)
+    reader = StreamMessageParser(PLAIN, from_initiator=True)
     assert reader.feed_untrusted(b"\x00\x8f\xda\xff\xff" + bytes(4091)) is None
     with pytest.raises(BadPacket, match="more than 4096 bytes"):
         reader.feed_untrusted(b"\0")
 
 
 def test_a_stream_that_is_longer_than_any_may_be_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(streams, "MAX_PLAIN", 10_000)
-    reader = StreamReader(PLAIN, dialled=True)
-    header = _packed(Type.USER, {"UserMsgLen": 20_000})
+    monkeypatch.setattr(streams, "MAX_PLAINTEXT_BYTES", 10_000)
+    reader = StreamMessageParser(PLAIN, from_initiator=True)
+    header = _packed(MessageType.USER, {"UserMsgLen": 20_000})
     with pytest.raises(BadPacket, match="exceeds the maximum length"):
         reader.feed_untrusted(header + bytes(30_000))
 
 
 def test_bombs_in_streams_take_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(streams, "MAX_PLAIN", 2 * MEGABYTE)
-    nodes = _packed(Type.PUSH_PULL, {"Nodes": 65_536}) + b"\x81\xa1x\0" * 65_000
-    lists = _packed(Type.USER) + b"\xdc\x00\x40" * 600_000
+    monkeypatch.setattr(streams, "MAX_PLAINTEXT_BYTES", 2 * MEGABYTE)
+    nodes = _packed(MessageType.PUSH_PULL, {"Nodes": 65_536}) + b"\x81\xa1x\0" * 65_000
+    lists = _packed(MessageType.USER) + b"\xdc\x00\x40" * 600_000
     for bad in (wrapped(bomb(64 * MEGABYTE)), compressed(lists), compressed(nodes)):
         tracemalloc.start()
         try:
             with pytest.raises(BadPacket):
-                StreamReader(PLAIN, dialled=True).feed_untrusted(bad)
+                StreamMessageParser(PLAIN, from_initiator=True).feed_untrusted(bad)
             assert tracemalloc.get_traced_memory()[1] < 20 * MEGABYTE
         finally:
             tracemalloc.stop()
 
 
 def test_a_reader_that_is_dropped_frees_its_bytes_at_once() -> None:
-    reader = StreamReader(PLAIN, dialled=True)
+    reader = StreamMessageParser(PLAIN, from_initiator=True)
     tracemalloc.start()
     try:
-        reader.feed_untrusted(_packed(Type.USER, {"UserMsgLen": 10 * MEGABYTE}) + bytes(9 * MEGABYTE))
+        reader.feed_untrusted(_packed(MessageType.USER, {"UserMsgLen": 10 * MEGABYTE}) + bytes(9 * MEGABYTE))
         assert tracemalloc.get_traced_memory()[0] > 9 * MEGABYTE
         del reader
         assert tracemalloc.get_traced_memory()[0] < MEGABYTE
@@ -232,8 +234,8 @@ def test_a_reader_that_is_dropped_frees_its_bytes_at_once() -> None:
 
 
 def test_large_states_are_read_in_time_that_is_proportional_to_them() -> None:
-    octets = encode_stream(PushPull([_node(number) for number in range(20_000)], bytes(10 * MEGABYTE)))
-    reader = StreamReader(PLAIN, dialled=True)
+    octets = encode_stream_message(PushPull([_node(number) for number in range(20_000)], bytes(10 * MEGABYTE)))
+    reader = StreamMessageParser(PLAIN, from_initiator=True)
     began = time.process_time()
     answers = [reader.feed_untrusted(octets[at : at + 65_536]) for at in range(0, len(octets), 65_536)]
     assert isinstance(answers[-1], PushPull)

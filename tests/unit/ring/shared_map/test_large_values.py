@@ -6,56 +6,64 @@ import itertools
 
 import pytest
 
-from acme_manager.ring.shared_map.entries import MAX_VALUE, Entry, Stamp
-from acme_manager.ring.shared_map.large_values import PartAssembler, join, orphans, parts_of, split
+from acme_manager.ring.shared_map.entries import MAX_VALUE_BYTES, SharedMapEntry, Stamp
+from acme_manager.ring.shared_map.large_values import (
+    LargeValueAssembler,
+    find_orphaned_part_keys,
+    join_value_parts,
+    list_part_keys,
+    split_large_value,
+)
 
 KEY = "certificate/alice/web"
 
 
-def written(value: bytes, start: int = 1) -> list[Entry]:
+def written(value: bytes, start: int = 1) -> list[SharedMapEntry]:
     """The entries of a write, in the order of a leader."""
-    raw, beside = split(KEY, value)
-    return [Entry(key, Stamp(1, start + n), part) for n, (key, part) in enumerate([*beside.items(), (KEY, raw)])]
+    raw, beside = split_large_value(KEY, value)
+    return [
+        SharedMapEntry(key, Stamp(1, start + n), part) for n, (key, part) in enumerate([*beside.items(), (KEY, raw)])
+    ]
 
 
-@pytest.mark.parametrize("size", [0, 1, MAX_VALUE, MAX_VALUE + 1, 5 * MAX_VALUE])
+@pytest.mark.parametrize("size", [0, 1, MAX_VALUE_BYTES, MAX_VALUE_BYTES + 1, 5 * MAX_VALUE_BYTES])
 def test_a_value_of_any_size_is_put_together_again(size: int) -> None:
     value = b"x" * size
     entries = {entry.key: entry.value for entry in written(value)}
-    assert len(entries) == 1 + (size > MAX_VALUE) * -(-size // MAX_VALUE)
+    assert len(entries) == 1 + (size > MAX_VALUE_BYTES) * -(-size // MAX_VALUE_BYTES)
     raw = entries[KEY]
     assert raw is not None
-    assert join(raw, entries.get) == value
+    assert join_value_parts(raw, entries.get) == value
 
 
 def test_in_whatever_order_the_parts_arrive_watchers_see_the_whole_value_once() -> None:
-    value = b"a" * MAX_VALUE + b"b" * MAX_VALUE + b"c"
+    value = b"a" * MAX_VALUE_BYTES + b"b" * MAX_VALUE_BYTES + b"c"
     for order in itertools.permutations(written(value)):
         copy: dict[str, bytes | None] = {}
-        arrivals, told = PartAssembler(copy.get), []
+        arrivals, told = LargeValueAssembler(copy.get), []
         for entry in order:
             copy[entry.key] = entry.value
-            told += arrivals.take([entry])
+            told += arrivals.assemble_changed_values([entry])
         assert told == [(KEY, value)]
 
 
 def test_a_value_that_is_replaced_before_it_was_complete_never_shows() -> None:
-    old, new = written(b"o" * MAX_VALUE * 2), written(b"n" * MAX_VALUE * 2, start=10)
+    old, new = written(b"o" * MAX_VALUE_BYTES * 2), written(b"n" * MAX_VALUE_BYTES * 2, start=10)
     copy: dict[str, bytes | None] = {}
-    arrivals, told = PartAssembler(copy.get), []
+    arrivals, told = LargeValueAssembler(copy.get), []
     for entry in [old[-1], old[0], new[-1], *new[:-1], old[1]]:
         copy[entry.key] = entry.value
-        told += arrivals.take([entry])
+        told += arrivals.assemble_changed_values([entry])
     assert told
-    assert {value for _, value in told} == {b"n" * MAX_VALUE * 2}
+    assert {value for _, value in told} == {b"n" * MAX_VALUE_BYTES * 2}
 
 
 def test_parts_without_a_value_are_found() -> None:
-    left, used = written(b"o" * MAX_VALUE * 2)[:-1], written(b"n" * MAX_VALUE * 2)
+    left, used = written(b"o" * MAX_VALUE_BYTES * 2)[:-1], written(b"n" * MAX_VALUE_BYTES * 2)
     items = [(entry.key, entry.value or b"") for entry in (*left, *used)]
-    assert orphans(items) == sorted(entry.key for entry in left)
+    assert find_orphaned_part_keys(items) == sorted(entry.key for entry in left)
 
 
 @pytest.mark.parametrize("raw", [b"\0parts ", b"\0parts x", b"\0parts x y", b"\0parts \xff 99999999999"])
 def test_a_header_that_nobody_wrote_has_no_parts(raw: bytes) -> None:
-    assert parts_of(raw) == []
+    assert list_part_keys(raw) == []

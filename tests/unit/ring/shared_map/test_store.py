@@ -12,25 +12,25 @@ from hypothesis import strategies as st
 
 from acme_manager.errors import NotLeader
 from acme_manager.ring.shared_map.entries import (
-    ENTRIES,
-    MAX_KEY,
-    MAX_MESSAGE,
-    MAX_VALUE,
-    SIZE,
-    ZERO,
-    Digest,
-    Entry,
+    BUCKET_SUMS_BYTES,
+    ENTRIES_DECODER,
+    MAX_KEY_BYTES,
+    MAX_MESSAGE_BYTES,
+    MAX_VALUE_BYTES,
+    ZERO_STAMP,
+    SharedMapDigest,
+    SharedMapEntry,
     Stamp,
-    bucket_of,
-    differing,
-    encode,
-    parse_untrusted,
+    encode_map_message,
+    find_differing_buckets,
+    hash_key_to_bucket,
+    parse_map_message_untrusted,
 )
-from acme_manager.ring.shared_map.store import TOMBSTONE_LIFE, ReplicatedMap
+from acme_manager.ring.shared_map.store import TOMBSTONE_TTL_SECONDS, ReplicatedMap
 from acme_manager.ring.types import BadPacket
 from tests.parts.copies import everything, filled, write
 
-DAY = TOMBSTONE_LIFE
+DAY = TOMBSTONE_TTL_SECONDS
 
 
 def test_what_is_written_is_read_until_it_is_removed() -> None:
@@ -60,7 +60,7 @@ def test_every_change_and_only_a_change_raises_the_version() -> None:
     copy = ReplicatedMap()
     entry = write(copy, "certificate/a", b"1")
     version = copy.version
-    assert copy.merge([entry], 0.0) == []
+    assert copy.merge_entries([entry], 0.0) == []
     assert copy.version == version
     write(copy, "certificate/a", None)
     assert copy.version > version
@@ -68,28 +68,30 @@ def test_every_change_and_only_a_change_raises_the_version() -> None:
 
 def test_a_leader_stamps_above_all_that_it_has_seen() -> None:
     copy = ReplicatedMap()
-    copy.merge([Entry("certificate/a", Stamp(3, 70), b""), Entry("member/n/url", Stamp(9, 900), b"")], 0.0)
-    assert copy.highest == Stamp(3, 70)
-    assert copy.next_stamp(3) == Stamp(3, 71)
-    assert copy.next_stamp(4) == Stamp(4, 71)
-    copy.adopt(Stamp(3, 80))
-    assert copy.next_stamp(4) == Stamp(4, 81)
+    copy.merge_entries(
+        [SharedMapEntry("certificate/a", Stamp(3, 70), b""), SharedMapEntry("member/n/url", Stamp(9, 900), b"")], 0.0
+    )
+    assert copy.highest_stamp == Stamp(3, 70)
+    assert copy.next_leader_stamp(3) == Stamp(3, 71)
+    assert copy.next_leader_stamp(4) == Stamp(4, 71)
+    copy.adopt_horizon(Stamp(3, 80))
+    assert copy.next_leader_stamp(4) == Stamp(4, 81)
 
 
 def test_a_leader_whose_term_is_over_can_not_stamp() -> None:
     copy = ReplicatedMap()
     write(copy, "certificate/a", b"", term=3)
     with pytest.raises(NotLeader, match=r"no longer the leader: .*election term 3, was 2"):
-        copy.next_stamp(2)
+        copy.next_leader_stamp(2)
 
 
 def test_a_member_stamps_above_its_earlier_lives() -> None:
     copy, key = ReplicatedMap(), "member/n/url"
-    assert copy.next_fact_stamp(key, 5) == Stamp(5, 1)
+    assert copy.next_member_stamp(key, 5) == Stamp(5, 1)
     copy.put(key, b"1", Stamp(5, 1), 0.0)
-    assert copy.next_fact_stamp(key, 5) == Stamp(5, 2)
-    assert copy.next_fact_stamp(key, 6) == Stamp(6, 1)
-    assert copy.next_fact_stamp(key, 4) == Stamp(5, 2)
+    assert copy.next_member_stamp(key, 5) == Stamp(5, 2)
+    assert copy.next_member_stamp(key, 6) == Stamp(6, 1)
+    assert copy.next_member_stamp(key, 4) == Stamp(5, 2)
 
 
 def test_a_write_that_would_lose_is_a_mistake() -> None:
@@ -106,8 +108,8 @@ def test_a_deletion_of_something_unknown_keeps_it_out_when_it_comes_late() -> No
     here, there = ReplicatedMap(), ReplicatedMap()
     late = write(there, "certificate/a", b"1")
     deletion = write(there, "certificate/a", None)
-    assert here.merge([deletion], 0.0) == [deletion]
-    assert here.merge([late], 1.0) == []
+    assert here.merge_entries([deletion], 0.0) == [deletion]
+    assert here.merge_entries([late], 1.0) == []
     assert here.get("certificate/a") is None
 
 
@@ -115,10 +117,10 @@ def test_a_deletion_of_something_unknown_keeps_it_out_when_it_comes_late() -> No
     ("winner", "loser"), [(None, b"z"), (b"b", b"a"), (b"aa", b"a")], ids=["deletion", "larger", "longer"]
 )
 def test_when_a_stamp_was_given_twice_all_decide_alike(winner: bytes | None, loser: bytes | None) -> None:
-    pair = [Entry("certificate/a", Stamp(1, 1), value) for value in (winner, loser)]
+    pair = [SharedMapEntry("certificate/a", Stamp(1, 1), value) for value in (winner, loser)]
     for order in (pair, pair[::-1]):
         copy = ReplicatedMap()
-        copy.merge(order, 0.0)
+        copy.merge_entries(order, 0.0)
         assert everything(copy) == pair[:1]
 
 
@@ -135,85 +137,87 @@ def _with_deletions(*times: float) -> ReplicatedMap:
 
 def test_a_leader_forgets_deletions_when_they_are_a_day_old() -> None:
     copy = _with_deletions(0.0, 60.0)
-    assert copy.expire(DAY - 1, leading=True) == 0
-    assert copy.expire(DAY, leading=True) == 1
+    assert copy.purge_expired_tombstones(DAY - 1, is_reconciled_leader=True) == 0
+    assert copy.purge_expired_tombstones(DAY, is_reconciled_leader=True) == 1
     assert len(copy) == 1
     assert copy.horizon == Stamp(1, 2)
-    assert copy.expire(DAY + 60, leading=True) == 1
+    assert copy.purge_expired_tombstones(DAY + 60, is_reconciled_leader=True) == 1
     assert (len(copy), copy.horizon) == (0, Stamp(1, 4))
 
 
 def test_nobody_else_forgets_a_deletion_of_the_leader() -> None:
     copy = _with_deletions(0.0)
-    assert copy.expire(30 * DAY, leading=False) == 0
-    assert (len(copy), copy.horizon) == (1, ZERO)
+    assert copy.purge_expired_tombstones(30 * DAY, is_reconciled_leader=False) == 0
+    assert (len(copy), copy.horizon) == (1, ZERO_STAMP)
 
 
 def test_one_round_of_forgetting_is_bounded() -> None:
     copy = _with_deletions(*[0.0] * 10)
-    assert [copy.expire(DAY, leading=True, limit=4) for _ in range(4)] == [4, 4, 2, 0]
+    assert [copy.purge_expired_tombstones(DAY, is_reconciled_leader=True, limit=4) for _ in range(4)] == [4, 4, 2, 0]
 
 
 def test_the_horizon_does_not_pass_a_deletion_that_came_late() -> None:
     author = _with_deletions(0.0, 0.0)
     first, second = sorted(everything(author), key=lambda entry: entry.stamp)
     copy = ReplicatedMap()
-    copy.merge([second], 0.0)
-    copy.merge([first], 60.0)
-    assert copy.expire(DAY, leading=True) == 0
-    assert copy.expire(DAY + 60, leading=True) == 2
+    copy.merge_entries([second], 0.0)
+    copy.merge_entries([first], 60.0)
+    assert copy.purge_expired_tombstones(DAY, is_reconciled_leader=True) == 0
+    assert copy.purge_expired_tombstones(DAY + 60, is_reconciled_leader=True) == 2
 
 
 def test_writing_a_deleted_key_again_ends_its_tombstone() -> None:
     copy = _with_deletions(0.0)
     write(copy, "certificate/0", b"2", now=10.0)
-    assert copy.expire(DAY, leading=True) == 0
+    assert copy.purge_expired_tombstones(DAY, is_reconciled_leader=True) == 0
     write(copy, "certificate/0", None, now=20.0)
-    assert copy.expire(DAY + 10, leading=True) == 0
-    assert copy.expire(DAY + 20, leading=True) == 1
+    assert copy.purge_expired_tombstones(DAY + 10, is_reconciled_leader=True) == 0
+    assert copy.purge_expired_tombstones(DAY + 20, is_reconciled_leader=True) == 1
 
 
 def test_below_the_horizon_an_unknown_entry_is_believed_only_from_a_node_that_has_it_too() -> None:
     copy = _with_deletions(0.0)
-    copy.expire(DAY, leading=True)
-    old = Entry("certificate/x", Stamp(1, 1), b"old")
-    assert copy.merge([old], DAY) == []
-    assert copy.merge([old], DAY, Stamp(1, 1)) == []
-    assert copy.merge([old], DAY, copy.horizon) == [old]
-    new = Entry("certificate/y", Stamp(1, 3), b"new")
-    assert copy.merge([new], DAY) == [new]
+    copy.purge_expired_tombstones(DAY, is_reconciled_leader=True)
+    old = SharedMapEntry("certificate/x", Stamp(1, 1), b"old")
+    assert copy.merge_entries([old], DAY) == []
+    assert copy.merge_entries([old], DAY, Stamp(1, 1)) == []
+    assert copy.merge_entries([old], DAY, copy.horizon) == [old]
+    new = SharedMapEntry("certificate/y", Stamp(1, 3), b"new")
+    assert copy.merge_entries([new], DAY) == [new]
 
 
 def test_below_the_horizon_a_known_entry_is_still_replaced_by_a_newer_one() -> None:
     copy = ReplicatedMap()
-    copy.merge([Entry("certificate/a", Stamp(1, 1), b"1")], 0.0)
-    copy.adopt(Stamp(1, 9))
-    deletion = Entry("certificate/a", Stamp(1, 5), None)
-    assert copy.merge([deletion], 0.0) == [deletion]
-    assert copy.expire(DAY, leading=True) == 0, "to forget it alone would tell it from the other copies"
+    copy.merge_entries([SharedMapEntry("certificate/a", Stamp(1, 1), b"1")], 0.0)
+    copy.adopt_horizon(Stamp(1, 9))
+    deletion = SharedMapEntry("certificate/a", Stamp(1, 5), None)
+    assert copy.merge_entries([deletion], 0.0) == [deletion]
+    assert copy.purge_expired_tombstones(DAY, is_reconciled_leader=True) == 0, (
+        "to forget it alone would tell it from the other copies"
+    )
 
 
 def test_deletions_of_facts_are_forgotten_by_each_node_and_change_no_digest() -> None:
     copy, key = ReplicatedMap(), "member/n/url"
-    empty = copy.root()
+    empty = copy.compute_root_hash()
     copy.put(key, b"1", Stamp(1, 1), 0.0)
-    assert copy.root() != empty
-    copy.put(key, None, copy.next_fact_stamp(key, 0), 0.0)
-    assert copy.root() == empty
-    assert copy.merge([Entry(key, Stamp(1, 1), b"1")], 0.0) == []
-    assert copy.expire(DAY - 1, leading=False) == 0
-    assert copy.expire(DAY, leading=False) == 1
-    assert (len(copy), copy.horizon) == (0, ZERO)
+    assert copy.compute_root_hash() != empty
+    copy.put(key, None, copy.next_member_stamp(key, 0), 0.0)
+    assert copy.compute_root_hash() == empty
+    assert copy.merge_entries([SharedMapEntry(key, Stamp(1, 1), b"1")], 0.0) == []
+    assert copy.purge_expired_tombstones(DAY - 1, is_reconciled_leader=False) == 0
+    assert copy.purge_expired_tombstones(DAY, is_reconciled_leader=False) == 1
+    assert (len(copy), copy.horizon) == (0, ZERO_STAMP)
 
 
 def test_what_is_dropped_leaves_no_trace_and_watchers_hear_of_it() -> None:
     copy = ReplicatedMap()
-    empty = copy.root()
+    empty = copy.compute_root_hash()
     live = write(copy, "certificate/a", b"1")
     deletion = write(copy, "certificate/b", None)
-    assert copy.drop([live, deletion]) == [Entry("certificate/a", live.stamp, None)]
-    assert copy.drop([live]) == []
-    assert (len(copy), copy.root()) == (0, empty)
+    assert copy.purge_entries([live, deletion]) == [SharedMapEntry("certificate/a", live.stamp, None)]
+    assert copy.purge_entries([live]) == []
+    assert (len(copy), copy.compute_root_hash()) == (0, empty)
 
 
 def test_the_sizes_by_kind_are_those_of_what_is_there() -> None:
@@ -223,12 +227,12 @@ def test_the_sizes_by_kind_are_those_of_what_is_there() -> None:
         write(copy, key, b"2")
     write(copy, "certificate/b", None)
     write(copy, "token/never", None)
-    assert (+copy.sizes, +copy.deleted) == (
+    assert (+copy.value_counts, +copy.tombstone_counts) == (
         {"certificate": 1, "token": 1, "complete": 1},
         {"certificate": 1, "token": 1},
     )
-    copy.expire(DAY, leading=True)
-    assert +copy.deleted == {}
+    copy.purge_expired_tombstones(DAY, is_reconciled_leader=True)
+    assert +copy.tombstone_counts == {}
 
 
 def test_twenty_thousand_certificates_take_well_under_sixty_megabytes() -> None:
@@ -244,27 +248,30 @@ def test_twenty_thousand_certificates_take_well_under_sixty_megabytes() -> None:
 
 _texts = st.text(st.characters(codec="utf-8"), min_size=1, max_size=20)
 _stamps = st.builds(Stamp, st.integers(0, 2**53 - 1), st.integers(0, 2**53 - 1))
-_entries = st.builds(Entry, _texts, _stamps, st.none() | st.binary(max_size=300))
+_entries = st.builds(SharedMapEntry, _texts, _stamps, st.none() | st.binary(max_size=300))
 
 
 @given(st.lists(_entries, max_size=30))
-def test_entries_are_read_back_as_they_were(entries: list[Entry]) -> None:
-    assert parse_untrusted(ENTRIES, encode(entries)) == entries
+def test_entries_are_read_back_as_they_were(entries: list[SharedMapEntry]) -> None:
+    assert parse_map_message_untrusted(ENTRIES_DECODER, encode_map_message(entries)) == entries
 
 
 @given(_entries)
-def test_the_size_of_an_entry_is_never_less_than_what_it_takes(entry: Entry) -> None:
-    assert len(msgspec.msgpack.encode(entry)) <= entry.size
+def test_the_size_of_an_entry_is_never_less_than_what_it_takes(entry: SharedMapEntry) -> None:
+    assert len(msgspec.msgpack.encode(entry)) <= entry.max_encoded_bytes
 
 
 def test_a_deletion_is_told_from_an_empty_value() -> None:
-    entries = [Entry("certificate/a", Stamp(1, 2), None), Entry("certificate/b", Stamp(1, 3), b"")]
-    assert [entry.value for entry in parse_untrusted(ENTRIES, encode(entries))] == [None, b""]
+    entries = [SharedMapEntry("certificate/a", Stamp(1, 2), None), SharedMapEntry("certificate/b", Stamp(1, 3), b"")]
+    assert [entry.value for entry in parse_map_message_untrusted(ENTRIES_DECODER, encode_map_message(entries))] == [
+        None,
+        b"",
+    ]
 
 
 def test_an_entry_of_a_later_version_may_have_more_fields() -> None:
     body = msgspec.msgpack.encode([["certificate/a", [1, 2, "more"], b"x", "more"]])
-    assert parse_untrusted(ENTRIES, body) == [Entry("certificate/a", Stamp(1, 2), b"x")]
+    assert parse_map_message_untrusted(ENTRIES_DECODER, body) == [SharedMapEntry("certificate/a", Stamp(1, 2), b"x")]
 
 
 def _body(key: object = "certificate/a", stamp: object = (1, 2), value: object = b"x") -> bytes:
@@ -284,26 +291,26 @@ def _body(key: object = "certificate/a", stamp: object = (1, 2), value: object =
         msgspec.msgpack.encode([["certificate/a", [1, 2]]]),
         _body(key=""),
         _body(key=b"certificate/a"),
-        _body(key="k" * (MAX_KEY + 1)),
-        _body(key="é" * (MAX_KEY // 2 + 1)),
+        _body(key="k" * (MAX_KEY_BYTES + 1)),
+        _body(key="é" * (MAX_KEY_BYTES // 2 + 1)),
         _body(stamp=(-1, 2)),
         _body(stamp=(1, 2**53)),
         _body(stamp=(1,)),
         _body(stamp=("1", 2)),
         _body(value="text"),
-        _body(value=b"x" * (MAX_VALUE + 1)),
+        _body(value=b"x" * (MAX_VALUE_BYTES + 1)),
         b"\x91\x93\xa3\xed\xa0\x80\x92\x01\x02\xc0",
-        b"\x90" + b" " * MAX_MESSAGE,
+        b"\x90" + b" " * MAX_MESSAGE_BYTES,
     ],
 )
 def test_what_is_not_a_list_of_entries_is_refused(body: bytes) -> None:
     with pytest.raises(BadPacket, match="not about the shared map"):
-        parse_untrusted(ENTRIES, body)
+        parse_map_message_untrusted(ENTRIES_DECODER, body)
 
 
 def test_the_largest_entry_that_may_be_passes() -> None:
-    largest = Entry("é" * (MAX_KEY // 2), Stamp(2**53 - 1, 2**53 - 1), b"x" * MAX_VALUE)
-    assert parse_untrusted(ENTRIES, encode([largest])) == [largest]
+    largest = SharedMapEntry("é" * (MAX_KEY_BYTES // 2), Stamp(2**53 - 1, 2**53 - 1), b"x" * MAX_VALUE_BYTES)
+    assert parse_map_message_untrusted(ENTRIES_DECODER, encode_map_message([largest])) == [largest]
 
 
 @pytest.mark.parametrize(
@@ -311,73 +318,75 @@ def test_the_largest_entry_that_may_be_passes() -> None:
 )
 def test_no_entry_can_be_made_that_others_would_refuse(key: str, value: bytes | None) -> None:
     with pytest.raises(ValueError, match=r"bytes|surrogates"):
-        Entry(key, Stamp(1, 1), value)
+        SharedMapEntry(key, Stamp(1, 1), value)
 
 
 @given(st.lists(_entries, max_size=3), st.data())
-def test_a_damaged_packet_is_read_or_refused_and_nothing_else(entries: list[Entry], data: st.DataObject) -> None:
+def test_a_damaged_packet_is_read_or_refused_and_nothing_else(
+    entries: list[SharedMapEntry], data: st.DataObject
+) -> None:
     body = bytearray(msgspec.msgpack.encode(entries))
     for _ in range(data.draw(st.integers(1, 4))):
         at = data.draw(st.integers(0, len(body) - 1))
         body[at] = data.draw(st.integers(0, 255))
     with suppress(BadPacket):
-        parse_untrusted(ENTRIES, bytes(body))
+        parse_map_message_untrusted(ENTRIES_DECODER, bytes(body))
 
 
-_ENTRY = Entry("certificate/a", Stamp(1, 2), b"value")
+_ENTRY = SharedMapEntry("certificate/a", Stamp(1, 2), b"value")
 
 
-def _digest(*entries: Entry) -> Digest:
-    digest = Digest()
+def _digest(*entries: SharedMapEntry) -> SharedMapDigest:
+    digest = SharedMapDigest()
     for entry in entries:
         digest.add(entry)
     return digest
 
 
 def test_the_order_of_changes_does_not_matter() -> None:
-    others = [Entry(f"token/{number}", Stamp(1, number), b"") for number in range(600)]
+    others = [SharedMapEntry(f"token/{number}", Stamp(1, number), b"") for number in range(600)]
     digest = _digest(*others[::-1], _ENTRY)
     for entry in others:
         digest.discard(entry)
-    assert digest.buckets() == _digest(_ENTRY).buckets()
-    assert digest.root(ZERO) == _digest(_ENTRY).root(ZERO)
+    assert digest.encode_bucket_sums() == _digest(_ENTRY).encode_bucket_sums()
+    assert digest.compute_root_hash(ZERO_STAMP) == _digest(_ENTRY).compute_root_hash(ZERO_STAMP)
 
 
 @pytest.mark.parametrize(
     "other",
     [
-        Entry("certificate/b", Stamp(1, 2), b"value"),
-        Entry("certificate/a", Stamp(1, 3), b"value"),
-        Entry("certificate/a", Stamp(2, 1), b"value"),
-        Entry("certificate/a", Stamp(1, 2), b"other"),
-        Entry("certificate/a", Stamp(1, 2), b""),
-        Entry("certificate/a", Stamp(1, 2), None),
+        SharedMapEntry("certificate/b", Stamp(1, 2), b"value"),
+        SharedMapEntry("certificate/a", Stamp(1, 3), b"value"),
+        SharedMapEntry("certificate/a", Stamp(2, 1), b"value"),
+        SharedMapEntry("certificate/a", Stamp(1, 2), b"other"),
+        SharedMapEntry("certificate/a", Stamp(1, 2), b""),
+        SharedMapEntry("certificate/a", Stamp(1, 2), None),
     ],
 )
-def test_any_other_entry_has_another_digest(other: Entry) -> None:
-    assert _digest(other).root(ZERO) != _digest(_ENTRY).root(ZERO)
+def test_any_other_entry_has_another_digest(other: SharedMapEntry) -> None:
+    assert _digest(other).compute_root_hash(ZERO_STAMP) != _digest(_ENTRY).compute_root_hash(ZERO_STAMP)
 
 
 def test_another_horizon_makes_another_root() -> None:
-    assert _digest(_ENTRY).root(ZERO) != _digest(_ENTRY).root(Stamp(0, 1))
+    assert _digest(_ENTRY).compute_root_hash(ZERO_STAMP) != _digest(_ENTRY).compute_root_hash(Stamp(0, 1))
 
 
 def test_the_difference_names_the_bucket_and_says_who_has_nothing_there() -> None:
-    full, empty = _digest(_ENTRY).buckets(), _digest().buckets()
-    assert len(full) == SIZE
-    assert list(differing(full, full)) == []
-    assert list(differing(full, empty)) == [(bucket_of(_ENTRY.key), True)]
-    assert list(differing(empty, full)) == [(bucket_of(_ENTRY.key), False)]
+    full, empty = _digest(_ENTRY).encode_bucket_sums(), _digest().encode_bucket_sums()
+    assert len(full) == BUCKET_SUMS_BYTES
+    assert list(find_differing_buckets(full, full)) == []
+    assert list(find_differing_buckets(full, empty)) == [(hash_key_to_bucket(_ENTRY.key), True)]
+    assert list(find_differing_buckets(empty, full)) == [(hash_key_to_bucket(_ENTRY.key), False)]
 
 
 def test_the_digest_is_part_of_the_protocol_between_versions() -> None:
-    assert bucket_of("certificate/a") == 133
-    assert _digest(_ENTRY).root(ZERO).hex() == "b06016142ac14b58"
+    assert hash_key_to_bucket("certificate/a") == 133
+    assert _digest(_ENTRY).compute_root_hash(ZERO_STAMP).hex() == "b06016142ac14b58"
 
 
 def test_keys_spread_over_the_buckets() -> None:
     counts = [0] * 256
     for number in range(20_000):
-        counts[bucket_of(f"certificate/letsencrypt/team/host-{number:05}.example.com")] += 1
+        counts[hash_key_to_bucket(f"certificate/letsencrypt/team/host-{number:05}.example.com")] += 1
     assert max(counts) < 3 * 20_000 / 256
     assert min(counts) > 0

@@ -11,8 +11,8 @@ import trio
 from structlog.testing import capture_logs
 
 from acme_manager.errors import Conflict, NoQuorum, StorageUnavailable, WrongStorage
-from acme_manager.ring.election.fence import Fence
-from acme_manager.ring.fence_store import Written
+from acme_manager.ring.election.fence import FenceRecord
+from acme_manager.ring.fence_store import FenceWriteOutcome
 from acme_manager.ring.storage_guard.identity import StorageIdentity
 from tests.fakes.fences import MemoryFence
 from tests.unit.ring.world import World, restart, until, virtually
@@ -34,7 +34,7 @@ def restore(fences: MemoryFence, old: MemoryFence) -> None:
 
 async def change_something(world: World) -> None:
     leader = await world.agreed()
-    leader.ring.storage.wrote("a", present)
+    leader.ring.storage.record_write("a", present)
     await trio.sleep(3)
 
 
@@ -49,13 +49,13 @@ class Standby(MemoryFence):
         super().__init__(place=active.place)
         self._active = active
 
-    async def read(self) -> tuple[Fence | None, int]:
+    async def read(self) -> tuple[FenceRecord | None, int]:
         restore(self, self._active)
         return await super().read()
 
 
 def troubles(world: World) -> dict[str, str]:
-    return {name: str(node.ring.storage.trouble or "") for name, node in world.nodes.items()}
+    return {name: str(node.ring.storage.error or "") for name, node in world.nodes.items()}
 
 
 def test_a_node_that_has_tokens_elsewhere_in_the_same_storage_never_leads() -> None:
@@ -65,12 +65,12 @@ def test_a_node_that_has_tokens_elsewhere_in_the_same_storage_never_leads() -> N
         elsewhere = copy.copy(world.fences)
         elsewhere.tokens = "token"
         node = await restart(world, world.followers()[0], elsewhere)
-        await until(lambda: node.ring.storage.trouble, NOTICED)
-        assert "storage.vault.token_prefix" in str(node.ring.storage.trouble)
+        await until(lambda: node.ring.storage.error, NOTICED)
+        assert "storage.vault.token_prefix" in str(node.ring.storage.error)
         for other in [one for one in world.nodes.values() if one is not node]:
             world.kill(other)
         await trio.sleep(300)
-        assert not node.ring.leads()
+        assert not node.ring.is_leader()
 
     virtually(story)
 
@@ -101,21 +101,21 @@ def test_nodes_restarted_one_by_one_with_another_storage_change_nothing_until_to
             assert restarted.ring.get("certificate/a") == b"1"
         await trio.sleep(30)
         assert (other.version, other.identity_version) == before
-        assert not any(node.ring.leader() for node in world.nodes.values())
+        assert not any(node.ring.get_leader_name() for node in world.nodes.values())
         for said in troubles(world).values():
             assert "the new one" not in said
             assert "memory" not in said  # everybody may read it
             assert f"the cluster's (identity {world.fences.identity.id})" in said
 
-        await restarted.ring.storage.accept()
+        await restarted.ring.storage.adopt_storage()
         new = await world.agreed(within=30)
         await until(lambda: other.identity and other.identity.id != world.fences.identity.id, SOON)
         new.ring.put("certificate/a", b"2")  # also where the terms of the new storage are lower
         await until(lambda: not any(troubles(world).values()), NOTICED)
         await until(lambda: all(node.ring.get("certificate/a") == b"2" for node in world.nodes.values()), SOON)
-        await until(lambda: len(new.ring.statistics()["voters"]) == 3, SOON)
+        await until(lambda: len(new.ring.get_statistics()["voters"]) == 3, SOON)
         late = await restart(world, world.followers()[0], world.fences)
-        await until(lambda: late.ring.storage.trouble, NOTICED)  # the old one is no longer the cluster's
+        await until(lambda: late.ring.storage.error, NOTICED)  # the old one is no longer the cluster's
 
     virtually(story)
 
@@ -124,20 +124,20 @@ def test_nodes_of_another_cluster_come_back_and_go_without_a_vote() -> None:
     async def story(world: World) -> None:
         nodes, other = await world.cluster(), MemoryFence(delay=0.01)
         other.identity, other.identity_version = StorageIdentity(id="lost"), 7
-        other.fence, other.version = Fence(term=9, holder="n4", voters=("n4", "n5", "n6")), 40
+        other.fence, other.version = FenceRecord(term=9, holder="n4", voters=("n4", "n5", "n6")), 40
         strangers = [await world.start(number, fences=other) for number in (4, 5, 6)]
         leader = await world.agreed(*nodes)
-        term = leader.ring.election.term()
-        await until(lambda: all(node.ring.storage.trouble for node in strangers), NOTICED)
+        term = leader.ring.election.leader_term()
+        await until(lambda: all(node.ring.storage.error for node in strangers), NOTICED)
         await trio.sleep(SOON)
-        told = {member["name"]: member for member in leader.ring.members()}
+        told = {member["name"]: member for member in leader.ring.describe_members()}
         assert ["trouble" in told[node.name] for node in strangers] == [True] * 3
         for node in strangers:
             world.kill(node)
         await trio.sleep(SOON)
-        assert leader.ring.election.term() == term
+        assert leader.ring.election.leader_term() == term
         assert {name for fence in world.fences.history for name in fence.voters} == {node.name for node in nodes}
-        await until(lambda: not any("trouble" in member for member in leader.ring.members()), NOTICED)
+        await until(lambda: not any("trouble" in member for member in leader.ring.describe_members()), NOTICED)
 
     virtually(story)
 
@@ -150,13 +150,13 @@ def test_another_storage_is_accepted_after_the_last_node_with_the_old_one_was_st
             if node is not leader:
                 restarted = await restart(world, node, other)
                 await until(lambda restarted=restarted: restarted.ring.storage.trouble, NOTICED)
-        await until(lambda: leader.ring.statistics()["voters"] == [leader.name], SOON)
+        await until(lambda: leader.ring.get_statistics()["voters"] == [leader.name], SOON)
         leader.stop.set()
         await leader.ended.wait()
         del world.nodes[leader.name]
-        await until(lambda: restarted.ring.leader() is None, SOON)
-        await restarted.ring.storage.accept()
-        await until(lambda: not any(troubles(world).values()) and len(restarted.ring.members()), NOTICED)
+        await until(lambda: restarted.ring.get_leader_name() is None, SOON)
+        await restarted.ring.storage.adopt_storage()
+        await until(lambda: not any(troubles(world).values()) and len(restarted.ring.describe_members()), NOTICED)
         assert await world.agreed() is restarted
 
     virtually(story)
@@ -171,7 +171,7 @@ def test_a_standby_of_storage_that_is_behind_passes_neither_for_a_copy_nor_for_a
             for _ in range(5):
                 await change_something(world)
                 await trio.sleep(SOON)
-                await node.ring.storage.require()
+                await node.ring.storage.require_usable()
         assert [one for one in logs if one["log_level"] in {"warning", "error"} and "storage" in str(one)] == []
 
     virtually(story)
@@ -182,18 +182,18 @@ def test_no_storage_is_accepted_while_somebody_leads() -> None:
         await world.cluster()
         leader = await world.agreed()
         with pytest.raises(Conflict, match="already"):
-            await leader.ring.storage.accept()
+            await leader.ring.storage.adopt_storage()
         stranger = await restart(world, world.followers()[0], MemoryFence())
-        await until(lambda: stranger.ring.storage.trouble, NOTICED)
+        await until(lambda: stranger.ring.storage.error, NOTICED)
         with pytest.raises(Conflict, match=f"'{leader.name}' still leads"):
-            await stranger.ring.storage.accept()
+            await stranger.ring.storage.adopt_storage()
         with pytest.raises(WrongStorage):
-            await stranger.ring.storage.require()
+            await stranger.ring.storage.require_usable()
         world.network.partition({stranger.host}, {node.host for node in world.nodes.values() if node is not stranger})
         await trio.sleep(60)
         with pytest.raises(NoQuorum):
-            await stranger.ring.storage.accept()
-        assert isinstance(stranger.ring.why_not(), WrongStorage)
+            await stranger.ring.storage.adopt_storage()
+        assert isinstance(stranger.ring.explain_why_not_writable(), WrongStorage)
 
     virtually(story)
 
@@ -204,10 +204,10 @@ def test_a_node_that_is_forced_to_be_the_only_voter_can_accept_another_storage()
         await trio.sleep(SOON)
         for node in others:
             world.kill(node)
-        await until(lambda: not left.ring.leads(), SOON)
+        await until(lambda: not left.ring.is_leader(), SOON)
         forced = await world.start(4, fences=MemoryFence(), force_new_cluster=True)
-        await until(lambda: forced.ring.storage.trouble, NOTICED)  # the one that is left remembers the other one
-        await forced.ring.storage.accept()
+        await until(lambda: forced.ring.storage.error, NOTICED)  # the one that is left remembers the other one
+        await forced.ring.storage.adopt_storage()
         assert await world.agreed(within=30) is forced
 
     virtually(story)
@@ -219,7 +219,7 @@ def test_a_leader_whose_storage_is_emptied_stops_and_nobody_begins_anew() -> Non
         await trio.sleep(SOON)
         restore(world.fences, MemoryFence())
         await until(lambda: all(troubles(world).values()), NOTICED)
-        await until(lambda: not any(node.ring.leader() for node in world.nodes.values()), NOTICED)
+        await until(lambda: not any(node.ring.get_leader_name() for node in world.nodes.values()), NOTICED)
         await trio.sleep(60)
         assert (world.fences.fence, world.fences.identity) == (None, None)
 
@@ -235,24 +235,24 @@ def test_an_older_state_of_the_same_storage_is_noticed_and_led_on_from(dies: boo
         old = snapshot(world.fences)
         if before_identity:
             old.identity, old.identity_version = None, 0
-            old.fence = Fence(term=1, holder="n1", voters=("n1", "n2", "n3"))
+            old.fence = FenceRecord(term=1, holder="n1", voters=("n1", "n2", "n3"))
             await restart(world, await world.agreed(), world.fences)
         await change_something(world)
         leader = await world.agreed()
-        assert leader.ring.storage.caught_up() is None  # nothing to catch up with
+        assert leader.ring.storage.acknowledge_rollback() is None  # nothing to catch up with
         if dies:
             world.kill(leader)
         restore(world.fences, old)
         leader = await world.agreed(within=30)
         with trio.fail_after(NOTICED):
-            await leader.ring.storage.wait_until_behind()
-        assert await leader.ring.storage.is_behind()
+            await leader.ring.storage.wait_for_rollback()
+        assert await leader.ring.storage.is_rolled_back()
         assert not any(troubles(world).values())
-        leader.ring.storage.caught_up()
-        assert not await leader.ring.storage.is_behind()
+        leader.ring.storage.acknowledge_rollback()
+        assert not await leader.ring.storage.is_rolled_back()
         await change_something(world)
         assert await world.agreed() is leader
-        assert not await leader.ring.storage.is_behind()
+        assert not await leader.ring.storage.is_rolled_back()
         assert not any(troubles(world).values())
 
     virtually(story)
@@ -269,16 +269,16 @@ def test_a_change_that_is_lost_before_the_leader_has_noted_it_is_missed() -> Non
         async def has(key: str) -> bool:
             return key in storage
 
-        leader.ring.storage.wrote("a", partial(has, "a"))
-        leader.ring.storage.wrote("b", partial(has, "b"))
+        leader.ring.storage.record_write("a", partial(has, "a"))
+        leader.ring.storage.record_write("b", partial(has, "b"))
         storage.remove("a")
         restore(world.fences, old)
-        leader.ring.storage.wrote("c", present)  # after that
+        leader.ring.storage.record_write("c", present)  # after that
         with trio.fail_after(NOTICED):
-            await leader.ring.storage.wait_until_behind()
-        leader.ring.storage.caught_up()
+            await leader.ring.storage.wait_for_rollback()
+        leader.ring.storage.acknowledge_rollback()
         await trio.sleep(SOON)
-        assert not await leader.ring.storage.is_behind()
+        assert not await leader.ring.storage.is_rolled_back()
         assert await world.agreed() is leader
 
     virtually(story)
@@ -296,16 +296,16 @@ def test_a_note_that_is_written_only_after_storage_went_back_hides_nothing(monke
         await trio.sleep(SOON)
         old = snapshot(world.fences)
 
-        async def late(fences: MemoryFence, identity: StorageIdentity, expected: int) -> Written:
+        async def late(fences: MemoryFence, identity: StorageIdentity, expected: int) -> FenceWriteOutcome:
             if storage:
                 storage.clear()
                 restore(world.fences, old)
             return await write(fences, identity, expected)
 
         monkeypatch.setattr(MemoryFence, "write_identity", late)
-        leader.ring.storage.wrote("a", has)
+        leader.ring.storage.record_write("a", has)
         with trio.fail_after(NOTICED):
-            await leader.ring.storage.wait_until_behind()
+            await leader.ring.storage.wait_for_rollback()
         assert not storage
 
     virtually(story)
@@ -324,7 +324,7 @@ def test_records_that_come_and_go_are_not_missed() -> None:
         with trio.move_on_after(25), capture_logs() as logs:
             for key in map(str, itertools.cycle(range(50))):
                 there ^= {key}
-                leader.ring.storage.wrote(key, partial(is_there, key, key in there))
+                leader.ring.storage.record_write(key, partial(is_there, key, key in there))
                 await trio.sleep(0.02)
         assert [one for one in logs if "older state" in one["event"]] == []
 
@@ -339,14 +339,14 @@ def test_an_upgraded_ring_identifies_its_storage_once_a_new_node_leads(monkeypat
             await trio.lowlevel.checkpoint()
 
         monkeypatch.setattr(old.ring.storage, "_write_identity", nothing)  # as in the first release
-        await until(old.ring.leads, SOON)
+        await until(old.ring.is_leader, SOON)
         await world.start(2)
         await world.start(3)
         await trio.sleep(60)
         assert world.fences.identity is None
         assert not any(troubles(world).values())
         stranger = await restart(world, world.nodes["n3"], MemoryFence())
-        await until(lambda: stranger.ring.storage.trouble, NOTICED)  # although there is no identity to compare
+        await until(lambda: stranger.ring.storage.error, NOTICED)  # although there is no identity to compare
         await restart(world, stranger, world.fences)
         old.stop.set()
         await old.ended.wait()
@@ -396,7 +396,7 @@ def test_a_storage_that_is_refused_is_told_in_one_line() -> None:
             stranger = await restart(world, world.followers()[0], MemoryFence(place="elsewhere"))
             await trio.sleep(120)
         said = [entry for entry in logs if "elsewhere" in str(entry)]
-        assert [entry["error"] for entry in said] == [str(stranger.ring.storage.trouble)]
+        assert [entry["error"] for entry in said] == [str(stranger.ring.storage.error)]
         assert (said[0]["storage"], said[0]["storage_of_cluster"]) == ("elsewhere", "memory")
 
     virtually(story)
@@ -412,12 +412,12 @@ def test_storage_is_used_only_once_it_is_known_to_be_the_clusters(monkeypatch: p
         monkeypatch.setattr(MemoryFence, "read_identity", damaged)
         node = await world.start(1)
         with pytest.raises(StorageUnavailable, match=r"\$\.id`\); delete .* with `vault kv delete`"):
-            await node.ring.storage.require()
+            await node.ring.storage.require_usable()
         await trio.sleep(SOON)
-        assert not node.ring.leads()
+        assert not node.ring.is_leader()
         monkeypatch.setattr(MemoryFence, "read_identity", read)
-        await until(node.ring.leads, SOON)
-        await node.ring.storage.require()
+        await until(node.ring.is_leader, SOON)
+        await node.ring.storage.require_usable()
 
     virtually(story)
 
@@ -428,11 +428,11 @@ def test_nobody_leads_while_storage_is_being_restored_from_a_backup() -> None:
         world.fences.identity_version = 1
         node = await world.start(1)
         with pytest.raises(WrongStorage, match="is being restored from a backup"):
-            await node.ring.storage.require()
+            await node.ring.storage.require_usable()
         await trio.sleep(NOTICED)
-        assert not node.ring.leads()
+        assert not node.ring.is_leader()
         world.fences.identity, world.fences.identity_version = StorageIdentity(id="new"), 2
-        await until(node.ring.leads, NOTICED)
+        await until(node.ring.is_leader, NOTICED)
         assert world.fences.identity.id == "new"
 
     virtually(story)
@@ -449,7 +449,7 @@ def test_a_look_costs_the_same_however_much_has_changed() -> None:
             return True
 
         for key in map(str, range(1000)):
-            leader.ring.storage.wrote(key, partial(is_there, key))
+            leader.ring.storage.record_write(key, partial(is_there, key))
             await trio.sleep(0.01)
         assert 5 <= len(read) <= 50
 

@@ -6,12 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.domain.certificate import certificate_from_json
-from acme_manager.ring.election.fence import Fence
+from acme_manager.ring.election.fence import FenceRecord
 from acme_manager.ring.storage_guard.identity import (
-    Mark,
-    Standing,
     StorageIdentity,
-    StorageView,
+    StorageStatus,
+    StorageVerificationState,
+    StorageWatermark,
     identity_from_json,
     identity_to_json,
 )
@@ -23,7 +23,7 @@ IDENTITY = StorageIdentity(id="3f2a", format=2, restoring="b1")
 def test_a_record_reads_back_and_the_go_program_can_read_it_as_a_certificate_without_contents() -> None:
     assert identity_from_json(identity_to_json(IDENTITY) | {"colour": "red"}) == IDENTITY
     assert certificate_from_json(identity_to_json(IDENTITY)).id.owner == ".acme-manager"
-    assert keys.IDENTITY.at("/certificates/") == "certificates/.acme-manager/identity"
+    assert keys.IDENTITY.build_path("/certificates/") == "certificates/.acme-manager/identity"
 
 
 @pytest.mark.parametrize(
@@ -36,62 +36,87 @@ def test_a_damaged_record_is_refused_by_the_name_of_the_field(field: str, value:
 
 
 OURS, OTHERS = StorageIdentity(id="ours"), StorageIdentity(id="others")
-MARK = Mark(identity=OURS, version=5, place="vault")
-FENCE = Fence(term=3, holder="n1", voters=("n1",))
-JOINED = StorageView(identity=OURS, version=5, first=5, tokens="tokens")
+MARK = StorageWatermark(identity=OURS, version=5, place="vault")
+FENCE = FenceRecord(term=3, holder="n1", voters=("n1",))
+JOINED = StorageVerificationState(identity=OURS, version=5, version_at_join=5, token_path="tokens")
 
 
 @pytest.mark.parametrize(
     ("view", "mark", "standing"),
     [
-        pytest.param(StorageView(), None, Standing.SAME, id="both are new"),
-        pytest.param(JOINED, None, Standing.SAME, id="the ring knows of none yet"),
-        pytest.param(JOINED, MARK, Standing.SAME, id="it has what the leader wrote"),
-        pytest.param(replace(JOINED, version=4), MARK, Standing.COPY, id="it lacks that, and always has"),
-        pytest.param(replace(JOINED, version=4, proven=True), MARK, Standing.RESTORED, id="it had more before"),
-        pytest.param(replace(JOINED, identity=OTHERS), MARK, Standing.OTHER, id="another cluster wrote there"),
-        pytest.param(replace(JOINED, identity=None), MARK, Standing.OTHER, id="it is empty"),
-        pytest.param(JOINED, replace(MARK, tokens="tokens"), Standing.SAME, id="tokens are where the leader has them"),
-        pytest.param(JOINED, replace(MARK, tokens="token"), Standing.OTHER, id="tokens are elsewhere"),
-        pytest.param(replace(JOINED, identity=OTHERS, accepted=(MARK,)), MARK, Standing.ACCEPTED, id="it was accepted"),
+        pytest.param(StorageVerificationState(), None, StorageStatus.SAME, id="both are new"),
+        pytest.param(JOINED, None, StorageStatus.SAME, id="the ring knows of none yet"),
+        pytest.param(JOINED, MARK, StorageStatus.SAME, id="it has what the leader wrote"),
+        pytest.param(replace(JOINED, version=4), MARK, StorageStatus.COPY, id="it lacks that, and always has"),
         pytest.param(
-            replace(JOINED, identity=OTHERS, accepted=(None,)),
+            replace(JOINED, version=4, is_proven_original=True), MARK, StorageStatus.RESTORED, id="it had more before"
+        ),
+        pytest.param(replace(JOINED, identity=OTHERS), MARK, StorageStatus.OTHER, id="another cluster wrote there"),
+        pytest.param(replace(JOINED, identity=None), MARK, StorageStatus.OTHER, id="it is empty"),
+        pytest.param(
+            JOINED, replace(MARK, tokens="tokens"), StorageStatus.SAME, id="tokens are where the leader has them"
+        ),
+        pytest.param(JOINED, replace(MARK, tokens="token"), StorageStatus.OTHER, id="tokens are elsewhere"),
+        pytest.param(
+            replace(JOINED, identity=OTHERS, accepted_watermark=(MARK,)),
             MARK,
-            Standing.OTHER,
+            StorageStatus.ACCEPTED,
+            id="it was accepted",
+        ),
+        pytest.param(
+            replace(JOINED, identity=OTHERS, accepted_watermark=(None,)),
+            MARK,
+            StorageStatus.OTHER,
             id="it was, before others led",
         ),
     ],
 )
-def test_a_look_tells_what_storage_is(view: StorageView, mark: Mark | None, standing: Standing) -> None:
-    found = view.looked(mark, None, None, leads=False)
-    assert found.standing is standing
-    assert bool(found.why_not(mark, reads=9)) == (standing in {Standing.COPY, Standing.OTHER})
+def test_a_look_tells_what_storage_is(
+    view: StorageVerificationState, mark: StorageWatermark | None, standing: StorageStatus
+) -> None:
+    found = view.after_watermark_check(mark, None, None, is_leader=False)
+    assert found.status is standing
+    assert bool(found.explain_why_unusable(mark, max_readable_format=9)) == (
+        standing in {StorageStatus.COPY, StorageStatus.OTHER}
+    )
 
 
 def test_storage_that_has_shown_a_later_record_is_no_copy() -> None:
     later = replace(MARK, version=6)
-    known = replace(JOINED, version=6).looked(later, None, None, leads=False)
-    assert known.proven
-    assert replace(known, version=5).looked(later, None, None, leads=False).standing is Standing.RESTORED
+    known = replace(JOINED, version=6).after_watermark_check(later, None, None, is_leader=False)
+    assert known.is_proven_original
+    assert (
+        replace(known, version=5).after_watermark_check(later, None, None, is_leader=False).status
+        is StorageStatus.RESTORED
+    )
 
 
 def test_an_older_state_lasts_until_a_leader_has_seen_to_it() -> None:
-    lost = replace(JOINED, proven=True).looked(MARK, FENCE, None, leads=True, lost=True)
-    assert (lost.standing, lost.behind) == (Standing.RESTORED, True)
-    assert lost.looked(MARK, FENCE, None, leads=True).behind, "this node leads, and has not caught up"
-    assert not lost.looked(MARK, FENCE, None, leads=False).behind, "another leader sees to it"
-    caught_up = lost.caught_up(MARK)
-    assert not caught_up.behind
-    assert caught_up.looked(MARK, FENCE, None, leads=True).standing is Standing.ACCEPTED
+    lost = replace(JOINED, is_proven_original=True).after_watermark_check(
+        MARK, FENCE, None, is_leader=True, writes_lost=True
+    )
+    assert (lost.status, lost.is_rolled_back) == (StorageStatus.RESTORED, True)
+    assert lost.after_watermark_check(MARK, FENCE, None, is_leader=True).is_rolled_back, (
+        "this node leads, and has not caught up"
+    )
+    assert not lost.after_watermark_check(MARK, FENCE, None, is_leader=False).is_rolled_back, (
+        "another leader sees to it"
+    )
+    caught_up = lost.after_rollback_acknowledged(MARK)
+    assert not caught_up.is_rolled_back
+    assert caught_up.after_watermark_check(MARK, FENCE, None, is_leader=True).status is StorageStatus.ACCEPTED
     later = replace(MARK, version=6)
-    assert caught_up.identified(OURS).looked(later, FENCE, None, leads=True).standing is Standing.SAME
+    assert (
+        caught_up.after_identity_written(OURS).after_watermark_check(later, FENCE, None, is_leader=True).status
+        is StorageStatus.SAME
+    )
 
 
 def test_storage_that_was_accepted_is_another_one_until_that_is_written_there() -> None:
-    moved = replace(JOINED, identity=OTHERS).moved(MARK)
-    assert moved.moving
-    assert moved.looked(MARK, FENCE, None, leads=True).standing is Standing.ACCEPTED
-    assert not moved.identified(replace(OTHERS, id="new")).moving
+    moved = replace(JOINED, identity=OTHERS).after_storage_adopted(MARK)
+    assert moved.is_switching_storage
+    assert moved.after_watermark_check(MARK, FENCE, None, is_leader=True).status is StorageStatus.ACCEPTED
+    assert not moved.after_identity_written(replace(OTHERS, id="new")).is_switching_storage
 
 
 @pytest.mark.parametrize(
@@ -102,5 +127,5 @@ def test_storage_that_was_accepted_is_another_one_until_that_is_written_there() 
     ],
 )
 def test_nobody_uses_records_that_are_too_new_or_incomplete(identity: StorageIdentity, words: str) -> None:
-    assert words in replace(JOINED, identity=identity).why_not(MARK, reads=9)
-    assert JOINED.why_not(MARK, reads=9) == ""
+    assert words in replace(JOINED, identity=identity).explain_why_unusable(MARK, max_readable_format=9)
+    assert JOINED.explain_why_unusable(MARK, max_readable_format=9) == ""

@@ -6,19 +6,19 @@ from functools import partial
 import attrs
 import pytest
 
-from acme_manager.config.key_rotation import with_replacement
-from acme_manager.config.model import Common, Config, VaultConfig
+from acme_manager.config.key_rotation import add_key_replacement
+from acme_manager.config.model import CommonConfig, Config, VaultConfig
 from acme_manager.errors import StorageUnavailable
-from acme_manager.services.access.api_keys import KnownReplacements, ReplacedKeys
-from acme_manager.services.settings import Follower, Settings, reconfigure
+from acme_manager.services.access.api_keys import ApiKeyRotationLoader, ApiKeyRotationStore
+from acme_manager.services.settings import ConfigSubscriber, Settings, reconfigure
 from acme_manager.storage import keys
 from acme_manager.util.clock import SystemClock
 from tests.fakes.storage import MemoryStorage
 
 OLD, NEW = "1" * 64, "2" * 64
 VAULT = VaultConfig(url="https://vault", role_id="r", secret_id="s", secret_engine="kv", certificate_prefix="c")
-BEFORE = Config(common=Common(api_key_hash=OLD), issuers={}, vault=VAULT, digest="0" * 64)
-AFTER = attrs.evolve(BEFORE, common=Common(api_key_hash=NEW))
+BEFORE = Config(common=CommonConfig(api_key_hash=OLD), issuers={}, vault=VAULT, digest="0" * 64)
+AFTER = attrs.evolve(BEFORE, common=CommonConfig(api_key_hash=NEW))
 
 
 class Away(MemoryStorage):
@@ -29,14 +29,16 @@ class Away(MemoryStorage):
 async def valid_after_change(storage: MemoryStorage) -> set[str]:
     """The keys that open the API once a node has switched to a file with the new one."""
     settings = Settings(BEFORE)
-    known = KnownReplacements(ReplacedKeys(storage, "c"), settings)
-    await reconfigure([known, Follower(settings.go_by)], BEFORE, AFTER)
-    return {key.hash for key in settings.administrators(SystemClock().now())}
+    known = ApiKeyRotationLoader(ApiKeyRotationStore(storage, "c"), settings)
+    await reconfigure([known, ConfigSubscriber(settings.apply_config)], BEFORE, AFTER)
+    return {key.hash for key in settings.valid_api_keys(SystemClock().now())}
 
 
 async def test_an_old_key_goes_on_from_the_moment_at_which_the_file_with_the_new_one_applies() -> None:
     storage, until = MemoryStorage(SystemClock()), SystemClock().now() + timedelta(hours=1)
-    await ReplacedKeys(storage, "c").change(partial(with_replacement, old=OLD, new=NEW, until=until))
+    await ApiKeyRotationStore(storage, "c").update_rotations(
+        partial(add_key_replacement, old=OLD, new=NEW, until=until)
+    )
     assert await valid_after_change(storage) == {OLD, NEW}
 
 
@@ -44,5 +46,5 @@ async def test_an_old_key_goes_on_from_the_moment_at_which_the_file_with_the_new
 async def test_a_file_with_a_new_key_applies_also_without_a_readable_record(damaged: bool) -> None:
     storage = MemoryStorage(SystemClock()) if damaged else Away(SystemClock())
     if damaged:
-        await storage.put(keys.REPLACED_API_KEYS.at("c"), {"keys": "gone"}, expected=0)
+        await storage.put(keys.REPLACED_API_KEYS.build_path("c"), {"keys": "gone"}, expected=0)
     assert await valid_after_change(storage) == {NEW}

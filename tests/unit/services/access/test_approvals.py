@@ -9,13 +9,13 @@ import attrs
 import pytest
 import trio
 
-from acme_manager.domain.approval import Participant, Status
+from acme_manager.domain.approval import ApprovalParticipant, ApprovalStatus
 from acme_manager.domain.team import Team
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.token import Scope
-from acme_manager.errors import ApprovalPending, Conflict, Denied, NameNotAllowed, NotFound
+from acme_manager.errors import AccessDenied, ApprovalPending, Conflict, NameNotAllowed, NotFound
 from acme_manager.services.access import approvals as approvals_module
-from acme_manager.services.access.approval_alerts import approval_alerts
+from acme_manager.services.access.approval_alerts import build_approval_alerts
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
@@ -23,12 +23,12 @@ from tests.unit.services.world import ALICE, FixedClock, MovableClock, open_worl
 
 NAME = "api.pay.example"
 PROTECTING = Team(guards=("*.pay.example",))
-ADMIN = Participant(name="Anna (API key)", is_admin=True)
-REQUESTER = Participant(name=ALICE.id, token=ALICE)
+ADMIN = ApprovalParticipant(name="Anna (API key)", is_admin=True)
+REQUESTER = ApprovalParticipant(name=ALICE.id, token=ALICE)
 
 
 def member_of(team, **restrictions):
-    return Participant(name=f"oidc {team}-member", token=attrs.evolve(ALICE, username=team, **restrictions))
+    return ApprovalParticipant(name=f"oidc {team}-member", token=attrs.evolve(ALICE, username=team, **restrictions))
 
 
 async def ask(world, name=NAME, caller=ALICE, **params):
@@ -44,13 +44,13 @@ def statuses(world):
 
 def alert_titles(world, owner):
     approvals = world.services.approvals
-    alerts = approval_alerts(approvals, approvals.all(), owner.__eq__, world.services.clock.now())
+    alerts = build_approval_alerts(approvals, approvals.all(), owner.__eq__, world.services.clock.now())
     return [alert.title for alert in alerts]
 
 
 async def test_approval_covers_only_the_requested_issuer():
     async with open_world(fallback={"other": MemoryCa()}) as world:
-        await world.services.teams.put("pay", PROTECTING)
+        await world.services.teams.save_team("pay", PROTECTING)
         request_id = await ask(world)
         assert await ask(world) == request_id
         assert alert_titles(world, "pay") == [f"alice requests approval for {NAME}"]
@@ -59,14 +59,14 @@ async def test_approval_covers_only_the_requested_issuer():
         await world.certificates.request(ALICE, wish(domain=NAME))
         assert alert_titles(world, "alice") == alert_titles(world, "pay") == []
         await ask(world, issuer="other")
-        assert statuses(world) == {(NAME, "test"): Status.APPROVED, (NAME, "other"): Status.PENDING}
+        assert statuses(world) == {(NAME, "test"): ApprovalStatus.APPROVED, (NAME, "other"): ApprovalStatus.PENDING}
 
 
 async def test_every_protecting_team_must_approve_and_one_denial_blocks():
     async with open_world() as world:
         teams, approvals = world.services.teams, world.services.approvals
-        await teams.put("pay", PROTECTING)
-        await teams.put("security", Team(guards=(NAME,), contact="sec@example"))
+        await teams.save_team("pay", PROTECTING)
+        await teams.save_team("security", Team(guards=(NAME,), contact="sec@example"))
         request_id = await ask(world)
         await approvals.approve(request_id, member_of("pay"))
         await ask(world)
@@ -77,17 +77,17 @@ async def test_every_protecting_team_must_approve_and_one_denial_blocks():
         with pytest.raises(Conflict, match="its status is denied"):
             await approvals.withdraw(request_id, REQUESTER)
         await approvals.approve(request_id, member_of("security"))
-        await teams.put("late", Team(guards=(NAME,)))
+        await teams.save_team("late", Team(guards=(NAME,)))
         await ask(world)
-        assert approvals.find(request_id, ADMIN).outstanding_teams == ["late"]
+        assert approvals.get_request(request_id, ADMIN).outstanding_teams == ["late"]
         await approvals.approve(request_id, ADMIN)
         await world.certificates.request(ALICE, wish(domain=NAME))
 
 
 async def test_protecting_one_name_gives_no_wildcard_over_another_teams_names():
     async with open_world() as world:
-        await world.services.teams.put("pay", Team(guards=("pay.example",)))
-        await world.services.teams.put("alice", Team(guards=("www.example",)))
+        await world.services.teams.save_team("pay", Team(guards=("pay.example",)))
+        await world.services.teams.save_team("alice", Team(guards=("www.example",)))
         await world.certificates.request(ALICE, wish(domain="www.example"))
         await ask(world, "*.example", dns_challenge="dns")
 
@@ -95,14 +95,14 @@ async def test_protecting_one_name_gives_no_wildcard_over_another_teams_names():
 async def test_requests_and_approvals_can_be_withdrawn():
     async with open_world() as world:
         approvals = world.services.approvals
-        await world.services.teams.put("pay", PROTECTING)
+        await world.services.teams.save_team("pay", PROTECTING)
         request_id = await ask(world)
-        with pytest.raises(Denied, match="only 'alice' can withdraw"):
+        with pytest.raises(AccessDenied, match="only 'alice' can withdraw"):
             await approvals.withdraw(request_id, member_of("pay"))
         await approvals.withdraw(request_id, REQUESTER)
         assert statuses(world) == {}
         await approvals.approve(await ask(world), member_of("pay"))
-        with pytest.raises(Denied):
+        with pytest.raises(AccessDenied):
             await approvals.withdraw(request_id, REQUESTER)
         await approvals.withdraw(request_id, member_of("pay"))
         with pytest.raises(Conflict, match="its status is withdrawn"):
@@ -116,7 +116,7 @@ async def test_requests_and_approvals_can_be_withdrawn():
 async def test_approvers_own_restrictions_apply():
     async with open_world() as world:
         approvals = world.services.approvals
-        await world.services.teams.put("pay", PROTECTING)
+        await world.services.teams.save_team("pay", PROTECTING)
         request_id = await ask(world)
         for outsider in (
             member_of("blog"),
@@ -124,26 +124,26 @@ async def test_approvers_own_restrictions_apply():
             member_of("pay", issuers=("other",)),
             member_of("pay", domains=(NAME,), certificates=(f"pay/test/{NAME}",)),
         ):
-            assert approvals.visible_to(outsider) == []
+            assert approvals.list_visible_requests(outsider) == []
             with pytest.raises(NotFound):
                 await approvals.approve(request_id, outsider)
         for bystander in (
             REQUESTER,
             member_of("pay", scope=(Scope.READ,)),
             attrs.evolve(member_of("pay"), speaks_for_team=False),
-            Participant(name="oidc sam", is_auditor=True),
+            ApprovalParticipant(name="oidc sam", is_auditor=True),
         ):
-            assert len(approvals.visible_to(bystander)) == 1
+            assert len(approvals.list_visible_requests(bystander)) == 1
             for decide in (approvals.approve, approvals.deny):
-                with pytest.raises(Denied):
+                with pytest.raises(AccessDenied):
                     await decide(request_id, bystander)
-        assert approvals.visible_to(member_of("pay", scope=(Scope.UPDATE,))) == []
+        assert approvals.list_visible_requests(member_of("pay", scope=(Scope.UPDATE,))) == []
         await approvals.approve(request_id, member_of("pay", domains=("*.pay.example",), issuers=("test",)))
 
 
 async def test_whoever_repeats_a_request_cannot_approve_it():
     async with open_world() as world:
-        await world.services.teams.put("pay", PROTECTING)
+        await world.services.teams.save_team("pay", PROTECTING)
         request_id = await ask(world)
         await ask(world, caller=attrs.evolve(ALICE, id="oidc pay-member"))
         with pytest.raises(Conflict, match="can't approve your own request"):
@@ -153,12 +153,12 @@ async def test_whoever_repeats_a_request_cannot_approve_it():
 async def test_concurrent_decisions_all_count():
     async with open_world() as world:
         for team in ("pay", "security"):
-            await world.services.teams.put(team, PROTECTING)
+            await world.services.teams.save_team(team, PROTECTING)
         request_id = await ask(world)
         async with trio.open_nursery() as nursery:
             for team in ("pay", "security"):
                 nursery.start_soon(world.services.approvals.approve, request_id, member_of(team))
-        assert statuses(world) == {(NAME, "test"): Status.APPROVED}
+        assert statuses(world) == {(NAME, "test"): ApprovalStatus.APPROVED}
 
 
 async def test_open_requests_are_limited_and_expire_but_approvals_stay(monkeypatch):
@@ -166,7 +166,7 @@ async def test_open_requests_are_limited_and_expire_but_approvals_stay(monkeypat
     clock = MovableClock()
     async with open_world(clock=clock) as world:
         approvals = world.services.approvals
-        await world.services.teams.put("pay", PROTECTING)
+        await world.services.teams.save_team("pay", PROTECTING)
         await approvals.approve(await ask(world), ADMIN)
         await approvals.deny(await ask(world, "a.pay.example"), ADMIN)
         await ask(world, "b.pay.example")
@@ -175,15 +175,15 @@ async def test_open_requests_are_limited_and_expire_but_approvals_stay(monkeypat
         await ask(world, "b.pay.example")
         await ask(world, "c.pay.example", caller=attrs.evolve(ALICE, username="bob"))
         clock.at += timedelta(days=32)
-        await approvals.remove_expired()
-        assert statuses(world) == {(NAME, "test"): Status.APPROVED}
+        await approvals.remove_expired_requests()
+        assert statuses(world) == {(NAME, "test"): ApprovalStatus.APPROVED}
 
 
 async def test_requests_survive_a_leader_change_and_a_restart():
     storage, cluster = MemoryStorage(FixedClock()), SingleNode()
-    expected = {(NAME, "test"): Status.APPROVED, ("new.pay.example", "test"): Status.PENDING}
+    expected = {(NAME, "test"): ApprovalStatus.APPROVED, ("new.pay.example", "test"): ApprovalStatus.PENDING}
     async with open_world(storage, cluster=cluster) as world:
-        await world.services.teams.put("pay", PROTECTING)
+        await world.services.teams.save_team("pay", PROTECTING)
         await world.services.approvals.approve(await ask(world), ADMIN)
         await ask(world, "new.pay.example")  # the leader stops before it has stored this request
     async with open_world(storage, cluster=cluster) as successor:
@@ -194,12 +194,12 @@ async def test_requests_survive_a_leader_change_and_a_restart():
 
 async def test_records_of_format_16_keep_their_meaning():
     async with open_world(fallback={"other": MemoryCa()}) as world:
-        approvals, now = world.services.approvals, milliseconds(world.services.clock.now())
-        await world.services.teams.put("pay", PROTECTING)
-        await world.services.teams.put("alice", Team(agreed=(NAME, "unused.pay.example")))
+        approvals, now = world.services.approvals, to_unix_milliseconds(world.services.clock.now())
+        await world.services.teams.save_team("pay", PROTECTING)
+        await world.services.teams.save_team("alice", Team(agreed=(NAME, "unused.pay.example")))
         world.cluster.put("asked/alice/open.pay.example", b'{"by":"t-1","at":%d,"person":"oidc pay-member"}' % now)
         world.cluster.put("asked/alice/no.pay.example", b'{"by":"t-1","at":%d,"refused_by":"sam"}' % now)
-        ids = {request.name: request.id for request in approvals.all()}
+        ids = {request.name: request.id for request in approvals.list_requests()}
         for issuer in ("test", "other"):
             await world.certificates.request(ALICE, wish(domain=NAME, issuer=issuer))
             with pytest.raises(NameNotAllowed, match="denied by sam"):
@@ -210,28 +210,28 @@ async def test_records_of_format_16_keep_their_meaning():
             await approvals.approve(ids["no.pay.example"], member_of("pay", issuers=("test",)))
         await approvals.withdraw(ids["unused.pay.example"], member_of("pay"))
         await ask(world, "open.pay.example")
-        assert world.services.teams.get("alice").agreed == (NAME,)
+        assert world.services.teams.get_team("alice").agreed == (NAME,)
         assert statuses(world) == {
-            (NAME, ""): Status.APPROVED,
-            ("no.pay.example", ""): Status.DENIED,
-            ("open.pay.example", "test"): Status.PENDING,
+            (NAME, ""): ApprovalStatus.APPROVED,
+            ("no.pay.example", ""): ApprovalStatus.DENIED,
+            ("open.pay.example", "test"): ApprovalStatus.PENDING,
         }
 
 
 async def test_only_the_old_format_is_written_while_older_nodes_run(monkeypatch):
     async with open_world() as world:
-        monkeypatch.setattr(world.cluster, "format", lambda: 16)
+        monkeypatch.setattr(world.cluster, "get_data_format", lambda: 16)
         teams, approvals = world.services.teams, world.services.approvals
         for team in ("pay", "security"):
-            await teams.put(team, PROTECTING)
+            await teams.save_team(team, PROTECTING)
         request_id = await ask(world)
         assert json.loads(world.cluster.get(f"asked/alice/{NAME}"))["by"] == ALICE.id
         assert await world.services.queued_requests.add(ALICE, None, wish(domain=NAME), [request_id]) is None
         await approvals.approve(request_id, member_of("pay"))
         await ask(world)
         await approvals.approve(request_id, member_of("security"))
-        await approvals.flush()
-        assert teams.get("alice").agreed == (NAME,)
+        await approvals.flush_pending_requests()
+        assert teams.get_team("alice").agreed == (NAME,)
         assert not world.cluster.items("approval/")
-        await teams.put("alice", Team())
+        await teams.save_team("alice", Team())
         assert statuses(world) == {}

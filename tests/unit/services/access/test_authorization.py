@@ -10,13 +10,13 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.domain.bulk_operation import OperationKind
+from acme_manager.domain.bulk_operation import BulkOperationKind
 from acme_manager.domain.request import OperationParams, RenewParams
-from acme_manager.domain.restrictions import administrator_for
+from acme_manager.domain.restrictions import build_administrator_token
 from acme_manager.domain.team import Team
-from acme_manager.domain.token import with_maker
+from acme_manager.domain.token import append_creator_to_purpose
 from acme_manager.errors import IssuanceFailed, NameNotAllowed
-from acme_manager.services.certificates.actions import SERVER
+from acme_manager.services.certificates.actions import SERVER_CALLER
 from tests.fakes.ca import MemoryCa
 from tests.unit.acme_server.world import open_house
 from tests.unit.services.certificates.test_actions import csr_for
@@ -42,22 +42,22 @@ def domains_of(world, owner="alice"):
         (attrs.evolve(ALICE, issuers=("*",)), (), False),
         (attrs.evolve(ALICE, issuers=("te*", "tes?", "[t]est")), (), False),
         (ALICE, ("*",), False),
-        (attrs.evolve(ALICE, issuers=("test",), purpose=with_maker("", "kim")), (), False),
+        (attrs.evolve(ALICE, issuers=("test",), purpose=append_creator_to_purpose("", "kim")), (), False),
         (attrs.evolve(ALICE, issuers=("bare",)), ("test",), False),
         (attrs.evolve(ALICE, issuers=("test",)), ("bare",), False),
         (attrs.evolve(ALICE, issuers=("test",)), (), True),
         (attrs.evolve(ALICE, issuers=("*", "Test")), (), True),
         (ALICE, ("*", "test"), True),
-        (attrs.evolve(ALICE, purpose=with_maker("", "kim")), ("test",), True),
-        (administrator_for("alice"), (), True),
-        (SERVER, (), True),
+        (attrs.evolve(ALICE, purpose=append_creator_to_purpose("", "kim")), ("test",), True),
+        (build_administrator_token("alice"), (), True),
+        (SERVER_CALLER, (), True),
     ],
 )
 async def test_restricted_issuer_needs_a_grant_by_name(caller, team_issuers, allowed):
     async with open_world() as world:
         restrict(world)
-        await world.services.teams.put("alice", Team(issuers=team_issuers))
-        choices = await world.services.request_choices.find(caller, any_owner=False)
+        await world.services.teams.save_team("alice", Team(issuers=team_issuers))
+        choices = await world.services.request_choices.list_choices(caller, any_owner=False)
         with suppress(NameNotAllowed):
             await world.certificates.request(caller, wish(domain="a.example"))
         assert bool(domains_of(world, caller.username)) is allowed
@@ -68,11 +68,11 @@ async def test_certificate_from_before_the_restriction_renews_but_gains_no_name(
     async with open_world() as world:
         await world.certificates.request(ALICE, wish(domain="a.example"))
         restrict(world)
-        await world.certificates.renew_for(ALICE, RenewParams(issuer="test", domain="a.example"))
+        await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="a.example"))
         await world.certificates.update(ALICE, wish(domain="a.example", key_type="ec384"))
         with pytest.raises(NameNotAllowed, match="the issuer 'test' is restricted"):
             await world.certificates.update(ALICE, wish(domain="a.example", san="admin.example"))
-        choices = await world.services.request_choices.find(ALICE, any_owner=False, current_issuer="test")
+        choices = await world.services.request_choices.list_choices(ALICE, any_owner=False, current_issuer="test")
         assert "test" in [issuer.name for issuer in choices.issuers]
 
 
@@ -94,7 +94,9 @@ async def test_certificate_cannot_change_to_a_restricted_issuer_or_gain_names_af
         await world.certificates.request(ALICE, wish(name="web", domain="a.example"))
         with pytest.raises(NameNotAllowed, match="'private' is restricted"):
             await world.certificates.update(ALICE, wish(name="web", domain="a.example", issuer="private"))
-        await world.operations.start(OperationKind.MOVE, OperationParams(all=True, to="private"), "administrator")
+        await world.operations.start_operation(
+            BulkOperationKind.MOVE, OperationParams(all=True, to="private"), "administrator"
+        )
         with pytest.raises(NameNotAllowed, match="'private' is restricted"):
             await world.certificates.update(ALICE, wish(name="web", domain="a.example", san="admin.example"))
         updated = await world.certificates.update(ALICE, wish(name="web", domain="a.example", key_type="ec384"))
@@ -106,11 +108,13 @@ async def test_certificate_cannot_change_to_a_restricted_issuer_or_gain_names_af
 async def test_protected_name_for_a_moved_certificate_needs_approval_for_the_new_issuer():
     async with open_world(fallback={"private": MemoryCa()}) as world:
         await world.certificates.request(ALICE, wish(domain="a.example"))
-        await world.services.teams.put("pay", Team(guards=("pay.example",)))
-        await world.operations.start(OperationKind.MOVE, OperationParams(all=True, to="private"), "administrator")
+        await world.services.teams.save_team("pay", Team(guards=("pay.example",)))
+        await world.operations.start_operation(
+            BulkOperationKind.MOVE, OperationParams(all=True, to="private"), "administrator"
+        )
         with pytest.raises(NameNotAllowed):
             await world.certificates.update(ALICE, wish(domain="a.example", san="pay.example"))
-        assert [request.issuer for request in world.services.approvals.all()] == ["private"]
+        assert [request.issuer for request in world.services.approvals.list_requests()] == ["private"]
 
 
 async def test_acme_account_needs_a_grant_for_a_restricted_issuer():
@@ -126,7 +130,7 @@ async def test_acme_account_needs_a_grant_for_a_restricted_issuer():
 async def test_name_outside_the_team_limits_is_not_carried_to_another_issuer():
     async with open_world(fallback={"other": MemoryCa()}) as world:
         await world.certificates.request(ALICE, wish(name="old", domain="old.example"))
-        await world.services.teams.put("alice", Team(names=("*.shop.example",)))
+        await world.services.teams.save_team("alice", Team(names=("*.shop.example",)))
         with pytest.raises(NameNotAllowed, match=r"may not request old\.example"):
             await world.certificates.request(ALICE, wish(domain="old.example", issuer="other"))
         with pytest.raises(NameNotAllowed, match=r"may not request old\.example"):
@@ -152,13 +156,13 @@ async def test_restore_is_authorized_like_a_new_request(owner, team, expired):
         if expired:  # no readable copy of the deleted certificate is left
             clock.at += timedelta(days=400)
             await world.removal.revocations.run_once()
-            assert (await world.removal.deleted(deleted, ALICE.read_access)).stored is None
-        await world.services.teams.put(owner, team)
+            assert (await world.removal.find_restorable_version(deleted, ALICE.read_access)).stored is None
+        await world.services.teams.save_team(owner, team)
         with pytest.raises(NameNotAllowed):
             await world.removal.restore(deleted, ALICE)
-        await world.reconciler.run_once()
+        await world.reconciler.resync()
         assert domains_of(world) == ["b.example"]
-        await world.services.teams.put(owner, Team())
+        await world.services.teams.save_team(owner, Team())
         await world.removal.restore(deleted, ALICE)
         assert domains_of(world) == ["a.example", "b.example"]
 
@@ -176,7 +180,7 @@ async def test_quota_counts_orders_in_progress():
             refusals.append(str(error))
 
     async with open_world(before=wait_for_ca) as world:
-        await world.services.teams.put("alice", Team(most_certificates=2))
+        await world.services.teams.save_team("alice", Team(most_certificates=2))
         async with trio.open_nursery() as nursery:
             for number in range(8):
                 nursery.start_soon(request, f"n{number}.example")
@@ -194,7 +198,7 @@ async def test_failed_order_frees_its_share_of_the_quota():
 
     failures = [IssuanceFailed("the CA refuses")]
     async with open_world(before=refuse_once) as world:
-        await world.services.teams.put("alice", Team(most_certificates=1))
+        await world.services.teams.save_team("alice", Team(most_certificates=1))
         with pytest.raises(IssuanceFailed):
             await world.certificates.request(ALICE, wish(domain="a.example"))
         await world.certificates.request(ALICE, wish(domain="b.example"))
@@ -208,14 +212,16 @@ async def test_concurrent_transfers_and_restores_keep_to_the_quota():
     async with open_world() as world:
         for number in range(6):
             await world.certificates.request(BOB, wish(domain=f"n{number}.example"))
-        await world.services.teams.put("alice", Team(most_certificates=2))
-        await world.services.quick_changes.transfer(OperationParams(owners=("bob",), to="alice"), lambda *_: None)
+        await world.services.teams.save_team("alice", Team(most_certificates=2))
+        await world.services.quick_changes.transfer_certificates(
+            OperationParams(owners=("bob",), to="alice"), lambda *_: None
+        )
         assert len(domains_of(world)) == 2
 
-        deleted = [certificate.id for certificate in world.state.certificates.of("bob")]
+        deleted = [certificate.id for certificate in world.state.certificates.records_of_owner("bob")]
         for certificate_id in deleted:
             await world.removal.delete(certificate_id, revoke=False)
-        await world.services.teams.put("bob", Team(most_certificates=2))
+        await world.services.teams.save_team("bob", Team(most_certificates=2))
         async with trio.open_nursery() as nursery:
             for certificate_id in deleted:
                 nursery.start_soon(restore, certificate_id)

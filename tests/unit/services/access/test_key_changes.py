@@ -2,26 +2,26 @@ from __future__ import annotations
 
 import attrs
 
-from acme_manager.config.model import ApiKey, Common
-from acme_manager.domain.audit import AuditSearch
-from acme_manager.services.access.api_key_audit import KeyChanges
-from acme_manager.util.concurrency import background
+from acme_manager.config.model import ApiKey, CommonConfig
+from acme_manager.domain.audit import AuditSearchCriteria
+from acme_manager.services.access.api_key_audit import ApiKeyChangeAuditor
+from acme_manager.util.concurrency import run_in_background
 from tests.unit.services.world import open_world
 
 ANNA, BOB = ApiKey(hash="1" * 64, purpose="Anna, laptop"), ApiKey(hash="2" * 64, purpose="Bob, phone")
 
 
 async def test_the_log_says_whose_key_came_or_went_also_while_no_server_was_running() -> None:
-    async with open_world(common=Common(api_keys=(ANNA,))) as world, background(lambda: world.audit(1)):
+    async with open_world(common=CommonConfig(api_keys=(ANNA,))) as world, run_in_background(lambda: world.audit(1)):
         settings = world.services.settings
 
         async def noted(*keys: ApiKey, nameless: str = "") -> set[tuple[str, str]]:
             """Another configuration, and what a leader then notes that has just started."""
             common = attrs.evolve(settings.common, api_keys=keys, api_key_hash=nameless)
-            settings.go_by(attrs.evolve(settings.config, common=common))
-            before = len((await world.audit.search(AuditSearch(), limit=100)).entries)
-            await KeyChanges(world.base, world.audit).run_once()
-            found = (await world.audit.search(AuditSearch(), limit=100)).entries
+            settings.apply_config(attrs.evolve(settings.config, common=common))
+            before = len((await world.audit.search(AuditSearchCriteria(), limit=100)).entries)
+            await ApiKeyChangeAuditor(world.base, world.audit).audit_key_changes()
+            found = (await world.audit.search(AuditSearchCriteria(), limit=100)).entries
             return {(one.action, one.object) for one in found[: len(found) - before]}
 
         assert await noted(ANNA) == set(), "an upgrade changes no keys"

@@ -12,7 +12,7 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.domain.bulk_operation import OperationKind
+from acme_manager.domain.bulk_operation import BulkOperationKind
 from acme_manager.domain.request import OperationParams, RenewParams
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import Scope
@@ -41,7 +41,7 @@ SHOP = Team(names=("*.shop.example",), issuers=("test",), most_certificates=2, o
 )
 async def test_a_team_gets_only_what_it_may_have(asked: dict[str, Any], told: str) -> None:
     async with open_world(fallback={"other": MemoryCa()}) as world:
-        await world.services.teams.put("alice", SHOP)
+        await world.services.teams.save_team("alice", SHOP)
         with pytest.raises(NameNotAllowed, match=told.replace("*", r"\*")):
             await world.certificates.request(ALICE, wish(**asked))
         await world.certificates.request(BOB, wish(**asked))
@@ -50,17 +50,17 @@ async def test_a_team_gets_only_what_it_may_have(asked: dict[str, Any], told: st
 async def test_the_number_of_certificates_and_of_orders_a_week_is_limited_but_renewals_are_not() -> None:
     clock = MovableClock()
     async with open_world(clock=clock) as world:
-        await world.services.teams.put("alice", SHOP)
+        await world.services.teams.save_team("alice", SHOP)
         for name in ("a", "b"):
             await world.certificates.request(ALICE, wish(domain=f"{name}.shop.example"))
         with pytest.raises(NameNotAllowed, match="has 2 certificates, and its certificate quota is"):
             await world.certificates.request(ALICE, wish(domain="c.shop.example"))
         await world.certificates.update(ALICE, wish(domain="a.shop.example", san="c.shop.example"))
-        assert world.rate_limits.this_week("alice") == 3
+        assert world.rate_limits.count_orders_this_week("alice") == 3
         with pytest.raises(RateLimited):
             await world.certificates.update(ALICE, wish(domain="b.shop.example", san="c.shop.example"))
-        await world.certificates.renew_for(ALICE, RenewParams(issuer="test", domain="a.shop.example"))
-        (one, _) = world.state.certificates.of("alice")
+        await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="a.shop.example"))
+        (one, _) = world.state.certificates.records_of_owner("alice")
         await world.certificates.renew(one.id, "due")
         clock.at += timedelta(days=8)
         await world.certificates.update(ALICE, wish(domain="b.shop.example", san="c.shop.example"))
@@ -68,26 +68,26 @@ async def test_the_number_of_certificates_and_of_orders_a_week_is_limited_but_re
 
 async def test_what_is_set_while_a_new_leader_reads_the_teams_stays(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_world() as world, trio.open_nursery() as nursery:
-        going_on, is_behind = trio.Event(), world.cluster.storage.is_behind
+        going_on, is_behind = trio.Event(), world.cluster.storage.is_rolled_back
 
         async def slowly() -> bool:
             await going_on.wait()
             return await is_behind()
 
-        monkeypatch.setattr(world.cluster.storage, "is_behind", slowly)
-        nursery.start_soon(world.services.teams.load)
+        monkeypatch.setattr(world.cluster.storage, "is_rolled_back", slowly)
+        nursery.start_soon(world.services.teams.sync_with_storage)
         await trio.testing.wait_all_tasks_blocked()
-        nursery.start_soon(world.services.teams.put, "alice", SHOP)
+        nursery.start_soon(world.services.teams.save_team, "alice", SHOP)
         await trio.testing.wait_all_tasks_blocked()
         going_on.set()
         await trio.testing.wait_all_tasks_blocked()
-        assert world.services.teams.all() == {"alice": SHOP}
+        assert world.services.teams.list_teams() == {"alice": SHOP}
 
 
 async def test_what_a_certificate_has_already_stays() -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish(domain="old.example"))
-        await world.services.teams.put("alice", SHOP)
+        await world.services.teams.save_team("alice", SHOP)
         await world.certificates.update(ALICE, wish(domain="old.example", san="new.shop.example"))
         with pytest.raises(NameNotAllowed):
             await world.certificates.update(ALICE, wish(domain="old.example", san="new.shop.example,new.example"))
@@ -95,13 +95,17 @@ async def test_what_a_certificate_has_already_stays() -> None:
 
 async def test_bulk_actions_heed_teams() -> None:
     async with open_world(fallback={"other": MemoryCa()}) as world:
-        await world.services.teams.put("alice", SHOP)
+        await world.services.teams.save_team("alice", SHOP)
         await world.certificates.request(ALICE, wish(domain="a.shop.example"))
         await world.certificates.request(BOB, wish(domain="b.example"))
         with pytest.raises(InvalidRequest, match="alice may not use 'other'"):
-            await world.operations.preview(OperationKind.MOVE, OperationParams(all=True, to="other"))
-        assert (await world.operations.preview(OperationKind.MOVE, OperationParams(owners=("bob",), to="other"))).total
-        moved = await world.services.quick_changes.transfer(
+            await world.operations.preview_operation(BulkOperationKind.MOVE, OperationParams(all=True, to="other"))
+        assert (
+            await world.operations.preview_operation(
+                BulkOperationKind.MOVE, OperationParams(owners=("bob",), to="other")
+            )
+        ).total
+        moved = await world.services.quick_changes.transfer_certificates(
             OperationParams(owners=("bob",), to="alice"), lambda *_: None
         )
         assert "may not request b.example" in moved.why
@@ -112,17 +116,17 @@ async def test_no_chain_of_tokens_widens_what_a_team_may_have() -> None:
     names = ("a.shop.example", "shop.example", "blog.example", "*.shop.example", "x.y.shop.example")
     patterns = (*names, "*", "*.example", "?.shop.example")
     async with open_world(fallback={"other": MemoryCa()}) as world:
-        await world.services.teams.put("alice", attrs.evolve(SHOP, most_certificates=0, orders_a_week=0))
-        token, _ = await world.tokens.create(token_wish(username="alice", scope=tuple(Scope)))
+        await world.services.teams.save_team("alice", attrs.evolve(SHOP, most_certificates=0, orders_a_week=0))
+        token, _ = await world.tokens.create_token(token_wish(username="alice", scope=tuple(Scope)))
         for _ in range(60):
             domains = tuple(chance.sample(patterns, chance.randrange(3)))
             change = token_wish(id=token.id, username="alice", scope=tuple(Scope), domains=domains)
-            make = world.tokens.replace if chance.random() < 0.5 else world.tokens.create
+            make = world.tokens.replace_token if chance.random() < 0.5 else world.tokens.create_token
             token, _ = await make(change)
             name, issuer = chance.choice(names), chance.choice(("test", "other"))
             with suppress(NameNotAllowed, CertificateExists):
                 await world.certificates.request(token, wish(domain=name, issuer=issuer, dns_challenge="dns"))
-        got = world.state.certificates.of("alice")
+        got = world.state.certificates.records_of_owner("alice")
         assert {one.issuer for one in got} == {"test"}
         assert {one.domain for one in got} == {"a.shop.example", "*.shop.example", "x.y.shop.example"}
 
@@ -130,15 +134,15 @@ async def test_no_chain_of_tokens_widens_what_a_team_may_have() -> None:
 async def test_teams_outlive_the_cluster() -> None:
     storage = MemoryStorage(FixedClock())
     async with open_world(storage) as world:
-        await world.services.teams.put("alice", SHOP)
-        await world.services.teams.put("gone", SHOP)
-        await world.services.teams.remove("gone")
+        await world.services.teams.save_team("alice", SHOP)
+        await world.services.teams.save_team("gone", SHOP)
+        await world.services.teams.remove_team("gone")
     async with open_world(storage) as world:
-        assert world.services.teams.all() == {"alice": SHOP}
+        assert world.services.teams.list_teams() == {"alice": SHOP}
 
 
 async def test_settings_that_can_never_apply_are_refused() -> None:
     async with open_world() as world:
         with pytest.raises(InvalidRequest) as caught:
-            await world.services.teams.put("alice", Team(names=("a b",), issuers=("a/b",), orders_a_week=-1))
-        assert {one.where for one in caught.value.complaints} == {"names", "issuers", "orders_a_week"}
+            await world.services.teams.save_team("alice", Team(names=("a b",), issuers=("a/b",), orders_a_week=-1))
+        assert {one.where for one in caught.value.validation_errors} == {"names", "issuers", "orders_a_week"}

@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import NotAuthenticated, StorageDenied, StorageUnavailable, TokenNotFound
-from acme_manager.services.access.tokens import TokenExpiry
+from acme_manager.services.access.tokens import ExpiredTokenCleaner
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import MovableClock, World, open_world, token_wish
 
@@ -23,7 +23,7 @@ from tests.unit.services.world import MovableClock, World, open_world, token_wis
 class _Setting:
     world: World
     clock: MovableClock
-    worker: TokenExpiry
+    worker: ExpiredTokenCleaner
     registry: CollectorRegistry
 
     def metric(self, name: str) -> float | None:
@@ -37,34 +37,34 @@ class _Setting:
 async def _setting(**options: Any) -> AsyncIterator[_Setting]:
     clock, registry = MovableClock(), CollectorRegistry()
     async with open_world(clock=clock, **options) as world:
-        yield _Setting(world, clock, TokenExpiry(world.tokens, world.cluster, registry, world.audit), registry)
+        yield _Setting(world, clock, ExpiredTokenCleaner(world.tokens, world.cluster, registry, world.audit), registry)
 
 
 async def test_an_expired_token_is_refused_at_once_and_disappears_with_its_history() -> None:
     async with _setting() as at:
-        short, bearer = await at.world.tokens.create(token_wish(duration="1m"))
-        short, bearer = await at.world.tokens.replace(token_wish(id=short.id, duration="1m"))
-        ever, _ = await at.world.tokens.create(token_wish())
-        await at.worker.look()
+        short, bearer = await at.world.tokens.create_token(token_wish(duration="1m"))
+        short, bearer = await at.world.tokens.replace_token(token_wish(id=short.id, duration="1m"))
+        ever, _ = await at.world.tokens.create_token(token_wish())
+        await at.worker.report_and_remove_expired()
         assert at.world.tokens.authenticate(bearer) == short
         at.clock.at += timedelta(minutes=1)
         with pytest.raises(NotAuthenticated, match="token expired"):
             at.world.tokens.authenticate(bearer)
-        assert at.world.tokens.list() != [ever]
-        await at.worker.look()
-        assert at.world.tokens.list() == [ever]
+        assert at.world.tokens.list_tokens() != [ever]
+        await at.worker.report_and_remove_expired()
+        assert at.world.tokens.list_tokens() == [ever]
         assert await at.kept() == [f"tokens/bob/{ever.id}"]
         assert (at.metric("tokens_expired"), at.metric("tokens_removed_total")) == (0, 1)
 
 
 async def test_a_follower_reports_and_removes_nothing() -> None:
     async with _setting() as at:
-        await at.world.tokens.create(token_wish(duration="1m"))
+        await at.world.tokens.create_token(token_wish(duration="1m"))
         at.clock.at += timedelta(minutes=1)
         at.world.cluster.leading = False
         for _ in range(2):
-            await at.worker.look()
-        assert len(await at.kept()) == len(at.world.tokens.list()) == 1
+            await at.worker.report_and_remove_expired()
+        assert len(await at.kept()) == len(at.world.tokens.list_tokens()) == 1
         assert (at.metric("tokens_expired"), at.metric("tokens_removed_total")) == (1, 0)
 
 
@@ -79,14 +79,14 @@ async def test_a_follower_reports_and_removes_nothing() -> None:
 )
 async def test_what_storage_says_decides_and_what_can_not_be_read_is_left_alone(found: dict[str, Any]) -> None:
     async with _setting() as at:
-        token, _ = await at.world.tokens.create(token_wish(duration="1m"))
+        token, _ = await at.world.tokens.create_token(token_wish(duration="1m"))
         key = f"tokens/bob/{token.id}"
         value = (await at.world.storage.get(key)).value
         assert value is not None
         await at.world.storage.put(key, {**value, **found}, expected=1)
         at.clock.at += timedelta(minutes=1)
-        await at.worker.look()
-        assert len(await at.world.storage.versions(key)) == 2
+        await at.worker.report_and_remove_expired()
+        assert len(await at.world.storage.list_versions(key)) == 2
         assert at.metric("tokens_removed_total") == 0
 
 
@@ -94,17 +94,17 @@ async def test_a_token_that_does_not_say_when_it_ends_opens_nothing_and_stays() 
     async with _setting() as at:
         token = Token(id="odd", token_hash="0" * 64, username="bob", scope=(Scope.READ,), expires="soon")
         at.world.state.tokens.publish(token.id, token)
-        await at.worker.look()
-        assert at.world.tokens.list() == [token]
+        await at.worker.report_and_remove_expired()
+        assert at.world.tokens.list_tokens() == [token]
 
 
 async def test_one_that_is_gone_from_storage_only_leaves_the_map() -> None:
     async with _setting() as at:
-        token, _ = await at.world.tokens.create(token_wish(duration="1m"))
+        token, _ = await at.world.tokens.create_token(token_wish(duration="1m"))
         await at.world.storage.delete(f"tokens/bob/{token.id}")
         at.clock.at += timedelta(minutes=1)
-        await at.worker.look()
-        assert at.world.tokens.list() == []
+        await at.worker.report_and_remove_expired()
+        assert at.world.tokens.list_tokens() == []
         assert len(await at.kept()) == 1, "an undelete must stay possible for what somebody else has deleted"
 
 
@@ -118,13 +118,13 @@ async def test_one_that_can_not_be_removed_hinders_no_other_and_fails_the_round(
     clock = MovableClock()
     async with open_world(Guarded(clock), clock=clock) as world:
         registry = CollectorRegistry()
-        worker = TokenExpiry(world.tokens, world.cluster, registry, world.audit)
+        worker = ExpiredTokenCleaner(world.tokens, world.cluster, registry, world.audit)
         for username in ("eve", "bob", "eve"):
-            await world.tokens.create(token_wish(username=username, duration="1m"))
+            await world.tokens.create_token(token_wish(username=username, duration="1m"))
         clock.at += timedelta(minutes=1)
         with pytest.raises(StorageDenied):
-            await worker.look()
-        assert {token.username for token in world.tokens.list()} == {"eve"}
+            await worker.report_and_remove_expired()
+        assert {token.username for token in world.tokens.list_tokens()} == {"eve"}
         assert registry.get_sample_value("acme_manager_tokens_expired") == 2
 
 
@@ -139,14 +139,16 @@ async def test_whoever_replaces_a_token_that_is_being_removed_is_told_and_not_ro
 
     clock = MovableClock()
     async with open_world(Slow(clock), clock=clock) as world, trio.open_nursery() as nursery:
-        token, _ = await world.tokens.create(token_wish(duration="1m"))
+        token, _ = await world.tokens.create_token(token_wish(duration="1m"))
         clock.at += timedelta(minutes=1)
-        nursery.start_soon(TokenExpiry(world.tokens, world.cluster, CollectorRegistry(), world.audit).look)
+        nursery.start_soon(
+            ExpiredTokenCleaner(world.tokens, world.cluster, CollectorRegistry(), world.audit).report_and_remove_expired
+        )
         await reached.wait()
 
         async def replace() -> None:
             with pytest.raises(TokenNotFound):
-                await world.tokens.replace(token_wish(id=token.id))
+                await world.tokens.replace_token(token_wish(id=token.id))
 
         nursery.start_soon(replace)
         await trio.testing.wait_all_tasks_blocked()
@@ -155,14 +157,14 @@ async def test_whoever_replaces_a_token_that_is_being_removed_is_told_and_not_ro
 
 async def test_while_storage_is_away_nothing_is_forgotten() -> None:
     async with _setting() as at:
-        await at.world.tokens.create(token_wish(duration="1m"))
+        await at.world.tokens.create_token(token_wish(duration="1m"))
         at.clock.at += timedelta(minutes=1)
         at.world.storage.down = StorageUnavailable("sealed")
         with pytest.raises(StorageUnavailable):
-            await at.worker.look()
+            await at.worker.report_and_remove_expired()
         at.world.storage.down = None
-        await at.worker.look()
-        assert at.world.tokens.list() == []
+        await at.worker.report_and_remove_expired()
+        assert at.world.tokens.list_tokens() == []
         assert await at.kept() == []
 
 
@@ -171,10 +173,10 @@ async def test_tokens_with_the_name_of_the_server_are_told_once() -> None:
         token = Token(id="old", token_hash="x", username="acme-server", scope=(Scope.READ,))
         at.world.state.tokens.put(token.id, token)
         with structlog.testing.capture_logs() as lines:
-            await at.worker.look()
-            await at.worker.look()
+            await at.worker.report_and_remove_expired()
+            await at.worker.report_and_remove_expired()
         assert [line["id"] for line in lines if line["log_level"] == "error"] == ["old"]
         assert at.metric("tokens_reserved") == 1
         at.world.state.tokens.remove("old")
-        await at.worker.look()
+        await at.worker.report_and_remove_expired()
         assert at.metric("tokens_reserved") == 0

@@ -8,9 +8,9 @@ import attrs
 import pytest
 
 from acme_manager.domain import formats
-from acme_manager.domain.token import Token, bearer_value, hash_secret, token_to_secret
+from acme_manager.domain.token import Token, encode_bearer_token, hash_secret, token_to_storage_record
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, StorageUnavailable, TokenNotFound
-from acme_manager.services.alerts.system import Trouble
+from acme_manager.services.alerts.system import Alert
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import NOW, MovableClock, World, open_world, token_wish
 
@@ -18,25 +18,25 @@ DAY = timedelta(days=1)
 RENEWABLE = token_wish(duration="90d", renewable_for="1y")
 
 
-async def told(world: World) -> list[Trouble]:
+async def told(world: World) -> list[Alert]:
     """The problems with tokens that administrators hear of."""
-    found = world.services.alerts.of(await world.services.alerts.look(), None)
+    found = world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
     return [one for one in found.values() if one.key.startswith("token ")]
 
 
 async def test_a_renewed_token_survives_a_stop_of_all_nodes_and_an_answer_that_was_lost() -> None:
     clock = MovableClock()
     async with open_world(MemoryStorage(clock), clock=clock) as world:
-        token, first = await world.tokens.create(RENEWABLE)
+        token, first = await world.tokens.create_token(RENEWABLE)
         clock.at += 50 * DAY
-        assert world.tokens.renewal_due(token, first)
-        after, second = await world.tokens.renew(first)
+        assert world.tokens.is_renewal_due(token, first)
+        after, second = await world.tokens.renew_token(first)
         assert (after.id, after.username, after.scope) == (token.id, token.username, token.scope)
         assert second != first
         assert world.tokens.is_credential(second)
     async with open_world(world.storage, clock=clock) as again:
         assert again.tokens.authenticate(first) == again.tokens.authenticate(second)
-        assert await again.tokens.renew(first) == (again.tokens.get(token.id), second)
+        assert await again.tokens.renew_token(first) == (again.tokens.get_token(token.id), second)
         clock.at += 41 * DAY
         with pytest.raises(NotAuthenticated, match="token expired"):
             again.tokens.authenticate(first)
@@ -48,17 +48,17 @@ async def test_a_leader_that_could_not_tell_the_others_leaves_the_same_secret_to
 ) -> None:
     clock = MovableClock()
     async with open_world(MemoryStorage(clock), clock=clock) as world:
-        token, first = await world.tokens.create(RENEWABLE)
+        token, first = await world.tokens.create_token(RENEWABLE)
         clock.at += 50 * DAY
         with monkeypatch.context() as patch:
             patch.setattr(world.state.tokens, "publish", lost_leadership)
             with pytest.raises(StorageUnavailable):
-                await world.tokens.renew(first)
+                await world.tokens.renew_token(first)
         clock.at += DAY
-        after, second = await world.tokens.renew(first)
+        after, second = await world.tokens.renew_token(first)
         assert world.tokens.authenticate(second) == after
         assert after.expires == "2027-04-13 12:00:00 +0000 UTC", "as at the first attempt"
-        assert len(await world.storage.versions(f"tokens/bob/{token.id}")) == 2
+        assert len(await world.storage.list_versions(f"tokens/bob/{token.id}")) == 2
 
 
 def lost_leadership(_id: str, _token: Token) -> None:
@@ -68,58 +68,58 @@ def lost_leadership(_id: str, _token: Token) -> None:
 async def test_whoever_revokes_or_replaces_a_token_ends_all_of_its_secrets() -> None:
     clock = MovableClock()
     async with open_world(MemoryStorage(clock), clock=clock) as world:
-        (_, kept), (revoked, first), (replaced, other) = [await world.tokens.create(RENEWABLE) for _ in range(3)]
+        (_, kept), (revoked, first), (replaced, other) = [await world.tokens.create_token(RENEWABLE) for _ in range(3)]
         clock.at += 50 * DAY
-        secrets = [first, (await world.tokens.renew(first))[1], other, (await world.tokens.renew(other))[1]]
-        await world.tokens.revoke(revoked.id)
-        await world.tokens.replace(attrs.evolve(RENEWABLE, id=replaced.id))
+        secrets = [first, (await world.tokens.renew_token(first))[1], other, (await world.tokens.renew_token(other))[1]]
+        await world.tokens.revoke_token(revoked.id)
+        await world.tokens.replace_token(attrs.evolve(RENEWABLE, id=replaced.id))
         for one in secrets:
             with pytest.raises(NotAuthenticated):
                 world.tokens.authenticate(one)
-        await world.tokens.renew(kept)
+        await world.tokens.renew_token(kept)
 
 
 async def test_what_somebody_has_revoked_in_storage_does_not_come_back() -> None:
     clock = MovableClock()
     async with open_world(MemoryStorage(clock), clock=clock) as world:
-        token, first = await world.tokens.create(RENEWABLE)
+        token, first = await world.tokens.create_token(RENEWABLE)
         await world.storage.purge(f"tokens/bob/{token.id}")
         clock.at += 50 * DAY
-        for call in (world.tokens.renew(first), world.tokens.allow_renewal(token.id, "1y")):
+        for call in (world.tokens.renew_token(first), world.tokens.set_renewal_period(token.id, "1y")):
             with pytest.raises(TokenNotFound):
                 await call
         with pytest.raises(TokenNotFound):
-            await world.tokens.limit_reading(token.id)
+            await world.tokens.restrict_read_access(token.id)
         assert await world.storage.list("tokens") == []
 
 
 async def test_an_administrator_lets_an_existing_token_be_renewed_ends_that_and_replaces_it_once_it_has_ended() -> None:
     clock = MovableClock()
     async with open_world(MemoryStorage(clock), clock=clock) as world:
-        token, first = await world.tokens.create(token_wish(duration="90d"))
+        token, first = await world.tokens.create_token(token_wish(duration="90d"))
         clock.at += 80 * DAY
-        assert await world.tokens.renew(first) == (token, first)
-        await world.tokens.allow_renewal(token.id, "1y")
-        assert world.tokens.renewal_due(world.tokens.authenticate(first), first)
-        _, second = await world.tokens.renew(first)
-        after = await world.tokens.allow_renewal(token.id, "")
+        assert await world.tokens.renew_token(first) == (token, first)
+        await world.tokens.set_renewal_period(token.id, "1y")
+        assert world.tokens.is_renewal_due(world.tokens.authenticate(first), first)
+        _, second = await world.tokens.renew_token(first)
+        after = await world.tokens.set_renewal_period(token.id, "")
         clock.at += 80 * DAY
-        assert await world.tokens.renew(second) == (after, second)
+        assert await world.tokens.renew_token(second) == (after, second)
         clock.at += 11 * DAY
         with pytest.raises(Conflict, match="with a new 'duration'"):
-            await world.tokens.allow_renewal(token.id, "1y")
-        _, third = await world.tokens.replace(attrs.evolve(RENEWABLE, id=token.id))
+            await world.tokens.set_renewal_period(token.id, "1y")
+        _, third = await world.tokens.replace_token(attrs.evolve(RENEWABLE, id=token.id))
         world.tokens.authenticate(third)
-        forever, _ = await world.tokens.create(token_wish())
+        forever, _ = await world.tokens.create_token(token_wish())
         with pytest.raises(InvalidRequest, match="never expires"):
-            await world.tokens.allow_renewal(forever.id, "1y")
+            await world.tokens.set_renewal_period(forever.id, "1y")
 
 
 @pytest.mark.parametrize(("renewable_for", "text"), [("90d", "longer than 'duration'"), ("a year", "not a valid")])
 async def test_an_unusable_time_is_refused(renewable_for: str, text: str) -> None:
     async with open_world() as world:
         with pytest.raises(InvalidRequest, match=text) as refused:
-            await world.tokens.create(token_wish(duration="90d", renewable_for=renewable_for))
+            await world.tokens.create_token(token_wish(duration="90d", renewable_for=renewable_for))
         assert refused.value.where == "renewable_for"
 
 
@@ -127,10 +127,10 @@ async def test_while_releases_mix_no_token_can_be_renewed_and_records_are_as_old
     monkeypatch: pytest.MonkeyPatch, autojump_clock: None
 ) -> None:
     async with open_world() as world:
-        monkeypatch.setattr(world.cluster, "format", lambda: formats.RENEWED_TOKENS - 1)
-        token, _ = await world.tokens.create(token_wish(duration="90d"))
+        monkeypatch.setattr(world.cluster, "get_data_format", lambda: formats.RENEWED_TOKENS - 1)
+        token, _ = await world.tokens.create_token(token_wish(duration="90d"))
         assert "updated_at" not in ((await world.storage.get(f"tokens/bob/{token.id}")).value or {})
-        for call in (world.tokens.create(RENEWABLE), world.tokens.allow_renewal(token.id, "1y")):
+        for call in (world.tokens.create_token(RENEWABLE), world.tokens.set_renewal_period(token.id, "1y")):
             with pytest.raises(Conflict, match="upgrade all nodes first"):
                 await call
 
@@ -138,15 +138,17 @@ async def test_while_releases_mix_no_token_can_be_renewed_and_records_are_as_old
 async def test_a_short_token_raises_no_alarm_after_a_stop_of_all_nodes() -> None:
     clock = MovableClock()
     async with open_world(MemoryStorage(clock), clock=clock) as world:
-        made = [(await world.tokens.create(token_wish(duration=one)))[0] for one in ("1d", "40d")]
+        made = [(await world.tokens.create_token(token_wish(duration=one)))[0] for one in ("1d", "40d")]
         for one in ("2d", "41d"):  # as version 10 has written them
             old = Token(
                 id=one, token_hash=hash_secret("s"), username="eve", scope=(), duration=one, expires=ends_in(one)
             )
-            await world.storage.put(f"tokens/eve/{one}", token_to_secret(old, dated=False), expected=0)
+            await world.storage.put(
+                f"tokens/eve/{one}", token_to_storage_record(old, include_updated_at=False), expected=0
+            )
     async with open_world(world.storage, clock=clock) as again:
-        assert [again.tokens.get(one.id) for one in made] == made
-        assert again.tokens.authenticate(bearer_value("41d", "s")).updated_at == 0
+        assert [again.tokens.get_token(one.id) for one in made] == made
+        assert again.tokens.authenticate(encode_bearer_token("41d", "s")).updated_at == 0
         assert await told(again) == []
         clock.at += 29 * DAY
         assert await told(again) == []
@@ -155,7 +157,7 @@ async def test_a_short_token_raises_no_alarm_after_a_stop_of_all_nodes() -> None
             "A token of bob expires on 3 Jan 2027",
             "A token of eve expires on 4 Jan 2027",
         ]
-        assert (await again.reconciler.run_once()).tokens_changed == []
+        assert (await again.reconciler.resync()).tokens_changed == []
 
 
 def ends_in(duration: str) -> str:
@@ -165,9 +167,9 @@ def ends_in(duration: str) -> str:
 async def test_a_host_that_does_not_renew_its_token_is_noticed_however_many_others_do() -> None:
     clock = MovableClock()
     async with open_world(MemoryStorage(clock), clock=clock) as world:
-        (_, first), (late, _) = [await world.tokens.create(RENEWABLE) for _ in range(2)]
+        (_, first), (late, _) = [await world.tokens.create_token(RENEWABLE) for _ in range(2)]
         clock.at += 80 * DAY
-        await world.tokens.renew(first)
+        await world.tokens.renew_token(first)
         (problem,) = await told(world)
         assert late.id in problem.key
         assert "A running agent renews its token automatically" in problem.detail

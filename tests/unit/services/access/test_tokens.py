@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from acme_manager.domain import formats
-from acme_manager.domain.token import Scope, hash_secret, split_bearer
+from acme_manager.domain.token import Scope, decode_bearer_token, hash_secret
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, StorageUnavailable, TokenNotFound
 from tests.fakes.clock import elapsed
 from tests.fakes.storage import MemoryStorage
@@ -18,12 +18,12 @@ from tests.unit.services.world import MovableClock, World, open_world, token_wis
 
 async def test_a_new_token_opens_what_it_says_and_is_kept_without_its_secret() -> None:
     async with open_world() as world:
-        token, bearer = await world.tokens.create(token_wish(duration="1d", domains=(" *.example.com.",)))
+        token, bearer = await world.tokens.create_token(token_wish(duration="1d", domains=(" *.example.com.",)))
         assert world.tokens.authenticate(bearer) == token
         assert token.domains == ("*.example.com",)
         assert token.scope == (Scope.READ,)
         assert token.expires == "2026-11-25 12:00:00 +0000 UTC"
-        secret = split_bearer(bearer)[1]
+        secret = decode_bearer_token(bearer)[1]
         kept = (await world.storage.get(f"tokens/bob/{token.id}")).value
         assert kept is not None
         assert kept["tokenHash"] == hash_secret(secret)
@@ -33,8 +33,8 @@ async def test_a_new_token_opens_what_it_says_and_is_kept_without_its_secret() -
 
 async def test_a_replaced_token_has_a_new_secret_and_no_old_path() -> None:
     async with open_world() as world:
-        token, old = await world.tokens.create(token_wish())
-        replaced, new = await world.tokens.replace(token_wish(id=token.id, username="carol"))
+        token, old = await world.tokens.create_token(token_wish())
+        replaced, new = await world.tokens.replace_token(token_wish(id=token.id, username="carol"))
         assert replaced.id == token.id
         with pytest.raises(NotAuthenticated, match="invalid token"):
             world.tokens.authenticate(old)
@@ -44,14 +44,14 @@ async def test_a_replaced_token_has_a_new_secret_and_no_old_path() -> None:
 
 async def test_a_revoked_token_is_gone_with_its_history() -> None:
     async with open_world() as world:
-        token, bearer = await world.tokens.create(token_wish())
-        await world.tokens.revoke(token.id)
+        token, bearer = await world.tokens.create_token(token_wish())
+        await world.tokens.revoke_token(token.id)
         with pytest.raises(NotAuthenticated, match=f"token id '{token.id}' not found"):
             world.tokens.authenticate(bearer)
-        for call in (world.tokens.revoke(token.id), world.tokens.replace(token_wish(id=token.id))):
+        for call in (world.tokens.revoke_token(token.id), world.tokens.replace_token(token_wish(id=token.id))):
             with pytest.raises(TokenNotFound):
                 await call
-        assert await world.storage.versions(f"tokens/bob/{token.id}") == []
+        assert await world.storage.list_versions(f"tokens/bob/{token.id}") == []
 
 
 async def test_a_purpose_waits_until_no_node_that_would_drop_it_can_lead(
@@ -59,14 +59,14 @@ async def test_a_purpose_waits_until_no_node_that_would_drop_it_can_lead(
 ) -> None:
     async with open_world() as world:
         monkeypatch.setattr(
-            world.cluster, "format", lambda: formats.PURPOSES - 1 if elapsed() < 60 else formats.PURPOSES
+            world.cluster, "get_data_format", lambda: formats.PURPOSES - 1 if elapsed() < 60 else formats.PURPOSES
         )
-        token, _ = await world.tokens.create(token_wish())
+        token, _ = await world.tokens.create_token(token_wish())
         with pytest.raises(Conflict, match="upgrade all nodes first"):
-            await world.tokens.replace(token_wish(id=token.id, purpose="Anna, laptop"))
-        assert world.tokens.get(token.id) == token
+            await world.tokens.replace_token(token_wish(id=token.id, purpose="Anna, laptop"))
+        assert world.tokens.get_token(token.id) == token
         await trio.sleep(59 - elapsed())
-        token, _ = await world.tokens.create(token_wish(purpose="Anna, laptop"))
+        token, _ = await world.tokens.create_token(token_wish(purpose="Anna, laptop"))
         assert token.purpose == "Anna, laptop", "as a new cluster takes a moment to find out"
 
 
@@ -78,11 +78,11 @@ async def unavailable(_key: str) -> None:
 async def moved_token(clock: MovableClock, **changes: Any) -> AsyncIterator[tuple[World, str, str]]:
     """A token with a new username whose old secret could not be removed; its ID, and its old bearer value."""
     async with open_world(MemoryStorage(clock), clock=clock) as world:
-        token, old = await world.tokens.create(token_wish(username="zoe"))
+        token, old = await world.tokens.create_token(token_wish(username="zoe"))
         clock.at += timedelta(seconds=1)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(world.storage, "purge", unavailable)
-            _, new = await world.tokens.replace(token_wish(id=token.id, username="carol", **changes))
+            _, new = await world.tokens.replace_token(token_wish(id=token.id, username="carol", **changes))
         assert world.tokens.authenticate(new).username == "carol"
         assert await world.storage.list("tokens") == [f"tokens/carol/{token.id}", f"tokens/zoe/{token.id}"]
         yield world, token.id, old
@@ -90,8 +90,8 @@ async def moved_token(clock: MovableClock, **changes: Any) -> AsyncIterator[tupl
 
 async def test_a_revoked_token_does_not_come_back_with_an_older_secret() -> None:
     async with moved_token(MovableClock()) as (world, id, old):
-        await world.tokens.revoke(id)
-        await world.reconciler.run_once()
+        await world.tokens.revoke_token(id)
+        await world.reconciler.resync()
         with pytest.raises(NotAuthenticated, match="not found"):
             world.tokens.authenticate(old)
         assert await world.storage.list("tokens") == []
@@ -111,11 +111,11 @@ async def test_a_revocation_that_fails_halfway_brings_no_older_secret_back() -> 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(world.storage, "purge", once)
             with pytest.raises(StorageUnavailable):
-                await world.tokens.revoke(id)
-        await world.reconciler.run_once()
+                await world.tokens.revoke_token(id)
+        await world.reconciler.resync()
         with pytest.raises(NotAuthenticated, match="invalid token"):
             world.tokens.authenticate(old)
-        await world.tokens.revoke(id)
+        await world.tokens.revoke_token(id)
         assert await world.storage.list("tokens") == []
 
 
@@ -123,8 +123,8 @@ async def test_an_expired_token_does_not_come_back_with_an_older_secret() -> Non
     clock = MovableClock()
     async with moved_token(clock, duration="1m") as (world, id, old):
         clock.at += timedelta(minutes=1)
-        assert await world.tokens.remove_expired(id)
-        await world.reconciler.run_once()
+        assert await world.tokens.remove_expired_token(id)
+        await world.reconciler.resync()
         with pytest.raises(NotAuthenticated, match="not found"):
             world.tokens.authenticate(old)
         assert await world.storage.list("tokens") == []
@@ -137,21 +137,21 @@ async def test_an_expired_token_that_another_program_has_replaced_under_another_
         value = (await world.storage.get(f"tokens/zoe/{id}")).value
         assert value is not None
         await world.storage.put(f"tokens/amy/{id}", {**value, "username": "amy"}, expected=0)
-        assert not await world.tokens.remove_expired(id)
-        await world.reconciler.run_once()
-        assert [one.username for one in world.tokens.list()] == ["amy"]
+        assert not await world.tokens.remove_expired_token(id)
+        await world.reconciler.resync()
+        assert [one.username for one in world.tokens.list_tokens()] == ["amy"]
 
 
 async def test_a_token_for_an_owner_that_is_refused_today_stays_and_can_be_replaced() -> None:
     for owner in (".acme-manager", "acme-server"):
         async with open_world() as world:
-            token, _ = await world.tokens.create(token_wish())
+            token, _ = await world.tokens.create_token(token_wish())
             value = (await world.storage.get(f"tokens/{token.username}/{token.id}")).value
             assert value is not None
             await world.storage.put(f"tokens/{owner}/{token.id}", {**value, "username": owner}, expected=0)
             await world.storage.purge(f"tokens/{token.username}/{token.id}")
         async with open_world(world.storage) as world:
-            _, bearer = await world.tokens.replace(token_wish(id=token.id, username=owner))
+            _, bearer = await world.tokens.replace_token(token_wish(id=token.id, username=owner))
             assert world.tokens.authenticate(bearer).username == owner
 
 
@@ -159,24 +159,24 @@ async def test_a_token_for_an_owner_that_is_refused_today_stays_and_can_be_repla
 async def test_nobody_gets_a_token_with_the_name_of_the_server_or_one_like_it(username: str) -> None:
     async with open_world() as world:
         with pytest.raises(InvalidRequest) as caught:
-            await world.tokens.create(token_wish(username=username))
+            await world.tokens.create_token(token_wish(username=username))
         assert caught.value.where == "username"
-        token, _ = await world.tokens.create(token_wish())
+        token, _ = await world.tokens.create_token(token_wish())
         with pytest.raises(InvalidRequest):
-            await world.tokens.replace(token_wish(id=token.id, username=username))
+            await world.tokens.replace_token(token_wish(id=token.id, username=username))
 
 
 async def test_tokens_survive_a_restart() -> None:
     async with open_world() as world:
-        token, bearer = await world.tokens.create(token_wish(issuers=("test",)))
+        token, bearer = await world.tokens.create_token(token_wish(issuers=("test",)))
     async with open_world(world.storage) as again:
         assert again.tokens.authenticate(bearer).issuers == ("test",)
-        assert [one.id for one in again.tokens.list()] == [token.id]
+        assert [one.id for one in again.tokens.list_tokens()] == [token.id]
 
 
 async def test_nobody_is_called_unknown_before_the_tokens_are_read() -> None:
     async with open_world() as world:
-        _, bearer = await world.tokens.create(token_wish())
+        _, bearer = await world.tokens.create_token(token_wish())
     async with open_world(world.storage, load=False) as early:
         with pytest.raises(StorageUnavailable):
             early.tokens.authenticate(bearer)
@@ -199,13 +199,13 @@ async def test_nobody_is_called_unknown_before_the_tokens_are_read() -> None:
 async def test_a_wrong_field_is_named(changes: dict[str, Any], where: str, text: str) -> None:
     async with open_world() as world:
         with pytest.raises(InvalidRequest) as refused:
-            await world.tokens.create(token_wish(**changes))
+            await world.tokens.create_token(token_wish(**changes))
         assert refused.value.where == where
         assert text in str(refused.value)
 
 
 async def test_only_the_administrator_has_the_api_key() -> None:
     async with open_world() as world:
-        world.tokens.check_api_key("admin")
+        world.tokens.authenticate_api_key("admin")
         with pytest.raises(NotAuthenticated, match="API Key not valid"):
-            world.tokens.check_api_key("root")
+            world.tokens.authenticate_api_key("root")

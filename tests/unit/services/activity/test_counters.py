@@ -11,11 +11,11 @@ import trio.testing
 from msgspec.structs import replace
 
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.ports.issuance import Step
-from acme_manager.services.activity.attempts import IssuanceProgress
-from acme_manager.services.activity.counters import CREATED, EVENTS, RENEWED, REVOKED, Counters, Labels
-from acme_manager.services.state.state import State
-from acme_manager.util.concurrency import background
+from acme_manager.ports.issuance import IssuanceStep
+from acme_manager.services.activity.attempts import IssuanceStepPublisher
+from acme_manager.services.activity.counters import CREATED, EVENTS, RENEWED, REVOKED, CertificateEventCounter, Labels
+from acme_manager.services.state.state import ClusterState
+from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import ALICE, MovableClock, open_world, wish
 
@@ -25,27 +25,27 @@ LABELS = ("test", "alice", "example.com", "")
 
 @attrs.frozen
 class _Node:
-    counters: Counters
-    state: State
-    progress: IssuanceProgress
+    counters: CertificateEventCounter
+    state: ClusterState
+    progress: IssuanceStepPublisher
 
 
-def values(counters: Counters) -> dict[tuple[str, Labels], int]:
-    return {(event, one.labels): one[event] for one in counters.all() for event in EVENTS if one[event]}
+def values(counters: CertificateEventCounter) -> dict[tuple[str, Labels], int]:
+    return {(event, one.labels): one[event] for one in counters.all_counts() for event in EVENTS if one[event]}
 
 
 @asynccontextmanager
 async def _node(shared: SingleNode, clock: MovableClock | None = None) -> AsyncIterator[_Node]:
-    state, progress = State(shared), IssuanceProgress()
-    counters = Counters(shared, state, progress, clock or MovableClock())
-    with state.following(), counters.following():
-        async with background(counters.run):
+    state, progress = ClusterState(shared), IssuanceStepPublisher()
+    counters = CertificateEventCounter(shared, state, progress, clock or MovableClock())
+    with state.subscribed(), counters.subscribed():
+        async with run_in_background(counters.flush_forever):
             await trio.testing.wait_all_tasks_blocked()
             yield _Node(counters, state, progress)
 
 
 async def test_what_becomes_of_certificates_is_counted_from_the_first_to_the_last() -> None:
-    async with open_world() as world, background(world.counters.run):
+    async with open_world() as world, run_in_background(world.counters.flush_forever):
         await trio.testing.wait_all_tasks_blocked()
         await world.certificates.request(ALICE, wish())
         await world.removal.delete(ID, revoke=True)
@@ -63,8 +63,8 @@ async def test_a_renewal_is_told_from_a_creation_by_its_number(autojump_clock: t
     async with _node(SingleNode()) as node:
         certificate = Certificate(owner="alice", issuer="test", domain="example.com")
         for count in (0, 1, 2):
-            node.state.publish(replace(certificate, renewal_count=count))
-            node.progress.publish(ID, Step.STORED)
+            node.state.publish_certificate(replace(certificate, renewal_count=count))
+            node.progress.publish_step(ID, IssuanceStep.STORED)
         await trio.sleep(2)
         assert values(node.counters) == {(CREATED, LABELS): 1, (RENEWED, LABELS): 2}
 
@@ -73,20 +73,20 @@ async def test_a_burst_costs_two_writes_for_each_certificate(autojump_clock: tri
     shared = SingleNode()
     async with _node(shared) as node:
         for _ in range(50):
-            node.counters.add(CREATED, ID)
-            node.counters.add(REVOKED, ID)
+            node.counters.count_event(CREATED, ID)
+            node.counters.count_event(REVOKED, ID)
             await trio.sleep(0.01)
         await trio.sleep(1)
         assert values(node.counters) == {(CREATED, LABELS): 50, (REVOKED, LABELS): 50}
-        assert shared.statistics()["writes"] == 2
+        assert shared.get_statistics()["writes"] == 2
 
 
 async def test_the_next_leader_goes_on_where_the_last_one_was_and_every_node_knows_it() -> None:
     shared = SingleNode()
     async with _node(shared) as first, _node(shared) as second:
-        first.counters.add(CREATED, ID)
+        first.counters.count_event(CREATED, ID)
         await trio.testing.wait_all_tasks_blocked()
-        second.counters.add(CREATED, ID)
+        second.counters.count_event(CREATED, ID)
         await trio.testing.wait_all_tasks_blocked()
         assert values(first.counters) == values(second.counters) == {(CREATED, LABELS): 2}
 
@@ -97,7 +97,7 @@ async def test_what_a_node_has_not_written_when_it_stops_leading_it_adds_when_it
     shared = SingleNode()
     async with _node(shared) as node:
         shared.leading = False
-        node.counters.add(CREATED, ID)
+        node.counters.count_event(CREATED, ID)
         await trio.sleep(5)
         assert values(node.counters) == {}
         shared.leading = True
@@ -109,7 +109,7 @@ async def test_what_was_added_last_is_written_at_the_stop() -> None:
     shared = SingleNode()
     async with _node(shared) as node:
         for _ in range(2):
-            node.counters.add(CREATED, ID)
+            node.counters.count_event(CREATED, ID)
             await trio.testing.wait_all_tasks_blocked()
     async with _node(shared) as again:
         assert values(again.counters) == {(CREATED, LABELS): 2}
@@ -135,21 +135,21 @@ async def test_the_counts_of_deleted_certificates_become_sums_that_never_decreas
     shared, clock = SingleNode(), MovableClock(datetime(2026, 1, 1, tzinfo=UTC))
     whole = ("test", "alice", "", "")
     async with _node(shared, clock) as node:
-        node.state.publish(Certificate(owner="alice", name="kept"))
+        node.state.publish_certificate(Certificate(owner="alice", name="kept"))
         for id in (
             ID,
             CertificateId("alice", "test", "b.example"),
             CertificateId("alice", "test", "a.example", "kept"),
         ):
-            node.counters.add(CREATED, id)
-        node.counters.add(REVOKED, ID)
+            node.counters.count_event(CREATED, id)
+        node.counters.count_event(REVOKED, ID)
         await trio.testing.wait_all_tasks_blocked()
         clock.at += timedelta(minutes=50)
-        await node.counters.add_up_gone()
+        await node.counters.aggregate_deleted_certificates()
         assert len(values(node.counters)) == 4
         for _ in range(3):
             clock.at += timedelta(days=9)
-            await node.counters.add_up_gone()
+            await node.counters.aggregate_deleted_certificates()
             assert values(node.counters) == {
                 (CREATED, ("test", "alice", "a.example", "kept")): 1,
                 (CREATED, whole): 2,

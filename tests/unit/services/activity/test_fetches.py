@@ -6,8 +6,8 @@ from datetime import timedelta
 from trio.testing import MockClock
 
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.services.activity.fetches import Fetches
-from acme_manager.services.state.state import State
+from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.services.state.state import ClusterState
 from tests.fakes.single_node import Seat, SingleNode
 from tests.unit.services.world import NOW, MovableClock
 
@@ -18,38 +18,40 @@ class Site:
     """A node that leads and one that does not, on one map."""
 
     def __init__(self, *keys: CertificateId) -> None:
-        self.cluster, self.clock, self.state = SingleNode("a"), MovableClock(), State(SingleNode())
+        self.cluster, self.clock, self.state = SingleNode("a"), MovableClock(), ClusterState(SingleNode())
         for id in keys or (WEB,):
             self.state.certificates.put(id.key, Certificate(owner=id.owner, name=id.name))
         self.leader, self.other = self.node("a", leads=True), self.node("b", leads=False)
 
-    def node(self, name: str, *, leads: bool) -> Fetches:
-        return Fetches(Seat(name, self.cluster, leads=leads), self.state, self.clock)
+    def node(self, name: str, *, leads: bool) -> CertificateFetchLog:
+        return CertificateFetchLog(Seat(name, self.cluster, leads=leads), self.state, self.clock)
 
     @property
     def writes(self) -> int:
-        return int(self.cluster.statistics()["writes"])
+        return int(self.cluster.get_statistics()["writes"])
 
     def seen(self) -> list[tuple[str, str, str]]:
-        assert self.leader.of(WEB) == self.other.of(WEB)
-        return [one.caller for one in self.other.of(WEB)]
+        assert self.leader.latest_fetches(WEB) == self.other.latest_fetches(WEB)
+        return [one.caller for one in self.other.latest_fetches(WEB)]
 
 
-def fetch(node: Fetches, by: str = "token t-1", address: str = "192.0.2.1", program: str = "curl/8.5.0 (x)") -> None:
-    node.note(WEB, by=by, address=address, user_agent=program)
+def fetch(
+    node: CertificateFetchLog, by: str = "token t-1", address: str = "192.0.2.1", program: str = "curl/8.5.0 (x)"
+) -> None:
+    node.record_fetch(WEB, by=by, address=address, user_agent=program)
 
 
 async def test_a_fetch_at_any_node_is_known_at_all(autojump_clock: MockClock) -> None:
     site = Site()
-    with site.leader.following(), site.other.following():
+    with site.leader.subscribed(), site.other.subscribed():
         fetch(site.leader)
-        await site.leader.look()
+        await site.leader.flush()
         assert site.seen() == [("token t-1", "192.0.2.1", "curl/8.5.0")]
-        assert site.other.of(WEB)[0].when == NOW
+        assert site.other.latest_fetches(WEB)[0].when == NOW
         site.clock.at += timedelta(seconds=1)
         fetch(site.other, by="token t-2")
-        await site.other.look()
-        await site.leader.look()
+        await site.other.flush()
+        await site.leader.flush()
         assert [by for by, _, _ in site.seen()] == ["token t-2", "token t-1"]
 
 
@@ -57,15 +59,15 @@ async def test_the_same_caller_is_written_once_in_five_minutes_and_another_at_on
     site = Site()
     for _ in range(10):
         fetch(site.leader)
-        await site.leader.look()
+        await site.leader.flush()
         site.clock.at += timedelta(seconds=29)
     assert site.writes == 1
     fetch(site.leader, program="wget/1")
-    await site.leader.look()
+    await site.leader.flush()
     assert site.writes == 2
     site.clock.at += timedelta(seconds=10)
     fetch(site.leader)
-    await site.leader.look()
+    await site.leader.flush()
     assert site.writes == 3
     assert [program for _, _, program in site.seen()] == ["curl/8.5.0", "wget/1"]
 
@@ -74,17 +76,17 @@ async def test_the_last_three_callers_are_kept_and_an_old_note_that_comes_again_
     autojump_clock: MockClock,
 ) -> None:
     site = Site()
-    with site.leader.following():
+    with site.leader.subscribed():
         fetch(site.other, by="token 0")
-        await site.other.look()
+        await site.other.flush()
         for number in range(1, 5):
             site.clock.at += timedelta(seconds=1)
             fetch(site.leader, by=f"token {number}")
-        await site.leader.look()
+        await site.leader.flush()
         assert [by for by, _, _ in site.seen()] == ["token 4", "token 3", "token 2"]
     before = site.writes
-    with site.leader.following():  # a new leader finds what was handed in, as this one does once more
-        await site.leader.look()
+    with site.leader.subscribed():  # a new leader finds what was handed in, as this one does once more
+        await site.leader.flush()
     assert site.writes == before
 
 
@@ -92,46 +94,48 @@ async def test_notes_are_handed_in_every_ten_seconds_in_batches_that_fit(autojum
     many = [CertificateId("alice", name=f"certificate-{number:05}.example.com") for number in range(2000)]
     site = Site(*many)
     sizes = []
-    with site.leader.following():
+    with site.leader.subscribed():
         for id in many:
-            site.other.note(id, by="token 0123456789abcdef", address="192.0.2.1", user_agent="acme-manager-client/1.0")
+            site.other.record_fetch(
+                id, by="token 0123456789abcdef", address="192.0.2.1", user_agent="acme-manager-client/1.0"
+            )
         for _ in range(20):
-            await site.other.look()
-            await site.leader.look()
+            await site.other.flush()
+            await site.leader.flush()
             sizes.append(len(site.cluster.get("member/b/fetches") or b""))
             autojump_clock.jump(10)
     assert 40 * 1024 < max(sizes) < 64 * 1024
-    assert all(site.leader.of(id) for id in many)
+    assert all(site.leader.latest_fetches(id) for id in many)
 
 
 async def test_what_can_not_be_read_is_left_out_and_what_is_no_certificate_is_not_noted(
     autojump_clock: MockClock,
 ) -> None:
     site = Site()
-    with site.leader.following():
+    with site.leader.subscribed():
         for broken in (b"no JSON", b"1", b"[1]", b'[["alice/web"]]', json.dumps([["bob/web", *"abc", 5]]).encode()):
             site.cluster.put("member/c/fetches", broken)
-            await site.leader.look()
+            await site.leader.flush()
     site.cluster.put("fetch/alice/web", b'["x"]')
     assert site.seen() == []
     assert site.cluster.get("fetch/bob/web") is None
     fetch(site.leader, program="bad\x07name", address="x" * 100)
-    await site.leader.look()
+    await site.leader.flush()
     assert site.seen() == [("token t-1", "x" * 90, "")]
 
 
 async def test_notes_go_with_their_certificate_and_after_90_days() -> None:
     site = Site()
     fetch(site.leader)
-    await site.leader.look()
+    await site.leader.flush()
     site.clock.at += timedelta(days=90)
-    await site.leader.forget_old()
+    await site.leader.delete_expired_records()
     assert site.seen() != []
     site.clock.at += timedelta(seconds=1)
-    await site.leader.forget_old()
+    await site.leader.delete_expired_records()
     assert site.seen() == []
     fetch(site.leader)
-    await site.leader.look()
+    await site.leader.flush()
     site.state.certificates.remove(WEB.key)
-    await site.leader.forget_old()
+    await site.leader.delete_expired_records()
     assert site.seen() == []

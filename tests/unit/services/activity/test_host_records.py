@@ -8,15 +8,17 @@ import attrs
 import pytest
 import structlog.testing
 
-from acme_manager.config.model import Common
-from acme_manager.domain.host_report import Installed, Report
+from acme_manager.config.model import CommonConfig
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.errors import StorageUnavailable
-from acme_manager.services.activity.host_reports import HostRecords, Reports
+from acme_manager.services.activity.host_reports import HostReportPersister, HostReportRegistry
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import MovableClock, base_of, settings_with
 
-REPORT = Report(host="web1", version="1", certificates=(Installed(issuer="le", domain="a.example"),))
+REPORT = AgentHostReport(
+    host="web1", version="1", certificates=(InstalledCertificate(issuer="le", domain="a.example"),)
+)
 PLACE = "certificates/.acme-manager/hosts/alice/web1"
 
 
@@ -28,11 +30,11 @@ class Nodes:
     storage: MemoryStorage
     stack: ExitStack
 
-    def start(self) -> HostRecords:
-        base = base_of(self.storage, SingleNode(), self.clock, settings_with(Common()))
-        reports = Reports(base.ring, self.clock)
-        self.stack.enter_context(reports.following())
-        return HostRecords(base=base, reports=reports, forget=lambda *_: None)
+    def start(self) -> HostReportPersister:
+        base = base_of(self.storage, SingleNode(), self.clock, settings_with(CommonConfig()))
+        reports = HostReportRegistry(base.ring, self.clock)
+        self.stack.enter_context(reports.subscribed())
+        return HostReportPersister(deps=base, reports=reports, on_host_removed=lambda *_: None)
 
 
 @pytest.fixture
@@ -44,64 +46,64 @@ def nodes() -> Iterator[Nodes]:
 
 async def test_a_host_outlives_a_restart_of_all_nodes_until_somebody_dismisses_it(nodes: Nodes) -> None:
     first = nodes.start()
-    first.reports.take("alice", REPORT)
-    assert await first.run_once() == {"hosts": 1, "changed": 1}
+    first.reports.accept_report("alice", REPORT)
+    assert await first.sync_to_storage() == {"hosts": 1, "changed": 1}
     nodes.clock.at += timedelta(days=30)
     second = nodes.start()
-    await second.run_once()
-    (host,) = second.reports.all().values()
+    await second.sync_to_storage()
+    (host,) = second.reports.all_reports().values()
     assert host.report == REPORT
-    assert second.reports.is_silent(host)
+    assert second.reports.is_offline(host)
     nodes.storage.down = StorageUnavailable("sealed")
     with pytest.raises(StorageUnavailable):
-        await second.dismiss([host])
-    assert second.reports.all()
+        await second.remove_hosts([host])
+    assert second.reports.all_reports()
     nodes.storage.down = None
-    await second.dismiss([host])
-    assert not second.reports.all()
+    await second.remove_hosts([host])
+    assert not second.reports.all_reports()
     third = nodes.start()
-    assert await third.run_once() == {"hosts": 0, "changed": 0}
+    assert await third.sync_to_storage() == {"hosts": 0, "changed": 0}
 
 
 async def test_only_news_is_written_and_once_a_day_that_there_is_none(nodes: Nodes) -> None:
     records = nodes.start()
 
     async def written() -> int:
-        await records.run_once()
+        await records.sync_to_storage()
         return (await nodes.storage.get(PLACE)).version
 
-    records.reports.take("alice", REPORT)
+    records.reports.accept_report("alice", REPORT)
     assert await written() == 1
     for hours, version in ((2, 1), (21, 1), (1, 2)):
         nodes.clock.at += timedelta(hours=hours)
-        records.reports.take("alice", REPORT)
+        records.reports.accept_report("alice", REPORT)
         assert await written() == version
-    records.reports.take("alice", attrs.evolve(REPORT, version="2"))
+    records.reports.accept_report("alice", attrs.evolve(REPORT, version="2"))
     assert await written() == 3
-    records.begin()  # a new term: everything is read again, and is as it should be
+    records.begin_term()  # a new term: everything is read again, and is as it should be
     assert await written() == 3
 
 
 async def test_a_host_that_has_made_room_leaves_storage_too(nodes: Nodes) -> None:
     records = nodes.start()
-    records.reports.take("alice", REPORT)
-    await records.run_once()
-    records.reports.dismiss("alice/web1")
-    await records.run_once()
+    records.reports.accept_report("alice", REPORT)
+    await records.sync_to_storage()
+    records.reports.remove_host("alice/web1")
+    await records.sync_to_storage()
     assert await nodes.storage.list("certificates") == []
 
 
 async def test_what_storage_can_not_have_or_show_holds_up_no_other_host(nodes: Nodes) -> None:
     await nodes.storage.put("certificates/.acme-manager/hosts/alice/odd", {"last": "{}"}, expected=0)
     records = nodes.start()
-    records.reports.take("alice", attrs.evolve(REPORT, host=".."))
-    records.reports.take("alice", REPORT)
+    records.reports.accept_report("alice", attrs.evolve(REPORT, host=".."))
+    records.reports.accept_report("alice", REPORT)
     with structlog.testing.capture_logs() as lines:
-        await records.run_once()
-        await records.run_once()
+        await records.sync_to_storage()
+        await records.sync_to_storage()
     assert [line["event"].partition(",")[0] for line in lines] == [
         "ignoring a stored host report that can't be decoded; the agent's next report replaces it. No action is needed",
         "host report can't be saved to storage",
     ]
     assert (await nodes.storage.get(PLACE)).value
-    assert len(records.reports.all()) == 2
+    assert len(records.reports.all_reports()) == 2

@@ -8,10 +8,10 @@ import attrs
 import trio
 from trio.testing import MockClock
 
-from acme_manager.domain.sizes import ENTRY
-from acme_manager.services.activity.node_status import NodeWatch
+from acme_manager.domain.sizes import MAX_MAP_ENTRY_BYTES
+from acme_manager.services.activity.node_status import NodeStatusExchange
 from acme_manager.services.settings import Settings
-from acme_manager.util.concurrency import background
+from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import open_world
 
@@ -19,26 +19,26 @@ from tests.unit.services.world import open_world
 class Busy(SingleNode):
     """Thirty packets a second."""
 
-    def statistics(self) -> Mapping[str, Any]:
+    def get_statistics(self) -> Mapping[str, Any]:
         return {"traffic": {"packets_in": round(30 * trio.current_time())}}
 
 
 async def test_rates_are_those_of_the_last_minute_and_configurations_are_told(autojump_clock: MockClock) -> None:
     async with open_world() as world:
         settings = Settings(attrs.evolve(world.base.context.settings.config, digest="c" * 64))
-    watch = NodeWatch(ring := Busy("node-1"), settings)
-    assert watch.rates() == {}
-    async with background(partial(watch.run)):
+    watch = NodeStatusExchange(ring := Busy("node-1"), settings)
+    assert watch.traffic_rates() == {}
+    async with run_in_background(partial(watch.sample_and_publish_forever)):
         await trio.sleep(65)
-        assert round(watch.rates()["packets_in"]) == 30
-        assert watch.configuration_of("node-1") == watch.configuration == "c" * 12
-        assert watch.configuration_of("node-2") == ""
-        assert set(watch.issuers_of("node-1")) == {"test", "bare"}
-        settings.go_by(attrs.evolve(settings.config, digest="d" * 64))
+        assert round(watch.traffic_rates()["packets_in"]) == 30
+        assert watch.config_digest_of_member("node-1") == watch.config_digest == "c" * 12
+        assert watch.config_digest_of_member("node-2") == ""
+        assert set(watch.issuer_digests_of_member("node-1")) == {"test", "bare"}
+        settings.apply_config(attrs.evolve(settings.config, digest="d" * 64))
         await trio.sleep(10)
-        assert watch.configuration_of("node-1") == "d" * 12
+        assert watch.config_digest_of_member("node-1") == "d" * 12
         many = {f"{number:0999}": settings.issuers["test"] for number in range(100)}
-        settings.go_by(attrs.evolve(settings.config, issuers=many))
+        settings.apply_config(attrs.evolve(settings.config, issuers=many))
         await trio.sleep(10)
-        assert len(ring.get("member/node-1/config") or b"") == ENTRY
-        assert (watch.configuration_of("node-1"), watch.issuers_of("node-1")) == ("d" * 12, {})
+        assert len(ring.get("member/node-1/config") or b"") == MAX_MAP_ENTRY_BYTES
+        assert (watch.config_digest_of_member("node-1"), watch.issuer_digests_of_member("node-1")) == ("d" * 12, {})

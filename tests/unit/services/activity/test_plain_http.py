@@ -7,56 +7,59 @@ from datetime import timedelta
 import trio
 from prometheus_client import CollectorRegistry
 
-from acme_manager.services.activity.plain_http import PlainHttp
+from acme_manager.services.activity.plain_http import PlainHttpMonitor
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import MovableClock
 
 
-def on(cluster: SingleNode, clock: MovableClock) -> PlainHttp:
-    found = PlainHttp(cluster, clock, CollectorRegistry())
-    found.serve_beside_tls(True)
+def on(cluster: SingleNode, clock: MovableClock) -> PlainHttpMonitor:
+    found = PlainHttpMonitor(cluster, clock, CollectorRegistry())
+    found.set_serves_plain_with_tls(True)
     return found
 
 
 async def test_every_node_knows_who_came_to_any_of_them_within_a_day(autojump_clock: trio.testing.MockClock) -> None:
     clock, one, two = MovableClock(), SingleNode("one"), SingleNode("two")
     first, second = on(one, clock), on(two, clock)
-    first.note("10.0.0.7", "alice", "acme-manager-client/0.1 extra")
+    first.record_caller("10.0.0.7", "alice", "acme-manager-client/0.1 extra")
     clock.at += timedelta(hours=20)
-    first.note("10.0.0.9", "", "curl/8.5")
+    first.record_caller("10.0.0.9", "", "curl/8.5")
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(first.run)
+        nursery.start_soon(first.publish_callers_forever)
         await trio.sleep(1)
         nursery.cancel_scope.cancel()
     told = one.get("member/one/plain")
     assert told is not None
     two._set("member/one/plain", told)
-    two.members = lambda: [{"name": "one"}, {"name": "two"}]  # type: ignore[method-assign]
+    two.describe_members = lambda: [{"name": "one"}, {"name": "two"}]  # type: ignore[method-assign]
     clock.at += timedelta(minutes=1)
-    second.note("10.0.0.7", "alice", "acme-manager-client/0.1 extra")
-    assert list(map(str, second.callers())) == ["10.0.0.7 (acme-manager-client/0.1, alice)", "10.0.0.9 (curl/8.5)"]
+    second.record_caller("10.0.0.7", "alice", "acme-manager-client/0.1 extra")
+    assert list(map(str, second.recent_callers())) == [
+        "10.0.0.7 (acme-manager-client/0.1, alice)",
+        "10.0.0.9 (curl/8.5)",
+    ]
     clock.at += timedelta(hours=23)
-    assert len(second.callers()) == 2
+    assert len(second.recent_callers()) == 2
     clock.at += timedelta(hours=2)
-    assert second.callers() == []
+    assert second.recent_callers() == []
 
 
 async def test_without_tls_or_with_nothing_else_nobody_has_to_be_moved() -> None:
     clock, node = MovableClock(), SingleNode("one")
     plain = on(node, clock)
-    plain.note("10.0.0.7", "alice", "")
-    assert [str(one) for one in plain.callers()] == ["10.0.0.7 (alice)"]
-    plain.serve_beside_tls(False)
-    plain.note("10.0.0.8", "alice", "")
-    assert plain.callers() == []
+    plain.record_caller("10.0.0.7", "alice", "")
+    assert [str(one) for one in plain.recent_callers()] == ["10.0.0.7 (alice)"]
+    plain.set_serves_plain_with_tls(False)
+    plain.record_caller("10.0.0.8", "alice", "")
+    assert plain.recent_callers() == []
 
 
 async def test_strangers_can_not_fill_the_memory_of_a_node() -> None:
     plain = on(SingleNode("one"), MovableClock())
     for number in range(1000):
-        plain.note(f"10.0.{number}", "x" * 1000, "y" * 1000)
-    assert len(plain.callers()) == 300
-    assert max(len(str(one)) for one in plain.callers()) < 200
+        plain.record_caller(f"10.0.{number}", "x" * 1000, "y" * 1000)
+    assert len(plain.recent_callers()) == 300
+    assert max(len(str(one)) for one in plain.recent_callers()) < 200
 
 
 async def test_what_nobody_needs_any_more_is_told_after_a_day() -> None:
@@ -65,8 +68,8 @@ async def test_what_nobody_needs_any_more_is_told_after_a_day() -> None:
     told = []
     for hours, comes in ((0, True), (23, False), (2, False), (1, True), (25, False)):
         clock.at += timedelta(hours=hours)
-        plain.serve_beside_tls(True)
+        plain.set_serves_plain_with_tls(True)
         if comes:
-            plain.note("10.0.0.7", "alice", "")
-        told.append(plain.is_left_over)
+            plain.record_caller("10.0.0.7", "alice", "")
+        told.append(plain.is_plain_http_unused)
     assert told == [False, False, True, False, True]

@@ -6,13 +6,13 @@ from datetime import timedelta
 
 import pytest
 
-from acme_manager.domain.condition import Tone
-from acme_manager.domain.host_report import Installed, Report
+from acme_manager.domain.condition import Severity
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.installed_crl import InstalledCrl
-from acme_manager.domain.runbook import entry_of
-from acme_manager.domain.times import rfc3339
+from acme_manager.domain.runbook import get_runbook_entry
+from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import InvalidRequest, IssuerUnavailable
-from acme_manager.services.activity.host_reports import decode_report, encode_report
+from acme_manager.services.activity.host_reports import decode_host_report, encode_host_report
 from tests.unit.api.test_forecast import api, clock, forecast, monitored
 from tests.unit.services.world import NOW
 from tests.unit.web.browser import administrator
@@ -24,11 +24,13 @@ HOUR = timedelta(hours=1)
 
 
 def crl(lifetime=14 * DAY, *, since=NOW, issuer="test", **fields):
-    return InstalledCrl(issuer=issuer, this_update=rfc3339(since), next_update=rfc3339(since + lifetime), **fields)
+    return InstalledCrl(
+        issuer=issuer, this_update=format_rfc3339(since), next_update=format_rfc3339(since + lifetime), **fields
+    )
 
 
 def report(api, *crls, host="gate", **options):
-    api.services.reports.take("alice", Report(host=host, crls=crls), **options)
+    api.services.reports.take("alice", AgentHostReport(host=host, crls=crls), **options)
 
 
 async def crl_alerts(api, owner=None):
@@ -50,8 +52,8 @@ async def test_stopped_agent_is_in_the_forecast_after_a_day_and_alerts_four_days
 
     clock.at = NOW + 10 * DAY
     [alert] = await crl_alerts(api)
-    assert (alert.tone, alert.by) == (Tone.WARN, NOW + 14 * DAY)
-    assert alert.detail.endswith(entry_of("host CRL").advice)
+    assert (alert.tone, alert.by) == (Severity.WARN, NOW + 14 * DAY)
+    assert alert.detail.endswith(get_runbook_entry("host CRL").advice)
     assert await crl_alerts(api, "alice") == [alert]
     assert await crl_alerts(api, "bob") == []
     admin = await administrator(api)
@@ -64,7 +66,7 @@ async def test_stopped_agent_is_in_the_forecast_after_a_day_and_alerts_four_days
 
     clock.at = NOW + 15 * DAY
     [expired] = await crl_alerts(api)
-    assert (expired.key, expired.tone, expired.worse) == (alert.key, Tone.BAD, NOW + 14 * DAY)
+    assert (expired.key, expired.tone, expired.worse) == (alert.key, Severity.BAD, NOW + 14 * DAY)
     report(api, crl(since=clock.at))
     assert await crl_alerts(api) == []
     assert "until" not in await forecast(api)
@@ -97,10 +99,10 @@ async def test_agents_with_limited_tokens_on_one_host_keep_each_others_crls(api)
         return False
 
     def reported_issuers():
-        [host] = api.services.reports.of_host("alice", "gate")
-        return [crl.issuer for crl in decode_report(host.key, encode_report(host)).report.crls]
+        [host] = api.services.reports.reports_of_host("alice", "gate")
+        return [crl.issuer for crl in decode_host_report(host.key, encode_host_report(host)).report.crls]
 
-    with_certificate = Report(host="gate", certificates=(Installed(name="web"),))
+    with_certificate = AgentHostReport(host="gate", certificates=(InstalledCertificate(name="web"),))
     api.services.reports.take("alice", with_certificate, sees=lambda _: True, sender="web")
     report(api, crl(), sees=sees_nothing, sender="proxy")
     api.services.reports.take("alice", with_certificate, sees=lambda _: True, sender="web")
@@ -110,7 +112,7 @@ async def test_agents_with_limited_tokens_on_one_host_keep_each_others_crls(api)
 
 
 async def test_report_stored_by_an_earlier_release_has_no_crls():
-    host = decode_report("alice/gate", '{"at":1,"report":{"host":"gate"},"senders":["t"]}')
+    host = decode_host_report("alice/gate", '{"at":1,"report":{"host":"gate"},"senders":["t"]}')
     assert (host.report.crls, host.crl_senders) == ((), {})
 
 
@@ -119,4 +121,4 @@ async def test_report_stored_by_an_earlier_release_has_no_crls():
 )
 async def test_report_with_an_unusable_expiry_time_is_refused(api, time):
     with pytest.raises(InvalidRequest, match="crls/0/next_update"):
-        report(api, InstalledCrl(issuer="test", this_update=rfc3339(NOW), next_update=time))
+        report(api, InstalledCrl(issuer="test", this_update=format_rfc3339(NOW), next_update=time))

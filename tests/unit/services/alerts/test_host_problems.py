@@ -7,14 +7,19 @@ import attrs
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.domain.access import EVERYTHING, Access
-from acme_manager.domain.condition import Tone
-from acme_manager.domain.host_report import HostUse, Installed, Report, Served
-from acme_manager.domain.runbook import entry_of
-from acme_manager.domain.times import milliseconds
-from acme_manager.services.alerts.grouping import host_troubles
-from acme_manager.services.catalogue.hosts import Hosts
-from acme_manager.services.renewal.plans import Plans
+from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.condition import Severity
+from acme_manager.domain.host_report import (
+    AgentHostReport,
+    HostDeploymentStatus,
+    InstalledCertificate,
+    ServedCertificateProbe,
+)
+from acme_manager.domain.runbook import get_runbook_entry
+from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.services.alerts.grouping import compute_host_alerts
+from acme_manager.services.catalogue.hosts import HostCatalogue
+from acme_manager.services.renewal.plans import RenewalPlanner
 from tests.unit.services.cataloguing import DAY, Shelf, certificate, open_shelf
 
 CERTIFICATES = [certificate(f"{name}.example") for name in "abc"]
@@ -27,40 +32,44 @@ def shelf() -> Iterator[Shelf]:
         yield shelf
 
 
-def hosts(shelf: Shelf) -> Hosts:
-    plans = Plans(shelf.state, shelf.settings, shelf.clock)
-    return Hosts(state=shelf.state, catalogue=shelf.catalogue, reports=shelf.reports, plans=plans, clock=shelf.clock)
+def hosts(shelf: Shelf) -> HostCatalogue:
+    plans = RenewalPlanner(shelf.state, shelf.settings, shelf.clock)
+    return HostCatalogue(
+        state=shelf.state, catalogue=shelf.catalogue, reports=shelf.reports, plans=plans, clock=shelf.clock
+    )
 
 
-def has(name: str, fingerprint: str = "", served: Served | None = None) -> Installed:
-    return Installed(issuer="le", domain=name, fingerprint=fingerprint or f"of {name}", served=served)
+def has(name: str, fingerprint: str = "", served: ServedCertificateProbe | None = None) -> InstalledCertificate:
+    return InstalledCertificate(issuer="le", domain=name, fingerprint=fingerprint or f"of {name}", served=served)
 
 
 async def test_a_host_with_three_old_certificates_is_one_problem_and_so_are_hosts_with_the_same(shelf: Shelf) -> None:
-    old, other = Served(serial="1"), Served(why="connection refused")
+    old, other = ServedCertificateProbe(serial="1"), ServedCertificateProbe(why="connection refused")
     shelf.report("alice", "lb-1", *(has(f"{name}.example", served=old) for name in "abc"))
     for host in ("web-1", "web-2"):
         shelf.report("alice", host, has("a.example", "before"), has("b.example"))
     shelf.report("alice", "db-1", has("c.example", served=other))
-    shelf.report("alice", "ok-1", has("c.example", served=Served(ok=True)), has("gone.example"))
-    found = await hosts(shelf).all(EVERYTHING)
+    shelf.report("alice", "ok-1", has("c.example", served=ServedCertificateProbe(ok=True)), has("gone.example"))
+    found = await hosts(shelf).list_hosts(ALL_CERTIFICATES)
     assert [one.name for one in found] == ["lb-1", "db-1", "web-1", "web-2", "ok-1"]
-    assert [one.use for one in found[-1].certificates] == [HostUse.GONE, HostUse.CURRENT]
-    lb, db, web = host_troubles(found)
+    assert [one.use for one in found[-1].certificates] == [HostDeploymentStatus.GONE, HostDeploymentStatus.CURRENT]
+    lb, db, web = compute_host_alerts(found)
     assert (lb.title, lb.key, lb.page) == ("lb-1 serves 3 old certificates", "host alice/lb-1", "hosts?q=lb-1")
     assert lb.detail.startswith(
         "Affected: a.example, b.example, c.example. Reload the service that uses the certificate"
     )
     assert db.title == "db-1 does not serve a certificate"
     assert (web.title, web.page) == ("web-1, web-2 serve an old certificate", "hosts?q=a.example")
-    assert {one.tone for one in (lb, db, web)} == {Tone.WARN}
-    assert host_troubles(found[2:3])[0].cause == host_troubles(found[3:4])[0].cause == web.cause != lb.cause
+    assert {one.tone for one in (lb, db, web)} == {Severity.WARN}
+    assert compute_host_alerts(found[2:3])[0].cause == compute_host_alerts(found[3:4])[0].cause == web.cause != lb.cause
 
 
 async def test_what_an_agent_leaves_to_people_is_told_by_the_server_until_it_is_done(shelf: Shelf) -> None:
     for undone in (("a.example: the configuration lists no certificates",), ()):
-        shelf.reports.take("alice", Report(host="web-1", certificates=(has("a.example"),), undone=undone))
-        found = host_troubles(await hosts(shelf).wrong(EVERYTHING))
+        shelf.reports.accept_report(
+            "alice", AgentHostReport(host="web-1", certificates=(has("a.example"),), undone=undone)
+        )
+        found = compute_host_alerts(await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES))
         assert [one.title for one in found] == ["The agent on web-1 needs manual action"] * len(undone)
         assert all(one.detail.startswith("a.example: the configuration lists no") for one in found)
 
@@ -69,98 +78,110 @@ async def test_two_machines_with_one_name_are_a_problem_whatever_else_is_wrong(s
     for second in (1, 2, 1, 2, 1):
         since = f"2026-01-01T00:00:0{second}Z"
         shelf.report("alice", "web-4", attrs.evolve(has("a.example", "before"), installed_at=since))
-    [host] = await hosts(shelf).wrong(EVERYTHING)
-    titles = {one.title: one.key for one in host_troubles([host])}
+    [host] = await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES)
+    titles = {one.title: one.key for one in compute_host_alerts([host])}
     assert titles == {
         "web-4 serves an old certificate": host.trouble,
-        entry_of("twice").about("web-4"): f"{host.trouble} twice",
+        get_runbook_entry("twice").format_title("web-4"): f"{host.trouble} twice",
     }
 
 
 async def test_a_new_certificate_may_take_a_while_and_an_old_one_that_must_have_expired_is_worse(shelf: Shelf) -> None:
     shelf.keep(certificate("a.example", age=0))
     shelf.report("alice", "web-1", has("a.example", "before"))
-    (host,) = await hosts(shelf).all(EVERYTHING)
-    assert (host.certificates[0].use, host_troubles([host])) == (HostUse.ARRIVING, [])
+    (host,) = await hosts(shelf).list_hosts(ALL_CERTIFICATES)
+    assert (host.certificates[0].use, compute_host_alerts([host])) == (HostDeploymentStatus.ARRIVING, [])
     shelf.clock.at += timedelta(hours=2)
-    assert [one.tone for one in host_troubles(await hosts(shelf).all(EVERYTHING))] == [Tone.WARN]
+    assert [one.tone for one in compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))] == [Severity.WARN]
     shelf.clock.at += 31 * DAY
     shelf.report("alice", "web-1", has("a.example", "before"))
-    assert [one.tone for one in host_troubles(await hosts(shelf).all(EVERYTHING))] == [Tone.BAD]
+    assert [one.tone for one in compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))] == [Severity.BAD]
 
 
 async def test_a_delivery_that_has_failed_is_a_problem_at_once_and_one_that_nobody_has_seen_never_fine(
     shelf: Shelf,
 ) -> None:
     shelf.keep(certificate("a.example", age=0), certificate("b.example", age=0))
-    refused = has("a.example", "before", Served(why="the import was refused"))
+    refused = has("a.example", "before", ServedCertificateProbe(why="the import was refused"))
     shelf.report("alice", "fw", refused, attrs.evolve(has("b.example"), unseen="nobody has looked"))
-    with shelf.catalogue.following():
-        (fw,) = await hosts(shelf).wrong(EVERYTHING)
-        said = (await shelf.catalogue.entry(CERTIFICATES[0].id)).condition
-    assert [one.use for one in fw.certificates] == [HostUse.REFUSED, HostUse.UNSEEN]
-    failed, blind = host_troubles([fw])
+    with shelf.catalogue.watch_state():
+        (fw,) = await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES)
+        said = (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition
+    assert [one.use for one in fw.certificates] == [HostDeploymentStatus.REFUSED, HostDeploymentStatus.UNSEEN]
+    failed, blind = compute_host_alerts([fw])
     assert "The agent reports: the import was refused. Fix the deployment error" in failed.detail
-    assert (said.tone, said.advice in failed.detail) == (Tone.WARN, True)
-    assert blind.title == entry_of("unseen").about("fw")
-    behind = {one.domain: shelf.reports.is_behind(one) for one in CERTIFICATES}  # bulk actions wait a day for these
+    assert (said.tone, said.advice in failed.detail) == (Severity.WARN, True)
+    assert blind.title == get_runbook_entry("unseen").format_title("fw")
+    behind = {
+        one.domain: shelf.reports.has_unconfirmed_deployment(one) for one in CERTIFICATES
+    }  # bulk actions wait a day for these
     assert behind == {"a.example": True, "b.example": True, "c.example": False}
 
 
 async def test_failed_first_delivery_is_not_called_an_old_certificate(shelf: Shelf) -> None:
-    never_delivered = attrs.evolve(has("a.example", served=Served(why="the import was refused")), fingerprint="")
+    never_delivered = attrs.evolve(
+        has("a.example", served=ServedCertificateProbe(why="the import was refused")), fingerprint=""
+    )
     shelf.report("alice", "fw", never_delivered)
-    with shelf.catalogue.following():
-        (alert,) = host_troubles(await hosts(shelf).wrong(EVERYTHING))
-        condition = (await shelf.catalogue.entry(CERTIFICATES[0].id)).condition
+    with shelf.catalogue.watch_state():
+        (alert,) = compute_host_alerts(await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES))
+        condition = (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition
     assert alert.title == "fw does not serve a certificate"
-    assert entry_of("refused").advice in alert.detail
+    assert get_runbook_entry("refused").advice in alert.detail
     assert condition.sentence == "The certificate is not served by fw."
 
 
 async def test_grace_period_of_a_renewal_ends_when_the_served_certificate_expires(shelf: Shelf) -> None:
     shelf.keep(certificate("a.example", age=0))
-    served = Served(ok=True, serial="1", not_after=(shelf.clock.now() + DAY / 96).isoformat())
+    served = ServedCertificateProbe(ok=True, serial="1", not_after=(shelf.clock.now() + DAY / 96).isoformat())
     shelf.report("alice", "lb-1", has("a.example", "before", served))
-    with shelf.catalogue.following():
-        assert await hosts(shelf).wrong(EVERYTHING) == []
-        assert (await shelf.catalogue.entry(CERTIFICATES[0].id)).condition.tone is Tone.BUSY
+    with shelf.catalogue.watch_state():
+        assert await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES) == []
+        assert (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition.tone is Severity.BUSY
         shelf.clock.at += DAY / 96
-        (host,) = await hosts(shelf).wrong(EVERYTHING)
-        condition = (await shelf.catalogue.entry(CERTIFICATES[0].id)).condition
-    assert (host.tone, condition.tone) == (Tone.BAD, Tone.BAD)
+        (host,) = await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES)
+        condition = (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition
+    assert (host.tone, condition.tone) == (Severity.BAD, Severity.BAD)
     assert "expired on" in condition.sentence
 
 
 async def test_two_hosts_with_one_acme_account_are_no_problem(shelf: Shelf) -> None:
-    until = milliseconds(shelf.clock.now() + DAY)
+    until = to_unix_milliseconds(shelf.clock.now() + DAY)
     shelf.keep(replace(certificate("a.example"), acme_account="certbot", others=f"a1:1:{until}"))
     shelf.report("alice", "web-1", has("a.example"))
     shelf.report("alice", "web-2", attrs.evolve(has("a.example", "its own"), serial="a1"))
-    found = await hosts(shelf).all(EVERYTHING)
-    assert [one.certificates[0].use for one in found] == [HostUse.INSTALLED] * 2
-    assert host_troubles(found) == await hosts(shelf).wrong(EVERYTHING) == []
+    found = await hosts(shelf).list_hosts(ALL_CERTIFICATES)
+    assert [one.certificates[0].use for one in found] == [HostDeploymentStatus.INSTALLED] * 2
+    assert compute_host_alerts(found) == await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES) == []
     shelf.clock.at += 2 * DAY  # it has expired, and the host still has it
     shelf.report("alice", "web-2", attrs.evolve(has("a.example", "its own"), serial="a1"))
-    (late,) = await hosts(shelf).wrong(EVERYTHING)
-    assert (late.name, late.certificates[0].use) == ("web-2", HostUse.NOT_INSTALLED)
+    (late,) = await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES)
+    assert (late.name, late.certificates[0].use) == ("web-2", HostDeploymentStatus.NOT_INSTALLED)
 
 
 @pytest.mark.parametrize(
     ("installed", "served", "advice"),
     [
-        ("", Served(serial="1"), "Reload the service"),
-        ("before", Served(serial="1"), "The agent has not installed"),  # it may also serve an even older one
-        ("", Served(why="connection refused"), "Check that the service is running and can read the private key"),
+        ("", ServedCertificateProbe(serial="1"), "Reload the service"),
+        (
+            "before",
+            ServedCertificateProbe(serial="1"),
+            "The agent has not installed",
+        ),  # it may also serve an even older one
+        (
+            "",
+            ServedCertificateProbe(why="connection refused"),
+            "Check that the service is running and can read the private key",
+        ),
     ],
 )
 async def test_the_page_of_a_certificate_gives_the_same_advice(
-    shelf: Shelf, installed: str, served: Served, advice: str
+    shelf: Shelf, installed: str, served: ServedCertificateProbe, advice: str
 ) -> None:
     shelf.report("alice", "lb-1", has("a.example", installed, served))
-    (trouble,) = host_troubles(await hosts(shelf).all(EVERYTHING))
-    with shelf.catalogue.following():
-        said = (await shelf.catalogue.entry(CERTIFICATES[0].id)).condition
+    (trouble,) = compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))
+    with shelf.catalogue.watch_state():
+        said = (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition
     assert said.advice.startswith(advice)
     assert (
         trouble.detail
@@ -173,27 +194,27 @@ async def test_all_silent_hosts_are_one_problem(shelf: Shelf) -> None:
         shelf.report("alice", host, has("a.example", "before"))
     shelf.report("alice", "retired", has("deleted.example"))
     shelf.clock.at += 8 * DAY
-    shelf.reports.notice_silence()
-    (silent,) = host_troubles(await hosts(shelf).all(EVERYTHING))
-    assert silent.title == entry_of("silent").about("web-1, web-2")
+    shelf.reports.mark_offline_hosts()
+    (silent,) = compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))
+    assert silent.title == get_runbook_entry("silent").format_title("web-1, web-2")
 
 
 async def test_a_host_that_got_the_token_of_another_owner_has_not_kept_what_was_deleted(shelf: Shelf) -> None:
-    shelf.report("alice", "web-1", has("d.example", served=Served(ok=True, serial="1")))
-    (deleted,) = host_troubles(await hosts(shelf).all(EVERYTHING))
-    assert deleted.title == entry_of("deleted").about("web-1", "d.example")
+    shelf.report("alice", "web-1", has("d.example", served=ServedCertificateProbe(ok=True, serial="1")))
+    (deleted,) = compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))
+    assert deleted.title == get_runbook_entry("deleted").format_title("web-1", "d.example")
     shelf.keep(certificate("d.example", owner="bob"))
     shelf.clock.at += timedelta(hours=1)
     shelf.report("bob", "web-2", has("d.example"))
-    assert len(list(host_troubles(await hosts(shelf).all(EVERYTHING)))) == 1
+    assert len(list(compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES)))) == 1
     shelf.report("bob", "web-1", has("d.example"))
-    assert not list(host_troubles(await hosts(shelf).all(EVERYTHING)))
+    assert not list(compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES)))
 
 
 async def test_everybody_sees_the_hosts_of_certificates_that_they_see(shelf: Shelf) -> None:
     shelf.report("alice", "web-1", has("a.example"), has("b.example"))
     shelf.report("alice", "web-2", has("c.example"))
     shelf.report("bob", "mail", has("d.example"))
-    assert {one.name for one in await hosts(shelf).all(Access("alice"))} == {"web-1", "web-2"}
-    (limited,) = await hosts(shelf).all(Access("alice", domains=("a.*",)))
+    assert {one.name for one in await hosts(shelf).list_hosts(CertificateAccessFilter("alice"))} == {"web-1", "web-2"}
+    (limited,) = await hosts(shelf).list_hosts(CertificateAccessFilter("alice", domains=("a.*",)))
     assert [one.title for one in limited.certificates] == ["a.example"]

@@ -16,12 +16,12 @@ import trio.testing
 from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
-from acme_manager.domain.audit import AuditRecord, AuditSearch
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.audit import AuditRecord, AuditSearchCriteria
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import InvalidRequest, RecordTooLarge, StorageUnavailable
-from acme_manager.services.audit.log import Audit
-from acme_manager.storage.vault import strings_in
-from acme_manager.util.concurrency import background
+from acme_manager.services.audit.log import AuditLog
+from acme_manager.storage.vault import count_json_strings
+from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import MovableClock, audit_on
@@ -44,7 +44,7 @@ class _Storage(MemoryStorage):
     async def put(self, key: str, value: Mapping[str, Any], *, expected: int) -> int:
         if self.headless and key.endswith("/head"):
             raise StorageUnavailable("power is out")
-        if strings_in(value) > self.most_strings or self.banned in str(value):
+        if count_json_strings(value) > self.most_strings or self.banned in str(value):
             raise RecordTooLarge("it exceeds max_request_json_strings")
         return await super().put(key, value, expected=expected)
 
@@ -56,17 +56,19 @@ class _Node:
     cluster: SingleNode
     storage: _Storage
     clock: MovableClock
-    audit: Audit
+    audit: AuditLog
     registry: CollectorRegistry
 
     def does(self, object: str, **facts: Any) -> None:
-        self.audit.note(**{"actor": "API key", "action": "token.create", "status": 201, "object": object, **facts})
+        self.audit.record_action(
+            **{"actor": "API key", "action": "token.create", "status": 201, "object": object, **facts}
+        )
 
     def metric(self, name: str, **labels: str) -> float | None:
         return self.registry.get_sample_value(f"acme_manager_audit_{name}", labels)
 
-    async def shown(self, query: AuditSearch | None = None, limit: int = 1000) -> list[str]:
-        found = await self.audit.search(query or AuditSearch(), limit=limit)
+    async def shown(self, query: AuditSearchCriteria | None = None, limit: int = 1000) -> list[str]:
+        found = await self.audit.search(query or AuditSearchCriteria(), limit=limit)
         assert found.complete
         return [one.object for one in found.entries]
 
@@ -78,7 +80,7 @@ class _Node:
         return [one.get("object", "") for record in records for one in (record or {})["entries"]]
 
     async def whole(self) -> bool:
-        return not (await self.audit.verify()).breaks
+        return not (await self.audit.verify_hash_chain()).breaks
 
 
 @asynccontextmanager
@@ -88,7 +90,7 @@ async def node(
     clock, cluster, registry = MovableClock(), cluster or SingleNode(), CollectorRegistry()
     storage = storage or _Storage(clock)
     audit = audit_on(cluster, storage, clock, registry, folder)
-    with audit.following():
+    with audit.subscribed():
         yield _Node(cluster=cluster, storage=storage, clock=clock, audit=audit, registry=registry)
 
 
@@ -96,7 +98,7 @@ async def node(
 async def leader(
     cluster: SingleNode | None = None, storage: _Storage | None = None, folder: Path | None = None
 ) -> AsyncIterator[_Node]:
-    async with node(cluster, storage, folder) as one, background(lambda: one.audit(1)):
+    async with node(cluster, storage, folder) as one, run_in_background(lambda: one.audit(1)):
         await trio.testing.wait_all_tasks_blocked()
         yield one
 
@@ -226,7 +228,7 @@ async def test_two_leaders_that_gave_the_same_number_lose_no_entry(autojump_cloc
     async with node(other, first.storage) as second:
         second.does("three")
         second.does("four")
-        async with background(lambda: second.audit(2)):
+        async with run_in_background(lambda: second.audit(2)):
             await trio.sleep(10)
         assert await second.stored() == ["one", "two", "four", "three"]
         assert await second.shown() == ["three", "four", "two", "one"]
@@ -364,7 +366,7 @@ async def test_what_others_have_stored_since_is_not_taken_from_disk_again(
         again.clock.at = second.clock.at
         await trio.sleep(5)
         assert await again.stored() == ["shared", "stored", *(f"{number}" for number in range(200)), "unheard of"]
-        late = await again.audit.search(AuditSearch(since=milliseconds(again.clock.at)), limit=1000)
+        late = await again.audit.search(AuditSearchCriteria(since=to_unix_milliseconds(again.clock.at)), limit=1000)
         assert len(late.entries) == 200, "an old entry among new ones does not end a search"
 
 
@@ -391,7 +393,7 @@ async def test_a_flood_of_refusals_makes_one_entry_a_minute_for_each_source(auto
         assert len(await it.shown()) == 3
         it.clock.at += timedelta(minutes=1)
         await trio.sleep(30)
-        found = await it.audit.search(AuditSearch(action="token.create"), limit=10)
+        found = await it.audit.search(AuditSearchCriteria(action="token.create"), limit=10)
         assert sorted((one.source, one.count) for one in found.entries if one.status == 401) == [
             ("192.0.2.1", 1),
             ("192.0.2.1", 999),
@@ -407,12 +409,12 @@ async def test_a_flood_of_refusals_makes_one_entry_a_minute_for_each_source(auto
 async def test_a_node_that_does_not_lead_logs_and_leaves_to_the_leader_what_it_has_done(
     autojump_clock: MockClock,
 ) -> None:
-    async with node() as it, background(it.audit.outbox.run):
+    async with node() as it, run_in_background(it.audit.outbox.deliver_forever):
         it.cluster.leading = False
         with structlog.testing.capture_logs() as logged:
             it.does("one")
             it.does("refused", status=503)
-            it.audit.note_own("config.reload", "config.yml")
+            it.audit.record_system_action("config.reload", "config.yml")
         assert [line["object"] for line in logged] == ["one", "refused"]
         assert await it.shown() == []
         async with leader(storage=it.storage) as other:
@@ -422,13 +424,13 @@ async def test_a_node_that_does_not_lead_logs_and_leaves_to_the_leader_what_it_h
 
 async def test_a_leader_that_lost_its_lease_a_moment_ago_keeps_what_it_has_just_done(autojump_clock: MockClock) -> None:
     async with node() as it:
-        async with background(lambda: it.audit(1)):
+        async with run_in_background(lambda: it.audit(1)):
             await trio.testing.wait_all_tasks_blocked()
             it.cluster.leading = False
         it.does("late")
         assert it.metric("entries_waiting") == 1
         it.cluster.leading = True
-        async with background(lambda: it.audit(3)):
+        async with run_in_background(lambda: it.audit(3)):
             await trio.sleep(5)
         assert await it.stored() == ["late"]
 
@@ -452,7 +454,7 @@ async def test_pages_lead_from_the_map_back_through_storage_without_gap_or_repet
     async with long_log() as it:
         seen, cursor, pages = list[AuditRecord](), "", 0
         while True:
-            found = await it.audit.search(AuditSearch(owner="o3"), limit=100, before=cursor)
+            found = await it.audit.search(AuditSearchCriteria(owner="o3"), limit=100, before=cursor)
             seen += found.entries
             cursor, pages = found.cursor, pages + 1
             assert len(found.entries) <= 100
@@ -463,32 +465,32 @@ async def test_pages_lead_from_the_map_back_through_storage_without_gap_or_repet
         assert pages >= 5
 
         it.storage.reads = 0
-        found = await it.audit.search(AuditSearch(object="nowhere"), limit=100)
+        found = await it.audit.search(AuditSearchCriteria(object="nowhere"), limit=100)
         assert (found.entries, found.complete) == ([], False)
         assert it.storage.reads < 160, "one search reads a bounded part of storage"
         assert found.back_to > 0
         while not found.complete:
             before = found.back_to
-            found = await it.audit.search(AuditSearch(object="nowhere"), limit=100, before=found.cursor)
+            found = await it.audit.search(AuditSearchCriteria(object="nowhere"), limit=100, before=found.cursor)
             assert found.back_to < before
 
-        at = milliseconds(it.clock.at - timedelta(minutes=10 * 250))
+        at = to_unix_milliseconds(it.clock.at - timedelta(minutes=10 * 250))
         it.storage.reads = 0
-        span = AuditSearch(since=at, until=at + 600_000)
+        span = AuditSearchCriteria(since=at, until=at + 600_000)
         found = await it.audit.search(span, limit=100)
         assert 10 <= len(found.entries) <= 20
         assert found.complete
         assert it.storage.reads < 80, "a span of long ago is found without reading all that came after it"
 
         it.storage.down = StorageUnavailable("sealed")
-        found = await it.audit.search(AuditSearch(owner="o3"), limit=1000)
+        found = await it.audit.search(AuditSearchCriteria(owner="o3"), limit=1000)
         assert (len(found.entries), found.complete, found.trouble) == (143, False, "sealed")
         it.storage.down = None
-        rest = await it.audit.search(AuditSearch(owner="o3"), limit=1000, before=found.cursor)
+        rest = await it.audit.search(AuditSearchCriteria(owner="o3"), limit=1000, before=found.cursor)
         assert rest.entries[0].number < found.entries[-1].number
         for cursor in ("x", "1", "-1.5", "1.2.3"):
             with pytest.raises(InvalidRequest, match="cursor"):
-                await it.audit.search(AuditSearch(), limit=1, before=cursor)
+                await it.audit.search(AuditSearchCriteria(), limit=1, before=cursor)
 
 
 async def test_a_change_in_storage_shows(autojump_clock: MockClock) -> None:
@@ -496,24 +498,28 @@ async def test_a_change_in_storage_shows(autojump_clock: MockClock) -> None:
         for name in ("one", "two", "three", "four"):
             it.does(name)
             await trio.sleep(5)
-        verdict = await it.audit.verify()
+        verdict = await it.audit.verify_hash_chain()
         assert (verdict.first, verdict.last, verdict.segments, verdict.entries, verdict.next) == (1, 4, 4, 4, 0)
-        part = await it.audit.verify(1, 2)
+        part = await it.audit.verify_hash_chain(1, 2)
         assert (part.segments, part.next, part.breaks) == (2, 3, ())
-        assert (await it.audit.verify(3)).breaks == ()
+        assert (await it.audit.verify_hash_chain(3)).breaks == ()
         it.storage.behind = {f"{FOLDER}/000000/000000002"}
-        assert (await it.audit.verify()).breaks == (), "a standby of storage that is behind has not lost anything"
+        assert (await it.audit.verify_hash_chain()).breaks == (), (
+            "a standby of storage that is behind has not lost anything"
+        )
 
         key = f"{FOLDER}/000000/000000002"
         kept = (await it.storage.get(key)).value
         assert kept is not None
         await it.storage.put(key, {**kept, "entries": [{**kept["entries"][0], "object": "x"}]}, expected=1)
-        assert [one.segment for one in (await it.audit.verify()).breaks] == [3]
-        assert [one.segment for one in (await it.audit.verify(3)).breaks] == [3], "also where a look begins in between"
+        assert [one.segment for one in (await it.audit.verify_hash_chain()).breaks] == [3]
+        assert [one.segment for one in (await it.audit.verify_hash_chain(3)).breaks] == [3], (
+            "also where a look begins in between"
+        )
         await it.storage.purge(key)
-        assert [one.segment for one in (await it.audit.verify()).breaks] == [2]
+        assert [one.segment for one in (await it.audit.verify_hash_chain()).breaks] == [2]
         await it.storage.purge(f"{FOLDER}/000000/000000004")
-        assert [one.segment for one in (await it.audit.verify()).breaks] == [2, 4]
+        assert [one.segment for one in (await it.audit.verify_hash_chain()).breaks] == [2, 4]
         assert await it.stored() == ["one", "three"]
         it.does("five")
         await trio.sleep(5)
@@ -526,22 +532,24 @@ async def test_old_segments_are_removed_and_what_is_left_is_a_whole_chain(autoju
             it.does(name)
             await trio.sleep(5)
             it.clock.at += timedelta(days=150)
-        await it.audit.forget_old(400 * 86400.0)
+        await it.audit.purge_expired_entries(400 * 86400.0)
         assert await it.stored() == ["three", "four"]
         assert await it.whole()
-        assert (await it.audit.verify()).first == 3
+        assert (await it.audit.verify_hash_chain()).first == 3
         it.cluster.leading = False
         it.clock.at += timedelta(days=4000)
-        await it.audit.forget_old(400 * 86400.0)
+        await it.audit.purge_expired_entries(400 * 86400.0)
         it.cluster.leading = True
         assert await it.stored() == ["three", "four"], "the leader alone removes"
-        await it.audit.forget_old(400 * 86400.0)
+        await it.audit.purge_expired_entries(400 * 86400.0)
         assert await it.stored() == ["four"], "the last one stays: the next is written after it"
         it.does("five")
         await trio.sleep(5)
         assert await it.whole()
         await it.storage.purge(f"{FOLDER}/000000/000000004")
-        assert [one.segment for one in (await it.audit.verify()).breaks] == [4], "who else removes one is noticed"
+        assert [one.segment for one in (await it.audit.verify_hash_chain()).breaks] == [4], (
+            "who else removes one is noticed"
+        )
 
 
 @pytest.mark.parametrize("head", [None, {"first": "x"}])

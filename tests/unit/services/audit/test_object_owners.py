@@ -5,19 +5,19 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from acme_manager.domain.bulk_operation import Operation, OperationKind, Selector
-from acme_manager.services.audit.log import ObjectOwners
+from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationKind, CertificateSelector
+from acme_manager.services.audit.log import AuditObjectOwnerResolver
 from tests.unit.services.world import ALICE, World, open_world, token_wish, wish
 
 
-def _found(world: World) -> ObjectOwners:
+def _found(world: World) -> AuditObjectOwnerResolver:
     return world.audit.owners
 
 
 async def test_what_is_there_and_what_has_just_gone_has_its_owner() -> None:
     async with open_world() as world:
         one = await world.certificates.request(ALICE, wish())
-        token, _ = await world.tokens.create(token_wish(username="bob"))
+        token, _ = await world.tokens.create_token(token_wish(username="bob"))
         key, owner_of = one.certificate.id.key, _found(world).owner_of
         expected = [
             ("certificate.revoke", key, "alice"),
@@ -29,9 +29,9 @@ async def test_what_is_there_and_what_has_just_gone_has_its_owner() -> None:
         for gone in (False, True):
             if gone:
                 await world.removal.delete(one.certificate.id, revoke=False)
-                await world.tokens.revoke(token.id)
+                await world.tokens.revoke_token(token.id)
                 assert not world.state.certificates.keys()
-                assert not world.tokens.list()
+                assert not world.tokens.list_tokens()
             assert [(action, object, owner_of(action, object)) for action, object, _ in expected] == expected
 
 
@@ -54,15 +54,20 @@ async def test_what_belongs_to_nobody_has_no_owner(action: str, object: str) -> 
 
 async def test_an_operation_belongs_to_the_only_owner_that_it_selects() -> None:
     async with open_world() as world:
-        one = Operation(
-            id="1", kind=OperationKind.RENEW, selector=Selector(owners=("alice",)), started_at=1, total=1, since=1
+        one = BulkOperation(
+            id="1",
+            kind=BulkOperationKind.RENEW,
+            selector=CertificateSelector(owners=("alice",)),
+            started_at=1,
+            total=1,
+            since=1,
         )
         for selector, owner in (
             (one.selector, "alice"),
-            (Selector(owners=("alice", "bob")), ""),
-            (Selector(all=True), ""),
+            (CertificateSelector(owners=("alice", "bob")), ""),
+            (CertificateSelector(all=True), ""),
         ):
-            world.state.publish_operation(attrs.evolve(one, selector=selector))
+            world.state.publish_bulk_operation(attrs.evolve(one, selector=selector))
             assert _found(world).owner_of("operation.pause", "1") == owner
 
 
@@ -71,6 +76,6 @@ async def test_only_the_last_thousand_removals_are_remembered() -> None:
         tokens = [attrs.evolve(ALICE, id=f"{number}") for number in range(1001)]
         for token in tokens:
             world.state.tokens.publish(token.id, token)
-            world.state.tokens.withdraw(token.id)
+            world.state.tokens.unpublish(token.id)
         found = [_found(world).owner_of("token.revoke", token.id) for token in tokens]
         assert found == ["", *["alice"] * 1000]

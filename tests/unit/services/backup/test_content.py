@@ -13,16 +13,16 @@ from trio.testing import MockClock
 
 from acme_manager.domain import formats
 from acme_manager.errors import BackupInvalid, Conflict, StorageUnavailable
-from acme_manager.ports.storage import Versioned
+from acme_manager.ports.storage import VersionedValue
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_from_json, identity_to_json
 from acme_manager.services.backup.backup import (
+    BackupCreator,
+    BackupHeader,
     BackupReader,
-    BackupStart,
-    LatestBackup,
-    Restoring,
-    Saving,
-    StoredSecret,
-    noting_backup,
+    BackupRestorer,
+    BackupSecretRecord,
+    LastBackupMonitor,
+    track_backup_outcome,
 )
 from acme_manager.storage import keys
 from acme_manager.storage.keys import LAST_BACKUP
@@ -32,7 +32,7 @@ from tests.parts.program import PATIENCE
 
 HERE = {"certificate_prefix": "certificates", "token_prefix": "tokens"}
 THERE = {"certificate_prefix": "acme/certs", "token_prefix": "acme/t"}
-START = BackupStart(id="b1", made="2026-12-21T22:00:00Z")
+START = BackupHeader(id="b1", made="2026-12-21T22:00:00Z")
 
 
 @pytest.fixture
@@ -82,30 +82,30 @@ async def saved(storage: MemoryStorage, prefixes: Any = HERE) -> bytes:
     async def send(piece: bytes) -> None:
         pieces.append(piece)
 
-    await Saving(storage=storage, prefixes=prefixes).run(START, send)
+    await BackupCreator(storage=storage, prefixes=prefixes).stream_backup(START, send)
     return b"".join(pieces)
 
 
 async def read(content: bytes, found: Any = None) -> BackupReader:
     reader = BackupReader(found)
     for first in range(0, len(content), 100):  # lines are cut anywhere
-        await reader.take(content[first : first + 100])
+        await reader.feed_chunk(content[first : first + 100])
     return reader
 
 
 async def restore(content: bytes, storage: MemoryStorage, prefixes: Any = HERE, *, replacing: bool = False) -> None:
-    restoring = Restoring(storage=storage, prefixes=prefixes)
+    restoring = BackupRestorer(storage=storage, prefixes=prefixes)
     whole = await read(content)
-    await restoring.begin(*whole.close(), replacing=replacing, empty=whole.empty)
-    await read(content, restoring.write)
-    await restoring.end()
+    await restoring.prepare_storage(*whole.finish_and_verify(), replace_existing=replacing, is_backup_empty=whole.empty)
+    await read(content, restoring.restore_secrets)
+    await restoring.finish_restore()
 
 
 async def everything(storage: MemoryStorage, prefixes: Mapping[str, str] = HERE) -> dict[str, list[Any]]:
     """The values of all versions, by path below the prefix; a deleted one is None."""
     return {
         key.removeprefix(prefix + "/"): [
-            (await storage.get(key, one.version)).value for one in await storage.versions(key)
+            (await storage.get(key, one.version)).value for one in await storage.list_versions(key)
         ]
         for prefix in prefixes.values()
         for key in await storage.list(prefix)
@@ -126,7 +126,9 @@ SECRETS = {
 async def test_another_storage_gets_everything_below_its_own_prefixes(storage: MemoryStorage) -> None:
     await fill(storage, SECRETS)
     await fill(storage, {"tokens/alice/revoked": [{"hash": "x"}, None], "others/secret": [{"a": "b"}]})
-    await fill(storage, {f"{keys.PICTURE.at('certificates')}/head": [{"layers": []}]})  # made again from the rest
+    await fill(
+        storage, {f"{keys.INDEX_SNAPSHOT.build_path('certificates')}/head": [{"layers": []}]}
+    )  # made again from the rest
     other = MemoryStorage(SystemClock())
     await restore(await saved(storage), other, THERE)
     expected = {key.split("/", 1)[1]: values for key, values in SECRETS.items()}
@@ -152,7 +154,9 @@ async def test_a_restored_storage_is_another_one_with_the_same_format_and_nobody
     before = StorageIdentity(id="old", format=3)
     fence = {"term": 7, "holder": "n1", "voters": ["n1", "n2", "n3"]}
     prefix = HERE["certificate_prefix"]
-    await fill(storage, {keys.IDENTITY.at(prefix): [identity_to_json(before)], keys.FENCE.at(prefix): [fence]})
+    await fill(
+        storage, {keys.IDENTITY.build_path(prefix): [identity_to_json(before)], keys.FENCE.build_path(prefix): [fence]}
+    )
     other = MemoryStorage(SystemClock())
     await restore(await saved(storage), other)
     found = await everything(other)
@@ -197,7 +201,7 @@ async def test_a_backup_of_the_wrong_prefixes_replaces_no_certificates(storage: 
     await fill(storage, SECRETS)
     before = await everything(storage)
     elsewhere = {"certificate_prefix": "certificate", "token_prefix": "token"}
-    async with noting_backup(storage, "certificate", AT, 86400):  # the second one has what the first one left
+    async with track_backup_outcome(storage, "certificate", AT, 86400):  # the second one has what the first one left
         content = await saved(storage, elsewhere)
     for empty in (content, await saved(storage, elsewhere), await saved(storage, HERE | {"certificate_prefix": "c"})):
         with pytest.raises(Conflict, match="the backup has no certificates"):
@@ -206,13 +210,13 @@ async def test_a_backup_of_the_wrong_prefixes_replaces_no_certificates(storage: 
         await restore(empty, MemoryStorage(SystemClock()))
     await restore(content, storage, elsewhere, replacing=True)  # nothing is lost
     identity = identity_to_json(StorageIdentity(id="new", format=formats.NEWEST))
-    await fill(new := MemoryStorage(SystemClock()), {keys.IDENTITY.at("certificates"): [identity]})
+    await fill(new := MemoryStorage(SystemClock()), {keys.IDENTITY.build_path("certificates"): [identity]})
     await restore(await saved(new), storage, replacing=True)  # the way back of a cluster that had no certificates yet
 
 
 async def test_nothing_is_removed_while_a_leader_uses_it(storage: MemoryStorage, autojump_clock: MockClock) -> None:
     await fill(storage, SECRETS)
-    content, fence = await saved(storage), keys.FENCE.at("certificates")
+    content, fence = await saved(storage), keys.FENCE.build_path("certificates")
     await storage.put(fence, {"holder": "n1"}, expected=0)
 
     async def lead() -> None:
@@ -233,12 +237,12 @@ async def test_nothing_is_removed_while_a_leader_uses_it(storage: MemoryStorage,
 async def test_what_moves_while_it_is_read_is_not_lost() -> None:
     storage = Moving(SystemClock())
     await fill(storage, SECRETS)
-    found: dict[str, StoredSecret] = {}
+    found: dict[str, BackupSecretRecord] = {}
 
-    async def collect(secrets: Sequence[StoredSecret]) -> None:
+    async def collect(secrets: Sequence[BackupSecretRecord]) -> None:
         found.update({secret.key: secret for secret in secrets})
 
-    (await read(await saved(storage), collect)).close()
+    (await read(await saved(storage), collect)).finish_and_verify()
     assert found["moved/le/a.example"].versions == SECRETS["tokens/alice/1"]
 
 
@@ -246,10 +250,10 @@ async def test_what_a_standby_does_not_have_yet_is_read_again() -> None:
     class Standby(MemoryStorage):
         late: ClassVar[set[str]] = set()
 
-        async def get(self, key: str, version: int | None = None) -> Versioned:
+        async def get(self, key: str, version: int | None = None) -> VersionedValue:
             if key in self.late:
                 self.late.remove(key)
-                return Versioned(None, 0)
+                return VersionedValue(None, 0)
             return await super().get(key, version)
 
     storage, there = Standby(SystemClock()), MemoryStorage(SystemClock())
@@ -260,13 +264,13 @@ async def test_what_a_standby_does_not_have_yet_is_read_again() -> None:
 
 
 async def test_a_backup_of_a_newer_release_is_refused(storage: MemoryStorage, monkeypatch: pytest.MonkeyPatch) -> None:
-    key, newest = keys.IDENTITY.at(HERE["certificate_prefix"]), formats.NEWEST
+    key, newest = keys.IDENTITY.build_path(HERE["certificate_prefix"]), formats.NEWEST
     await fill(storage, {key: [identity_to_json(StorageIdentity(id="x", format=newest + 1))]})
     monkeypatch.setattr(formats, "NEWEST", newest + 1)
     content = await saved(storage)
     monkeypatch.setattr(formats, "NEWEST", newest)
     with pytest.raises(BackupInvalid, match=f"the backup has data format {newest + 1}, .* formats up to {newest}"):
-        (await read(content)).close()
+        (await read(content)).finish_and_verify()
     with pytest.raises(BackupInvalid, match=r"storage has data format"):
         await saved(storage)
 
@@ -274,10 +278,10 @@ async def test_a_backup_of_a_newer_release_is_refused(storage: MemoryStorage, mo
 async def test_only_a_whole_backup_is_one(storage: MemoryStorage) -> None:
     content = await saved(storage)
     with pytest.raises(BackupInvalid, match="not complete"):
-        (await read(content[:-12])).close()
+        (await read(content[:-12])).finish_and_verify()
     for other in (b"PK\x03\x04", b"", b"{}"):
         with pytest.raises(BackupInvalid, match=r"not a backup|not complete"):
-            (await read(other)).close()
+            (await read(other)).finish_and_verify()
 
 
 async def test_reading_needs_no_right_to_write(storage: MemoryStorage) -> None:
@@ -297,10 +301,10 @@ AT = datetime(2026, 12, 21, 22, 0, tzinfo=UTC)
 
 async def test_metrics_show_the_record_and_nothing_where_there_is_none() -> None:
     storage, registry = MemoryStorage(SystemClock()), CollectorRegistry()
-    latest = LatestBackup(registry, storage, "/certificates/")
+    latest = LastBackupMonitor(registry, storage, "/certificates/")
 
     async def shown() -> tuple[float | None, float | None]:
-        await latest.look()
+        await latest.refresh_from_storage()
         names = ("last_success_timestamp_seconds", "interval_seconds")
         return tuple(registry.get_sample_value(f"acme_manager_backup_{name}") for name in names)  # type: ignore[return-value]
 
@@ -309,15 +313,15 @@ async def test_metrics_show_the_record_and_nothing_where_there_is_none() -> None
     storage.down = None
     assert await shown() == (0, 0)
     for interval in (60.0, 86400.0):
-        async with noting_backup(storage, "/certificates/", AT, interval):
+        async with track_backup_outcome(storage, "/certificates/", AT, interval):
             pass
         assert await shown() == (AT.timestamp(), interval)
     storage.down = StorageUnavailable("away")
     assert await shown() == (AT.timestamp(), 86400)
     storage.down = None
-    await storage.put(LAST_BACKUP.at("certificates"), {"at": "yesterday", "interval": 5}, expected=2)
+    await storage.put(LAST_BACKUP.build_path("certificates"), {"at": "yesterday", "interval": 5}, expected=2)
     assert await shown() == (AT.timestamp(), 86400)
-    await storage.purge(LAST_BACKUP.at("certificates"))
+    await storage.purge(LAST_BACKUP.build_path("certificates"))
     assert await shown() == (0, 0)
 
 
@@ -325,30 +329,30 @@ async def test_metrics_show_the_record_and_nothing_where_there_is_none() -> None
 async def test_an_invalid_backup_record_leaves_the_last_valid_values(record: dict[str, object]) -> None:
     storage = MemoryStorage(SystemClock())
     registry = CollectorRegistry()
-    latest = LatestBackup(registry, storage, "certificates")
-    await storage.put(LAST_BACKUP.at("certificates"), {"at": AT.isoformat(), "interval": 60}, expected=0)
-    await latest.look()
-    await storage.put(LAST_BACKUP.at("certificates"), record, expected=1)
-    await latest.look()
-    assert latest.note is not None
-    assert (latest.note.at, latest.note.interval) == (AT, 60)
+    latest = LastBackupMonitor(registry, storage, "certificates")
+    await storage.put(LAST_BACKUP.build_path("certificates"), {"at": AT.isoformat(), "interval": 60}, expected=0)
+    await latest.refresh_from_storage()
+    await storage.put(LAST_BACKUP.build_path("certificates"), record, expected=1)
+    await latest.refresh_from_storage()
+    assert latest.record is not None
+    assert (latest.record.at, latest.record.interval) == (AT, 60)
     assert registry.get_sample_value("acme_manager_backup_last_success_timestamp_seconds") == AT.timestamp()
     assert registry.get_sample_value("acme_manager_backup_interval_seconds") == 60
 
 
 async def test_a_first_backup_that_fails_is_noted_and_a_later_one_leaves_the_note_of_the_last() -> None:
     storage = MemoryStorage(SystemClock())
-    latest = LatestBackup(CollectorRegistry(), storage, "certificates")
+    latest = LastBackupMonitor(CollectorRegistry(), storage, "certificates")
 
     async def fail(interval: float) -> tuple[datetime | None, bool] | None:
         with pytest.raises(OSError, match="disk"):
-            async with noting_backup(storage, "certificates", AT, interval):
+            async with track_backup_outcome(storage, "certificates", AT, interval):
                 raise OSError("the disk is full")
-        await latest.look()
-        return latest.note and (latest.note.last, latest.note.late(AT + timedelta(hours=1)))
+        await latest.refresh_from_storage()
+        return latest.record and (latest.record.last, latest.record.is_overdue(AT + timedelta(hours=1)))
 
     assert await fail(interval=0) is None
     assert await fail(interval=86400) == (None, True)
-    async with noting_backup(storage, "certificates", AT, 86400):
+    async with track_backup_outcome(storage, "certificates", AT, 86400):
         pass
     assert await fail(interval=86400) == (AT, False)

@@ -17,12 +17,18 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from pyrage import x25519
 
 from acme_manager.errors import BackupInvalid, InvalidRequest, StorageUnavailable
-from acme_manager.services.backup.encryption import Send, decrypt, encrypt, read_identities, read_recipient
+from acme_manager.services.backup.encryption import (
+    Send,
+    decrypt_to_callback,
+    encrypt_and_verify,
+    parse_private_keys,
+    parse_recipient_key,
+)
 from tests.parts.program import PATIENCE
 
 PROTECTED = (Path(__file__).parents[3] / "data" / "backup-key.age").read_bytes()
 TEXT = pyrage.passphrase.decrypt(PROTECTED, "pass word")
-(KEY,) = read_identities(TEXT)
+(KEY,) = parse_private_keys(TEXT)
 PIECES = [os.urandom(100_000), b"", os.urandom(3_000_000), b"end"]
 
 
@@ -38,13 +44,13 @@ async def opened(file: io.BytesIO, content: bytes, passphrase: str = "") -> byte
         found.append(piece)
 
     file.seek(0)
-    await decrypt(file, read_identities(content, passphrase), take)
+    await decrypt_to_callback(file, parse_private_keys(content, passphrase), take)
     return b"".join(found)
 
 
 async def test_the_holder_of_the_private_key_reads_what_was_written() -> None:
     file = io.BytesIO()
-    await encrypt(file, [read_recipient(f" {KEY.to_public()}\n")], produce)
+    await encrypt_and_verify(file, [parse_recipient_key(f" {KEY.to_public()}\n")], produce)
     for content, passphrase in ((TEXT, ""), (b"\xef\xbb\xbf" + TEXT, ""), (PROTECTED, "pass word")):
         assert await opened(file, content, passphrase) == b"".join(PIECES)
 
@@ -53,13 +59,13 @@ async def test_an_ssh_key_will_do() -> None:
     key, file = Ed25519PrivateKey.generate(), io.BytesIO()
     public = key.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()
     private = key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption())
-    await encrypt(file, [read_recipient(f"{public} me@laptop")], produce)
+    await encrypt_and_verify(file, [parse_recipient_key(f"{public} me@laptop")], produce)
     assert await opened(file, private) == b"".join(PIECES)
 
 
 async def test_nobody_else_does_and_a_damaged_file_is_noticed() -> None:
     file = io.BytesIO()
-    await encrypt(file, [read_recipient(str(KEY.to_public()))], produce)
+    await encrypt_and_verify(file, [parse_recipient_key(str(KEY.to_public()))], produce)
     with pytest.raises(BackupInvalid, match="can't be decrypted with this private key"):
         await opened(file, str(x25519.Identity.generate()).encode())
     whole = file.getvalue()
@@ -73,13 +79,13 @@ async def test_an_error_of_storage_or_of_the_disk_stays_what_it_is() -> None:
         await send(b"some")
         raise StorageUnavailable("away")
 
-    recipients = [read_recipient(str(KEY.to_public()))]
+    recipients = [parse_recipient_key(str(KEY.to_public()))]
     with pytest.raises(StorageUnavailable, match="away"):
-        await encrypt(io.BytesIO(), recipients, fail)
+        await encrypt_and_verify(io.BytesIO(), recipients, fail)
     for size in (100, 6_000, 3_000_000):  # programs keep a little before they write it
         with suppress(OSError), Path("/dev/full").open("wb") as full:  # noqa: ASYNC230
             with pytest.raises(OSError, match="No space left") as caught:
-                await encrypt(full, recipients, partial(_repeat, size))
+                await encrypt_and_verify(full, recipients, partial(_repeat, size))
             assert caught.value.errno == errno.ENOSPC
 
 
@@ -94,21 +100,21 @@ async def test_it_can_be_interrupted() -> None:
         await trio.sleep_forever()
 
     with trio.fail_after(PATIENCE), trio.CancelScope() as scope:
-        await encrypt(io.BytesIO(), [read_recipient(str(KEY.to_public()))], never)
+        await encrypt_and_verify(io.BytesIO(), [parse_recipient_key(str(KEY.to_public()))], never)
     assert scope.cancelled_caught
 
 
 @pytest.mark.parametrize("text", ["", "age1x", str(KEY), "ssh-ed25519 AAAA"])
 def test_what_is_no_public_key_is_refused_and_not_repeated(text: str) -> None:
     with pytest.raises(InvalidRequest, match="must be a public key") as caught:
-        read_recipient(text)
+        parse_recipient_key(text)
     assert not text or text not in str(caught.value)
 
 
 def test_a_public_key_of_another_kind_is_called_that() -> None:
     for kind in ("pq", "yubikey"):
         with pytest.raises(InvalidRequest, match="without -pq"):
-            read_recipient(f"age1{kind}1044e3hfmq2tltgck54m0gnpv8rfrwkdxjgl38psnwg8zfyv4uqdu63kk0u94")
+            parse_recipient_key(f"age1{kind}1044e3hfmq2tltgck54m0gnpv8rfrwkdxjgl38psnwg8zfyv4uqdu63kk0u94")
 
 
 def test_what_is_no_private_key_is_refused() -> None:
@@ -121,4 +127,4 @@ def test_what_is_no_private_key_is_refused() -> None:
         (PROTECTED, "wrong", "can't be read with the passphrase"),
     ):
         with pytest.raises(InvalidRequest, match=said):
-            read_identities(content, passphrase)
+            parse_private_keys(content, passphrase)

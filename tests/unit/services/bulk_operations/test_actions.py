@@ -11,21 +11,21 @@ import trio
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from acme_manager.config.model import Common
-from acme_manager.domain.bulk_operation import Operation, OperationKind, OperationState, Selector
+from acme_manager.config.model import CommonConfig
+from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationKind, BulkOperationState, CertificateSelector
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.issued import serials_of, with_serial
-from acme_manager.domain.keys import describe
+from acme_manager.domain.issued import get_metadata_for_serial, list_current_and_previous_serials
+from acme_manager.domain.keys import parse_leaf_certificate
 from acme_manager.domain.renewal_plan import RenewalState
 from acme_manager.domain.request import OperationParams, RenewParams
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import (
+    AcmeProblemDocument,
+    BulkOperationNotFound,
     Conflict,
     InvalidRequest,
     IssuanceFailed,
     IssuerUnavailable,
-    OperationNotFound,
-    Problem,
     StorageUnavailable,
 )
 from acme_manager.ports.issuance import RenewalInfo
@@ -39,7 +39,7 @@ from tests.unit.services.operating import open_operating
 from tests.unit.services.renewing import DAY, HOUR
 from tests.unit.services.world import ALICE, NOW, FixedClock, wish, with_limits
 
-FROZEN = Common(renewal_freezes=("nov-dec",))
+FROZEN = CommonConfig(renewal_freezes=("nov-dec",))
 
 
 async def test_all_are_replaced_by_new_keys_whatever_the_calendar_says_and_the_old_ones_revoked(
@@ -49,7 +49,7 @@ async def test_all_are_replaced_by_new_keys_whatever_the_calendar_says_and_the_o
         before = await operating.make(20)
         with capture_logs() as logs:
             operation = await operating.start(all=True, revoke=True)
-            assert (operation.id, operation.total, operation.state) == ("1", 20, OperationState.RUNNING)
+            assert (operation.id, operation.total, operation.state) == ("1", 20, BulkOperationState.RUNNING)
             await trio.sleep(10)
         state, progress = await operating.look()
         assert (state, progress.total, progress.left) == ("done", 20, 0)
@@ -72,8 +72,8 @@ async def test_who_asks_late_about_an_operation_keeps_nothing_in_memory(autojump
         operations, running = operating.renewing.world.operations, await operating.start(all=True)
         await trio.sleep(10)
         assert (await operating.look())[0] == "done"
-        assert (await operations.progress(running)).left == 0
-        assert not operations.surveys._known
+        assert (await operations.get_progress(running)).left == 0
+        assert not operations.progress_trackers._trackers
 
 
 async def test_only_what_is_selected_is_renewed(autojump_clock: trio.abc.Clock) -> None:
@@ -99,10 +99,12 @@ async def test_owners_can_be_left_out_but_not_by_mistake(autojump_clock: trio.ab
         [first] = await operating.make(1)
         world = operating.renewing.world
         for owner in ("bob", "!carol"):
-            world.state.publish(replace(first, owner=owner))
+            world.state.publish_certificate(replace(first, owner=owner))
 
         async def owners(*named: str) -> set[str]:
-            return {one.owner for one in await world.operations.selected(OperationParams(owners=named))}
+            return {
+                one.owner for one in await world.operations.list_selected_certificates(OperationParams(owners=named))
+            }
 
         assert await owners("!alice") == {"bob", "!carol"}
         assert await owners("!alice", "!bob") == {"!carol"}
@@ -115,32 +117,35 @@ async def test_owners_can_be_left_out_but_not_by_mistake(autojump_clock: trio.ab
 async def test_the_client_of_an_earlier_certificate_is_to_renew_it(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating() as operating:
         (made,) = await operating.make(1)
-        state, until = operating.renewing.world.state, milliseconds(NOW + timedelta(days=50))
+        state, until = operating.renewing.world.state, to_unix_milliseconds(NOW + timedelta(days=50))
         theirs = replace(made, acme_account="certbot", others=f"a1:1:{until},b2:1:{until}:replaced")
-        state.publish(theirs)
+        state.publish_certificate(theirs)
         await operating.start("replace", serials=("0A:1",))
         await trio.sleep(10)
         running, progress = await operating.look()
         assert (running, progress.total, progress.left, progress.waiting_for_host) == ("running", 1, 1, 1)
-        assert state.demands_on(with_serial(theirs, "a1")).forced == "bulk operation 1: replace"
-        assert state.demands_on(theirs).forced == ""  # nobody has named that one
-        state.publish(replace(theirs, others=f"a1:1:{until}:replaced"))
+        assert (
+            state.bulk_requirements_for(get_metadata_for_serial(theirs, "a1")).force_reason
+            == "bulk operation 1: replace"
+        )
+        assert state.bulk_requirements_for(theirs).force_reason == ""  # nobody has named that one
+        state.publish_certificate(replace(theirs, others=f"a1:1:{until}:replaced"))
         await trio.sleep(10)
         finished, progress = await operating.look()
         assert (finished, progress.done, operating.revoked) == ("done", 1, [])
 
 
 def test_what_an_acme_client_uses_is_replaced_before_it_is_revoked() -> None:
-    replacing = Operation(
+    replacing = BulkOperation(
         id="1",
-        kind=OperationKind.REPLACE,
-        selector=Selector(serials=("a1",)),
+        kind=BulkOperationKind.REPLACE,
+        selector=CertificateSelector(serials=("a1",)),
         revoke=True,
         started_at=5,
         total=1,
         since=5,
     )
-    revoking = attrs.evolve(replacing, kind=OperationKind.REVOKE, revoke=False)
+    revoking = attrs.evolve(replacing, kind=BulkOperationKind.REVOKE, revoke=False)
     used = Certificate(owner="alice", issuer="le", domain="a.example", acme_account="x", others="a1:1:9,b2:1:9")
     replaced, new = replace(used, others="a1:1:9:replaced"), replace(used, others="a1:6:9")
     for operation, certificate, now, awaits, ends in (
@@ -151,7 +156,10 @@ def test_what_an_acme_client_uses_is_replaced_before_it_is_revoked() -> None:
         (revoking, used, 9, set(), set()),  # it has expired
         (revoking, new, 8, set(), set()),  # issued after the start
     ):
-        assert (operation.awaits(certificate, now), operation.ends(certificate, now)) == (awaits, ends)
+        assert (
+            operation.find_serials_awaiting_renewal(certificate, now),
+            operation.find_serials_to_revoke(certificate, now),
+        ) == (awaits, ends)
 
 
 async def test_an_earlier_certificate_is_revoked_alone_if_it_is_selected(autojump_clock: trio.abc.Clock) -> None:
@@ -161,16 +169,24 @@ async def test_an_earlier_certificate_is_revoked_alone_if_it_is_selected(autojum
         second = (await world.certificates.renew(first.id, "a test")).certificate
         third = (await world.certificates.renew(first.id, "a test")).certificate
         await trio.sleep(60)
-        preview = await world.operations.preview(OperationKind.REVOKE, OperationParams(serials=(first.serial,)))
+        preview = await world.operations.preview_operation(
+            BulkOperationKind.REVOKE, OperationParams(serials=(first.serial,))
+        )
         assert (preview.total, preview.warnings[0][:49]) == (1, "certificates selected by the serial number of an ")
         for number, (kind, old, more) in enumerate((("revoke", first, {}), ("replace", second, {"revoke": True})), 1):
             await operating.start(kind, serials=(old.serial,), reason="superseded", **more)
             await trio.sleep(120)
             finished, progress = await operating.look(str(number))
             assert (finished, progress.total, progress.done) == ("done", 1, 1)
-            assert [describe(cert).serial for cert, _ in operating.renewing.ca.revoked][number - 1 :] == [old.serial]
+            assert [parse_leaf_certificate(cert).serial for cert, _ in operating.renewing.ca.revoked][number - 1 :] == [
+                old.serial
+            ]
         (left,) = operating.certificates
-        assert (left.serial, left.renewal_count, serials_of(left)) == (third.serial, 2, [third.serial])
+        assert (left.serial, left.renewal_count, list_current_and_previous_serials(left)) == (
+            third.serial,
+            2,
+            [third.serial],
+        )
 
 
 async def test_a_ca_that_does_not_revoke_an_earlier_certificate_keeps_the_operation_open(
@@ -191,7 +207,7 @@ async def test_a_ca_that_does_not_revoke_an_earlier_certificate_keeps_the_operat
         running, progress = await operating.look()
         assert (running, progress.left, operating.revoked) == ("running", 1, [])
         (present,) = operating.certificates
-        assert not world.state.renewal(present).error  # its own renewal has nothing to do with it
+        assert not world.state.get_renewal_state(present).error  # its own renewal has nothing to do with it
         away = False
         await trio.sleep(DAY)
         assert ((await operating.look())[0], len(operating.revoked)) == ("done", 1)
@@ -200,22 +216,24 @@ async def test_a_ca_that_does_not_revoke_an_earlier_certificate_keeps_the_operat
 async def test_it_is_said_which_serial_numbers_an_operation_does_nothing_about(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating(run=False) as operating:
         made, other = await operating.make(2)
-        world, until = operating.renewing.world, milliseconds(NOW + timedelta(days=50))
-        world.state.publish(replace(made, others=f"a1:1:{until},b2:1:{milliseconds(NOW)}"))
+        world, until = operating.renewing.world, to_unix_milliseconds(NOW + timedelta(days=50))
+        world.state.publish_certificate(replace(made, others=f"a1:1:{until},b2:1:{to_unix_milliseconds(NOW)}"))
         earlier = r"earlier certificate versions, which this operation skips: a1 \(alice/test/0\.example\)\."
         with pytest.raises(InvalidRequest, match=f"this selection: serial numbers of {earlier}"):
             await operating.start("replace", serials=("a1",))
         named = OperationParams(serials=("a1", "b2", "c3", other.serial))
-        preview = await world.operations.preview(OperationKind.RENEW, named)
+        preview = await world.operations.preview_operation(BulkOperationKind.RENEW, named)
         assert preview.total == 1
         first, second = preview.warnings
         assert re.search(earlier, first)
         assert second == "serial numbers that match no selected certificate: b2, c3"
         # Who revokes the current one revokes all.
         everything = OperationParams(serials=("a1", made.serial))
-        assert len((await world.operations.preview(OperationKind.REVOKE, everything)).warnings) == 1
+        assert len((await world.operations.preview_operation(BulkOperationKind.REVOKE, everything)).warnings) == 1
         # Who revokes an earlier one is not told that the current one is deleted.
-        (only,) = (await world.operations.preview(OperationKind.REVOKE, OperationParams(serials=("a1",)))).warnings
+        (only,) = (
+            await world.operations.preview_operation(BulkOperationKind.REVOKE, OperationParams(serials=("a1",)))
+        ).warnings
         assert "the current versions stay" in only
 
 
@@ -223,18 +241,18 @@ async def test_a_serial_number_of_two_cas_needs_the_issuer_that_is_meant(autojum
     async with open_operating(run=False) as operating:
         made, other = await operating.make(2)
         operations = operating.renewing.world.operations
-        operating.renewing.world.state.publish(replace(other, serial=made.serial, issued_by="private"))
-        for ask in (operations.preview, partial(operations.start, created_by="")):
+        operating.renewing.world.state.publish_certificate(replace(other, serial=made.serial, issued_by="private"))
+        for ask in (operations.preview_operation, partial(operations.start_operation, created_by="")):
             with pytest.raises(InvalidRequest, match=rf"'issuers': .* {made.serial} \(private, test\)"):
-                await ask(OperationKind.REVOKE, OperationParams(serials=(made.serial,)))
+                await ask(BulkOperationKind.REVOKE, OperationParams(serials=(made.serial,)))
         named = OperationParams(serials=(made.serial,), issuers=("private",))
-        assert (await operations.preview(OperationKind.REVOKE, named)).total == 1
+        assert (await operations.preview_operation(BulkOperationKind.REVOKE, named)).total == 1
 
 
 async def test_a_record_without_an_expiry_is_made_anew_too(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating() as operating:
         (made,) = await operating.make(1)
-        operating.renewing.world.state.publish(replace(made, expires="", issued_at=0))
+        operating.renewing.world.state.publish_certificate(replace(made, expires="", issued_at=0))
         await operating.start("renew", all=True)
         await trio.sleep(10)
         assert (await operating.look())[0] == "done"
@@ -250,27 +268,27 @@ async def test_pause_resume_and_abort_count_at_once_for_what_has_not_begun(autoj
         await operating.make(80)  # of which eight are made at once
         await operating.start(all=True)
         await trio.sleep(2.5)
-        paused = await operations.change("1", OperationState.PAUSED)
+        paused = await operations.change_state("1", BulkOperationState.PAUSED)
         await trio.sleep(1)
         _, progress = await operating.look()
         assert 8 <= progress.done < 80
         await trio.sleep(HOUR)
         assert (await operating.look())[1] == progress
-        assert paused.active_at(int(1e15)) == 2500
+        assert paused.compute_running_time(int(1e15)) == 2500
         with pytest.raises(Conflict, match="can't be paused: operation 1 is paused"):
-            await operations.change("1", OperationState.PAUSED)
-        await operations.change("1", OperationState.RUNNING)
+            await operations.change_state("1", BulkOperationState.PAUSED)
+        await operations.change_state("1", BulkOperationState.RUNNING)
         await trio.sleep(3.5)
         assert progress.done < (operating.items("1", "done") or 0) <= (await operating.look())[1].done < 80
-        aborted = await operations.change("1", OperationState.ABORTED)
+        aborted = await operations.change_state("1", BulkOperationState.ABORTED)
         await trio.sleep(HOUR)
         renewed = sum(one.renewal_count for one in operating.certificates)
         assert aborted.total - aborted.left <= renewed <= aborted.total - aborted.left + 8
         assert (await operating.look())[1].left == aborted.left
         with pytest.raises(Conflict, match="can't be resumed: operation 1 is aborted"):
-            await operations.change("1", OperationState.RUNNING)
-        with pytest.raises(OperationNotFound):
-            await operations.change("7", OperationState.PAUSED)
+            await operations.change_state("1", BulkOperationState.RUNNING)
+        with pytest.raises(BulkOperationNotFound):
+            await operations.change_state("7", BulkOperationState.PAUSED)
 
 
 async def test_what_storage_has_done_without_an_answer_neither_begins_later_nor_goes_on(
@@ -283,7 +301,7 @@ async def test_what_storage_has_done_without_an_answer_neither_begins_later_nor_
     async with open_operating() as operating:
         await operating.make(1)
         operations, storage = operating.renewing.world.operations, operating.renewing.world.storage
-        put, where = storage.put, keys.OPERATION.at("certificates", "1")
+        put, where = storage.put, keys.BULK_OPERATION.build_path("certificates", "1")
         monkeypatch.setattr(storage, "put", unanswered)
         with pytest.raises(StorageUnavailable):
             await operating.start("revoke", all=True)
@@ -293,10 +311,12 @@ async def test_what_storage_has_done_without_an_answer_neither_begins_later_nor_
         await operating.start(all=True, days=7)
         monkeypatch.setattr(storage, "put", unanswered)
         with pytest.raises(StorageUnavailable):
-            await operations.change("2", OperationState.ABORTED)
+            await operations.change_state("2", BulkOperationState.ABORTED)
         monkeypatch.setattr(storage, "put", put)
-        assert (await operations.change("2", OperationState.ABORTED)).state is operations.get("2").state
-        assert (operations.get("2").state, operating.revoked) == (OperationState.ABORTED, [])
+        assert (await operations.change_state("2", BulkOperationState.ABORTED)).state is operations.get_operation(
+            "2"
+        ).state
+        assert (operations.get_operation("2").state, operating.revoked) == (BulkOperationState.ABORTED, [])
 
 
 async def test_an_operation_does_not_wait_because_an_earlier_one_has_just_renewed_something(
@@ -321,18 +341,18 @@ async def test_what_was_aborted_does_not_begin_again_once_storage_is_restored(au
         await operating.make(1)
         await operating.start("revoke", all=True)
         storage, operations = operating.renewing.world.storage, operating.renewing.world.operations
-        where = keys.OPERATION.at("certificates", "1")
+        where = keys.BULK_OPERATION.build_path("certificates", "1")
         before, backup = await storage.get(where), await saved(storage)
         await trio.sleep(HOUR)
-        await operations.change("1", OperationState.ABORTED)
+        await operations.change_state("1", BulkOperationState.ABORTED)
         await storage.put(where, before.value or {}, expected=before.version + 1)  # Vault's own snapshot
-        await operations.load()  # of the next leader
+        await operations.sync_with_storage()  # of the next leader
         assert (await operating.look())[0] == ((await storage.get(where)).value or {})["state"] == "aborted"
         await operating.start(all=True)
-        await storage.purge(keys.OPERATION.at("certificates", "2"))  # the snapshot is from before
-        await operations.load()
-        await storage.purge(keys.OPERATION.at("certificates", "2"))
-        await operations.change("2", OperationState.ABORTED)
+        await storage.purge(keys.BULK_OPERATION.build_path("certificates", "2"))  # the snapshot is from before
+        await operations.sync_with_storage()
+        await storage.purge(keys.BULK_OPERATION.build_path("certificates", "2"))
+        await operations.change_state("2", BulkOperationState.ABORTED)
     await restore(backup, restored)
     async with open_operating(storage=restored) as operating:
         await trio.sleep(HOUR)
@@ -424,7 +444,7 @@ async def test_what_is_about_to_be_revoked_is_no_longer_shown_as_simply_valid(au
         (one,) = await operating.make(1)
         await operating.start(all=True, revoke=True)
         await trio.sleep(10)
-        versions = await operating.renewing.world.certificates.versions(one.id)
+        versions = await operating.renewing.world.certificates.list_versions(one.id)
         assert [bool(version.unrevoked) for version in versions] == [False, True]
         go.set()
 
@@ -482,7 +502,7 @@ async def test_a_leaked_key_of_a_host_is_not_used_again_until_the_host_has_made_
         await world.certificates.request(ALICE, wish(domain="host.example", csr=csr))
         await operating.make(2)
         params: dict[str, Any] = {"all": True, "revoke": True, "reason": "1"}
-        preview = await world.operations.preview(OperationKind.REPLACE, OperationParams(**params))
+        preview = await world.operations.preview_operation(BulkOperationKind.REPLACE, OperationParams(**params))
         assert (preview.total, preview.host_keys) == (3, 1)
         assert preview.warnings[0].startswith("certificates whose host must generate a new key: 1. Until then")
         await operating.start(**params)
@@ -492,10 +512,10 @@ async def test_a_leaked_key_of_a_host_is_not_used_again_until_the_host_has_made_
         assert operating.items("1", "host") == 1
         host = CertificateId("alice", "test", "host.example")
         (present,) = [one for one in operating.certificates if one.csr]
-        view = operating.renewing.plans.describe(present)
+        view = operating.renewing.plans.describe_renewal(present)
         assert (view["code"], view["new_key_wanted"]) == ("held", True)
         with pytest.raises(InvalidRequest, match="bulk operation 1 is replacing") as wrong:
-            await world.certificates.renew_for(ALICE, RenewParams(issuer="test", domain="host.example"))
+            await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="host.example"))
         assert wrong.value.where == "csr"
         with pytest.raises(InvalidRequest, match="create a new key"):
             await world.certificates.update(ALICE, wish(domain="host.example", csr=csr, days=10))
@@ -503,7 +523,7 @@ async def test_a_leaked_key_of_a_host_is_not_used_again_until_the_host_has_made_
         await trio.sleep(10)
         assert operating.revoked == [1, 1, 1]
         assert (await operating.look())[0] == "done"
-        view = operating.renewing.plans.describe(world.state.certificates.get(host.key))  # type: ignore[arg-type]
+        view = operating.renewing.plans.describe_renewal(world.state.certificates.get(host.key))  # type: ignore[arg-type]
         assert "new_key_wanted" not in view
 
 
@@ -527,7 +547,9 @@ async def test_what_fails_is_shown_with_its_cause_and_tried_again_and_an_abort_k
     async def before(step: str) -> None:
         began = operating.renewing.world.state.operations.get("1") is not None
         if step == "order" and began and operating.renewing.ca.requests[-1].identifiers[0].value == "1.example":
-            raise IssuanceFailed("refused: caa", Problem(type="urn:ietf:params:acme:error:caa", detail="no"))
+            raise IssuanceFailed(
+                "refused: caa", AcmeProblemDocument(type="urn:ietf:params:acme:error:caa", detail="no")
+            )
         await trio.lowlevel.checkpoint()
 
     async with open_operating(ca=MemoryCa(before)) as operating:
@@ -536,14 +558,18 @@ async def test_what_fails_is_shown_with_its_cause_and_tried_again_and_an_abort_k
         await trio.sleep(2 * HOUR)
         state, progress = await operating.look()
         assert (state, progress.done, progress.failed) == ("running", 2, 1)
-        ends_at = progress.ends_at(operating.renewing.world.operations.get("1"), NOW + timedelta(hours=2))
+        ends_at = progress.estimate_completion_time(
+            operating.renewing.world.operations.get_operation("1"), NOW + timedelta(hours=2)
+        )
         assert ends_at is None  # somebody has to do something first
         (failure,) = progress.failures
         assert (failure.key, failure.cause, failure.error) == ("alice/test/1.example", "caa", "refused: caa")
-        assert operating.renewing.world.state.renewal(operating.certificates[1]).failures == 3  # 1 min, 10 min, 100 min
-        await operating.renewing.world.operations.change("1", OperationState.ABORTED)
-        operating.renewing.world.state.publish_renewal(
-            failure.key, operating.renewing.world.state.renewal(operating.certificates[0])
+        assert (
+            operating.renewing.world.state.get_renewal_state(operating.certificates[1]).failures == 3
+        )  # 1 min, 10 min, 100 min
+        await operating.renewing.world.operations.change_state("1", BulkOperationState.ABORTED)
+        operating.renewing.world.state.publish_renewal_state(
+            failure.key, operating.renewing.world.state.get_renewal_state(operating.certificates[0])
         )
         state, kept = await operating.look()
         assert (state, kept.done, kept.failures) == ("aborted", 2, (failure,))
@@ -563,8 +589,8 @@ async def test_an_operation_does_not_wait_for_what_failed_before_it(
     async with open_operating(ari=True) as operating:
         (made,) = await operating.make(1)
         state = operating.renewing.world.state
-        known = replace(state.renewal(made), failures=4, error="refused", retry_at=NOW + timedelta(hours=26))
-        state.publish_renewal(made.id.key, known)
+        known = replace(state.get_renewal_state(made), failures=4, error="refused", retry_at=NOW + timedelta(hours=26))
+        state.publish_renewal_state(made.id.key, known)
         operating.renewing.ca.windows[made.serial] = RenewalInfo(
             start=NOW - timedelta(days=2), end=NOW - timedelta(days=1), ask_again=DAY
         )
@@ -591,7 +617,9 @@ async def test_windows_are_asked_for_at_once_and_a_new_certificate_is_replaced_a
         moved = {one.domain for one in operating.certificates[:10]}
         for one in operating.certificates[:10]:
             ca.windows[one.serial] = replace(quiet, start=NOW - timedelta(days=9), end=NOW - timedelta(days=8))
-        preview = await operating.renewing.world.operations.preview(OperationKind.REPLACE, OperationParams(ari=True))
+        preview = await operating.renewing.world.operations.preview_operation(
+            BulkOperationKind.REPLACE, OperationParams(ari=True)
+        )
         assert preview.total == 0  # as far as is known
         assert "refreshed when the operation starts" in preview.warnings[-1]
         await operating.start(ari=True, revoke=True)
@@ -649,12 +677,15 @@ async def test_certificates_are_revoked_and_deleted_and_none_of_them_renewed_bef
         assert progress.failures[0].error == "not revoked: the CA is away"
         *selected, _other = sorted(operating.certificates, key=lambda one: one.domain == "11.example")
         for one in selected:
-            assert operating.renewing.plans.describe(one)["reason"] == "bulk operation 1 will revoke this certificate"
-        await operating.renewing.world.operations.change("1", OperationState.PAUSED)
+            assert (
+                operating.renewing.plans.describe_renewal(one)["reason"]
+                == "bulk operation 1 will revoke this certificate"
+            )
+        await operating.renewing.world.operations.change_state("1", BulkOperationState.PAUSED)
         away = False
         await trio.sleep(9 * HOUR)
         assert (await operating.look())[1].done == 3
-        await operating.renewing.world.operations.change("1", OperationState.RUNNING)
+        await operating.renewing.world.operations.change_state("1", BulkOperationState.RUNNING)
         await trio.sleep(2 * HOUR)
         assert [one.domain for one in operating.certificates] == ["11.example"]
         assert operating.revoked == [5] * 11
@@ -693,7 +724,7 @@ async def test_a_preview_says_what_it_is_about_and_how_long_the_limits_make_it(a
         await operating.make(20)
         settings = world.base.context.settings
         params = OperationParams(all=True)
-        preview = await world.operations.preview(OperationKind.RENEW, params)
+        preview = await world.operations.preview_operation(BulkOperationKind.RENEW, params)
         (at_ca,) = preview.issuers.values()
         assert (preview.total, dict(preview.owners), preview.host_keys) == (20, {"alice": 20}, 0)
         assert (at_ca.certificates, at_ca.seconds, at_ca.limit) == (
@@ -702,19 +733,21 @@ async def test_a_preview_says_what_it_is_about_and_how_long_the_limits_make_it(a
             "",
         )  # 10 s each, more and more at once
         set_limit = attrs.evolve(settings.issuers["test"], max_orders=8)
-        settings.go_by(attrs.evolve(settings.config, issuers={"test": set_limit}))
-        assert (await world.operations.preview(OperationKind.RENEW, params)).seconds == 25.0  # 20 / 8 x 10 s
-        settings.go_by(attrs.evolve(settings.config, issuers={"test": attrs.evolve(set_limit, max_orders=0)}))
+        settings.apply_config(attrs.evolve(settings.config, issuers={"test": set_limit}))
+        assert (
+            await world.operations.preview_operation(BulkOperationKind.RENEW, params)
+        ).seconds == 25.0  # 20 / 8 x 10 s
+        settings.apply_config(attrs.evolve(settings.config, issuers={"test": attrs.evolve(set_limit, max_orders=0)}))
         with_limits(settings, "letsencrypt-staging")
         limits = attrs.evolve(settings.issuers["test"].limits, new_orders=None)
         config = attrs.evolve(settings.issuers["test"], limits=limits)
-        settings.go_by(attrs.evolve(settings.config, issuers={"test": config}))
-        assert (await world.operations.preview(OperationKind.RENEW, params)).seconds == 12.5
-        settings.go_by(attrs.evolve(settings.config, issuers={}))
-        preview = await world.operations.preview(OperationKind.RENEW, params)
+        settings.apply_config(attrs.evolve(settings.config, issuers={"test": config}))
+        assert (await world.operations.preview_operation(BulkOperationKind.RENEW, params)).seconds == 12.5
+        settings.apply_config(attrs.evolve(settings.config, issuers={}))
+        preview = await world.operations.preview_operation(BulkOperationKind.RENEW, params)
         assert preview.warnings == ("certificates that can't be processed until issuer 'test' is configured: 20",)
         assert world.ca.requests[20:] == []
-        assert list(world.operations.list()) == []
+        assert list(world.operations.list_operations()) == []
 
 
 @pytest.mark.parametrize(
@@ -746,18 +779,18 @@ async def test_the_last_fifty_are_kept_and_only_so_many_may_be_open(autojump_clo
         await operating.make(1)
         for _ in range(55):
             operation = await operating.start(all=True)
-            await operations.change(operation.id, OperationState.ABORTED)
+            await operations.change_state(operation.id, BulkOperationState.ABORTED)
         for _ in range(20):
             await operating.start(all=True)
-        kept = [one.id for one in operations.list()]
+        kept = [one.id for one in operations.list_operations()]
         assert kept == [str(number) for number in range(75, 5, -1)]
         assert len(await storage.list("certificates/.acme-manager/operations")) == 70
         with pytest.raises(Conflict, match="20 bulk operations are already in progress"):
             await operating.start(all=True)
         storage.down = StorageUnavailable("away")
         with pytest.raises(StorageUnavailable):
-            await operations.change("60", OperationState.PAUSED)
-        assert operations.get("60").state is OperationState.RUNNING
+            await operations.change_state("60", BulkOperationState.PAUSED)
+        assert operations.get_operation("60").state is BulkOperationState.RUNNING
 
 
 async def test_progress_is_counted_anew_only_for_certificates_that_have_changed(
@@ -768,19 +801,19 @@ async def test_progress_is_counted_anew_only_for_certificates_that_have_changed(
         await operating.start(all=True)
         assert (await operating.look())[1].left == 20
         looked_at: list[str] = []
-        covers = Operation.covers
+        covers = BulkOperation.is_pending_for
 
-        def counted(operation: Operation, certificate: Certificate, state: RenewalState) -> bool:
+        def counted(operation: BulkOperation, certificate: Certificate, state: RenewalState) -> bool:
             looked_at.append(certificate.domain)
             return covers(operation, certificate, state)
 
-        monkeypatch.setattr(Operation, "covers", counted)
+        monkeypatch.setattr(BulkOperation, "is_pending_for", counted)
         state = operating.renewing.world.state
-        state.publish_renewal(
+        state.publish_renewal_state(
             made[3].id.key, RenewalState(leaf=made[3].fingerprint, error="no", cause="dns", failures=1)
         )
-        state.withdraw(made[5].id.key)
-        state.publish(replace(made[7], issued_at=made[7].issued_at + 10**6))
+        state.unpublish_certificate(made[5].id.key)
+        state.publish_certificate(replace(made[7], issued_at=made[7].issued_at + 10**6))
         _, progress = await operating.look()
         assert (progress.left, progress.failed, [one.key for one in progress.failures]) == (18, 1, [made[3].id.key])
         assert set(looked_at) == {made[at].domain for at in (3, 5, 7)}
@@ -804,7 +837,7 @@ async def test_what_somebody_removes_before_its_turn_counts_as_removed_not_as_do
             await trio.sleep(10)
             by_hand, by_owner = (one.id for one in operating.certificates[:2])
             await world.storage.purge(f"certificates/{by_hand.key}")
-            await world.reconciler.run_once()
+            await world.reconciler.resync()
             await world.removal.delete(by_owner, revoke=False)
             state, found = await operating.look(id)
             assert (state, found.done, found.left, found.removed) == ("running", 0, total - 2, 2)
@@ -812,4 +845,4 @@ async def test_what_somebody_removes_before_its_turn_counts_as_removed_not_as_do
             await trio.sleep(HOUR)
             state, found = await operating.look(id)
             assert (state, found.done, found.left, found.removed) == ("done", total - 2, 0, 2)
-            assert found.in_words == f"{total - 2} of {total} done, 2 deleted in the meantime"
+            assert found.summary == f"{total - 2} of {total} done, 2 deleted in the meantime"

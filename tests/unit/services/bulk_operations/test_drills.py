@@ -10,15 +10,15 @@ import attrs
 import pytest
 import trio
 
-from acme_manager.config.model import Common
-from acme_manager.domain.bulk_operation import OperationKind, OperationState
+from acme_manager.config.model import CommonConfig
+from acme_manager.domain.bulk_operation import BulkOperationKind, BulkOperationState
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.host_report import Installed, Report, Served
-from acme_manager.domain.rate_limits import PRESETS, Exempt, Limit
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.rate_limits import RATE_LIMIT_PRESETS, RenewalExemption, TokenBucketLimit
 from acme_manager.domain.request import OperationParams
-from acme_manager.domain.times import rfc3339
+from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import InvalidRequest
-from acme_manager.services.bulk_operations.drills import sample
+from acme_manager.services.bulk_operations.drills import sample_certificates_for_drill
 from tests.unit.services.operating import Operating, open_operating
 from tests.unit.services.renewing import DAY, HOUR
 
@@ -27,19 +27,25 @@ HOSTS = 10
 
 def test_a_share_is_spread_over_hosts_and_then_over_owners() -> None:
     places = {f"o{number % 4}/ca/{number}": [f"h{number % 50}"] for number in range(1000)}
-    drawn = sample(places, 5, "1")
+    drawn = sample_certificates_for_drill(places, 5, "1")
     assert len(drawn) == len({places[one][0] for one in drawn}) == 50
     assert len({one.partition("/")[0] for one in drawn}) == 4
-    assert sample(places, 5, "2") != drawn == sample(dict(reversed(places.items())), 5, "1")
+    assert (
+        sample_certificates_for_drill(places, 5, "2")
+        != drawn
+        == sample_certificates_for_drill(dict(reversed(places.items())), 5, "1")
+    )
     alone = {f"o{number % 100}/ca/{number}": () for number in range(1000)}
-    assert set(Counter(one.partition("/")[0] for one in sample(alone, 10, "1")).values()) == {1}
+    assert set(Counter(one.partition("/")[0] for one in sample_certificates_for_drill(alone, 10, "1")).values()) == {1}
 
 
 def tell(operating: Operating, one: Certificate, host: str) -> None:
     """What an agent reports that has just looked."""
-    at = rfc3339(operating.renewing.world.base.clock.now())
-    seen = Installed(issuer="test", domain=one.domain, fingerprint=one.fingerprint, served=Served(ok=True, at=at))
-    operating.renewing.world.services.reports.take("alice", Report(host=host, certificates=(seen,)))
+    at = format_rfc3339(operating.renewing.world.base.clock.now())
+    seen = InstalledCertificate(
+        issuer="test", domain=one.domain, fingerprint=one.fingerprint, served=ServedCertificateProbe(ok=True, at=at)
+    )
+    operating.renewing.world.services.reports.accept_report("alice", AgentHostReport(host=host, certificates=(seen,)))
 
 
 @asynccontextmanager
@@ -47,7 +53,7 @@ async def hosts(**options: object) -> AsyncIterator[Operating]:
     """Each has a certificate, and follows it within a minute. The last one is switched off after its first report."""
     async with open_operating(**options) as operating, trio.open_nursery() as nursery:
         world = operating.renewing.world
-        with world.services.reports.following():
+        with world.services.reports.subscribed():
             made = await operating.make(HOSTS)
             for one in made:
                 tell(operating, one, f"web-{one.domain[0]}")
@@ -71,14 +77,14 @@ async def test_the_result_has_the_first_the_median_and_the_last_time_and_the_hos
         drill = await operating.start(all=True, share=100)
         await trio.sleep(1000)
         operations = operating.renewing.world.operations
-        assert (drill.total, (await operating.look())[0], operations.drills.outcome(drill).reached) == (
+        assert (drill.total, (await operating.look())[0], operations.drills.compute_outcome(drill).reached) == (
             10,
             "running",
             9,
         )
         await trio.sleep(DAY)
-        over = operations.get(drill.id)
-        assert over.state is OperationState.DONE
+        over = operations.get_operation(drill.id)
+        assert over.state is BulkOperationState.DONE
         outcome = over.outcome
         assert outcome is not None
         assert 0 < outcome.first < outcome.median < outcome.last < 120
@@ -86,18 +92,18 @@ async def test_the_result_has_the_first_the_median_and_the_last_time_and_the_hos
         assert (key, why.partition(" since")[0]) == ("alice/test/9.example", "owner alice: web-9 has not reported")
         second = await operating.start(all=True, share=5)
         assert second.total == 1
-        assert operations.get(drill.id) == over  # to compare with
+        assert operations.get_operation(drill.id) == over  # to compare with
 
 
 async def test_it_can_be_stopped_and_keeps_to_the_times_for_renewals_unless_told_otherwise(
     autojump_clock: trio.abc.Clock,
 ) -> None:
-    async with hosts(common=Common(renewal_freezes=("nov-dec",))) as operating:
+    async with hosts(common=CommonConfig(renewal_freezes=("nov-dec",))) as operating:
         calm = await operating.start(all=True, share=50)
         await trio.sleep(1000)
         assert not any(one.renewal_count for one in operating.certificates)
         operations = operating.renewing.world.operations
-        stopped = await operations.change(calm.id, OperationState.ABORTED)
+        stopped = await operations.change_state(calm.id, BulkOperationState.ABORTED)
         assert stopped.outcome is not None
         assert (stopped.outcome.reached, len(stopped.failures)) == (0, 5)
         assert {one.cause for one in stopped.failures} == {"not_replaced"}
@@ -110,9 +116,13 @@ async def test_a_drill_never_exceeds_the_limits_of_a_ca(autojump_clock: trio.abc
     async with open_operating(limits="letsencrypt") as operating:
         await operating.make(30)
         settings = operating.renewing.world.base.context.settings
-        limits = attrs.evolve(PRESETS["letsencrypt"], new_orders=Limit(5, HOUR), renewals_exempt=Exempt.NONE)
+        limits = attrs.evolve(
+            RATE_LIMIT_PRESETS["letsencrypt"],
+            new_orders=TokenBucketLimit(5, HOUR),
+            renewals_exempt=RenewalExemption.NONE,
+        )
         issuers = {"test": attrs.evolve(settings.issuers["test"], limits=limits)}
-        settings.go_by(attrs.evolve(settings.config, issuers=issuers))
+        settings.apply_config(attrs.evolve(settings.config, issuers=issuers))
         began = len(operating.renewing.ca.placed)
         await operating.start(all=True, share=100)
         for hour in range(3):
@@ -124,7 +134,7 @@ async def test_a_drill_never_exceeds_the_limits_of_a_ca(autojump_clock: trio.abc
 async def test_a_drill_with_nothing_to_replace_replaces_nothing(autojump_clock: trio.abc.Clock) -> None:
     async with hosts() as operating:
         params = OperationParams(owners=("nobody",), share=5)
-        preview = await operating.renewing.world.operations.preview(OperationKind.REPLACE, params)
+        preview = await operating.renewing.world.operations.preview_operation(BulkOperationKind.REPLACE, params)
         assert preview.total == 0
         with pytest.raises(InvalidRequest, match="only allowed for operations that replace"):
-            await operating.renewing.world.operations.selected(OperationParams(all=True, share=5))
+            await operating.renewing.world.operations.list_selected_certificates(OperationParams(all=True, share=5))

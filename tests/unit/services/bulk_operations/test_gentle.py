@@ -8,13 +8,13 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from acme_manager.config.model import Common
+from acme_manager.config.model import CommonConfig
 from acme_manager.domain import formats
-from acme_manager.domain.bulk_operation import OperationKind, OperationState, key_type_of
-from acme_manager.domain.certificate import quoted
+from acme_manager.domain.bulk_operation import BulkOperationKind, BulkOperationState, get_key_type
+from acme_manager.domain.certificate import encode_quoted_text
 from acme_manager.domain.request import OperationParams, RenewParams
 from acme_manager.errors import Conflict, InvalidRequest
-from acme_manager.services.activity.host_reports import HOSTS
+from acme_manager.services.activity.host_reports import HOSTS_WORKER
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.operating import Operating, open_operating
@@ -27,7 +27,7 @@ PART = DAY / 10
 
 
 def left(operating: Operating) -> int:
-    return sum(key_type_of(one) == OLD for one in operating.certificates)
+    return sum(get_key_type(one) == OLD for one in operating.certificates)
 
 
 async def test_an_old_key_type_is_gone_after_the_days_spread_over_them_whatever_is_ordered_meanwhile(
@@ -36,16 +36,18 @@ async def test_an_old_key_type_is_gone_after_the_days_spread_over_them_whatever_
     async with open_operating() as operating:
         first, *_ = await operating.make(50, key_type=OLD)
         world = operating.renewing.world
-        host = replace(first, name="host", quoted_csr=quoted(csr_for("0.example")))
-        world.state.publish(host)
-        world.state.publish(replace(host, name="client", acme_account="a", acme_client="Caddy/2"))
-        preview = await world.operations.preview(OperationKind.REPLACE, OperationParams(**GENTLY))
+        host = replace(first, name="host", quoted_csr=encode_quoted_text(csr_for("0.example")))
+        world.state.publish_certificate(host)
+        world.state.publish_certificate(replace(host, name="client", acme_account="a", acme_client="Caddy/2"))
+        preview = await world.operations.preview_operation(BulkOperationKind.REPLACE, OperationParams(**GENTLY))
         assert (preview.total, preview.per_day, preview.seconds) == (50, 50, DAY)
         unable = {one.key: one.error.partition(" generates")[0] for one in preview.unable}
         assert unable == {"alice/client": "Caddy/2", "alice/host": "the host"}
         same = OperationParams(names=("0.example",), new_key_type=OLD)
-        assert (await world.operations.preview(OperationKind.REPLACE, same)).unable == ()
-        renewal = await world.operations.preview(OperationKind.RENEW, OperationParams(names=("0.example",)))
+        assert (await world.operations.preview_operation(BulkOperationKind.REPLACE, same)).unable == ()
+        renewal = await world.operations.preview_operation(
+            BulkOperationKind.RENEW, OperationParams(names=("0.example",))
+        )
         assert renewal.warnings == (
             "certificates that keep the key of their host: 1",
             "certificates that their ACME clients will renew in an upcoming run: 1",
@@ -60,13 +62,13 @@ async def test_an_old_key_type_is_gone_after_the_days_spread_over_them_whatever_
             there.append(left(operating))
             if part == 3:  # a change and a renewal of what is left bring the new type, too
                 await world.certificates.update(ALICE, wish(domain="0.example", san="www.0.example", key_type=OLD))
-                await world.certificates.renew_for(ALICE, RenewParams(issuer="test", domain="1.example"))
+                await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="1.example"))
                 changed = [one for one in operating.certificates if one.domain in {"0.example", "1.example"}]
-                assert {key_type_of(one) for one in changed if not one.name} == {"ec256"}
+                assert {get_key_type(one) for one in changed if not one.name} == {"ec256"}
         assert max(before - after for before, after in pairwise(there)) < 15
         await trio.sleep(PART)
         assert (await operating.look())[0] == "done"
-        assert [one.name for one in operating.certificates if key_type_of(one) == OLD] == ["client", "host"]
+        assert [one.name for one in operating.certificates if get_key_type(one) == OLD] == ["client", "host"]
 
 
 async def test_the_next_leader_goes_on_where_the_last_one_was_and_a_pause_brings_no_rush(
@@ -79,14 +81,16 @@ async def test_the_next_leader_goes_on_where_the_last_one_was_and_a_pause_brings
         there = left(operating)
         assert 7 < there < 23
         operations = operating.renewing.world.operations
-        operating.renewing.world.state.operations.withdraw(running.id)
-        await operations.load()  # what a new leader does: it has nothing but storage
-        assert operations.get(running.id) == running
-        await operations.change(running.id, OperationState.PAUSED)
-        await operating.renewing.world.certificates.renew_for(ALICE, RenewParams(issuer="test", domain="0.example"))
+        operating.renewing.world.state.operations.unpublish(running.id)
+        await operations.sync_with_storage()  # what a new leader does: it has nothing but storage
+        assert operations.get_operation(running.id) == running
+        await operations.change_state(running.id, BulkOperationState.PAUSED)
+        await operating.renewing.world.certificates.renew_for_caller(
+            ALICE, RenewParams(issuer="test", domain="0.example")
+        )
         await trio.sleep(4 * PART)
         assert left(operating) in {there, there + 1}  # nothing but that renewal, as it was before
-        await operations.change(running.id, OperationState.RUNNING)
+        await operations.change_state(running.id, BulkOperationState.RUNNING)
         await trio.sleep(60)
         assert left(operating) > there - 5
         await trio.sleep(PART + 60)
@@ -94,14 +98,16 @@ async def test_the_next_leader_goes_on_where_the_last_one_was_and_a_pause_brings
 
 
 async def test_it_keeps_to_the_times_for_renewals_unless_told_otherwise(autojump_clock: trio.abc.Clock) -> None:
-    async with open_operating(common=Common(renewal_freezes=("nov-dec",))) as operating:
+    async with open_operating(common=CommonConfig(renewal_freezes=("nov-dec",))) as operating:
         await operating.make(5, key_type=OLD)
-        preview = await operating.renewing.world.operations.preview(OperationKind.REPLACE, OperationParams(**GENTLY))
+        preview = await operating.renewing.world.operations.preview_operation(
+            BulkOperationKind.REPLACE, OperationParams(**GENTLY)
+        )
         assert any("unless you set 'any_time'" in one for one in preview.warnings)
         calm = await operating.start(**GENTLY)
         await trio.sleep(11 * PART)
         assert left(operating) == 5
-        await operating.renewing.world.operations.change(calm.id, OperationState.ABORTED)
+        await operating.renewing.world.operations.change_state(calm.id, BulkOperationState.ABORTED)
         await operating.start(**GENTLY, any_time=True)
         await trio.sleep(11 * PART)
         assert left(operating) == 0
@@ -111,8 +117,8 @@ async def test_it_waits_until_every_node_can_do_it_and_refuses_what_makes_no_sen
     autojump_clock: trio.abc.Clock,
 ) -> None:
     class Older(SingleNode):
-        def format(self) -> int:
-            return formats.CALM_OPERATIONS - 1
+        def get_data_format(self) -> int:
+            return formats.SCHEDULED_BULK_OPERATIONS - 1
 
     async with open_operating(cluster=Older()) as operating:
         await operating.make(1)
@@ -131,8 +137,8 @@ async def test_no_operation_is_over_before_anybody_knows_which_hosts_are_behind(
         await operating.make(1)
         await operating.start(all=True)
         await trio.sleep(600)
-        assert (await operating.look())[0] == OperationState.RUNNING
-        with operating.renewing.world.base.duties.runs.noted(HOSTS, 60, leader_only=True):
+        assert (await operating.look())[0] == BulkOperationState.RUNNING
+        with operating.renewing.world.base.tasks.runs.record_run(HOSTS_WORKER, 60, leader_only=True):
             pass
         await trio.sleep(600)
-        assert (await operating.look())[0] == OperationState.DONE
+        assert (await operating.look())[0] == BulkOperationState.DONE

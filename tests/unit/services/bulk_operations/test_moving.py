@@ -9,15 +9,15 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from acme_manager.config.model import Common, IssuerConfig
+from acme_manager.config.model import CommonConfig, IssuerConfig
 from acme_manager.domain import formats
-from acme_manager.domain.bulk_operation import OperationKind, OperationState
+from acme_manager.domain.bulk_operation import BulkOperationKind, BulkOperationState
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.request import OperationParams, RenewParams
-from acme_manager.errors import Conflict, InvalidRequest, IssuanceFailed, Problem
-from acme_manager.services.bulk_operations.preview import against_moving
-from acme_manager.services.issuers.issuers import ConfiguredIssuer, Issuers
-from acme_manager.services.issuers.solvers import HttpChallenges
+from acme_manager.errors import AcmeProblemDocument, Conflict, InvalidRequest, IssuanceFailed
+from acme_manager.services.bulk_operations.preview import build_issuer_move_warnings
+from acme_manager.services.issuers.issuers import ConfiguredIssuer, IssuerRegistry
+from acme_manager.services.issuers.solvers import BuiltinHttpSolver
 from acme_manager.services.preflight.validation import check_certificate_params
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.single_node import SingleNode
@@ -34,7 +34,9 @@ async def test_certificates_move_once_stay_there_and_keep_their_addresses(autoju
     async with open_operating(fallback={"second": second}) as operating:
         before = await operating.make(5)
         world, first = operating.renewing.world, operating.renewing.ca
-        preview = await world.operations.preview(OperationKind.MOVE, OperationParams(issuers=("test",), to="second"))
+        preview = await world.operations.preview_operation(
+            BulkOperationKind.MOVE, OperationParams(issuers=("test",), to="second")
+        )
         assert {name: one.certificates for name, one in preview.issuers.items()} == {"second": 5}
         second.now = first.now
         await operating.start("move", issuers=["test"], to="second")
@@ -48,11 +50,18 @@ async def test_certificates_move_once_stay_there_and_keep_their_addresses(autoju
         with pytest.raises(InvalidRequest, match="nothing to do"):  # what has left a CA goes on when that ends
             await operating.start("revoke", issuers=["test"])
         assert (
-            len((await world.operations.survey(OperationKind.REVOKE, OperationParams(issuers=("second",)))).left) == 5
+            len(
+                (
+                    await world.operations.scan_affected_certificates(
+                        BulkOperationKind.REVOKE, OperationParams(issuers=("second",))
+                    )
+                ).left
+            )
+            == 5
         )
 
         await world.certificates.update(ALICE, wish(domain="0.example", san="www.0.example"))
-        await world.certificates.renew_for(ALICE, RenewParams(issuer="test", domain="1.example"))
+        await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="1.example"))
         assert (len(first.placed), len(second.placed)) == (5, 7)
         await trio.sleep(10)
         await operating.start("renew", all=True)
@@ -72,14 +81,16 @@ async def test_what_has_left_a_ca_can_get_another_owner_once_that_is_removed(aut
         await trio.sleep(10)
         services, world = operating.renewing.world.services, operating.renewing.world
         second = ConfiguredIssuer(services.settings.issuers["second"], services.issuers.get("second"))
-        services.issuers.replace({"second": second})
+        services.issuers.replace_all({"second": second})
         world.state.tokens.put("web", attrs.evolve(ALICE, id="web", username="web"))
-        done = await services.quick_changes.transfer(OperationParams(issuers=("second",), to="web"), lambda *_: None)
+        done = await services.quick_changes.transfer_certificates(
+            OperationParams(issuers=("second",), to="web"), lambda *_: None
+        )
         assert (done.changed, done.errors) == (1, {})
 
 
 async def test_no_failure_leads_back_to_the_ca_that_was_left(autojump_clock: trio.abc.Clock) -> None:
-    error = IssuanceFailed("sorry", Problem("urn:ietf:params:acme:error:serverInternal"))
+    error = IssuanceFailed("sorry", AcmeProblemDocument("urn:ietf:params:acme:error:serverInternal"))
     second = second_ca(failing(error))
     async with open_operating(fallback={"second": second}) as operating:
         await operating.make(1)
@@ -102,14 +113,14 @@ async def test_certificates_are_renewed_where_they_are_while_the_ca_that_they_mo
         await operating.start("move", all=True, to="second")
         await trio.sleep(10)
         alone = attrs.evolve(before.issuers["test"], fallback=())
-        settings.go_by(attrs.evolve(before, issuers={"test": alone}))
+        settings.apply_config(attrs.evolve(before, issuers={"test": alone}))
         await trio.sleep(120)
         assert (await operating.look())[0] == "paused"
         await world.certificates.renew(FIRST, "it is due")
         assert len(operating.renewing.ca.placed) == 2
 
-        settings.go_by(before)
-        await world.operations.change("1", OperationState.RUNNING)
+        settings.apply_config(before)
+        await world.operations.change_state("1", BulkOperationState.RUNNING)
         await trio.sleep(10)
         assert (await operating.look())[0] == "done"
         assert operating.certificates[0].issued_by == "second"
@@ -117,8 +128,8 @@ async def test_certificates_are_renewed_where_they_are_while_the_ca_that_they_mo
 
 async def test_what_can_not_be_meant_or_is_too_early_is_refused(autojump_clock: trio.abc.Clock) -> None:
     class Older(SingleNode):
-        def format(self) -> int:
-            return formats.MOVES - 1
+        def get_data_format(self) -> int:
+            return formats.ISSUER_MOVES - 1
 
     async with open_operating(fallback={"second": second_ca()}, cluster=Older()) as operating:
         await operating.make(1)
@@ -138,7 +149,7 @@ async def test_a_preview_names_the_caa_records_that_are_in_the_way(autojump_cloc
     async with open_operating(fallback={"second": second}, lookup=lookup) as operating:
         await operating.make(4)
         operations, params = operating.renewing.world.operations, OperationParams(all=True, to="second")
-        refused, unknown, *_ = (await operations.preview(OperationKind.MOVE, params)).warnings
+        refused, unknown, *_ = (await operations.preview_operation(BulkOperationKind.MOVE, params)).warnings
         assert refused == (
             "CAA records don't let 'second' issue for 1.example, so no order is placed for these names: "
             'CAA 0 issue "first.test" at 1.example is for a different CA; '
@@ -158,14 +169,14 @@ async def test_a_preview_names_what_the_new_ca_validates_in_another_way_or_can_n
 
     configured = issuer("old", dns_challenge="rfc2136"), issuer("new", http_challenge="kvring"), issuer("bare")
     cluster = SingleNode()
-    solver = HttpChallenges(cluster, cluster.leads)
-    issuers = Issuers(
+    solver = BuiltinHttpSolver(cluster, cluster.is_leader)
+    issuers = IssuerRegistry(
         {one.config.name: one for one in configured}, http_solver=lambda *_: solver, dns_solver=lambda *_: solver
     )
     names = ("www.example", "*.example", "mail.example"), ("own.example",)
     certificates = [Certificate(owner="alice", issuer="old", domain=one) for one in names[0]]
     certificates += [Certificate(owner="alice", issuer="old", domain=one, dns_challenge="other") for one in names[1]]
-    against = partial(against_moving, issuers, MemoryLookup({}))
+    against = partial(build_issuer_move_warnings, issuers, MemoryLookup({}))
     assert await against("new", certificates) == [
         "'new' validates names with http_challenge 'builtin', and not with dns_challenge 'rfc2136' as before: make sure"
         " that this works for www.example, mail.example, or set another challenge for 'new' in config.yml on all nodes"
@@ -180,7 +191,7 @@ async def test_a_preview_names_what_the_new_ca_validates_in_another_way_or_can_n
     gone = [replace(one, issuer="gone") for one in certificates]
     assert [told.partition(":")[0] for told in await against("new", gone)] == ["'new' can't issue for *.example"]
 
-    moved, change = gone[0].moved("new"), wish(domain="www.example", issuer="gone", san="more.example")
-    assert check_certificate_params(ALICE, change, Common(), issuers, moved).san == "more.example"
+    moved, change = gone[0].with_renewal_issuer("new"), wish(domain="www.example", issuer="gone", san="more.example")
+    assert check_certificate_params(ALICE, change, CommonConfig(), issuers, moved).san == "more.example"
     with pytest.raises(InvalidRequest, match="invalid issuer 'gone'"):
-        check_certificate_params(ALICE, change, Common(), issuers)
+        check_certificate_params(ALICE, change, CommonConfig(), issuers)

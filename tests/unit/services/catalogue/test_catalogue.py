@@ -11,14 +11,14 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.domain.access import EVERYTHING, Access
-from acme_manager.domain.bulk_operation import Operation, OperationKind, Selector
+from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationKind, CertificateSelector
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.condition import Code
-from acme_manager.domain.condition_rules import condition
-from acme_manager.domain.host_report import Installed, Served
+from acme_manager.domain.condition import ConditionCode
+from acme_manager.domain.condition_rules import evaluate_condition
+from acme_manager.domain.host_report import InstalledCertificate, ServedCertificateProbe
 from acme_manager.errors import CertificateNotFound, StorageUnavailable
-from acme_manager.services.catalogue.row import BATCH, SORT_KEYS
+from acme_manager.services.catalogue.row import ROWS_PER_BATCH, SORT_KEYS
 from acme_manager.services.catalogue.views import CatalogueQuery
 from tests.unit.services.cataloguing import DAY, LE, Shelf, certificate, open_shelf
 from tests.unit.services.world import NOW
@@ -36,7 +36,9 @@ MANY = (
 
 
 async def domains(shelf: Shelf, owner: str | None = None, **query: Any) -> list[str]:
-    page = await shelf.catalogue.rows(Access(owner), CatalogueQuery(**{"sort": "domain", **query}))
+    page = await shelf.catalogue.query_page(
+        CertificateAccessFilter(owner), CatalogueQuery(**{"sort": "domain", **query})
+    )
     return [entry.certificate.domain.removesuffix(".example") for entry in page.rows]
 
 
@@ -54,7 +56,7 @@ async def domains(shelf: Shelf, owner: str | None = None, **query: Any) -> list[
         ({"traits": {"challenge": "http: kvring"}}, ["b"]),
         ({"labels": (("team", None),)}, ["db", "www"]),
         ({"labels": (("team", "web"), ("env", "prod"))}, ["www"]),
-        ({"conditions": frozenset({Code.EXPIRED})}, ["gone"]),
+        ({"conditions": frozenset({ConditionCode.EXPIRED})}, ["gone"]),
         ({"expiring": 30}, ["db", "gone"]),
         ({"descending": True, "offset": 1, "limit": 2}, ["gone", "fine"]),
         ({"sort": "condition", "limit": 1}, ["gone"]),
@@ -69,11 +71,14 @@ async def test_the_table_is_searched_filtered_sorted_and_paged(query: dict[str, 
 
 async def test_a_page_says_how_much_there_is_and_what_can_be_chosen_from() -> None:
     with open_shelf(*MANY) as shelf:
-        page = await shelf.catalogue.rows(
-            EVERYTHING, CatalogueQuery(q="alice", conditions=frozenset({Code.UNSEEN}), limit=1)
+        page = await shelf.catalogue.query_page(
+            ALL_CERTIFICATES, CatalogueQuery(q="alice", conditions=frozenset({ConditionCode.UNSEEN}), limit=1)
         )
     assert (page.total, len(page.rows)) == (3, 1)
-    assert {code: count for code, count in page.counts.items() if count} == {Code.UNSEEN: 3, Code.EXPIRED: 1}
+    assert {code: count for code, count in page.counts.items() if count} == {
+        ConditionCode.UNSEEN: 3,
+        ConditionCode.EXPIRED: 1,
+    }
     assert page.facets.issuers == {"le": 4, "other": 1}
     assert page.facets.owners == {"alice": 4, "bob": 1}
     assert page.facets.key_types == {"ec256": 4, "rsa2048": 1}
@@ -81,15 +86,15 @@ async def test_a_page_says_how_much_there_is_and_what_can_be_chosen_from() -> No
 
 
 async def test_every_column_sorts_both_ways_over_more_than_one_batch() -> None:
-    made = [certificate(f"h{number * 7919 % 1301}.example", age=number % 59) for number in range(BATCH + 50)]
+    made = [certificate(f"h{number * 7919 % 1301}.example", age=number % 59) for number in range(ROWS_PER_BATCH + 50)]
     with open_shelf(*made) as shelf:
         for column, key in SORT_KEYS.items():
-            whole = await shelf.catalogue.rows(EVERYTHING, CatalogueQuery(sort=column, limit=2000))
-            rows = {row.key: row for row in shelf.catalogue._rows.visible(EVERYTHING)}
+            whole = await shelf.catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery(sort=column, limit=2000))
+            rows = {row.key: row for row in shelf.catalogue._rows.list_visible_rows(ALL_CERTIFICATES)}
             expected = sorted(rows.values(), key=key)
             assert [entry.key for entry in whole.rows] == [row.key for row in expected]
-            page = await shelf.catalogue.rows(
-                EVERYTHING, CatalogueQuery(sort=column, descending=True, offset=300, limit=5)
+            page = await shelf.catalogue.query_page(
+                ALL_CERTIFICATES, CatalogueQuery(sort=column, descending=True, offset=300, limit=5)
             )
             expected = sorted(rows.values(), key=key, reverse=True)
             assert [entry.key for entry in page.rows] == [row.key for row in expected[300:305]]
@@ -97,13 +102,13 @@ async def test_every_column_sorts_both_ways_over_more_than_one_batch() -> None:
 
 async def test_one_certificate_comes_with_its_condition_plan_and_place_in_life() -> None:
     with open_shelf(*MANY) as shelf:
-        entry = await shelf.catalogue.entry(FINE.id)
+        entry = await shelf.catalogue.get_entry(FINE.id)
         with pytest.raises(CertificateNotFound):
-            await shelf.catalogue.entry(CertificateId("alice", "le", "other.example"))
-    assert entry.condition.code is Code.UNSEEN
+            await shelf.catalogue.get_entry(CertificateId("alice", "le", "other.example"))
+    assert entry.condition.code is ConditionCode.UNSEEN
     assert entry.plan is not None
     assert entry.timeline is not None
-    assert 0.1 < entry.timeline.places["now"] < entry.timeline.places["planned"] < 1
+    assert 0.1 < entry.timeline.marker_positions["now"] < entry.timeline.marker_positions["planned"] < 1
 
 
 async def test_an_owner_never_sees_what_is_not_hers() -> None:
@@ -114,12 +119,14 @@ async def test_an_owner_never_sees_what_is_not_hers() -> None:
         for owner in owners:
             shelf.attempt(f"{owner}/le/new.example", "failed", error="no")
             shelf.attempt(f"{owner}/le/{owner}1.example", "running")
-            shelf.report(owner, f"{owner}-host", Installed(issuer="le", domain=f"{owner}1.example", fingerprint="old"))
+            shelf.report(
+                owner, f"{owner}-host", InstalledCertificate(issuer="le", domain=f"{owner}1.example", fingerprint="old")
+            )
         for owner in owners:
-            page = await shelf.catalogue.rows(Access(owner), CatalogueQuery())
+            page = await shelf.catalogue.query_page(CertificateAccessFilter(owner), CatalogueQuery())
             overview, inventory = (
-                await shelf.catalogue.overview(Access(owner)),
-                await shelf.catalogue.inventory(Access(owner)),
+                await shelf.catalogue.build_overview(CertificateAccessFilter(owner)),
+                await shelf.catalogue.build_crypto_inventory(CertificateAccessFilter(owner)),
             )
             seen = [*page.rows, *overview.wrong, *overview.following]
             assert {entry.certificate.owner for entry in seen} == {owner}
@@ -130,7 +137,11 @@ async def test_an_owner_never_sees_what_is_not_hers() -> None:
             assert (inventory.hosts, inventory.reported) == (1, 1)
             assert [
                 entry.key
-                for entry in (await shelf.catalogue.rows(Access(owner), CatalogueQuery(traits={"owner": "bob"}))).rows
+                for entry in (
+                    await shelf.catalogue.query_page(
+                        CertificateAccessFilter(owner), CatalogueQuery(traits={"owner": "bob"})
+                    )
+                ).rows
             ] == ([entry.key for entry in page.rows] if owner == "bob" else [])
 
 
@@ -140,7 +151,7 @@ async def test_what_began_at_one_moment_is_in_the_same_order_on_every_node() -> 
         for outcome in ("running", "failed"):
             for name in names:
                 shelf.attempt(f"{name}-{outcome}", outcome)
-        overview = await shelf.catalogue.overview(EVERYTHING)
+        overview = await shelf.catalogue.build_overview(ALL_CERTIFICATES)
     for outcome, works in (("running", overview.running), ("failed", overview.requests)):
         assert [work.id.key for work in works] == [f"{name}-{outcome}" for name in reversed(names)]
 
@@ -152,9 +163,9 @@ async def test_the_overview_says_what_is_wrong_what_comes_next_and_what_goes_on(
         shelf.attempt(late.id.key, "running", steps=[{"step": "ordered", "at": "2026-11-24T12:00:00Z"}])
         shelf.attempt("alice/le/new.example", "failed", error="the CA refuses it")
         shelf.attempt("alice/called", "failed", began=NOW + DAY, error="so it does")
-        overview = await shelf.catalogue.overview(EVERYTHING)
+        overview = await shelf.catalogue.build_overview(ALL_CERTIFICATES)
         shelf.clock.at = NOW + 2 * DAY
-        later = await shelf.catalogue.overview(EVERYTHING, most=1, coming=1, days=20)
+        later = await shelf.catalogue.build_overview(ALL_CERTIFICATES, max_problems=1, upcoming_count=1, days=20)
     assert [entry.certificate.domain for entry in overview.wrong] == ["gone.example", "fine.example"]
     assert [entry.certificate.domain for entry in overview.following] == ["late.example", "next.example"]
     (running,) = overview.running
@@ -172,13 +183,17 @@ async def test_the_overview_says_what_is_wrong_what_comes_next_and_what_goes_on(
 async def test_a_condition_changes_with_time_and_with_everything_that_it_depends_on() -> None:
     due = certificate("due.example", age=65, renewal_days="15-24")
 
-    async def code() -> Code:
-        return (await shelf.catalogue.rows(EVERYTHING, CatalogueQuery())).rows[0].condition.code
+    async def code() -> ConditionCode:
+        return (await shelf.catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery())).rows[0].condition.code
 
     with open_shelf(due) as shelf:
-        planned = (await shelf.catalogue.entry(due.id)).plan
+        planned = (await shelf.catalogue.get_entry(due.id)).plan
         assert planned is not None
-        moments = (planned.due, Code.DUE), (planned.end + HOUR, Code.LATE), (NOW + 25 * DAY, Code.EXPIRED)
+        moments = (
+            (planned.due, ConditionCode.DUE),
+            (planned.end + HOUR, ConditionCode.LATE),
+            (NOW + 25 * DAY, ConditionCode.EXPIRED),
+        )
         for at, expected in moments:
             assert await code() is not expected
             shelf.clock.at = at
@@ -186,35 +201,44 @@ async def test_a_condition_changes_with_time_and_with_everything_that_it_depends
         shelf.clock.at = NOW
         fresh = replace(due, updated_at=1)
         shelf.keep(fresh)
-        assert await code() is Code.UNSEEN
+        assert await code() is ConditionCode.UNSEEN
         shelf.fail(fresh)
-        assert await code() is Code.FAILING
+        assert await code() is ConditionCode.FAILING
         shelf.know(fresh)
-        shelf.report("alice", "web1", Installed(issuer="le", domain="due.example", fingerprint="old"))
-        assert await code() is Code.NOT_INSTALLED
-        current = Installed(issuer="le", domain="due.example", fingerprint=fresh.fingerprint, served=Served(ok=True))
+        shelf.report("alice", "web1", InstalledCertificate(issuer="le", domain="due.example", fingerprint="old"))
+        assert await code() is ConditionCode.NOT_INSTALLED
+        current = InstalledCertificate(
+            issuer="le", domain="due.example", fingerprint=fresh.fingerprint, served=ServedCertificateProbe(ok=True)
+        )
         shelf.report("alice", "web1", current)
-        assert await code() is Code.FINE
+        assert await code() is ConditionCode.FINE
         shelf.clock.at += timedelta(days=1, seconds=1)
-        shelf.reports.notice_silence()
-        assert await code() is Code.UNSEEN
+        shelf.reports.mark_offline_hosts()
+        assert await code() is ConditionCode.UNSEEN
         shelf.clock.at = NOW
         shelf.report("alice", "web1")
         shelf.attempt(fresh.id.key, "running")
-        assert await code() is Code.RENEWING
+        assert await code() is ConditionCode.RENEWING
         shelf.attempt(fresh.id.key, "issued")
-        assert await code() is Code.UNSEEN
-        operation = Operation(
-            id="1", kind=OperationKind.REVOKE, selector=Selector(all=True), started_at=1 << 50, total=1, since=0
+        assert await code() is ConditionCode.UNSEEN
+        operation = BulkOperation(
+            id="1",
+            kind=BulkOperationKind.REVOKE,
+            selector=CertificateSelector(all=True),
+            started_at=1 << 50,
+            total=1,
+            since=0,
         )
-        shelf.state.publish_operation(operation)
-        assert await code() is Code.HELD
-        shelf.state.operations.withdraw("1")
-        assert await code() is Code.UNSEEN
-        shelf.settings.go_by(attrs.evolve(shelf.settings.config, issuers={}))
-        assert await code() is Code.NO_ISSUER
-        shelf.settings.go_by(attrs.evolve(shelf.settings.config, issuers={"le": attrs.evolve(LE, dns_challenge="x")}))
-        assert (await shelf.catalogue.rows(EVERYTHING, CatalogueQuery())).facets.challenges == {"dns: x": 1}
+        shelf.state.publish_bulk_operation(operation)
+        assert await code() is ConditionCode.HELD
+        shelf.state.operations.unpublish("1")
+        assert await code() is ConditionCode.UNSEEN
+        shelf.settings.apply_config(attrs.evolve(shelf.settings.config, issuers={}))
+        assert await code() is ConditionCode.NO_ISSUER
+        shelf.settings.apply_config(
+            attrs.evolve(shelf.settings.config, issuers={"le": attrs.evolve(LE, dns_challenge="x")})
+        )
+        assert (await shelf.catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery())).facets.challenges == {"dns: x": 1}
 
 
 @pytest.mark.parametrize("seen", [True, False])
@@ -222,10 +246,10 @@ async def test_a_certificate_that_is_removed_takes_its_failed_attempt_with_it(*,
     with open_shelf(FINE) as shelf:
         shelf.attempt(FINE.id.key, "failed", error="an update that the CA refuses")
         if seen:
-            found = (await shelf.catalogue.overview(EVERYTHING)).wrong
-            assert [entry.condition.code for entry in found] == [Code.REQUEST_FAILED]
-        shelf.state.withdraw(FINE.id.key)
-        overview = await shelf.catalogue.overview(EVERYTHING)
+            found = (await shelf.catalogue.build_overview(ALL_CERTIFICATES)).wrong
+            assert [entry.condition.code for entry in found] == [ConditionCode.REQUEST_FAILED]
+        shelf.state.unpublish_certificate(FINE.id.key)
+        overview = await shelf.catalogue.build_overview(ALL_CERTIFICATES)
         assert (overview.total, overview.requests) == (0, [])
 
 
@@ -236,10 +260,10 @@ async def test_a_record_of_another_program_is_shown_for_what_it_is() -> None:
         certificate("far.example", expires="8999-12-31 23:59:59 +0000 UTC", issued_at=1 << 60),
     )
     with open_shelf(*foreign) as shelf:
-        page = await shelf.catalogue.rows(EVERYTHING, CatalogueQuery(sort="domain"))
-        overview = await shelf.catalogue.overview(EVERYTHING)
-        inventory = await shelf.catalogue.inventory(EVERYTHING)
-    assert {entry.condition.code for entry in page.rows} == {Code.UNKNOWN}
+        page = await shelf.catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery(sort="domain"))
+        overview = await shelf.catalogue.build_overview(ALL_CERTIFICATES)
+        inventory = await shelf.catalogue.build_crypto_inventory(ALL_CERTIFICATES)
+    assert {entry.condition.code for entry in page.rows} == {ConditionCode.UNKNOWN}
     assert (overview.wrong_total, inventory.lifetimes) == (3, {"unknown": 3})
 
 
@@ -247,10 +271,10 @@ async def test_one_that_can_not_be_judged_is_left_out_and_said_so(monkeypatch: p
     def fails(facts: Any, now: Any) -> Any:
         if facts.issuer == "other":
             raise RuntimeError("nobody foresaw this")
-        return condition(facts, now)
+        return evaluate_condition(facts, now)
 
     with open_shelf(*MANY) as shelf:
-        monkeypatch.setattr("acme_manager.services.catalogue.catalogue.condition", fails)
+        monkeypatch.setattr("acme_manager.services.catalogue.catalogue.evaluate_condition", fails)
         with capture_logs() as logs:
             assert "b" not in await domains(shelf)
     assert [(line["key"], line["log_level"]) for line in logs] == [(OTHERS.id.key, "error")]
@@ -266,7 +290,7 @@ async def test_the_inventory_counts_what_there_is_and_names_what_is_weak() -> No
         certificate("short.example", expires="2026-11-20 12:00:00 +0000 UTC"),
     )
     with open_shelf(*made) as shelf:
-        found = await shelf.catalogue.inventory(EVERYTHING)
+        found = await shelf.catalogue.build_crypto_inventory(ALL_CERTIFICATES)
     assert found.total == 10
     assert found.issuers == {"le": 9, "other": 1}
     assert found.issued_by == {"le": 8, "other": 2}
@@ -287,7 +311,7 @@ async def test_an_entry_of_another_version_is_left_out() -> None:
     with open_shelf(FINE) as shelf, capture_logs() as logs:
         for value in (b"{", b"[7]", b'{"a": 1}', b'[{"outcome": "failed", "began": 7}]'):
             shelf.shared.put(f"attempt/{FINE.id.key}", value)
-        assert (await shelf.catalogue.entry(FINE.id)).condition.code is Code.UNSEEN
+        assert (await shelf.catalogue.get_entry(FINE.id)).condition.code is ConditionCode.UNSEEN
     assert len(logs) == 1, "it is said once"
 
 
@@ -295,20 +319,26 @@ async def test_nothing_is_answered_before_everything_is_known() -> None:
     with open_shelf() as shelf:
         shelf.state.loaded = trio.Event()
         with pytest.raises(StorageUnavailable):
-            await shelf.catalogue.overview(EVERYTHING)
+            await shelf.catalogue.build_overview(ALL_CERTIFICATES)
 
 
 async def test_it_begins_when_somebody_looks_and_then_keeps_up_while_nobody_asks(autojump_clock: MockClock) -> None:
     with open_shelf(FINE) as shelf:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(shelf.catalogue.run)
+            nursery.start_soon(shelf.catalogue.run_refresh_loop)
             await trio.sleep(100)
-            assert not shelf.catalogue._rows.visible(EVERYTHING)
-            await shelf.catalogue.overview(EVERYTHING)
+            assert not shelf.catalogue._rows.list_visible_rows(ALL_CERTIFICATES)
+            await shelf.catalogue.build_overview(ALL_CERTIFICATES)
             shelf.keep(GONE)
             await trio.sleep(2)
-            assert [row.code for row in shelf.catalogue._rows.visible(EVERYTHING)] == [Code.UNSEEN, Code.EXPIRED]
+            assert [row.code for row in shelf.catalogue._rows.list_visible_rows(ALL_CERTIFICATES)] == [
+                ConditionCode.UNSEEN,
+                ConditionCode.EXPIRED,
+            ]
             shelf.clock.at = NOW + timedelta(days=80)
             await trio.sleep(100)
-            assert [row.code for row in shelf.catalogue._rows.visible(EVERYTHING)] == [Code.EXPIRED, Code.EXPIRED]
+            assert [row.code for row in shelf.catalogue._rows.list_visible_rows(ALL_CERTIFICATES)] == [
+                ConditionCode.EXPIRED,
+                ConditionCode.EXPIRED,
+            ]
             nursery.cancel_scope.cancel()

@@ -10,17 +10,17 @@ import trio
 from prometheus_client.parser import text_string_to_metric_families
 from trio.testing import MockClock
 
-from acme_manager.config.model import Common
+from acme_manager.config.model import CommonConfig
 from acme_manager.domain.certificate import Certificate, certificate_from_json
-from acme_manager.domain.renewal_plan import RenewalState, Suggestion
-from acme_manager.domain.times import format_time
+from acme_manager.domain.renewal_plan import AriRenewalWindow, RenewalState
+from acme_manager.domain.times import format_go_time
 from acme_manager.domain.token import Scope, Token
-from acme_manager.services.activity.attempts import IssuanceProgress
-from acme_manager.services.activity.counters import Counters
-from acme_manager.services.activity.host_reports import Reports
+from acme_manager.services.activity.attempts import IssuanceStepPublisher
+from acme_manager.services.activity.counters import CertificateEventCounter
+from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.catalogue.certificate_metrics import CertificateMetrics
-from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.state.state import State
+from acme_manager.services.renewal.plans import RenewalPlanner
+from acme_manager.services.state.state import ClusterState
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import NOW, MovableClock, settings_with
 
@@ -37,8 +37,8 @@ def certificate(**changes: Any) -> Certificate:
         "owner": "alice",
         "serial": "0a",
         "encryption": "ECDSA-256",
-        "expires": format_time(NOW + timedelta(days=40)),
-        "renewal_date": format_time(NOW + timedelta(days=10)),
+        "expires": format_go_time(NOW + timedelta(days=40)),
+        "renewal_date": format_go_time(NOW + timedelta(days=10)),
     }
     return certificate_from_json({**facts, **changes})
 
@@ -46,10 +46,10 @@ def certificate(**changes: Any) -> Certificate:
 @attrs.frozen
 class Shelf:
     cluster: SingleNode
-    state: State
-    counters: Counters
+    state: ClusterState
+    counters: CertificateEventCounter
     certificate_metrics: CertificateMetrics
-    reports: Reports
+    reports: HostReportRegistry
     clock: MovableClock
 
     def keep(self, *certificates: Certificate) -> None:
@@ -57,7 +57,7 @@ class Shelf:
             self.state.certificates.put(one.id.key, one)
 
     async def read(self, *, due: bool = False) -> Samples:
-        text = b"".join(await self.certificate_metrics.render(openmetrics=False, due=due)).decode()
+        text = b"".join(await self.certificate_metrics.render_metrics(openmetrics=False, due_only=due)).decode()
         found: Samples = {}
         for family in text_string_to_metric_families(text):
             for sample in family.samples:
@@ -68,11 +68,11 @@ class Shelf:
 @pytest.fixture
 def shelf() -> Iterator[Shelf]:
     cluster, clock = SingleNode(), MovableClock()
-    state = State(cluster)
-    counters = Counters(cluster, state, IssuanceProgress(), clock)
-    plans = Plans(state, settings_with(Common()), clock)
-    reports = Reports(cluster, clock)
-    with state.following(), reports.following(), counters.following():
+    state = ClusterState(cluster)
+    counters = CertificateEventCounter(cluster, state, IssuanceStepPublisher(), clock)
+    plans = RenewalPlanner(state, settings_with(CommonConfig()), clock)
+    reports = HostReportRegistry(cluster, clock)
+    with state.subscribed(), reports.subscribed(), counters.subscribed():
         yield Shelf(
             cluster,
             state,
@@ -96,15 +96,15 @@ async def test_a_certificate_has_all_its_series_from_the_start(shelf: Shelf) -> 
 async def test_a_sum_over_all_nodes_counts_each_certificate_once(shelf: Shelf) -> None:
     shelf.keep(certificate())
     for leader, counted in (("other", 0), (None, 0), (shelf.cluster.name, 1), (None, 1)):
-        shelf.cluster.leader = lambda leader=leader: leader  # type: ignore[method-assign, misc]
+        shelf.cluster.get_leader_name = lambda leader=leader: leader  # type: ignore[method-assign, misc]
         found = await shelf.read()
         assert (found["certificate_total"], found["managed_certificates"]) == ([(ID, counted)], [(ID, 1)])
 
 
 async def test_days_are_fractions_and_go_below_zero(shelf: Shelf) -> None:
     shelf.keep(
-        certificate(name="short", expires=format_time(NOW + timedelta(hours=160))),
-        certificate(name="dead", expires=format_time(NOW - timedelta(hours=12))),
+        certificate(name="short", expires=format_go_time(NOW + timedelta(hours=160))),
+        certificate(name="dead", expires=format_go_time(NOW - timedelta(hours=12))),
         certificate(name="foreign", expires="soon"),
         certificate(name="zero", expires="0001-01-01 00:00:00 +0000 UTC"),
     )
@@ -120,12 +120,12 @@ async def test_how_much_of_the_time_for_retries_is_used_up(
     shelf: Shelf, renewal_in: int, expires_in: int, share: float
 ) -> None:
     at = {"renewal_date": renewal_in, "expires": expires_in}
-    shelf.keep(certificate(**{name: format_time(NOW + timedelta(days=days)) for name, days in at.items()}))
+    shelf.keep(certificate(**{name: format_go_time(NOW + timedelta(days=days)) for name, days in at.items()}))
     assert (await shelf.read())["certificate_renewal_overdue_ratio"] == [(ID, share)]
 
 
 async def test_a_renewal_that_fails_says_why_and_stays_due(shelf: Shelf) -> None:
-    past = format_time(NOW - timedelta(days=20))
+    past = format_go_time(NOW - timedelta(days=20))
     shelf.keep(certificate(renewal_date=past, fingerprint="f"), certificate(name="old", fingerprint="g"))
     later = NOW + timedelta(days=1)
     state = RenewalState(leaf="f", failures=3, cause="dns", retry_at=later)
@@ -142,7 +142,7 @@ async def test_a_renewal_that_fails_says_why_and_stays_due(shelf: Shelf) -> None
 async def test_a_ca_that_wants_a_renewal_earlier_makes_it_due_earlier(shelf: Shelf) -> None:
     shelf.keep(certificate())
     await shelf.read()
-    window = Suggestion(start=NOW - timedelta(days=10), end=NOW - timedelta(days=9))
+    window = AriRenewalWindow(start=NOW - timedelta(days=10), end=NOW - timedelta(days=9))
     shelf.state.renewals.put("alice/le/example.com", RenewalState(ari=window))
     ((_, share),) = (await shelf.read())["certificate_renewal_overdue_ratio"]
     assert 9 / 49 <= share <= 10 / 50
@@ -159,9 +159,9 @@ async def test_what_happened_is_counted_and_outlives_the_certificate(
     shelf: Shelf, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     shelf.keep(certificate())
-    nursery.start_soon(shelf.counters.run)
+    nursery.start_soon(shelf.counters.flush_forever)
     for event in ("created", "renewed", "renewed", "revoked"):
-        shelf.counters.add(event, certificate().id)
+        shelf.counters.count_event(event, certificate().id)
     await trio.sleep(5)
     shelf.state.certificates.remove(certificate().id.key)
     found = await shelf.read()
@@ -174,7 +174,7 @@ async def test_what_happened_is_counted_and_outlives_the_certificate(
     ]
     before = await shelf.read(due=True)
     shelf.clock.at += timedelta(hours=2)
-    await shelf.counters.add_up_gone()
+    await shelf.counters.aggregate_deleted_certificates()
     for name in ("certificate_created", "certificate_renewed", "certificate_revoke", "certificate_operations_total"):
         assert (await shelf.read(due=True))[name] == before[name]
         assert name not in await shelf.read()
@@ -183,7 +183,7 @@ async def test_what_happened_is_counted_and_outlives_the_certificate(
 async def test_a_change_of_the_record_shows_at_the_next_scrape(shelf: Shelf) -> None:
     shelf.keep(certificate(name="web"))
     await shelf.read()
-    shelf.keep(certificate(name="web", issuer="other", serial="0b", expires=format_time(NOW + timedelta(days=90))))
+    shelf.keep(certificate(name="web", issuer="other", serial="0b", expires=format_go_time(NOW + timedelta(days=90))))
     ((labels, value),) = (await shelf.read())["certificate_expiry"]
     assert (labels["issuer"], labels["serial"], value) == ("other", "0b", 90)
 
@@ -204,7 +204,7 @@ async def test_records_that_contradict_their_keys_do_not_break_the_scrape(shelf:
 
 
 async def test_tokens_show_who_may_do_what_until_when_but_no_secret(shelf: Shelf) -> None:
-    until = format_time(NOW + timedelta(days=2))
+    until = format_go_time(NOW + timedelta(days=2))
     for id, expires in (("t1", until), ("t2", "Never"), ("t3", "unreadable")):
         shelf.state.tokens.put(
             id, Token(id=id, token_hash="h" * 64, username="bob", scope=(Scope.READ, Scope.CREATE), expires=expires)
@@ -214,7 +214,7 @@ async def test_tokens_show_who_may_do_what_until_when_but_no_secret(shelf: Shelf
         ({"id": "t1", "expires": until, **facts}, 2),
         ({"id": "t2", "expires": "Never", **facts}, float("inf")),
     ]
-    assert b"hhh" not in b"".join(await shelf.certificate_metrics.render(openmetrics=True))
+    assert b"hhh" not in b"".join(await shelf.certificate_metrics.render_metrics(openmetrics=True))
 
 
 async def test_certificates_may_come_and_go_during_a_scrape_and_others_run(shelf: Shelf, nursery: trio.Nursery) -> None:
@@ -235,11 +235,11 @@ async def test_certificates_may_come_and_go_during_a_scrape_and_others_run(shelf
 
 
 async def test_the_short_form_has_totals_and_all_that_an_alert_can_be_about(shelf: Shelf) -> None:
-    past, soon = format_time(NOW - timedelta(days=20)), format_time(NOW + timedelta(days=2))
+    past, soon = format_go_time(NOW - timedelta(days=20)), format_go_time(NOW + timedelta(days=2))
     shelf.keep(
         *(certificate(domain=f"{number}.example", renewal_count=2) for number in range(20)),
         certificate(name="late", renewal_date=past),
-        certificate(name="dead", renewal_date=past, expires=format_time(NOW - timedelta(days=1))),
+        certificate(name="dead", renewal_date=past, expires=format_go_time(NOW - timedelta(days=1))),
         certificate(name="failing", fingerprint="f"),
         certificate(name="idle", renewal_date=past, expires=soon, acme_account="1", acme_client="Caddy"),
         certificate(owner="bob", renewal_count=1),

@@ -2,7 +2,11 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.services.catalogue.certificate_metrics import Family, label_text, with_user_labels
+from acme_manager.services.catalogue.certificate_metrics import (
+    MetricFamily,
+    format_prometheus_labels,
+    merge_user_labels,
+)
 
 OWN = {"issuer": "le", "name": ""}
 
@@ -23,19 +27,19 @@ OWN = {"issuer": "le", "name": ""}
     ],
 )
 def test_labels_of_callers_neither_hide_ours_nor_break_a_scrape(text: str, added: dict[str, str]) -> None:
-    assert with_user_labels(OWN, text) == {**OWN, **added}
+    assert merge_user_labels(OWN, text) == {**OWN, **added}
 
 
 def test_there_is_a_limit_to_what_a_caller_can_blow_up() -> None:
     many = ",".join(f"l{number}={'x' * 1000}" for number in range(1000))
-    labels = with_user_labels(OWN, many)
+    labels = merge_user_labels(OWN, many)
     assert len(labels) == 2 + 32
-    assert len(label_text(labels)) < 34 * 270
+    assert len(format_prometheus_labels(labels)) < 34 * 270
 
 
 def test_values_can_not_end_early_or_begin_a_line_of_their_own() -> None:
-    assert label_text({"a": 'x"} 1\nacme_manager_up 1\\'}) == r'a="x\"} 1\nacme_manager_up 1\\"'
-    assert label_text({"a": "x\x00\r\ty"}) == 'a="x\ufffd\ufffd\ufffdy"'
+    assert format_prometheus_labels({"a": 'x"} 1\nacme_manager_up 1\\'}) == r'a="x\"} 1\nacme_manager_up 1\\"'
+    assert format_prometheus_labels({"a": "x\x00\r\ty"}) == 'a="x\ufffd\ufffd\ufffdy"'
 
 
 @pytest.mark.parametrize(
@@ -47,6 +51,6 @@ def test_values_can_not_end_early_or_begin_a_line_of_their_own() -> None:
     ],
 )
 def test_each_format_has_its_own_words(type: str, name: str, classic: str, modern: str) -> None:
-    family = Family(name, type, "What it is")  # type: ignore[arg-type] # of the three
-    assert family.header(openmetrics=False).splitlines()[1] == classic
-    assert family.header(openmetrics=True).splitlines()[1] == modern
+    family = MetricFamily(name, type, "What it is")  # type: ignore[arg-type] # of the three
+    assert family.format_header(openmetrics=False).splitlines()[1] == classic
+    assert family.format_header(openmetrics=True).splitlines()[1] == modern

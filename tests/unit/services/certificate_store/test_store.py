@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from acme_manager.domain.certificate import CertificateId, StoredCertificate
-from acme_manager.domain.keys import describe
+from acme_manager.domain.keys import parse_leaf_certificate
 from acme_manager.errors import CertificateNotFound, StorageUnavailable
 from acme_manager.services.certificate_store.store import CertificateStore
 from tests.unit.services.world import ALICE, NOW, MovableClock, World, open_world, wish
@@ -27,16 +27,16 @@ async def test_the_newest_ten_versions_and_all_valid_ones_are_told_with_their_fa
     clock = MovableClock()
     async with open_world(clock=clock) as world:
         first = await world.certificates.request(ALICE, wish())
-        (only,) = await world.certificates.versions(EXAMPLE)
+        (only,) = await world.certificates.list_versions(EXAMPLE)
         assert (only.version, only.created, only.deleted, only.destroyed) == (1, NOW, False, False)
         assert (only.serial, only.fingerprint) == (first.certificate.serial, first.certificate.fingerprint)
         assert (only.issuer, only.key, only.not_before, only.error) == ("test", "ECDSA-256", NOW, "")
         await renew(world, 10)
-        found = await world.certificates.versions(replace(EXAMPLE, domain="EXAMPLE.com"))
+        found = await world.certificates.list_versions(replace(EXAMPLE, domain="EXAMPLE.com"))
         assert [one.version for one in found] == [11, 10, 9, 8, 7, 6, 5, 4, 3, 2, 1]
         assert len({one.serial for one in found if one.valid}) == 11
         clock.at += timedelta(days=90)
-        expired = await world.certificates.versions(EXAMPLE)
+        expired = await world.certificates.list_versions(EXAMPLE)
         assert [(one.version, one.valid) for one in expired] == [(number, False) for number in range(11, 1, -1)]
 
 
@@ -49,9 +49,9 @@ async def test_what_is_gone_or_can_not_be_read_is_told_in_its_row_and_hides_no_o
             await world.storage.put(
                 KEY, {"owner": "alice", "issuer": "test", "domain": "example.com", **value}, expected=version
             )
-        await world.storage.destroy(KEY, [1])
+        await world.storage.destroy_versions(KEY, [1])
         await world.removal.delete(EXAMPLE, revoke=False)
-        unread, broken, good, destroyed = await world.certificates.versions(EXAMPLE)
+        unread, broken, good, destroyed = await world.certificates.list_versions(EXAMPLE)
         assert (unread.deleted, unread.error) == (True, "")
         assert broken.error
         assert good.serial
@@ -60,15 +60,21 @@ async def test_what_is_gone_or_can_not_be_read_is_told_in_its_row_and_hides_no_o
 
 def other_store(world: World) -> CertificateStore:
     """That of another node."""
-    with_others = world.issuing.open_orders.revocations.with_others
-    return CertificateStore(world.storage, world.state, "certificates", with_others, world.services.host_tokens.release)
+    with_others = world.issuing.open_orders.revocations.attach_other_certificates
+    return CertificateStore(
+        world.storage,
+        world.state,
+        "certificates",
+        with_others,
+        world.services.host_tokens.unbind_reused_certificate_key,
+    )
 
 
 async def test_a_record_that_can_not_be_decoded_says_so() -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         await world.storage.put(KEY, {"days": "many"}, expected=1)
-        newest, first = await world.certificates.versions(EXAMPLE)
+        newest, first = await world.certificates.list_versions(EXAMPLE)
         assert "can't be read" in newest.error
         assert first.serial
 
@@ -81,26 +87,26 @@ async def test_a_node_whose_storage_is_behind_shows_what_another_has_written() -
             there = other_store(world)
             read = await there.read(EXAMPLE)
             assert read.certificate == world.state.certificates.get(EXAMPLE.key)
-            assert describe(read.cert).serial == read.certificate.serial
+            assert parse_leaf_certificate(read.cert).serial == read.certificate.serial
             world.storage.behind = {KEY}
-            assert await world.certificates.versions(EXAMPLE)
+            assert await world.certificates.list_versions(EXAMPLE)
             world.storage.behind = set()
 
 
 async def test_what_never_was_is_not_found_and_storage_that_is_away_is_told() -> None:
     async with open_world() as world:
         with pytest.raises(CertificateNotFound):
-            await world.certificates.versions(EXAMPLE)
+            await world.certificates.list_versions(EXAMPLE)
         world.storage.down = StorageUnavailable("sealed")
         with pytest.raises(StorageUnavailable):
-            await world.certificates.versions(EXAMPLE)
+            await world.certificates.list_versions(EXAMPLE)
 
 
 @pytest.mark.parametrize("bundle", [True, False])
 async def test_the_chain_of_a_certificate_is_told_leaf_first(bundle: bool) -> None:
     async with open_world() as world:
         stored = await world.certificates.request(ALICE, wish(bundle=bundle))
-        leaf, root = await world.certificates.chain(EXAMPLE)
+        leaf, root = await world.certificates.get_chain(EXAMPLE)
         assert (leaf.serial, leaf.names, root.subject) == (stored.certificate.serial, ("example.com",), "CN=Memory CA")
 
 
@@ -109,9 +115,9 @@ async def test_a_chain_that_can_not_be_read_is_an_error_that_says_so() -> None:
         await world.storage.put(
             KEY, {"owner": "alice", "issuer": "test", "domain": "example.com", "cert": "x"}, expected=0
         )
-        await world.reconciler.run_once()
+        await world.reconciler.resync()
         with pytest.raises(StorageUnavailable, match="can't be read"):
-            await world.certificates.chain(EXAMPLE)
+            await world.certificates.get_chain(EXAMPLE)
 
 
 async def test_an_issued_certificate_waits_with_pauses_while_the_one_to_replace_can_not_be_read(
@@ -130,7 +136,9 @@ async def test_an_issued_certificate_waits_with_pauses_while_the_one_to_replace_
             errors.append(error)
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(partial(store.keep, issued, expected=1, outdated=outdated, on_failure=failed))
+            nursery.start_soon(
+                partial(store.write_with_retries, issued, expected=1, on_conflict=outdated, on_failure=failed)
+            )
             await trio.sleep(100)
             assert 1 < len(errors) < 10
             await world.storage.put(KEY, {"owner": "alice", "issuer": "test", "domain": "example.com"}, expected=2)

@@ -16,13 +16,21 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from acme_manager.config.model import Common
-from acme_manager.domain.access import EVERYTHING, Access
+from acme_manager.config.model import CommonConfig
+from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
-from acme_manager.domain.keys import KeyType, PrivateKey, belong_together, make_csr, make_key, split_chain
+from acme_manager.domain.keys import (
+    KeyType,
+    PrivateKey,
+    create_csr,
+    generate_private_key,
+    leaf_matches_csr_key,
+    split_chain,
+)
 from acme_manager.domain.names import parse_identifier
-from acme_manager.domain.request import Reason
+from acme_manager.domain.request import RevocationReason
 from acme_manager.errors import (
+    AcmeProblemDocument,
     CertificateExists,
     CertificateNotFound,
     InvalidRequest,
@@ -30,11 +38,10 @@ from acme_manager.errors import (
     IssuerUnavailable,
     NameNotAllowed,
     OperationInProgress,
-    Problem,
     RecordTooLarge,
     StorageUnavailable,
 )
-from acme_manager.ports.issuance import Step
+from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.services.activity.attempts import REMOVED
 from tests.fakes.ca import MemoryCa
 from tests.fakes.clock import elapsed
@@ -53,7 +60,7 @@ class Killed(BaseException):
 
 
 def csr_for(*names: str, key: PrivateKey | None = None) -> str:
-    der = make_csr(key or make_key(KeyType.EC256), [parse_identifier(name) for name in names])
+    der = create_csr(key or generate_private_key(KeyType.EC256), [parse_identifier(name) for name in names])
     return base64.b64encode(x509.load_der_x509_csr(der).public_bytes(Encoding.PEM)).decode()
 
 
@@ -87,7 +94,7 @@ async def _after_a_change_of_leader(world: World) -> Sequence[Certificate]:
     """Return the certificates that there are once the next leader has resumed what it found, at a CA that works."""
     async with open_world(world.storage) as following:
         await trio.testing.wait_all_tasks_blocked()
-        return following.certificates.list(EVERYTHING)
+        return following.certificates.list(ALL_CERTIFICATES)
 
 
 async def test_a_request_without_a_csr_is_issued_for_a_key_that_is_kept_with_it() -> None:
@@ -107,7 +114,9 @@ async def test_a_request_with_a_csr_keeps_no_key() -> None:
         stored = await world.certificates.request(ALICE, wish(csr=csr))
         assert stored.private_key == ""
         assert stored.certificate.csr == csr
-        assert belong_together(stored.cert, x509.load_pem_x509_csr(base64.b64decode(csr)).public_bytes(Encoding.DER))
+        assert leaf_matches_csr_key(
+            stored.cert, x509.load_pem_x509_csr(base64.b64decode(csr)).public_bytes(Encoding.DER)
+        )
 
 
 async def test_the_chain_is_in_the_certificate_only_when_bundled() -> None:
@@ -134,9 +143,9 @@ async def test_a_key_that_takes_long_to_make_holds_up_nobody(monkeypatch: pytest
 
     def make(_key_type: KeyType) -> PrivateKey:
         makers.append(threading.current_thread())
-        return make_key(KeyType.EC256)
+        return generate_private_key(KeyType.EC256)
 
-    monkeypatch.setattr("acme_manager.services.orders.key_reuse.make_key", make)
+    monkeypatch.setattr("acme_manager.services.orders.key_reuse.generate_private_key", make)
     async with open_world() as world:
         await world.certificates.request(ALICE, wish(key_type="rsa4096"))
     assert makers != [threading.main_thread()]
@@ -179,11 +188,18 @@ async def test_another_request_for_a_certificate_under_way_is_refused() -> None:
 
 
 async def test_every_step_is_told_in_order() -> None:
-    steps: list[Step] = []
+    steps: list[IssuanceStep] = []
     async with open_world() as world:
-        with world.issuing.progress.watched_by(lambda _id, step: steps.append(step)):
+        with world.issuing.progress.watch_steps(lambda _id, step: steps.append(step)):
             await world.certificates.request(ALICE, wish())
-    assert steps == [Step.ORDERED, Step.PRESENTED, Step.VALIDATED, Step.FINALIZED, Step.ISSUED, Step.STORED]
+    assert steps == [
+        IssuanceStep.ORDERED,
+        IssuanceStep.PRESENTED,
+        IssuanceStep.VALIDATED,
+        IssuanceStep.FINALIZED,
+        IssuanceStep.ISSUED,
+        IssuanceStep.STORED,
+    ]
 
 
 @pytest.mark.parametrize(
@@ -228,7 +244,7 @@ async def test_all_complaints_come_at_once() -> None:
     async with open_world() as world:
         with pytest.raises(InvalidRequest) as refused:
             await world.certificates.request(ALICE, wish(domain="a..b", labels="1=2", renewal_days="x"))
-    assert [one.where for one in refused.value.complaints] == ["domain", "renewal_days", "labels"]
+    assert [one.where for one in refused.value.validation_errors] == ["domain", "renewal_days", "labels"]
 
 
 async def test_a_csr_for_other_names_is_refused() -> None:
@@ -240,7 +256,7 @@ async def test_a_csr_for_other_names_is_refused() -> None:
 
 
 async def test_server_made_keys_can_be_forbidden() -> None:
-    async with open_world(common=Common(server_managed_keys=False)) as world:
+    async with open_world(common=CommonConfig(server_managed_keys=False)) as world:
         with pytest.raises(InvalidRequest, match="missing 'csr' parameter"):
             await world.certificates.request(ALICE, wish())
 
@@ -303,30 +319,30 @@ async def test_a_change_tells_beforehand_what_it_makes_otherwise_and_revokes_for
         csr = csr_for("example.com")
         first = await world.certificates.request(ALICE, wish(csr=csr))
         same, leaked = wish(csr=csr, labels="env=prod"), {"revoke": True, "reason": "keyCompromise"}
-        assert world.certificates.made_otherwise(ALICE, same) == []
-        assert world.certificates.made_otherwise(ALICE, wish(san="www.example.com")) == ["csr", "san"]
+        assert world.certificates.find_changes_requiring_reissue(ALICE, same) == []
+        assert world.certificates.find_changes_requiring_reissue(ALICE, wish(san="www.example.com")) == ["csr", "san"]
         with pytest.raises(InvalidRequest, match="set 'revoke' to true"):
             await world.certificates.update(ALICE, wish(reason="superseded"))
         with pytest.raises(InvalidRequest, match="the compromised key"):
             await world.certificates.update(ALICE, wish(csr=csr, days=30, **leaked))
         await world.certificates.update(ALICE, wish(**leaked))
-        assert world.ca.revoked == [(first.cert, Reason.keyCompromise)]
+        assert world.ca.revoked == [(first.cert, RevocationReason.keyCompromise)]
 
 
 async def test_a_key_that_others_know_gets_no_certificate_whoever_asks() -> None:
     async with open_world() as world:
-        key = make_key(KeyType.EC256)
+        key = generate_private_key(KeyType.EC256)
         leaked = csr_for("example.com", key=key)
         for one in (wish(csr=leaked), wish(csr=leaked, name="renewed"), wish(name="other")):
             await world.certificates.request(ALICE, one)
-        await world.removal.delete(EXAMPLE, revoke=True, reason=Reason.keyCompromise)
+        await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise)
         for ask, one in (
             (world.certificates.request, wish(csr=csr_for("example.com", key=key))),
             (world.certificates.update, wish(csr=csr_for("example.com", key=key), name="other")),
         ):
             with pytest.raises(InvalidRequest, match="revoked for keyCompromise"):
                 await ask(ALICE, one)
-            findings = await preflight(world).check(ALICE, one)
+            findings = await preflight(world).check_request(ALICE, one)
             assert [
                 it.detail for it in findings if it.check == "key" and it.ok is False and "keyCompromise" in it.detail
             ]
@@ -338,8 +354,8 @@ async def test_the_same_type_of_key_in_other_words_is_no_reason_to_issue_again()
     async with open_world() as world:
         await world.certificates.request(ALICE, wish(key_type="ec256"))
         for same in ("EC256", ""):
-            assert world.certificates.made_otherwise(ALICE, wish(key_type=same)) == []
-        assert world.certificates.made_otherwise(ALICE, wish(key_type="EC384")) == ["key_type"]
+            assert world.certificates.find_changes_requiring_reissue(ALICE, wish(key_type=same)) == []
+        assert world.certificates.find_changes_requiring_reissue(ALICE, wish(key_type="EC384")) == ["key_type"]
 
 
 async def test_the_same_names_typed_in_another_way_are_no_reason_to_issue_again() -> None:
@@ -347,14 +363,18 @@ async def test_the_same_names_typed_in_another_way_are_no_reason_to_issue_again(
         first = await world.certificates.request(ALICE, wish(san="www.example.com; shop.example.com"))
         assert first.certificate.san == "www.example.com,shop.example.com"
         pasted = wish(domain=" https://Example.com/ ", san="“shop.example.com.”\nwww.example.com")
-        assert world.certificates.made_otherwise(ALICE, pasted) == []
+        assert world.certificates.find_changes_requiring_reissue(ALICE, pasted) == []
         second = await world.certificates.update(ALICE, pasted)
         assert (second.cert, second.certificate.san) == (first.cert, first.certificate.san)
 
         # The Go program stored names as they were typed.
-        world.state.publish(replace(first.certificate, name="shop", domain="Example.COM", san="www.Example.com"))
-        assert world.certificates.made_otherwise(ALICE, wish(name="shop", san="www.example.com")) == []
-        assert world.certificates.made_otherwise(ALICE, wish(name="shop", domain="www.example.com")) == ["domain"]
+        world.state.publish_certificate(
+            replace(first.certificate, name="shop", domain="Example.COM", san="www.Example.com")
+        )
+        assert world.certificates.find_changes_requiring_reissue(ALICE, wish(name="shop", san="www.example.com")) == []
+        assert world.certificates.find_changes_requiring_reissue(
+            ALICE, wish(name="shop", domain="www.example.com")
+        ) == ["domain"]
 
 
 async def test_a_failed_update_leaves_the_old_certificate_unrevoked() -> None:
@@ -366,7 +386,7 @@ async def test_a_failed_update_leaves_the_old_certificate_unrevoked() -> None:
         first = await world.certificates.request(ALICE, wish())
         with pytest.raises(IssuanceFailed):
             await world.certificates.update(ALICE, wish(san="www.example.com", revoke=True))
-        assert "request" not in world.services.attempts.of(EXAMPLE)[0]  # the certificate shows it
+        assert "request" not in world.services.attempts.latest_attempts(EXAMPLE)[0]  # the certificate shows it
         assert world.ca.revoked == []
         assert await world.certificates.get(first.certificate.id) == first
         assert await world.storage.list(ORDERS) == []
@@ -384,7 +404,7 @@ async def test_a_revocation_that_fails_is_repeated_whatever_is_ordered_next(
     async with open_world(before=before) as world:
         first = await world.certificates.request(ALICE, wish())
         await world.certificates.update(ALICE, wish(san="www.example.com", revoke=True))
-        assert (world.ca.revoked, world.issuing.open_orders.waiting_to_revoke) == ([], 1)
+        assert (world.ca.revoked, world.issuing.open_orders.pending_revocation_count) == ([], 1)
         down = False
         await world.certificates.update(ALICE, wish(san="www2.example.com"))
         await trio.sleep(600)
@@ -422,7 +442,7 @@ async def test_a_named_certificate_may_change_issuer_and_domain() -> None:
         first = await world.certificates.request(ALICE, wish(name="web"))
         second = await world.certificates.update(ALICE, wish(name="web", domain="example.org"))
         assert first.certificate.id.key == second.certificate.id.key == "alice/web"
-        assert world.certificates.list(Access("alice")) == [second.certificate]
+        assert world.certificates.list(CertificateAccessFilter("alice")) == [second.certificate]
 
 
 async def test_a_deleted_certificate_is_gone_and_can_be_requested_again() -> None:
@@ -434,7 +454,7 @@ async def test_a_deleted_certificate_is_gone_and_can_be_requested_again() -> Non
             await world.certificates.get(first.certificate.id)
         with pytest.raises(CertificateNotFound):
             await world.removal.delete(first.certificate.id, revoke=False)
-        assert world.certificates.list(Access("alice")) == []
+        assert world.certificates.list(CertificateAccessFilter("alice")) == []
         await world.certificates.request(ALICE, wish())
         assert (await world.storage.get(KEY)).version == 2
 
@@ -452,7 +472,7 @@ async def test_a_deleted_certificate_does_not_come_back_with_the_next_leader(
             patch.setattr(world.storage, "purge", _sealed)
             with pytest.raises(StorageUnavailable):
                 await world.removal.delete(EXAMPLE, revoke=revoke)
-        assert world.certificates.list(Access("alice")) != []
+        assert world.certificates.list(CertificateAccessFilter("alice")) != []
         await world.removal.delete(EXAMPLE, revoke=revoke)
         assert bool(world.ca.revoked) is revoke
     assert await _after_a_change_of_leader(world) == []
@@ -463,10 +483,10 @@ async def test_a_dismissed_request_does_not_come_back_with_the_next_leader() -> 
         with pytest.raises(IssuerUnavailable):
             await world.certificates.request(ALICE, wish())
         await _leave_challenge(world.storage, world.cluster)
-        await world.removal.dismiss(EXAMPLE)
+        await world.removal.dismiss_failed_request(EXAMPLE)
         assert world.cluster.items("challenge/") == []
         with pytest.raises(CertificateNotFound):
-            world.certificates.attempts(EXAMPLE)
+            world.certificates.get_attempts(EXAMPLE)
     assert await _after_a_change_of_leader(world) == []
 
 
@@ -486,11 +506,11 @@ async def test_a_request_can_be_dismissed_before_a_new_leader_has_read_the_recor
             await world.certificates.request(ALICE, wish())
     async with open_world(world.storage, cluster=world.cluster, load=False) as following:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(following.removal.dismiss, EXAMPLE)
+            nursery.start_soon(following.removal.dismiss_failed_request, EXAMPLE)
             await trio.testing.wait_all_tasks_blocked()
-            await following.reconciler.take_over()
+            await following.reconciler.take_over_as_leader()
         assert following.ca.requests == []
-        assert following.issuing.attempts.of(EXAMPLE) == []
+        assert following.issuing.attempts.latest_attempts(EXAMPLE) == []
     assert await world.storage.list(ORDERS) == []
 
 
@@ -548,7 +568,7 @@ async def test_a_secret_that_storage_has_lost_can_still_be_deleted() -> None:
         stored = await world.certificates.request(ALICE, wish())
         await world.storage.purge(KEY)
         await world.removal.delete(stored.certificate.id, revoke=True)
-        assert world.certificates.list(Access("alice")) == []
+        assert world.certificates.list(CertificateAccessFilter("alice")) == []
 
 
 async def test_a_renewal_says_that_the_secret_was_removed_by_hand() -> None:
@@ -558,14 +578,14 @@ async def test_a_renewal_says_that_the_secret_was_removed_by_hand() -> None:
         with capture_logs() as logs, pytest.raises(CertificateNotFound):
             await world.certificates.renew(stored.certificate.id, "due")
         assert [one["key"] for one in logs if "no longer in storage" in one["event"]] == [stored.certificate.id.key]
-        assert world.services.attempts.of(EXAMPLE)[0]["outcome"] == REMOVED
+        assert world.services.attempts.latest_attempts(EXAMPLE)[0]["outcome"] == REMOVED
 
 
 async def test_an_owner_sees_only_what_is_theirs() -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         await world.certificates.request(attrs.evolve(ALICE, username="alic"), wish())
-        assert [one.owner for one in world.certificates.list(Access("alice"))] == ["alice"]
+        assert [one.owner for one in world.certificates.list(CertificateAccessFilter("alice"))] == ["alice"]
 
 
 async def test_public_text_is_read_from_storage_once_and_keys_every_time() -> None:
@@ -602,7 +622,7 @@ async def test_a_certificate_that_storage_refuses_is_neither_lost_nor_ordered_ag
         world.storage.down = None
         await trio.sleep(120)
         assert len(world.ca.placed) == 1
-        assert world.certificates.list(Access("alice"))[0].domain == "example.com"
+        assert world.certificates.list(CertificateAccessFilter("alice"))[0].domain == "example.com"
         assert not copy.exists()
         assert await world.storage.list(ORDERS) == []
 
@@ -655,7 +675,7 @@ async def test_a_copy_on_disk_is_used_for_the_order_that_it_is_from_and_for_no_l
     await _leave_challenge(storage, cluster)
     async with open_world(storage, ca=ca, spool=tmp_path, cluster=cluster) as world:
         await trio.testing.wait_all_tasks_blocked()
-        assert world.certificates.find(EXAMPLE).renewal_count == later
+        assert world.certificates.get_metadata(EXAMPLE).renewal_count == later
     assert len(ca.requests) - asked == (since != "nothing")
     assert (_files_in(tmp_path), cluster.items("challenge/")) == ([], [])
 
@@ -696,7 +716,7 @@ async def test_an_order_outlives_the_process_at_any_step(step: str) -> None:
         await trio.testing.wait_all_tasks_blocked()
         assert len(world.ca.placed) == 1
         assert world.ca.resumed == world.ca.placed
-        assert [one.domain for one in world.certificates.list(Access("alice"))] == ["example.com"]
+        assert [one.domain for one in world.certificates.list(CertificateAccessFilter("alice"))] == ["example.com"]
     assert await storage.list(ORDERS) == []
 
 
@@ -704,13 +724,13 @@ async def test_what_is_being_revoked_counts_as_still_to_be_revoked() -> None:
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
         if step == "revoke":
-            left.append(world.issuing.open_orders.waiting_to_revoke)
+            left.append(world.issuing.open_orders.pending_revocation_count)
 
     left: list[int] = []
     async with open_world(before=before) as world:
         await world.certificates.request(ALICE, wish())
         await world.certificates.update(ALICE, wish(san="www.example.com", revoke=True))
-        assert [*left, world.issuing.open_orders.waiting_to_revoke] == [1, 0]
+        assert [*left, world.issuing.open_orders.pending_revocation_count] == [1, 0]
 
 
 @pytest.mark.parametrize("renewed", [False, True])
@@ -727,12 +747,12 @@ async def test_the_next_leader_orders_nothing_that_the_last_one_had_stored_and_p
         monkeypatch.undo()
         assert (len(world.ca.revoked), world.issuing.open_orders.to_revoke) == (renewed, set())
     async with open_world(world.storage, ca=world.ca, cluster=world.cluster, load=False) as following:
-        (left,) = await following.issuing.open_orders.read()
-        following.jobs.admit()
-        following.state.announce_complete(following.cluster.stamp())
-        same = following.certificates.order(None, left.certificate)
-        assert (await following.certificates.run(EXAMPLE, lambda: same)).cert == last.cert
-        assert following.certificates.find(EXAMPLE).serial == last.certificate.serial
+        (left,) = await following.issuing.open_orders.load()
+        following.jobs.start_admitting()
+        following.state.announce_load_complete(following.cluster.get_latest_stamp())
+        same = following.certificates.build_order_work(None, left.certificate)
+        assert (await following.certificates.validate_and_run(EXAMPLE, lambda: same)).cert == last.cert
+        assert following.certificates.get_metadata(EXAMPLE).serial == last.certificate.serial
     assert (len(world.ca.placed), world.ca.resumed) == (1 + renewed, [])
     assert await world.storage.list(ORDERS) == []
 
@@ -765,7 +785,7 @@ async def test_an_order_goes_on_after_the_labels_have_changed_and_keeps_them(
             await world.certificates.update(ALICE, attrs.evolve(change, **again))
     async with open_world(world.storage, ca=world.ca) as following:
         await trio.testing.wait_all_tasks_blocked()
-        (present,) = following.certificates.list(Access("alice"))
+        (present,) = following.certificates.list(CertificateAccessFilter("alice"))
         assert (present.san, present.labels, present.renewal_days) == ("www.example.com", *facts)
         assert present.serial != first.certificate.serial
     assert world.ca.revoked == [(first.cert, 4)]
@@ -793,10 +813,10 @@ async def test_a_certificate_that_our_account_may_not_revoke_is_revoked_with_its
         async def revoke(_certificate: str, _reason: int | None = None, *, private_key: str = "", **_: object) -> None:
             signed.append(private_key)
             if not private_key:
-                raise IssuanceFailed("no", Problem("urn:ietf:params:acme:error:unauthorized"))
+                raise IssuanceFailed("no", AcmeProblemDocument("urn:ietf:params:acme:error:unauthorized"))
 
-        world.ca.revoke = revoke  # type: ignore[method-assign, assignment]
-        await world.removal.delete(EXAMPLE, revoke=True, reason=Reason.keyCompromise)
+        world.ca.revoke_certificate = revoke  # type: ignore[method-assign, assignment]
+        await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise)
         assert signed == ["", with_key.private_key]
         with pytest.raises(IssuanceFailed):
             await world.removal.delete(CertificateId("alice", name="own"), revoke=True)

@@ -10,10 +10,10 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.domain.access import EVERYTHING
+from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.request import Reason
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import (
     CertificateExists,
     CertificateNotFound,
@@ -23,8 +23,8 @@ from acme_manager.errors import (
     NotLeader,
     StorageUnavailable,
 )
-from acme_manager.services.certificates.deletion import Revocation
-from acme_manager.util.concurrency import background
+from acme_manager.services.certificates.deletion import PendingSerialRevocation
+from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
@@ -59,8 +59,8 @@ async def test_labels_that_are_edited_in_the_moment_in_which_a_renewal_begins_st
         await trio.testing.wait_all_tasks_blocked()
         await world.certificates.update(ALICE, wish(labels="env=prod"))
         going_on.set()
-        await world.certificates.outcome(EXAMPLE)
-        found = world.certificates.find(EXAMPLE)
+        await world.certificates.wait_for_order(EXAMPLE)
+        found = world.certificates.get_metadata(EXAMPLE)
         assert (found.labels, found.renewal_count) == ("env=prod", 1)
 
 
@@ -85,8 +85,8 @@ async def taken_over(before: World, told: dict[str, bytes], monkeypatch: pytest.
     cluster._entries = told
     async with open_world(before.storage, ca=before.ca, cluster=cluster, load=False) as following:
         following.state.loaded.set()
-        monkeypatch.setattr(following.reconciler.tokens, "settle", trio.sleep_forever)
-        async with background(following.reconciler.take_over):
+        monkeypatch.setattr(following.reconciler.tokens, "roll_back_unconfirmed_writes", trio.sleep_forever)
+        async with run_in_background(following.reconciler.take_over_as_leader):
             yield following
 
 
@@ -115,9 +115,9 @@ async def test_a_new_leader_that_revokes_a_certificate_does_not_delete_its_succe
         told = dict(world.cluster._entries)
         second = await world.certificates.renew(EXAMPLE, "a test")
     async with taken_over(world, told, monkeypatch) as following:
-        (found,) = await following.removal.revocations.find(first.certificate.serial, [EXAMPLE])
-        await following.removal.revoke_one(found, None, key_known=False)
-        assert following.certificates.find(EXAMPLE).serial == second.certificate.serial
+        (found,) = await following.removal.revocations.find_by_serial(first.certificate.serial, [EXAMPLE])
+        await following.removal.revoke_version(found, None, key_compromised=False)
+        assert following.certificates.get_metadata(EXAMPLE).serial == second.certificate.serial
         assert (await following.issuing.store.read_version(EXAMPLE))[0] is not None
 
 
@@ -144,9 +144,9 @@ async def test_a_new_leader_deletes_what_storage_has_and_nothing_else(
     async with taken_over(world, told, monkeypatch) as following:
         with nullcontext() if stored else pytest.raises(CertificateNotFound):
             await following.removal.delete(EXAMPLE, revoke=True, wait=False)
-        await following.certificates.outcome(EXAMPLE)
+        await following.certificates.wait_for_order(EXAMPLE)
         assert (await following.issuing.store.read_version(EXAMPLE))[0] is None
-        assert [one["outcome"] for one in following.services.attempts.of(EXAMPLE)].count("running") == 0
+        assert [one["outcome"] for one in following.services.attempts.latest_attempts(EXAMPLE)].count("running") == 0
 
 
 async def test_a_new_leader_spares_what_was_ordered_after_a_deletion_of_which_it_does_not_know_the_end(
@@ -200,9 +200,9 @@ async def test_a_leader_that_wakes_up_too_late_leaves_the_order_of_the_next_one_
             following.leading = False
     third = beside(following)
     async with open_world(storage, ca=MemoryCa(), cluster=third) as world:
-        await world.certificates.outcome(EXAMPLE)
+        await world.certificates.wait_for_order(EXAMPLE)
         assert (list(third.items("challenge/")), await storage.list(ORDERS)) == ([], [])
-        assert world.certificates.find(EXAMPLE).serial
+        assert world.certificates.get_metadata(EXAMPLE).serial
 
 
 async def test_an_order_whose_turn_comes_when_its_node_no_longer_leads_is_not_placed() -> None:
@@ -262,14 +262,14 @@ async def test_a_deletion_that_was_begun_is_finished_whoever_is_left(
         await world.certificates.request(ALICE, wish())
         with monkeypatch.context() as patch:
             patch.setattr(*((world.storage, "destroy") if asked else (world.ca, "revoke")), hang)
-            await world.removal.delete(EXAMPLE, revoke=True, reason=Reason.keyCompromise, wait=False)
+            await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise, wait=False)
             await trio.testing.wait_all_tasks_blocked()
             world.cluster.leading = False
     cluster = beside(world.cluster) if others else SingleNode()
     async with open_world(world.storage, ca=world.ca, cluster=cluster) as following:
-        await following.certificates.outcome(EXAMPLE)
-        assert {reason for _, reason in world.ca.revoked} == {Reason.keyCompromise}
-        assert following.certificates.list(EVERYTHING) == []
+        await following.certificates.wait_for_order(EXAMPLE)
+        assert {reason for _, reason in world.ca.revoked} == {RevocationReason.keyCompromise}
+        assert following.certificates.list(ALL_CERTIFICATES) == []
         assert await world.storage.list(DELETIONS) == []
 
 
@@ -283,8 +283,8 @@ async def test_a_deletion_that_has_failed_is_not_repeated_by_the_next_leader() -
         with pytest.raises(IssuanceFailed):
             await world.removal.delete(EXAMPLE, revoke=True)
     async with open_world(world.storage) as following:
-        await following.certificates.outcome(EXAMPLE)
-        assert (following.ca.revoked, len(following.certificates.list(EVERYTHING))) == ([], 1)
+        await following.certificates.wait_for_order(EXAMPLE)
+        assert (following.ca.revoked, len(following.certificates.list(ALL_CERTIFICATES))) == ([], 1)
 
 
 async def test_a_note_of_a_deletion_means_no_later_certificate(autojump_clock: object) -> None:
@@ -297,22 +297,27 @@ async def test_a_note_of_a_deletion_means_no_later_certificate(autojump_clock: o
     async with open_world() as world:
         first = await world.certificates.request(ALICE, wish())
         key = f"{DELETIONS}/{EXAMPLE.key}"
-        note = {"certificate": EXAMPLE.key, "serial": first.certificate.serial, "reason": None, "at": milliseconds(NOW)}
+        note = {
+            "certificate": EXAMPLE.key,
+            "serial": first.certificate.serial,
+            "reason": None,
+            "at": to_unix_milliseconds(NOW),
+        }
         await world.storage.put(key, note, expected=0)
         copy = MemoryStorage(FixedClock())
         for path in (key, f"certificates/{EXAMPLE.key}"):
             await copy.put(path, (await world.storage.get(path)).value or {}, expected=0)
         await world.certificates.renew(EXAMPLE, "a test")
     async with open_world(world.storage) as following:
-        await following.certificates.outcome(EXAMPLE)
-        assert (following.ca.revoked, len(following.certificates.list(EVERYTHING))) == ([], 1)
+        await following.certificates.wait_for_order(EXAMPLE)
+        assert (following.ca.revoked, len(following.certificates.list(ALL_CERTIFICATES))) == ([], 1)
         assert await world.storage.list(DELETIONS) == []
     async with open_world(copy, before=before) as following:  # it is the current one, but the CA is away
         await trio.sleep(600)
-        assert len(following.certificates.list(EVERYTHING)) == 1
+        assert len(following.certificates.list(ALL_CERTIFICATES)) == 1
         away = False
         await trio.sleep(60)
-        assert (len(following.ca.revoked), following.certificates.list(EVERYTHING)) == (1, [])
+        assert (len(following.ca.revoked), following.certificates.list(ALL_CERTIFICATES)) == (1, [])
 
 
 async def test_a_deletion_that_storage_interrupts_is_finished_by_the_same_leader() -> None:
@@ -325,26 +330,26 @@ async def test_a_deletion_that_storage_interrupts_is_finished_by_the_same_leader
         with pytest.raises(StorageUnavailable):
             await world.removal.delete(EXAMPLE, revoke=True)
         world.storage.down = None
-        await world.removal.finish_deletions()
-        await world.certificates.outcome(EXAMPLE)
-        assert world.certificates.list(EVERYTHING) == []
+        await world.removal.finish_pending_deletions()
+        await world.certificates.wait_for_order(EXAMPLE)
+        assert world.certificates.list(ALL_CERTIFICATES) == []
         assert await world.storage.list(DELETIONS) == []
 
 
 async def test_a_revocation_does_not_delete_what_is_issued_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_world() as world:
         first = await world.certificates.request(ALICE, wish())
-        (found,) = await world.removal.revocations.find(first.certificate.serial, [EXAMPLE])
-        versions = world.storage.versions
+        (found,) = await world.removal.revocations.find_by_serial(first.certificate.serial, [EXAMPLE])
+        versions = world.storage.list_versions
 
         async def renewed(key: str) -> object:
-            monkeypatch.setattr(world.storage, "versions", versions)
+            monkeypatch.setattr(world.storage, "list_versions", versions)
             await world.certificates.renew(EXAMPLE, "a test")
             return await versions(key)
 
-        monkeypatch.setattr(world.storage, "versions", renewed)
-        await world.removal.revoke_one(found, None, key_known=False)
-        assert (world.certificates.find(EXAMPLE).renewal_count, len(world.ca.revoked)) == (1, 1)
+        monkeypatch.setattr(world.storage, "list_versions", renewed)
+        await world.removal.revoke_version(found, None, key_compromised=False)
+        assert (world.certificates.get_metadata(EXAMPLE).renewal_count, len(world.ca.revoked)) == (1, 1)
 
 
 async def test_what_is_revoked_before_its_order_has_quite_ended_goes_too(
@@ -359,9 +364,11 @@ async def test_what_is_revoked_before_its_order_has_quite_ended_goes_too(
         monkeypatch.setattr(world.storage, "purge", slowly)
         await world.certificates.begin_request(ALICE, wish())
         await trio.sleep(0.5)
-        (found,) = await world.removal.revocations.find(world.certificates.find(EXAMPLE).serial, [EXAMPLE])
-        await world.removal.revoke_one(found, None, key_known=False)
-        assert world.certificates.list(EVERYTHING) == []
+        (found,) = await world.removal.revocations.find_by_serial(
+            world.certificates.get_metadata(EXAMPLE).serial, [EXAMPLE]
+        )
+        await world.removal.revoke_version(found, None, key_compromised=False)
+        assert world.certificates.list(ALL_CERTIFICATES) == []
 
 
 @pytest.mark.parametrize("key_known", [True, False])
@@ -372,12 +379,12 @@ async def test_what_was_revoked_is_not_served_as_valid_once_storage_is_back(key_
 
     async with open_world(before=fail) as world:
         first = await world.certificates.request(ALICE, wish())
-        (found,) = await world.removal.revocations.find(first.certificate.serial, [EXAMPLE])
+        (found,) = await world.removal.revocations.find_by_serial(first.certificate.serial, [EXAMPLE])
         with pytest.raises(StorageUnavailable):
-            await world.removal.revoke_one(found, None, key_known=key_known)
+            await world.removal.revoke_version(found, None, key_compromised=key_known)
         world.storage.down = None
-        await world.removal.finish_revocations()
-        assert [bool(one.revoked_at) for one in world.certificates.list(EVERYTHING)] == [True] * key_known
+        await world.removal.finish_pending_revocations()
+        assert [bool(one.revoked_at) for one in world.certificates.list(ALL_CERTIFICATES)] == [True] * key_known
 
 
 @pytest.mark.parametrize(("age", "asked"), [(0, True), (86_400_000, False)])
@@ -390,12 +397,20 @@ async def test_a_revocation_that_was_cut_off_waits_for_its_ca_but_means_nothing_
 
     away = True
     async with open_world(before=before) as world:
-        made, notes = (await world.certificates.request(ALICE, wish())).certificate, world.removal.single
-        note = {"serial": made.serial, "reason": Reason.superseded, "key_known": True, "at": milliseconds(NOW) - age}
-        await notes.put(Revocation(certificate=EXAMPLE.key, **note), EXAMPLE, made.serial)
-        await world.removal.finish_revocations()
-        assert len(await notes.all()) == asked
+        made, notes = (
+            (await world.certificates.request(ALICE, wish())).certificate,
+            world.removal.pending_serial_revocations,
+        )
+        note = {
+            "serial": made.serial,
+            "reason": RevocationReason.superseded,
+            "key_known": True,
+            "at": to_unix_milliseconds(NOW) - age,
+        }
+        await notes.put(PendingSerialRevocation(certificate=EXAMPLE.key, **note), EXAMPLE, made.serial)
+        await world.removal.finish_pending_revocations()
+        assert len(await notes.read_all()) == asked
         away = False
-        await world.removal.finish_revocations()
-        assert (await notes.all(), len(world.ca.revoked)) == ({}, asked)
-        assert bool(world.certificates.find(EXAMPLE).revoked_at) is asked
+        await world.removal.finish_pending_revocations()
+        assert (await notes.read_all(), len(world.ca.revoked)) == ({}, asked)
+        assert bool(world.certificates.get_metadata(EXAMPLE).revoked_at) is asked

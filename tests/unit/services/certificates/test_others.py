@@ -10,8 +10,8 @@ import pytest
 
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.issued import serials_of
-from acme_manager.ports.storage import Versioned
+from acme_manager.domain.issued import list_current_and_previous_serials
+from acme_manager.ports.storage import VersionedValue
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import ALICE, FixedClock, MovableClock, World, open_world, wish
@@ -23,9 +23,9 @@ KEY = "certificates/alice/test/example.com"
 class Mixed(SingleNode):
     """A cluster in which an older release may still run."""
 
-    reads = formats.PICTURE
+    reads = formats.INDEX_SNAPSHOT
 
-    def format(self) -> int:
+    def get_data_format(self) -> int:
         return self.reads
 
 
@@ -35,13 +35,13 @@ async def make(world: World, number: int) -> list[str]:
 
 
 async def valid(world: World) -> set[str]:
-    return {one.serial for one in await world.certificates.versions(EXAMPLE) if one.valid}
+    return {one.serial for one in await world.certificates.list_versions(EXAMPLE) if one.valid}
 
 
 def known(world: World) -> Sequence[str]:
     """What every node knows."""
     certificate = world.state.certificates.get(EXAMPLE.key)
-    return () if certificate is None else serials_of(certificate)
+    return () if certificate is None else list_current_and_previous_serials(certificate)
 
 
 async def secret(world: World) -> dict[str, Any]:
@@ -76,7 +76,7 @@ async def test_what_has_expired_or_was_revoked_falls_out_at_the_next_write() -> 
         clock.at += timedelta(days=31)
         (third,) = await make(world, 1)
         assert known(world) == [third, second]
-        await world.removal.revoke_earlier(EXAMPLE)
+        await world.removal.revoke_replaced_versions(EXAMPLE)
         assert await valid(world) == {third}
         await world.certificates.update(ALICE, wish(labels="team=web"))
         assert known(world) == [third]
@@ -86,7 +86,7 @@ async def test_what_was_revoked_does_not_come_back_after_all_nodes_have_stopped(
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         (*_, last) = await make(world, 3)
-        await world.removal.revoke_earlier(EXAMPLE)
+        await world.removal.revoke_replaced_versions(EXAMPLE)
     async with open_world(world.storage, ca=world.ca) as following:
         assert await valid(following) == {last}
         (new,) = await make(following, 1)
@@ -98,7 +98,7 @@ class Counting(MemoryStorage):
 
     reads = 0
 
-    async def get(self, key: str, version: int | None = None) -> Versioned:
+    async def get(self, key: str, version: int | None = None) -> VersionedValue:
         self.reads += key == KEY
         return await super().get(key, version)
 
@@ -110,7 +110,7 @@ async def test_an_order_reads_and_writes_once_and_keeps_no_second_key() -> None:
         storage.reads = 0
         await make(world, 10)
         assert storage.reads == 10
-        assert len(await world.storage.versions(KEY)) == 10
+        assert len(await world.storage.list_versions(KEY)) == 10
         assert (await world.storage.get(KEY)).version == 12
         assert "PRIVATE KEY" not in (await secret(world))["issued"]
 
@@ -122,7 +122,7 @@ async def test_others_that_somebody_has_edited_by_hand_hide_nothing_else(text: s
         made = await make(world, 2)
         await world.storage.put(KEY, await secret(world) | {"issued": text, "others": text}, expected=3)
         assert len(await valid(world)) == 3
-        await world.reconciler.run_once()
+        await world.reconciler.resync()
         made += await make(world, 1)
         assert made[-1] in known(world)
         await world.removal.delete(EXAMPLE, revoke=True)

@@ -32,7 +32,7 @@ class Mixed(SingleNode):
 
     version = formats.FIRST
 
-    def format(self) -> int:
+    def get_data_format(self) -> int:
         return self.version
 
 
@@ -48,10 +48,10 @@ class Counted(MemoryStorage):
         self.calls += 1
         await super()._checkpoint()
 
-    async def destroy(self, key: str, versions: Sequence[int]) -> None:
+    async def destroy_versions(self, key: str, versions: Sequence[int]) -> None:
         if self.denies:
             raise StorageDenied("Vault denies update")
-        await super().destroy(key, versions)
+        await super().destroy_versions(key, versions)
 
 
 async def first_release() -> Counted:
@@ -97,7 +97,7 @@ def _has_key(value: Any) -> bool:
 
 async def test_the_keys_go_the_csrs_stay_and_the_certificates_are_marked() -> None:
     async with after() as world:
-        csr = world.certificates.find(WEB).csr
+        csr = world.certificates.get_metadata(WEB).csr
         before = base64.b64decode(
             FIRST_RELEASE["storage"]["certificates/alice/test/web.example.com"][0]["csr"]
         ).decode()
@@ -109,17 +109,19 @@ async def test_the_keys_go_the_csrs_stay_and_the_certificates_are_marked() -> No
         assert keys_in(world) == []
         told = [one["key"] for one in logs if one["event"].startswith("a private key had been pasted")]
         assert sorted(told) == [MADE.key, OLD.key, WEB.key]
-        marked = {id.domain: world.state.disclosed(world.certificates.find(id)) for id in (WEB, OLD, MADE)}
+        marked = {
+            id.domain: world.state.is_key_disclosed(world.certificates.get_metadata(id)) for id in (WEB, OLD, MADE)
+        }
         # The old one has had another key since.
         assert marked == {"web.example.com": True, "old.example.com": False, "made.example.com": True}
-        assert world.certificates.find(WEB).labels == "team=shop"
-        history = await world.storage.versions("certificates/alice/test/web.example.com")
+        assert world.certificates.get_metadata(WEB).labels == "team=shop"
+        history = await world.storage.list_versions("certificates/alice/test/web.example.com")
         assert [one.destroyed for one in history] == [True, True, False]
         renewed = await world.certificates.renew(WEB, "test")
-        assert world.state.disclosed(renewed.certificate)
+        assert world.state.is_key_disclosed(renewed.certificate)
         await world.certificates.update(ALICE, wish(domain=WEB.domain, csr=csr_for(WEB.domain)))
         await world.services.pasted_keys.run_once()
-        assert not world.state.disclosed(world.certificates.find(WEB))
+        assert not world.state.is_key_disclosed(world.certificates.get_metadata(WEB))
         assert await world.storage.list("certificates/.acme-manager/disclosed/alice/test/web.example.com") == []
 
 
@@ -143,7 +145,7 @@ async def test_a_key_that_comes_later_is_removed_without_another_search_unless_t
         storage = cast("Counted", copy.deepcopy(searched))
         async with open_world(storage) as world:
             await edit_as_before(world, csr=FIRST_RELEASE["storage"][f"certificates/{WEB.key}"][0]["csr"])
-            await world.reconciler.run_once()
+            await world.reconciler.resync()
             storage.calls, storage.last = 0, last
             with structlog.testing.capture_logs() as logs, suppress(StorageUnavailable):
                 assert await world.services.pasted_keys.run_once() == {"removed": 1, "waiting": 0}
@@ -174,12 +176,12 @@ async def test_a_leader_of_the_first_release_brings_no_key_back() -> None:
         # What only older versions have waits until no such node can lead: it may still add some.
         assert keys_in(world) == ["certificates/alice/test/old.example.com 1"]
         await edit_as_before(world, labels="team=web")
-        await world.reconciler.run_once()
-        assert world.state.disclosed(world.certificates.find(WEB))
+        await world.reconciler.resync()
+        assert world.state.is_key_disclosed(world.certificates.get_metadata(WEB))
         # It accepts a key that comes again.
         await edit_as_before(world, csr=FIRST_RELEASE["storage"]["certificates/alice/test/web.example.com"][0]["csr"])
-        await world.reconciler.run_once()
-        assert "PRIVATE" not in base64.b64decode(world.certificates.find(WEB).csr).decode()
+        await world.reconciler.resync()
+        assert "PRIVATE" not in base64.b64decode(world.certificates.get_metadata(WEB).csr).decode()
         assert (await keys.run_once())["removed"] == 1
         cluster.version = formats.NEWEST
         assert (await keys.run_once())["removed"] == 1
@@ -222,7 +224,7 @@ async def test_what_somebody_is_working_on_waits_and_what_vault_denies_is_said()
         async def work(_job: Job[None]) -> None:
             await go.wait()
 
-        world.jobs.start(WEB.key, "busy", work)
+        world.jobs.start_or_join(WEB.key, "busy", work)
         assert await keys.run_once() == {"removed": 2, "waiting": 1}
         async with open_world(copy.deepcopy(world.storage)) as next_leader:
             await next_leader.services.pasted_keys.run_once()
@@ -234,7 +236,7 @@ async def test_what_somebody_is_working_on_waits_and_what_vault_denies_is_said()
         cast("Counted", world.storage).denies = True
         with structlog.testing.capture_logs() as logs:
             assert await world.services.pasted_keys.run_once() == {"removed": 0, "waiting": 0}
-        assert "PRIVATE" not in base64.b64decode(world.certificates.find(WEB).csr).decode()
+        assert "PRIVATE" not in base64.b64decode(world.certificates.get_metadata(WEB).csr).decode()
         denied = {one["key"] for one in logs if "private key could not be removed" in one["event"]}
         assert denied == {f"certificates/{one.key}" for one in (WEB, MADE)}
     cast("Counted", world.storage).denies = False

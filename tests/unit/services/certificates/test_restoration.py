@@ -5,10 +5,10 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from acme_manager.domain.request import Reason
-from acme_manager.domain.times import milliseconds
-from acme_manager.errors import CertificateExists, CertificateNotFound, NameNotAllowed, Rejected, StorageDenied
-from acme_manager.services.certificates.deletion import Deletion
+from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.errors import CertificateExists, CertificateNotFound, InputRejected, NameNotAllowed, StorageDenied
+from acme_manager.services.certificates.deletion import PendingDeletion
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.revocation.test_revocation import EXAMPLE, KEY, LEFT, make, unrevoked, valid
 from tests.unit.services.world import ALICE, NOW, FixedClock, open_world, wish
@@ -53,13 +53,13 @@ async def test_nothing_is_restored_over_a_later_certificate_or_for_who_may_not_c
 
 async def test_what_was_revoked_stays_deleted_even_if_vault_has_kept_it() -> None:
     class Strict(MemoryStorage):
-        async def destroy(self, key: str, versions: object) -> None:
+        async def destroy_versions(self, key: str, versions: object) -> None:
             raise StorageDenied(f"Vault denies update on secret/destroy/{key}")
 
     async with open_world(Strict(FixedClock())) as world:
         await world.certificates.request(ALICE, wish())
-        await world.removal.delete(EXAMPLE, revoke=True, reason=Reason.keyCompromise)
-        with pytest.raises(Rejected, match="revoked"):
+        await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise)
+        with pytest.raises(InputRejected, match="revoked"):
             await world.services.removal.restore(EXAMPLE, ALICE)
         assert (await world.storage.get(KEY)).value is None
         assert world.certificates.list(ALICE.read_access) == []
@@ -68,11 +68,11 @@ async def test_what_was_revoked_stays_deleted_even_if_vault_has_kept_it() -> Non
 async def test_a_note_of_an_earlier_deletion_does_not_revoke_what_was_restored() -> None:
     async with open_world() as world:
         made = await world.certificates.request(ALICE, wish())
-        noted = Deletion(certificate=EXAMPLE.key, serial=made.certificate.serial, at=milliseconds(NOW))
-        await world.removal.deletions.put(noted, noted.id)
+        noted = PendingDeletion(certificate=EXAMPLE.key, serial=made.certificate.serial, at=to_unix_milliseconds(NOW))
+        await world.removal.pending_deletions.put(noted, noted.id)
         await world.removal.delete(EXAMPLE, revoke=False)
         await world.services.removal.restore(EXAMPLE, ALICE)
     async with open_world(world.storage, ca=world.ca) as world:
-        await world.certificates.outcome(EXAMPLE)
+        await world.certificates.wait_for_order(EXAMPLE)
         assert (await world.certificates.get(EXAMPLE)).cert == made.cert
         assert (await unrevoked(world).run_once(), world.ca.revoked) == ({"revoked": 0, "left": 0}, [])

@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from acme_manager.domain.cleanup import CleanupAction
-from acme_manager.domain.host_report import Installed, Report, Served
-from acme_manager.domain.keys import describe
-from acme_manager.domain.token import token_to_secret
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.keys import parse_leaf_certificate
+from acme_manager.domain.token import token_to_storage_record
 from acme_manager.errors import InvalidRequest, IssuerUnavailable, NotLeader, StorageDenied, StorageUnavailable
-from acme_manager.ports.storage import Versioned, VersionInfo
+from acme_manager.ports.storage import SecretVersionInfo, VersionedValue
 from acme_manager.services.runtime.jobs import Job
 from tests.fakes.secrets import DAY
 from tests.fakes.storage import MemoryStorage
@@ -50,16 +50,16 @@ async def test_two_cycles_destroy_what_has_expired_and_revoke_what_is_about_to()
 
 async def test_what_a_host_still_has_or_shows_is_not_revoked() -> None:
     old, new = secret(5, fingerprint="old"), secret(60, fingerprint="new")
-    shown = Served(why="it shows an older one", serial=f"00:{old['serial']}".upper())
-    current = Installed(issuer="test", domain="www.example.com", fingerprint="new")
+    shown = ServedCertificateProbe(why="it shows an older one", serial=f"00:{old['serial']}".upper())
+    current = InstalledCertificate(issuer="test", domain="www.example.com", fingerprint="new")
     async with open_cleaning(await stored(old, new)) as it:
         reports = it.world.services.reports
-        with reports.following():
+        with reports.subscribed():
             for has in (attrs.evolve(current, served=shown), attrs.evolve(current, fingerprint="old")):
-                reports.take("alice", Report(host="web-1", certificates=(has,)))
+                reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
                 await it.cleanup.run_once()
                 assert it.revoked == []
-            reports.take("alice", Report(host="web-1", certificates=(current,)))
+            reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(current,)))
             await it.cleanup.run_once()
             assert it.revoked == [old["serial"]]
 
@@ -92,7 +92,7 @@ async def test_a_secret_of_which_only_what_is_served_is_left_costs_one_request()
     class Counting(MemoryStorage):
         reads = 0
 
-        async def get(self, key: str, version: int | None = None) -> Versioned:
+        async def get(self, key: str, version: int | None = None) -> VersionedValue:
             self.reads += 1
             return await super().get(key, version)
 
@@ -124,12 +124,12 @@ async def test_a_deleted_certificate_goes_in_the_end_and_is_never_brought_back()
         await it.storage.delete(WEB)
         await it.cleanup.run_once()
         assert await it.destroyed() == [1]
-        assert [one.deleted for one in await it.storage.versions(WEB)] == [False, True]
+        assert [one.deleted for one in await it.storage.list_versions(WEB)] == [False, True]
         it.clock.at += 399 * DAY
         await it.cleanup.run_once()
         assert await it.destroyed() == [1, 2]
         await it.cleanup.run_once()
-        assert await it.storage.versions(WEB) == []
+        assert await it.storage.list_versions(WEB) == []
         assert await it.preview() == []
 
 
@@ -150,7 +150,7 @@ async def test_secrets_of_others_are_left_alone_with_their_history(key: str, oth
         assert await it.preview() == [(key, 0, CleanupAction.SKIP)]
         for _ in range(3):
             await it.cleanup.run_once()
-        assert [one.destroyed for one in await it.storage.versions(key)] == [False, False]
+        assert [one.destroyed for one in await it.storage.list_versions(key)] == [False, False]
 
 
 async def test_what_is_not_where_certificates_are_is_not_even_looked_at() -> None:
@@ -206,7 +206,7 @@ async def test_the_newest_version_goes_only_with_the_flag_and_leaves_the_list_wi
         await it.cleanup.run_once()
         assert it.world.state.certificates.get("alice/test/www.example.com") is None
         await it.cleanup.run_once()
-        assert await it.storage.versions(WEB) == []
+        assert await it.storage.list_versions(WEB) == []
     overdue = secret(5)
     async with open_cleaning(await stored(overdue), last_version=True) as it:
         await it.cleanup.run_once()
@@ -223,11 +223,11 @@ async def test_a_certificate_that_is_being_worked_on_is_left_to_the_work() -> No
         async def renewal(_: Job[None]) -> None:
             await done.wait()
 
-        job = it.world.jobs.start("alice/test/www.example.com", "renewal", renewal)
+        job = it.world.jobs.start_or_join("alice/test/www.example.com", "renewal", renewal)
         await it.cleanup.run_once()
         assert (it.revoked, await it.destroyed(), it.counted("skip")) == ([], [], 2)
         done.set()
-        await job.answered.wait()
+        await job.response_ready.wait()
         await it.cleanup.run_once()
         assert (len(it.revoked), await it.destroyed()) == (1, [1])
 
@@ -236,7 +236,7 @@ async def test_a_secret_that_is_written_to_meanwhile_waits_for_the_next_round() 
     class Moving(MemoryStorage):
         late: tuple[dict[str, object], ...] = ()
 
-        async def get(self, key: str, version: int | None = None) -> Versioned:
+        async def get(self, key: str, version: int | None = None) -> VersionedValue:
             found = await super().get(key, version)
             late, self.late = self.late, ()
             await put(self, key, *late)  # right after its history was read
@@ -256,9 +256,9 @@ async def test_a_secret_that_was_made_anew_meanwhile_is_not_revoked_for_what_it_
     class Reborn(MemoryStorage):
         seen = False
 
-        async def get(self, key: str, version: int | None = None) -> Versioned:
+        async def get(self, key: str, version: int | None = None) -> VersionedValue:
             if version == 1 and self.seen:
-                return Versioned(secret(80), 1)
+                return VersionedValue(secret(80), 1)
             self.seen = self.seen or version == 1
             return await super().get(key, version)
 
@@ -299,7 +299,7 @@ async def test_a_policy_that_lacks_destroy_is_said_once_and_not_tried_for_everyt
     class Strict(MemoryStorage):
         tried = 0
 
-        async def destroy(self, key: str, versions: object) -> None:
+        async def destroy_versions(self, key: str, versions: object) -> None:
             await trio.lowlevel.checkpoint()
             Strict.tried += 1
             raise StorageDenied(f"Vault denies update on secret/destroy/{key}")
@@ -318,7 +318,7 @@ async def test_a_policy_that_lacks_destroy_is_said_once_and_not_tried_for_everyt
 
 async def test_one_secret_that_cannot_be_read_does_not_end_the_round() -> None:
     class Torn(MemoryStorage):
-        async def get(self, key: str, version: int | None = None) -> Versioned:
+        async def get(self, key: str, version: int | None = None) -> VersionedValue:
             if key.endswith("a.example.com") and version is not None:
                 raise StorageUnavailable("Vault refused read on it")
             return await super().get(key, version)
@@ -338,7 +338,7 @@ async def test_a_round_ends_with_leadership_and_has_destroyed_nothing_after_it()
             await trio.lowlevel.checkpoint()
             raise NotLeader("another leads")
 
-        it.world.cluster.confirm = confirm  # type: ignore[method-assign]
+        it.world.cluster.confirm_leadership = confirm  # type: ignore[method-assign]
         with pytest.raises(NotLeader):
             await it.cleanup.run_once()
         assert await it.destroyed() == []
@@ -368,7 +368,7 @@ async def test_the_key_of_a_server_that_made_it_goes_with_its_version_and_the_re
 
 async def test_a_token_that_was_deleted_goes_with_its_history() -> None:
     storage = MemoryStorage(FixedClock())
-    await put(storage, TOKEN, token_to_secret(attrs.evolve(ALICE, id=TOKEN_ID)))
+    await put(storage, TOKEN, token_to_storage_record(attrs.evolve(ALICE, id=TOKEN_ID)))
     async with open_cleaning(storage) as it:
         assert await it.preview() == []
         await storage.delete(TOKEN)
@@ -383,8 +383,8 @@ async def test_a_version_that_is_marked_but_still_readable_is_served_and_stays()
     """An engine with `delete_version_after` marks versions from the start with the time of their deletion."""
 
     class Marked(MemoryStorage):
-        async def versions(self, key: str) -> Sequence[VersionInfo]:
-            return [replace(one, deleted=True) for one in await super().versions(key)]
+        async def list_versions(self, key: str) -> Sequence[SecretVersionInfo]:
+            return [replace(one, deleted=True) for one in await super().list_versions(key)]
 
     storage = Marked(MovableClock())
     await put(storage, WEB, secret(5))
@@ -399,7 +399,7 @@ async def test_what_the_shared_map_does_not_take_does_not_end_the_round() -> Non
         original = it.world.cluster.put
 
         def put_short(key: str, value: bytes) -> None:
-            if key.startswith(f"revoked/{describe(other['cert']).serial}/"):
+            if key.startswith(f"revoked/{parse_leaf_certificate(other['cert']).serial}/"):
                 raise InvalidRequest("a key of the shared map must have 1 to 512 bytes")
             original(key, value)
 

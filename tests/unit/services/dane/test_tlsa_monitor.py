@@ -10,10 +10,16 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.config.model import Common
-from acme_manager.domain.host_report import Installed, Report
-from acme_manager.domain.runbook import entry_of
-from acme_manager.domain.tlsa import TlsaRecord, TlsaStatus, evaluate, ports_in_check, record_to_publish
+from acme_manager.config.model import CommonConfig
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.runbook import get_runbook_entry
+from acme_manager.domain.tlsa import (
+    TlsaRecord,
+    TlsaStatus,
+    build_recommended_tlsa_record,
+    evaluate_tlsa_records,
+    parse_check_ports,
+)
 from tests.fakes.dns import MemoryLookup
 from tests.unit.api.world import open_api
 from tests.unit.services.world import ALICE, wish
@@ -25,7 +31,7 @@ NAME = f"_25._tcp.{DOMAIN}"
 
 
 def pin(certificate, usage=3):
-    return TlsaRecord(usage, 1, 1, record_to_publish(certificate).data)
+    return TlsaRecord(usage, 1, 1, build_recommended_tlsa_record(certificate).data)
 
 
 def whole(certificate):
@@ -51,11 +57,13 @@ def whole(certificate):
     ],
 )
 def test_records_are_judged_as_dane_clients_judge_them(records, port, keeps_key, keeps_ca, expected):
-    assert evaluate(records, port, [LEAF, INTERMEDIATE], keeps_key=keeps_key, keeps_ca=keeps_ca) is expected
+    assert (
+        evaluate_tlsa_records(records, port, [LEAF, INTERMEDIATE], keeps_key=keeps_key, keeps_ca=keeps_ca) is expected
+    )
 
 
 def test_ports_are_read_from_an_agents_checks():
-    assert ports_in_check("[::1]:25/smtp localhost:465 [2001:db8::1]:993") == {25, 465, 993}
+    assert parse_check_ports("[::1]:25/smtp localhost:465 [2001:db8::1]:993") == {25, 465, 993}
 
 
 @attrs.frozen
@@ -88,16 +96,16 @@ async def mail_server(**world):
     dns = MemoryLookup({})
     async with open_api(lookup=dns, **world) as api:
         certificate = (await api.world.certificates.request(ALICE, wish(domain=DOMAIN))).certificate
-        installed = Installed(
+        installed = InstalledCertificate(
             issuer="test", domain=DOMAIN, fingerprint=certificate.fingerprint, check="localhost:25/smtp"
         )
-        api.services.reports.take("alice", Report(host="mx1", certificates=(installed,)))
+        api.services.reports.accept_report("alice", AgentHostReport(host="mx1", certificates=(installed,)))
         dns.asked.clear()
         yield MailServer(api, dns, certificate.id)
 
 
 def title(entry):
-    return entry_of(entry).about(DOMAIN)
+    return get_runbook_entry(entry).format_title(DOMAIN)
 
 
 async def test_record_for_a_key_that_changes_alerts_until_the_key_is_kept():
@@ -156,6 +164,6 @@ async def test_name_without_a_record_is_looked_up_again_after_hours(autojump_clo
 
 
 async def test_check_can_be_turned_off():
-    async with mail_server(common=Common(tlsa_check=False)) as mail:
+    async with mail_server(common=CommonConfig(tlsa_check=False)) as mail:
         mail.publish(pin(LEAF))
         assert (await mail.alerts(), mail.dns.asked) == ({}, [])

@@ -10,14 +10,21 @@ import pytest
 from cryptography import x509
 from msgspec.structs import replace
 
-from acme_manager.domain.access import EVERYTHING, Access
-from acme_manager.domain.discovery import DAY, WEB_UI, Findings, Found, Verdict, judge
-from acme_manager.domain.formats import CALM_OPERATIONS
-from acme_manager.domain.host_report import Report
+from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.discovery import (
+    DAY_SECONDS,
+    WEB_UI_REPORTER,
+    DiscoveryReport,
+    DiscoveryReportItem,
+    DiscoveryStatus,
+    classify_discovered_certificate,
+)
+from acme_manager.domain.formats import SCHEDULED_BULK_OPERATIONS
+from acme_manager.domain.host_report import AgentHostReport
 from acme_manager.domain.team import Team
 from acme_manager.errors import Conflict, InvalidRequest, RateLimited, StillStarting
 from acme_manager.services.discovery import inventory as room
-from acme_manager.services.discovery.inventory import Sightings
+from acme_manager.services.discovery.inventory import DiscoveryInventory
 from tests.fakes.storage import MemoryStorage
 from tests.unit.domain.test_pem_files import END, LEAF, made, pem
 from tests.unit.services.cataloguing import certificate
@@ -27,22 +34,26 @@ PLACE = "10.0.0.{}:443"
 LATER = END + timedelta(days=90)
 
 
-def told(by: str, *seen: tuple[x509.Certificate, str], complete: bool = False) -> Findings:
-    return Findings(by=by, complete=complete, found=tuple(Found(certificate=pem(one), place=at) for one, at in seen))
+def told(by: str, *seen: tuple[x509.Certificate, str], complete: bool = False) -> DiscoveryReport:
+    return DiscoveryReport(
+        by=by, complete=complete, found=tuple(DiscoveryReportItem(certificate=pem(one), place=at) for one, at in seen)
+    )
 
 
 @asynccontextmanager
 async def seeing(
     storage: MemoryStorage | None = None, **world: bool
-) -> AsyncIterator[tuple[World, Sightings, MovableClock]]:
+) -> AsyncIterator[tuple[World, DiscoveryInventory, MovableClock]]:
     clock = MovableClock()
     async with open_world(storage, clock=clock, **world) as opened:
-        with opened.services.sightings.following():
-            yield opened, opened.services.sightings, clock
+        with opened.services.discovery.watch_shared_map():
+            yield opened, opened.services.discovery, clock
 
 
-async def states(seen: Sightings, access: Access = EVERYTHING) -> dict[str, tuple[str, int]]:
-    return {one.about.names: (one.verdict, len(one.seen)) for one in await seen.find(access)}
+async def states(
+    seen: DiscoveryInventory, access: CertificateAccessFilter = ALL_CERTIFICATES
+) -> dict[str, tuple[str, int]]:
+    return {one.about.names: (one.verdict, len(one.seen)) for one in await seen.list_visible_certificates(access)}
 
 
 async def test_a_certificate_that_four_sources_have_seen_is_one_with_four_places() -> None:
@@ -54,7 +65,7 @@ async def test_a_certificate_that_four_sources_have_seen_is_one_with_four_places
             ("certspotter", poisoned, "https://log.example/2026#7"),
             ("files", LEAF, ""),
         ):
-            await seen.take("alice", told(by, (one, at)))
+            await seen.record_submission("alice", told(by, (one, at)))
         assert await states(seen) == {"www.example.com": ("unknown", 4)}
 
 
@@ -63,162 +74,186 @@ async def test_a_load_balancer_that_serves_the_old_one_at_one_of_four_addresses_
         new = made("www.example.com", "www.example.com", by="E7", serial=78)
         ours = certificate("www.example.com", serial="4e", issued_at=int(clock.at.timestamp() * 1000))
         begins, ends = (int(it.timestamp() * 1000) for it in (LEAF.not_valid_before_utc, LEAF.not_valid_after_utc))
-        world.state.publish(replace(ours, others=f"4d:{begins}:{ends}"))
+        world.state.publish_certificate(replace(ours, others=f"4d:{begins}:{ends}"))
         clock.at += timedelta(days=2)
-        await seen.take("", told("nmap", *((LEAF if at == 3 else new, PLACE.format(at)) for at in range(1, 5))))
-        old, current = await seen.find(EVERYTHING)
-        assert (old.verdict, old.served, old.ours) == (Verdict.OLD, ["10.0.0.3:443"], ours.key)
-        assert (current.verdict, len(current.seen)) == (Verdict.OURS, 3)
-        await seen.take("", told("nmap", (new, PLACE.format(3))))
+        await seen.record_submission(
+            "", told("nmap", *((LEAF if at == 3 else new, PLACE.format(at)) for at in range(1, 5)))
+        )
+        old, current = await seen.list_visible_certificates(ALL_CERTIFICATES)
+        assert (old.verdict, old.served, old.ours) == (DiscoveryStatus.REPLACED, ["10.0.0.3:443"], ours.key)
+        assert (current.verdict, len(current.seen)) == (DiscoveryStatus.MANAGED, 3)
+        await seen.record_submission("", told("nmap", (new, PLACE.format(3))))
         assert await states(seen) == {"www.example.com": ("ours", 4)}, "it was mended"
 
 
 async def test_members_of_a_team_see_what_has_their_names_or_is_on_their_hosts() -> None:
     async with seeing() as (world, seen, _):
-        await world.services.teams.put("shop", Team(names=("*.shop.example",)))
-        world.state.publish(certificate("pay.example", "bank"))
+        await world.services.teams.save_team("shop", Team(names=("*.shop.example",)))
+        world.state.publish_certificate(certificate("pay.example", "bank"))
         for owner, name in (("ops", "a.shop.example"), ("ops", "pay.example"), ("bank", "printer"), ("ops", "switch")):
-            await seen.take(owner, told("nmap", (made(name, name), f"{name}:443")))
-        everybody = {owner: [*await states(seen, Access(owner))] for owner in ("shop", "bank", "ops", "eve")}
+            await seen.record_submission(owner, told("nmap", (made(name, name), f"{name}:443")))
+        everybody = {
+            owner: [*await states(seen, CertificateAccessFilter(owner))] for owner in ("shop", "bank", "ops", "eve")
+        }
         assert {owner: sorted(names) for owner, names in everybody.items()} == {
             "shop": ["a.shop.example"],
             "bank": ["pay.example", "printer"],
             "ops": ["a.shop.example", "pay.example", "switch"],
             "eve": [],
         }
-        assert [*await states(seen, Access("bank", ("pay.*",)))] == ["pay.example"]
-        await seen.take("eve", told("nmap", (made("x", "b.shop.example", "pay.example"), "b:443")))
+        assert [*await states(seen, CertificateAccessFilter("bank", ("pay.*",)))] == ["pay.example"]
+        await seen.record_submission("eve", told("nmap", (made("x", "b.shop.example", "pay.example"), "b:443")))
         for owner, there in (("ops", ["pay.example"]), ("shop", ["b.shop.example", "pay.example"])):
-            (theirs,) = [one for one in await seen.find(Access(owner)) if one.names == there]
+            (theirs,) = [
+                one
+                for one in await seen.list_visible_certificates(CertificateAccessFilter(owner))
+                if one.names == there
+            ]
             with pytest.raises(InvalidRequest, match="names that are not yours"):
-                await seen.leave(theirs, "nothing to see here", "token t", 2**33)
+                await seen.ignore_certificate(theirs, "nothing to see here", "token t", 2**33)
 
 
 async def test_a_flood_from_one_sender_leaves_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(room, "_MOST", 3)
+    monkeypatch.setattr(room, "_MAX_OBSERVATIONS", 3)
     async with seeing() as (_, seen, _):
         many = [(LEAF, PLACE.format(at)) for at in range(4)]
         with pytest.raises(InvalidRequest, match="limit for discovered certificates"):
-            await seen.take("eve", told("nmap", *many))
-        await seen.take("eve", told("nmap", *many[:3]))
+            await seen.record_submission("eve", told("nmap", *many))
+        await seen.record_submission("eve", told("nmap", *many[:3]))
         with pytest.raises(InvalidRequest, match="limit for discovered certificates"):
-            await seen.take("eve", told("other", *many[3:]))
-        await seen.take("alice", told("nmap", *many[:3]))
-        await seen.take("eve", told("nmap", *many[:1], complete=True))
-        await seen.take("eve", told("other", *many[3:]))
-        monkeypatch.setattr(room, "_MOST_CHANGES", 7)
+            await seen.record_submission("eve", told("other", *many[3:]))
+        await seen.record_submission("alice", told("nmap", *many[:3]))
+        await seen.record_submission("eve", told("nmap", *many[:1], complete=True))
+        await seen.record_submission("eve", told("other", *many[3:]))
+        monkeypatch.setattr(room, "_MAX_CHANGES_PER_DAY", 7)
         with pytest.raises(RateLimited):
-            await seen.take("eve", told("other", *many[:1], complete=True))
-        await seen.take("alice", told("nmap", *many[:1], complete=True))
+            await seen.record_submission("eve", told("other", *many[:1], complete=True))
+        await seen.record_submission("alice", told("nmap", *many[:1], complete=True))
 
 
 async def test_what_was_seen_outlives_all_nodes_until_it_fades() -> None:
     storage = MemoryStorage(MovableClock())
     async with seeing(storage) as (world, seen, clock):
-        await seen.take("alice", told("nmap", (LEAF, PLACE.format(1)), (made("other"), PLACE.format(2))))
-        (one, *_) = [it for it in await seen.find(EVERYTHING) if it.names == ["other"]]
-        await seen.leave(one, "the printer's own", "API key", int(clock.at.timestamp()) + 60 * DAY)
+        await seen.record_submission("alice", told("nmap", (LEAF, PLACE.format(1)), (made("other"), PLACE.format(2))))
+        (one, *_) = [it for it in await seen.list_visible_certificates(ALL_CERTIFICATES) if it.names == ["other"]]
+        await seen.ignore_certificate(one, "the printer's own", "API key", int(clock.at.timestamp()) + 60 * DAY_SECONDS)
         assert (await states(seen))["other"] == ("known", 1)
-        assert "left-alone/" in world.base.duties.kept
-        await seen.save()
+        assert "left-alone/" in world.base.tasks.kept
+        await seen.save_dirty_shards()
     async with seeing(storage) as (_, seen, clock):
-        await seen.save()
+        await seen.save_dirty_shards()
         assert await states(seen) == {"www.example.com": ("unknown", 1), "other": ("unknown", 1)}
         clock.at += timedelta(days=31)
-        await seen.tidy()
-        await seen.save()
+        await seen.remove_expired_entries()
+        await seen.save_dirty_shards()
         assert await states(seen) == {}
     async with seeing(storage) as (_, seen, _):
-        await seen.save()
+        await seen.save_dirty_shards()
         assert await states(seen) == {}
 
 
 async def test_what_the_agent_of_a_dismissed_host_has_seen_is_gone_with_it() -> None:
     async with seeing() as (world, seen, _):
         for host, one in (("web1", made("a", "a")), ("web2", made("b", "b"))):
-            await seen.take("alice", told(f"agent on {host}", (one, f"{host}:443")))
-        with world.services.reports.following():
-            world.services.reports.take("alice", Report(host="web1"))
-            await world.services.host_records.dismiss(world.services.reports.of_host("alice", "web1"))
+            await seen.record_submission("alice", told(f"agent on {host}", (one, f"{host}:443")))
+        with world.services.reports.subscribed():
+            world.services.reports.accept_report("alice", AgentHostReport(host="web1"))
+            await world.services.host_records.remove_hosts(world.services.reports.reports_of_host("alice", "web1"))
         assert [*await states(seen)] == ["b"]
 
 
 async def test_it_waits_until_every_node_reads_it(monkeypatch: pytest.MonkeyPatch) -> None:
     async with seeing() as (world, seen, _):
-        monkeypatch.setattr(world.cluster, "format", lambda: CALM_OPERATIONS)
+        monkeypatch.setattr(world.cluster, "get_data_format", lambda: SCHEDULED_BULK_OPERATIONS)
         with pytest.raises(Conflict):
-            await seen.take("alice", told("nmap", (LEAF, "")))
+            await seen.record_submission("alice", told("nmap", (LEAF, "")))
         with pytest.raises(Conflict):
-            await world.tokens.create(token_wish(scope=("report",)))
-        await seen.save()
+            await world.tokens.create_token(token_wish(scope=("report",)))
+        await seen.save_dirty_shards()
         assert not await world.storage.list("certificates/.acme-manager/sightings")
 
 
 async def test_a_node_that_does_not_know_its_own_certificates_yet_takes_none_for_unknown() -> None:
     async with seeing(load=False) as (_, seen, _):
-        await seen.take("alice", told("nmap", (LEAF, "")))
+        await seen.record_submission("alice", told("nmap", (LEAF, "")))
         with pytest.raises(StillStarting):
-            await seen.find(EVERYTHING)
+            await seen.list_visible_certificates(ALL_CERTIFICATES)
 
 
 async def test_a_page_looks_only_at_what_has_changed_however_many_there_are(monkeypatch: pytest.MonkeyPatch) -> None:
     async with seeing() as (_, seen, _):
-        await seen.take("", told("nmap", *((made(f"host{at}"), PLACE.format(at)) for at in range(200))))
-        assert len(await seen.find(EVERYTHING)) == 200
+        await seen.record_submission("", told("nmap", *((made(f"host{at}"), PLACE.format(at)) for at in range(200))))
+        assert len(await seen.list_visible_certificates(ALL_CERTIFICATES)) == 200
         judged = list[object]()
-        monkeypatch.setattr(room, "judge", lambda *of: judged.append(of) or judge(*of))
-        await seen.take("", told("nmap", (LEAF, PLACE.format(7))))
-        assert len(await seen.find(EVERYTHING)) == 200
+        monkeypatch.setattr(
+            room,
+            "classify_discovered_certificate",
+            lambda *of: judged.append(of) or classify_discovered_certificate(*of),
+        )
+        await seen.record_submission("", told("nmap", (LEAF, PLACE.format(7))))
+        assert len(await seen.list_visible_certificates(ALL_CERTIFICATES)) == 200
         assert len(judged) == 1
 
 
 async def test_what_a_host_shows_again_after_a_restart_or_a_renewal_is_not_new() -> None:
     async with seeing() as (world, seen, clock):
-        world.state.publish(certificate("blog.example.com"))
+        world.state.publish_certificate(certificate("blog.example.com"))
         old, renewed = (made("a.example.com", "a.example.com", serial=one) for one in (5, 6))
         for found in (((old, "web1:443"),), (), ((old, ""),), ((renewed, ""),)):
-            await seen.take("alice", told("agent on web1", *found, complete=True))
+            await seen.record_submission("alice", told("agent on web1", *found, complete=True))
             clock.at += timedelta(days=2)
         clock.at -= timedelta(days=1)
-        await seen.tell()
-        assert not seen.news(None).new
+        await seen.refresh_notifications()
+        assert not seen.get_notifications(None).new
 
 
 async def test_people_hear_once_a_day_of_what_is_new_and_once_a_week_of_what_will_end() -> None:
     async with seeing() as (world, seen, clock):
-        world.state.publish(certificate("blog.example.com"))
+        world.state.publish_certificate(certificate("blog.example.com"))
         names = [f"{one}.example.com" for one in ("a", "b", "c")]
-        await seen.take("", told("nmap", *((made(one, one), f"{one}:443") for one in (*names, "printer.local"))))
-        await seen.tell()
-        assert not seen.news(None).new, "the day is not over"
+        await seen.record_submission(
+            "", told("nmap", *((made(one, one), f"{one}:443") for one in (*names, "printer.local")))
+        )
+        await seen.refresh_notifications()
+        assert not seen.get_notifications(None).new, "the day is not over"
         clock.at += timedelta(days=1)
         alerts = world.services.alerts
 
         async def titles() -> list[str]:
-            await seen.tell()
-            return [one.title for one in alerts.of(await alerts.look(), None).values() if one.page == "findings"]
+            await seen.refresh_notifications()
+            return [
+                one.title
+                for one in alerts.compute_alerts(await alerts.take_snapshot(), None).values()
+                if one.page == "findings"
+            ]
 
-        with world.services.catalogue.following(), world.services.reports.following():
+        with world.services.catalogue.watch_state(), world.services.reports.subscribed():
             assert await titles() == ["3 unmanaged certificates discovered since yesterday"]
             clock.at += timedelta(days=1)
             assert await titles() == []
             clock.at += timedelta(days=55)
-            await seen.take("", told("nmap", *((made(one, one), f"{one}:443") for one in names)))
+            await seen.record_submission("", told("nmap", *((made(one, one), f"{one}:443") for one in names)))
             assert await titles() == ["3 discovered certificates will expire soon"]
             more = made("a.example.com", "a.example.com", "www.a.example.com", ends=LATER)
-            await seen.take("", told("nmap", (more, "a.example.com:443")))  # it was replaced by one with more names
+            await seen.record_submission(
+                "", told("nmap", (more, "a.example.com:443"))
+            )  # it was replaced by one with more names
             assert await titles() == ["2 discovered certificates will expire soon"]
             alone, successor = (
                 made("d.example.com", "d.example.com"),
                 made("d.example.com", "d.example.com", ends=LATER),
             )
-            await seen.take("", told("files", (alone, "")))
+            await seen.record_submission("", told("files", (alone, "")))
             assert await titles() == ["3 discovered certificates will expire soon"]
-            await seen.take("", told("files", (successor, "")))
+            await seen.record_submission("", told("files", (successor, "")))
             assert await titles() == ["2 discovered certificates will expire soon"]
             scanned = clock.at
             clock.at += timedelta(days=1)  # they may have been renewed since
-            [ending] = [one for one in alerts.of(await alerts.look(), None).values() if one.page == "findings"]
+            [ending] = [
+                one
+                for one in alerts.compute_alerts(await alerts.take_snapshot(), None).values()
+                if one.page == "findings"
+            ]
             assert ending.detail.startswith(f"Found by nmap on {scanned:%-d %b}: ")
             clock.at = END + timedelta(days=1)  # the one in a file is of no use to anybody
             assert await titles() == ["2 discovered certificates expired but still being served"]
@@ -226,58 +261,64 @@ async def test_people_hear_once_a_day_of_what_is_new_and_once_a_week_of_what_wil
 
 async def test_nobody_hears_of_what_was_ordered_and_deleted_here_although_logs_have_it() -> None:
     async with seeing() as (world, seen, clock):
-        world.state.publish(certificate("blog.example.com"))
+        world.state.publish_certificate(certificate("blog.example.com"))
         known = (await world.certificates.request(ALICE, wish(domain="preview.example.com"))).certificate
         name, serials = known.domain, (int(known.serial, 16), 5)
         logged = [made(name, name, by="E7", serial=serial, poisoned=True) for serial in serials]
         places = (f"https://log.example/2026#{number}" for number in range(2))
-        await seen.take("", told("certspotter", *zip(logged, places, strict=True)))
-        await seen.tell()
+        await seen.record_submission("", told("certspotter", *zip(logged, places, strict=True)))
+        await seen.refresh_notifications()
         await world.services.removal.delete(known.id, revoke=False)
         clock.at += timedelta(days=1)
         for _ in range(2):
-            await seen.tell()
-            assert [one.about.serial for one in seen.news(None).new] == ["5"]
-        assert [one.about.serial for one in await seen.find(EVERYTHING)] == ["5"]
+            await seen.refresh_notifications()
+            assert [one.about.serial for one in seen.get_notifications(None).new] == ["5"]
+        assert [one.about.serial for one in await seen.list_visible_certificates(ALL_CERTIFICATES)] == ["5"]
 
 
 async def test_a_source_belongs_to_the_token_that_reports_it() -> None:
     async with seeing() as (world, seen, _):
-        first, second = [(await world.tokens.create(token_wish(username="alice")))[0].id for _ in range(2)]
+        first, second = [(await world.tokens.create_token(token_wish(username="alice")))[0].id for _ in range(2)]
         web1 = told("agent on web-1", (made("a", "a.example"), "web-1:443"))
-        await seen.take("alice", web1)  # as stored by a release without reporters
-        await seen.take("alice", web1, reporter=first)
-        await seen.take("alice", told("files", (made("b", "b.example"), "")), reporter=WEB_UI)
+        await seen.record_submission("alice", web1)  # as stored by a release without reporters
+        await seen.record_submission("alice", web1, reporter=first)
+        await seen.record_submission("alice", told("files", (made("b", "b.example"), "")), reporter=WEB_UI_REPORTER)
         expected = {"a.example": ("unknown", 1), "b.example": ("unknown", 1)}
         assert await states(seen) == expected
 
-        await seen.take("alice", told("agent on web-1", (made("c", "c.example"), "web-1:443")), reporter=second)
+        await seen.record_submission(
+            "alice", told("agent on web-1", (made("c", "c.example"), "web-1:443")), reporter=second
+        )
         for source in ("agent on web-1", "files"):
-            await seen.take("alice", told(source, complete=True), reporter=second)
+            await seen.record_submission("alice", told(source, complete=True), reporter=second)
         assert await states(seen) == expected
 
-        await world.tokens.revoke(first)  # the host is enrolled again
-        await seen.take("alice", told("agent on web-1", complete=True), reporter=second)
+        await world.tokens.revoke_token(first)  # the host is enrolled again
+        await seen.record_submission("alice", told("agent on web-1", complete=True), reporter=second)
         assert await states(seen) == {"b.example": ("unknown", 1)}
 
 
 async def test_a_wildcard_covers_one_label_and_only_the_protecting_team_ignores_a_protected_name() -> None:
     async with seeing() as (world, seen, _):
-        await world.services.teams.put("pay", Team(guards=("vault.example.com", "*.pay.example.com")))
-        world.state.publish(certificate("*.example.com", "shop"))
+        await world.services.teams.save_team("pay", Team(guards=("vault.example.com", "*.pay.example.com")))
+        world.state.publish_certificate(certificate("*.example.com", "shop"))
         names = ("www.example.com", "vault.example.com", "db.pay.example.com")
-        await seen.take("ops", told("nmap", *((made(name, name), f"{name}:443") for name in names)))
-        for access in (Access("shop"), Access("shop", ("*",))):
+        await seen.record_submission("ops", told("nmap", *((made(name, name), f"{name}:443") for name in names)))
+        for access in (CertificateAccessFilter("shop"), CertificateAccessFilter("shop", ("*",))):
             assert set(await states(seen, access)) == {"www.example.com", "vault.example.com"}
-        assert await states(seen, Access("eve", ("*",))) == {}, "a pattern never widens what an owner sees"
+        assert await states(seen, CertificateAccessFilter("eve", ("*",))) == {}, (
+            "a pattern never widens what an owner sees"
+        )
 
-        async def ignore(access: Access, name: str) -> None:
-            (row,) = [row for row in await seen.find(access) if row.names == [name]]
-            await seen.leave(await seen.get(access, row.about.certificate), "known", "somebody", 2**33)
+        async def ignore(access: CertificateAccessFilter, name: str) -> None:
+            (row,) = [row for row in await seen.list_visible_certificates(access) if row.names == [name]]
+            await seen.ignore_certificate(
+                await seen.get_discovered_certificate(access, row.about.certificate), "known", "somebody", 2**33
+            )
 
         with pytest.raises(InvalidRequest, match="protected by 'pay'"):
-            await ignore(Access("shop"), "vault.example.com")
-        await ignore(Access("shop"), "www.example.com")
-        await ignore(Access("pay"), "vault.example.com")
-        await ignore(EVERYTHING, "db.pay.example.com")
+            await ignore(CertificateAccessFilter("shop"), "vault.example.com")
+        await ignore(CertificateAccessFilter("shop"), "www.example.com")
+        await ignore(CertificateAccessFilter("pay"), "vault.example.com")
+        await ignore(ALL_CERTIFICATES, "db.pay.example.com")
         assert {verdict for verdict, _ in (await states(seen)).values()} == {"known"}

@@ -11,7 +11,7 @@ import trio
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.services.health.clock import ClockWatch
+from acme_manager.services.health.clock import ClockSkewMonitor
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.renewing import MovingClock
 
@@ -30,10 +30,10 @@ class Watched(MovingClock):
 class Three(SingleNode):
     """A node of three, of which one is dead."""
 
-    def members(self) -> Sequence[Mapping[str, Any]]:
+    def describe_members(self) -> Sequence[Mapping[str, Any]]:
         return [{"name": name, "state": "ACTIVE"} for name in ("alone", "n2")] + [{"name": "n3", "state": "Unhealthy"}]
 
-    def put_fact(self, name: str, value: bytes) -> None:
+    def publish_node_attribute(self, name: str, value: bytes) -> None:
         self._set(f"member/{self.name}/{name}", value)
 
 
@@ -43,23 +43,27 @@ class Site:
     cluster: Three = attrs.field(factory=Three)
     storage_ahead: timedelta | None = None
     jumps: list[float] = attrs.field(factory=list)
-    watch: ClockWatch = attrs.field(init=False)
+    watch: ClockSkewMonitor = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.watch = ClockWatch(self.clock, self._storage, self.cluster, self._record_jump)  # type: ignore[arg-type]
+        self.watch = ClockSkewMonitor(self.clock, self._storage, self.cluster, self._record_jump)  # type: ignore[arg-type]
 
     def _record_jump(self) -> None:
         self.jumps.append(trio.current_time())
 
     def _storage(self, within: float) -> datetime | None:
-        return None if self.storage_ahead is None or not within else self.clock.passed() + self.storage_ahead
+        return (
+            None
+            if self.storage_ahead is None or not within
+            else self.clock.certainly_passed_time() + self.storage_ahead
+        )
 
     def says(self, name: str, ahead: timedelta = timedelta()) -> None:
-        self.cluster._set(f"member/{name}/clock", b"%d" % (self.clock.passed() + ahead).timestamp())
+        self.cluster._set(f"member/{name}/clock", b"%d" % (self.clock.certainly_passed_time() + ahead).timestamp())
 
     async def look(self) -> str | None:
         await trio.sleep(10)
-        return (await self.watch.look()).get("clock")
+        return (await self.watch.check_clock_skew()).get("clock")
 
 
 async def test_clocks_that_agree_are_no_part_of_what_ready_shows(autojump_clock: MockClock) -> None:

@@ -13,8 +13,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import Common, Flags, IssuerConfig, TlsConfig
-from acme_manager.services.health.file_expiry import ExpiryWatch
+from acme_manager.config.model import CommonConfig, Flags, IssuerConfig, TlsConfig
+from acme_manager.services.health.file_expiry import CertificateFileExpiryMonitor
 from tests.unit.services.world import NOW, MovableClock, settings_with
 
 YEAR = timedelta(days=365)
@@ -29,19 +29,21 @@ def certificate(name: str, begin: datetime, end: datetime) -> bytes:
     return made.public_bytes(Encoding.PEM)
 
 
-def watch(folder: Path, flags: Flags | None = None, vault: bytes = b"") -> tuple[ExpiryWatch, MovableClock]:
+def watch(
+    folder: Path, flags: Flags | None = None, vault: bytes = b""
+) -> tuple[CertificateFileExpiryMonitor, MovableClock]:
     """A node with a server's certificate in a file, a client CA and a CA's root."""
     issuer = IssuerConfig(name="internal", ca_dir_url="https://ca.test/dir", ca_bundle=folder / "root")
-    settings, clock = settings_with(Common(), issuer), MovableClock()
+    settings, clock = settings_with(CommonConfig(), issuer), MovableClock()
     tls = TlsConfig(cert_file=folder / "server", key_file=folder / "key", client_ca_file=folder / "clients")
-    settings.go_by(attrs.evolve(settings.config, tls=tls))
-    return ExpiryWatch(
+    settings.apply_config(attrs.evolve(settings.config, tls=tls))
+    return CertificateFileExpiryMonitor(
         settings=settings,
         flags=flags or Flags(),
         clock=clock,
         registry=CollectorRegistry(),
-        ends={},
-        vault=lambda: vault,
+        expiry_times={},
+        read_vault_certificate=lambda: vault,
     ), clock
 
 
@@ -50,46 +52,46 @@ async def test_each_is_told_in_time_and_until_it_is_replaced(tmp_path: Path) -> 
     (tmp_path / "clients").write_bytes(certificate("Clients", NOW, NOW + YEAR))
     (tmp_path / "root").write_bytes(certificate("Root", NOW, NOW + 10 * YEAR))
     watched, clock = watch(tmp_path)
-    assert await watched.look() == {}
+    assert await watched.check_expiry() == {}
     clock.at = NOW + 75 * DAY
-    assert await watched.look() == {}
+    assert await watched.check_expiry() == {}
     clock.at = NOW + 77 * DAY
-    found = await watched.look()
+    found = await watched.check_expiry()
     assert found == {"expiry server certificate": f"'acme.test' expires on 22 Feb 2027, in {tmp_path}/server"}
     clock.at = NOW + 91 * DAY
-    assert "'acme.test' expired on" in str(await watched.look())
+    assert "'acme.test' expired on" in str(await watched.check_expiry())
     (tmp_path / "server").write_bytes(certificate("acme.test", clock.at, clock.at + 9 * YEAR))
-    assert await watched.look() == {}
+    assert await watched.check_expiry() == {}
     clock.at = NOW + YEAR - 59 * DAY
-    assert list(await watched.look()) == ["expiry CA of clients"]
+    assert list(await watched.check_expiry()) == ["expiry CA of clients"]
     clock.at = NOW + 10 * YEAR - 59 * DAY
-    assert "expiry issuer.internal.ca_bundle" in await watched.look()
+    assert "expiry issuer.internal.ca_bundle" in await watched.check_expiry()
 
 
 async def test_that_of_vault_is_told_before_everything_stops(tmp_path: Path) -> None:
     watched, clock = watch(tmp_path, None, certificate("vault.test", NOW, NOW + 90 * DAY))
-    assert await watched.look() == {}
+    assert await watched.check_expiry() == {}
     clock.at = NOW + 77 * DAY
     told = (
         "'vault.test' expires on 22 Feb 2027, and without this certificate of Vault, nothing can be stored or renewed"
     )
-    assert await watched.look() == {"expiry storage.vault.url": told}
+    assert await watched.check_expiry() == {"expiry storage.vault.url": told}
 
 
 async def test_of_a_collection_nobody_needs_every_ca(tmp_path: Path) -> None:
     old, new = certificate("Old", NOW - YEAR, NOW - DAY), certificate("New", NOW, NOW + YEAR)
     (tmp_path / "root").write_bytes(old + new)
     watched, _ = watch(tmp_path)
-    assert "'Old' expired on" in str(await watched.look())
+    assert "'Old' expired on" in str(await watched.check_expiry())
     (tmp_path / "root").write_bytes(old + 10 * new)
-    assert await watched.look() == {}
+    assert await watched.check_expiry() == {}
     (tmp_path / "root").write_bytes(11 * old)
-    assert list(await watched.look()) == ["expiry issuer.internal.ca_bundle"]
+    assert list(await watched.check_expiry()) == ["expiry issuer.internal.ca_bundle"]
 
 
 async def test_the_metric_has_the_date_and_a_flag_takes_precedence(tmp_path: Path) -> None:
     (tmp_path / "other").write_bytes(certificate("acme.test", NOW, NOW + 90 * DAY))
     watched, _ = watch(tmp_path, Flags(tls_cert_file=str(tmp_path / "other"), tls_key_file="key"))
-    assert await watched.look() == {}
+    assert await watched.check_expiry() == {}
     name = "acme_manager_certificate_file_expires_timestamp_seconds"
     assert watched.registry.get_sample_value(name, {"setting": "server certificate"}) == (NOW + 90 * DAY).timestamp()

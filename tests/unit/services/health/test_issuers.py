@@ -10,10 +10,10 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
 from acme_manager.domain.certificate import Certificate
-from acme_manager.errors import AcmeManagerError, DirectoryUnavailable, IssuanceFailed, StorageUnavailable
-from acme_manager.services.health.issuers import IssuerHealth
-from acme_manager.services.issuers.health import IssuerFinding, IssuerFindings
-from acme_manager.util.concurrency import Bell
+from acme_manager.errors import AcmeDirectoryUnavailable, AcmeManagerError, IssuanceFailed, StorageUnavailable
+from acme_manager.services.health.issuers import IssuerHealthChecker
+from acme_manager.services.issuers.health import IssuerHealth, IssuerHealthRegistry
+from acme_manager.util.concurrency import WakeupEvent
 from tests.unit.services.world import ALICE, NOW, FixedClock, open_world, wish
 
 
@@ -31,15 +31,15 @@ async def test_each_issuer_has_its_own_finding_and_a_slow_one_holds_up_no_other(
             await trio.sleep_forever()
 
     async with open_world(before=before) as world:
-        findings = IssuerFindings(FixedClock(), CollectorRegistry())
-        health = IssuerHealth(world.base.issuers, findings, world.issuing.store, Bell())
-        await health.check_all()
+        findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
+        health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent())
+        await health.check_all_issuers()
         found = {one.error: one.directory for one in findings.all().values()}
         assert found == {
             "the account is revoked": True,
             "the CA did not respond within 60 s: check that this server can reach the CA": False,
         }
-        await health.check_all()
+        await health.check_all_issuers()
         assert [one.ok for one in findings.all().values()] == [True, True]
 
 
@@ -50,27 +50,27 @@ async def test_an_issuer_that_has_changed_does_not_wait_for_one_that_is_away(
         await trio.sleep_forever()
 
     async with open_world(before=before) as world:
-        findings, changed = IssuerFindings(FixedClock(), CollectorRegistry()), Bell()
-        health = IssuerHealth(world.base.issuers, findings, world.issuing.store, changed)
+        findings, changed = IssuerHealthRegistry(FixedClock(), CollectorRegistry()), WakeupEvent()
+        health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, changed)
         with trio.fail_after(1):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(health.check_all)
+                nursery.start_soon(health.check_all_issuers)
                 await trio.testing.wait_all_tasks_blocked()
-                assert health.asking
-                changed.ring()
+                assert health.check_in_progress
+                changed.notify()
             await changed.wait()  # which has the next run begin
-        assert not health.asking
+        assert not health.check_in_progress
         assert findings.all() == {}
 
 
 async def test_nothing_is_said_of_an_issuer_that_was_replaced_while_it_was_asked() -> None:
     async def before(_step: str) -> None:
-        world.base.issuers.replace({})
-        raise DirectoryUnavailable("away")
+        world.base.issuers.replace_all({})
+        raise AcmeDirectoryUnavailable("away")
 
     async with open_world(before=before) as world:
-        findings = IssuerFindings(FixedClock(), CollectorRegistry())
-        await IssuerHealth(world.base.issuers, findings, world.issuing.store, Bell()).check_all()
+        findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
+        await IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent()).check_all_issuers()
         assert findings.all() == {}
 
 
@@ -82,29 +82,29 @@ async def test_unavailable_storage_is_no_fault_of_the_issuer() -> None:
             raise error
 
     async with open_world(before=before) as world:
-        findings = IssuerFindings(FixedClock(), CollectorRegistry())
-        health = IssuerHealth(world.base.issuers, findings, world.issuing.store, Bell())
+        findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
+        health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent())
         seen = []
         for told in (StorageUnavailable("sealed"), IssuanceFailed("refused"), StorageUnavailable("sealed"), None):
             error = told
-            await health.check_all()
-            seen.append(({one.error for one in findings.all().values()}, health.unfinished))
+            await health.check_all_issuers()
+            seen.append(({one.error for one in findings.all().values()}, health.blocked_by_storage))
         assert seen == [(set(), True), ({"refused"}, False), ({"refused"}, True), ({""}, False)]
 
 
 async def test_a_profile_that_the_ca_has_withdrawn_is_told_before_the_renewals_fail() -> None:
     async with open_world() as world:
         registry = CollectorRegistry()
-        findings = IssuerFindings(FixedClock(), registry)
+        findings = IssuerHealthRegistry(FixedClock(), registry)
         name = world.base.issuers.names()[0]
         for domain, profile in {"a.example": "tlsclient", "b.example": "tlsclient", "c.example": "classic"}.items():
             one = Certificate(owner="o", issuer=name, domain=domain, profile=profile)
             world.state.certificates.put(one.id.key, one)
-        health = IssuerHealth(world.base.issuers, findings, world.issuing.store, Bell())
+        health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent())
         world.ca.said = replace(world.ca.said, profiles={"classic": "", "shortlived": ""})
         with capture_logs() as logs:
             for _ in range(2):
-                await health.check_all()
+                await health.check_all_issuers()
         (warning,) = [
             line["reason"]
             for line in logs
@@ -114,51 +114,51 @@ async def test_a_profile_that_the_ca_has_withdrawn_is_told_before_the_renewals_f
         shown = registry.get_sample_value("acme_manager_issuer_withdrawn_profile_certificates", {"issuer": name})
         assert shown == 2
         world.state.certificates.put(one.id.key.replace("c.example", "a.example"), one)
-        await health.recount()
+        await health.recount_affected_certificates()
         assert findings.all()[name].withdrawn == {"tlsclient": 1}
         [left] = (it for it in world.state.certificates.records() if it.profile == "tlsclient")
-        world.state.certificates.put(left.key, left.moved("second"))  # which has it without that profile
-        await health.recount()
+        world.state.certificates.put(left.key, left.with_renewal_issuer("second"))  # which has it without that profile
+        await health.recount_affected_certificates()
         assert findings.all()[name].withdrawn == {}
         world.ca.said = replace(world.ca.said, profiles={})  # it may accept any
-        await health.check_all()
+        await health.check_all_issuers()
         assert findings.all()[name].warning == ""
 
 
 async def test_certificates_from_the_ca_that_an_issuer_used_before_are_counted_until_they_are_replaced() -> None:
     async with open_world() as world:
-        findings = IssuerFindings(FixedClock(), CollectorRegistry())
+        findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
         name = world.base.issuers.names()[0]
         old, new = (Certificate(owner="o", issuer=name, domain=f"{at}.example", issued_at=at) for at in (1000, 3000))
         for one in (old, new):
             world.state.certificates.put(one.id.key, one)
-        health = IssuerHealth(world.base.issuers, findings, world.issuing.store, Bell())
+        health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent())
         for since, number in ((0, 0), (2000, 1)):
             world.ca.said = replace(world.ca.said, new_ca_since=since)
-            await health.check_all()
+            await health.check_all_issuers()
             assert findings.all()[name].from_before == number
         checked = findings.all()[name]
-        await health.recount()
+        await health.recount_affected_certificates()
         assert findings.all()[name] == checked
         world.state.certificates.put(old.id.key, replace(old, issued_at=4000))
-        await health.recount()  # no check of the CA
+        await health.recount_affected_certificates()  # no check of the CA
         assert findings.all()[name] == replace(checked, from_before=0)
 
 
 async def test_people_are_told_when_nothing_outlives_the_ca_any_more() -> None:
     async with open_world() as world:
-        findings, name = IssuerFindings(FixedClock(), CollectorRegistry()), "test"
-        health = IssuerHealth(world.base.issuers, findings, world.issuing.store, Bell())
+        findings, name = IssuerHealthRegistry(FixedClock(), CollectorRegistry()), "test"
+        health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent())
         for own_end, warning in ((NOW + timedelta(days=91), ""), (NOW + timedelta(days=90), "expires on 22 Feb 2027")):
             world.ca.own_end = own_end
             await world.certificates.request(ALICE, wish(domain=f"{own_end.day}.example"))
-            await health.check_all()
+            await health.check_all_issuers()
             assert warning in findings.all()[name].warning
             assert bool(warning) is bool(findings.all()[name].warning)
 
 
 NOON = datetime(2026, 11, 24, 12, tzinfo=UTC)
-AWAY = DirectoryUnavailable("the CA is away")
+AWAY = AcmeDirectoryUnavailable("the CA is away")
 
 
 @attrs.define
@@ -177,31 +177,33 @@ class Hand:
 
 def test_a_finding_says_since_when_it_is_so_and_when_all_was_well() -> None:
     clock = Hand()
-    findings = IssuerFindings(clock, CollectorRegistry())
-    assert findings.note("ca", None) == IssuerFinding(directory=True, since=NOON, checked_at=NOON, last_success=NOON)
+    findings = IssuerHealthRegistry(clock, CollectorRegistry())
+    assert findings.record_check("ca", None) == IssuerHealth(
+        directory=True, since=NOON, checked_at=NOON, last_success=NOON
+    )
     last_success = clock.turn(10)
-    findings.note("ca", None)
+    findings.record_check("ca", None)
     broken_at = clock.turn(10)
-    findings.note("ca", IssuanceFailed("the account is revoked"))
+    findings.record_check("ca", IssuanceFailed("the account is revoked"))
     checked_at = clock.turn(10)
-    assert findings.note("ca", AWAY) == IssuerFinding(
+    assert findings.record_check("ca", AWAY) == IssuerHealth(
         error="the CA is away", directory=False, since=broken_at, checked_at=checked_at, last_success=last_success
     )
     mended_at = clock.turn(10)
-    assert findings.note("ca", None).since == mended_at
+    assert findings.record_check("ca", None).since == mended_at
 
 
 def test_the_metric_tells_the_same_and_ends_with_the_issuer() -> None:
     registry = CollectorRegistry()
-    findings = IssuerFindings(Hand(), registry)
+    findings = IssuerHealthRegistry(Hand(), registry)
 
     def shown(issuer: str) -> float | None:
         return registry.get_sample_value("acme_manager_issuer_config_error", {"issuer": issuer})
 
-    findings.note("a", AWAY)
-    findings.note("b", None)
+    findings.record_check("a", AWAY)
+    findings.record_check("b", None)
     assert (shown("a"), shown("b"), shown("c")) == (1, 0, None)
-    findings.note("a", None)
+    findings.record_check("a", None)
     findings.forget("b")
     findings.forget("c")
     assert (shown("a"), shown("b")) == (0, None)

@@ -10,13 +10,13 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.config.model import Common, Config, IssuerConfig, VaultConfig
-from acme_manager.errors import Complaint, ConfigInvalid, InvalidRequest, IssuanceFailed, StorageUnavailable
-from acme_manager.ports.challenges import Solver
+from acme_manager.config.model import CommonConfig, Config, IssuerConfig, VaultConfig
+from acme_manager.errors import ConfigInvalid, InvalidRequest, IssuanceFailed, StorageUnavailable, ValidationError
+from acme_manager.ports.challenges import ChallengeSolver
 from acme_manager.ports.issuance import Issuer
-from acme_manager.services.issuers.issuers import IssuerKeeper, Issuers
-from acme_manager.services.issuers.solvers import HttpChallenges
-from acme_manager.util.concurrency import background
+from acme_manager.services.issuers.issuers import IssuerPool, IssuerRegistry
+from acme_manager.services.issuers.solvers import BuiltinHttpSolver
+from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 
@@ -27,25 +27,25 @@ def config(*names: str, **settings: Any) -> Config:
     """Issuers of these names; `contact` is a setting of all of them."""
     contact, environ = settings.pop("contact", ""), settings.pop("environ", {})
     issuers = {name: IssuerConfig(name=name, ca_dir_url=f"https://{name}/dir", contact=contact) for name in names}
-    return Config(common=Common(**settings), issuers=issuers, vault=VAULT, environ=environ)
+    return Config(common=CommonConfig(**settings), issuers=issuers, vault=VAULT, environ=environ)
 
 
 @attrs.define
 class Stage:
     """A keeper, and what became of what it has opened."""
 
-    issuers: Issuers
-    keeper: IssuerKeeper
+    issuers: IssuerRegistry
+    keeper: IssuerPool
     open: list[str]
     replaced: list[str]
     closed: list[str]
 
     async def change(self, old: Config, new: Config) -> None:
-        async with self.keeper.prepared(old, new) as step:
+        async with self.keeper.prepare_reconfiguration(old, new) as step:
             step()
 
 
-def _no_dns(_name: str, _owner: str) -> Solver:
+def _no_dns(_name: str, _owner: str) -> ChallengeSolver:
     raise AssertionError("no certificate of these tests is proven by DNS")
 
 
@@ -57,7 +57,7 @@ async def stage() -> AsyncIterator[Stage]:
     async def opener(wanted: IssuerConfig, _whole: Config) -> AsyncIterator[Issuer]:
         await trio.lowlevel.checkpoint()
         if wanted.contact == "wrong":
-            raise ConfigInvalid("config", [Complaint(f"issuer.{wanted.name}", "wrong")])
+            raise ConfigInvalid("config", [ValidationError(f"issuer.{wanted.name}", "wrong")])
         alive.append(wanted.name)
         yield MemoryCa(partial(before, wanted.contact))
         alive.remove(wanted.name)
@@ -71,11 +71,13 @@ async def stage() -> AsyncIterator[Stage]:
         if contact == "silent":
             await trio.sleep_forever()
 
-    issuers = Issuers({}, http_solver=lambda _name, _store: HttpChallenges(SingleNode(), bool), dns_solver=_no_dns)
+    issuers = IssuerRegistry(
+        {}, http_solver=lambda _name, _store: BuiltinHttpSolver(SingleNode(), bool), dns_solver=_no_dns
+    )
     replaced: list[str] = []
     closed: list[str] = []
-    async with background() as nursery:
-        keeper = IssuerKeeper(nursery, issuers, opener, replaced=replaced.append, closed=closed.append)
+    async with run_in_background() as nursery:
+        keeper = IssuerPool(nursery, issuers, opener, on_replaced=replaced.append, on_closed=closed.append)
         yield Stage(issuers, keeper, alive, replaced, closed)
 
 
@@ -89,7 +91,7 @@ async def test_an_issuer_comes_and_goes_and_the_others_stay_as_they_are(
         await here.change(first, second)
         assert here.issuers.names() == ["a", "c"]
         assert here.issuers.get("a") is a
-        assert not here.issuers.has("b", b)
+        assert not here.issuers.is_current("b", b)
         with pytest.raises(InvalidRequest, match="issuer"):
             here.issuers.get("b")
         await here.change(second, third)
@@ -115,7 +117,7 @@ async def test_one_that_is_changed_is_opened_anew_beside_the_old_one(autojump_cl
         await here.keeper.start(before)
         old = here.issuers.get("a")
         await here.change(before, after)
-        assert not here.issuers.has("a", old)
+        assert not here.issuers.is_current("a", old)
         assert here.open == ["a", "a"]
         await trio.sleep(242)
         assert (here.open, here.closed) == (["a"], [])  # closed is told of names that are gone
@@ -149,7 +151,7 @@ async def test_only_what_an_issuer_is_made_of_has_it_opened_anew(settings: dict[
         await here.keeper.start(config("a"))
         old = here.issuers.get("a")
         await here.change(config("a"), config("a", **settings))
-        assert here.issuers.has("a", old) is not anew
+        assert here.issuers.is_current("a", old) is not anew
 
 
 async def test_one_that_can_not_be_opened_leaves_everything_as_it_was(autojump_clock: trio.testing.MockClock) -> None:
@@ -160,10 +162,10 @@ async def test_one_that_can_not_be_opened_leaves_everything_as_it_was(autojump_c
             await here.change(config("a", "b"), config("a", "c", "d", contact="wrong"))
         with pytest.raises(ConfigInvalid, match=r"issuer\.c: the account can't be read"):
             await here.change(config("a", "b"), config("c", contact="unreadable"))
-        async with here.keeper.prepared(config("a", "b"), config("c", "d")):
+        async with here.keeper.prepare_reconfiguration(config("a", "b"), config("c", "d")):
             assert sorted(here.open) == ["a", "b", "c", "d"]
         await trio.testing.wait_all_tasks_blocked()
         assert sorted(here.open) == ["a", "b"]
         assert here.issuers.names() == ["a", "b"]
-        assert here.issuers.has("a", a)
+        assert here.issuers.is_current("a", a)
         assert here.replaced == []

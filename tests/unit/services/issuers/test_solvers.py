@@ -13,16 +13,21 @@ import trio
 import trio.testing
 
 from acme_manager.config.http_stores import HttpStoreConfig, MemcachedConfig, S3Config, WebrootConfig
-from acme_manager.config.model import Common
+from acme_manager.config.model import CommonConfig
 from acme_manager.domain.names import parse_identifier
-from acme_manager.domain.request import Finding
+from acme_manager.domain.request import PreflightResult
 from acme_manager.errors import ChallengeFailed, ChallengeNotFound, InvalidRequest
-from acme_manager.http01.s3 import object_url, settled
-from acme_manager.http01.store import StoreSolver
-from acme_manager.ports.challenges import Challenge, Trace
-from acme_manager.ports.issuance import IssuerFacts
-from acme_manager.services.issuers.issuers import Issuers
-from acme_manager.services.issuers.solvers import DnsMethods, HttpChallenges, TlsChallenges, store_solver
+from acme_manager.http01.s3 import apply_s3_defaults, build_challenge_object_url
+from acme_manager.http01.store import Http01StoreSolver
+from acme_manager.ports.challenges import Challenge, ChallengeRecord
+from acme_manager.ports.issuance import IssuerMetadata
+from acme_manager.services.issuers.issuers import IssuerRegistry
+from acme_manager.services.issuers.solvers import (
+    BuiltinHttpSolver,
+    DnsChallengeMethods,
+    TlsAlpnSolver,
+    build_store_solver,
+)
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup, memory_dns
 from tests.fakes.single_node import SingleNode
@@ -33,8 +38,8 @@ from tests.unit.services.world import ALICE, FixedClock, open_world, preflight, 
 KEYS = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "the-secret"}
 
 
-def solver(name: str, config: HttpStoreConfig, environ: Mapping[str, str] = KEYS) -> StoreSolver:
-    return store_solver(name, config, environ, SystemClock())
+def solver(name: str, config: HttpStoreConfig, environ: Mapping[str, str] = KEYS) -> Http01StoreSolver:
+    return build_store_solver(name, config, environ, SystemClock())
 
 
 def challenge(token: str = "token") -> Challenge:
@@ -60,10 +65,10 @@ async def server(answer: bytes) -> AsyncIterator[tuple[int, list[bytes]]]:
 async def test_a_token_that_is_none_is_refused_before_anything_is_written(tmp_path: Path, token: str) -> None:
     store = solver("webroot", WebrootConfig(roots=(tmp_path,)))
     with pytest.raises(ChallengeFailed, match="token"):
-        await store.plan([challenge(token)])
-    (trace,) = await store.plan([challenge()])
+        await store.plan_records([challenge(token)])
+    (trace,) = await store.plan_records([challenge()])
     with pytest.raises(ChallengeFailed, match="token"):
-        await store.remove([{**trace, "token": token}])
+        await store.remove_records([{**trace, "token": token}])
     assert not (tmp_path / ".well-known").exists()
 
 
@@ -72,8 +77,8 @@ async def test_what_was_put_is_removed_from_there_also_when_another_store_is_con
     file = tmp_path / "old/.well-known/acme-challenge/token"
     file.parent.mkdir(parents=True)
     file.write_text("left behind")
-    traces = await before.plan([challenge()])
-    await solver("memcached", MemcachedConfig(servers=(("127.0.0.1", 1),))).remove(traces)
+    traces = await before.plan_records([challenge()])
+    await solver("memcached", MemcachedConfig(servers=(("127.0.0.1", 1),))).remove_records(traces)
     assert not file.exists()
 
 
@@ -88,25 +93,27 @@ async def test_what_was_put_is_removed_from_there_also_when_another_store_is_con
         {"type": "http-01", "store": "memcached", "token": "token", "servers": ""},
     ],
 )
-async def test_traces_of_others_are_refused_and_the_own_ones_are_seen_to(tmp_path: Path, trace: Trace) -> None:
+async def test_traces_of_others_are_refused_and_the_own_ones_are_seen_to(
+    tmp_path: Path, trace: ChallengeRecord
+) -> None:
     store = solver("webroot", WebrootConfig(roots=(tmp_path,)))
-    async with store.presented(own := await store.plan([challenge()])):
+    async with store.present(own := await store.plan_records([challenge()])):
         with pytest.raises(ChallengeFailed, match="can't clean up"):
-            await store.remove([trace, *own])
+            await store.remove_records([trace, *own])
         assert not (tmp_path / ".well-known/acme-challenge/token").exists()
 
 
 async def test_one_memcached_server_is_enough_and_none_is_not() -> None:
     async with server(b"STORED\r\n") as (good, sent), server(b"SERVER_ERROR out of memory\r\n") as (bad, _):
         both = solver("memcached", MemcachedConfig(servers=(("127.0.0.1", bad), ("127.0.0.1", good))))
-        async with both.presented(await both.plan([challenge()])):
+        async with both.present(await both.plan_records([challenge()])):
             expected = b"set /.well-known/acme-challenge/token 0 86400 16\r\ntoken.thumbprint\r\n"
             assert sent == [expected]
         none = solver("memcached", MemcachedConfig(servers=(("127.0.0.1", bad), ("127.0.0.1", 1))))
         with pytest.raises(
             ChallengeFailed, match=r"SERVER_ERROR out of memory; memcached server 127\.0\.0\.1:1: the connection failed"
         ):
-            async with none.presented(await none.plan([challenge()])):
+            async with none.present(await none.plan_records([challenge()])):
                 pytest.fail("it began")
 
 
@@ -115,7 +122,7 @@ async def test_what_is_no_memcached_server_is_told(answer: bytes, said: str) -> 
     async with server(answer) as (port, _):
         store = solver("memcached", MemcachedConfig(servers=(("127.0.0.1", port),)))
         with pytest.raises(ChallengeFailed, match=rf"memcached server 127\.0\.0\.1:{port}: .*{said}"):
-            await store.remove(await store.plan([challenge()]))
+            await store.remove_records(await store.plan_records([challenge()]))
 
 
 async def test_what_s3_says_is_told_without_the_secret(tmp_path: Path) -> None:
@@ -123,13 +130,13 @@ async def test_what_s3_says_is_told_without_the_secret(tmp_path: Path) -> None:
     async with server(b"HTTP/1.1 403 Forbidden\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)) as (port, sent):
         store = solver("s3", S3Config(bucket="answers", endpoint=f"http://127.0.0.1:{port}", acl="public-read"))
         with pytest.raises(ChallengeFailed) as caught:
-            async with store.presented(await store.plan([challenge()])):
+            async with store.present(await store.plan_records([challenge()])):
                 pytest.fail("it began")
     assert "PUT failed with status 403 AccessDenied: No. (check the S3 endpoint" in str(caught.value)
     assert sent[0].startswith(b"PUT /answers/.well-known/acme-challenge/token HTTP/1.1\r\n")
     assert b"x-amz-acl: public-read" in sent[0]
     assert b"the-secret" not in b"".join(sent)
-    assert "the-secret" not in f"{await store.plan([challenge()])}{caught.value}"
+    assert "the-secret" not in f"{await store.plan_records([challenge()])}{caught.value}"
 
 
 async def test_credentials_come_from_files_too_and_their_absence_is_named(tmp_path: Path) -> None:
@@ -143,7 +150,7 @@ async def test_credentials_come_from_files_too_and_their_absence_is_named(tmp_pa
     async with server(b"HTTP/1.1 204 No Content\r\n\r\n") as (port, sent):
         config = S3Config(bucket="answers", endpoint=f"http://127.0.0.1:{port}")
         store = solver("s3", config, files)
-        await store.remove(await store.plan([challenge()]))
+        await store.remove_records(await store.plan_records([challenge()]))
         assert b"Credential=id/" in sent[0]
         assert b"x-amz-security-token: wrappedbybase64\r\n" in sent[0]
         for environ, message in (
@@ -156,7 +163,7 @@ async def test_credentials_come_from_files_too_and_their_absence_is_named(tmp_pa
         ):
             store = solver("s3", config, environ)
             with pytest.raises(ChallengeFailed, match=message):
-                await store.remove(await store.plan([challenge()]))
+                await store.remove_records(await store.plan_records([challenge()]))
 
 
 @pytest.mark.parametrize(
@@ -186,18 +193,18 @@ async def test_credentials_come_from_files_too_and_their_absence_is_named(tmp_pa
     ],
 )
 def test_objects_have_the_urls_that_s3_knows(config: S3Config, environ: dict[str, str], url: str) -> None:
-    assert "".join(object_url(settled(config, environ), "t")) == url
+    assert "".join(build_challenge_object_url(apply_s3_defaults(config, environ), "t")) == url
 
 
-def trace(name: str, answer: str) -> Trace:
+def trace(name: str, answer: str) -> ChallengeRecord:
     return {"type": "tls-alpn-01", "name": name, "answer": answer}
 
 
 async def test_orders_for_one_name_take_turns_and_none_waits_for_ever(autojump_clock: trio.testing.MockClock) -> None:
-    tls, seen = TlsChallenges(shared := SingleNode(), lambda: True), []
+    tls, seen = TlsAlpnSolver(shared := SingleNode(), lambda: True), []
 
     async def order(name: str, *names: str) -> None:
-        async with tls.presented([trace(one, name) for one in names]):
+        async with tls.present([trace(one, name) for one in names]):
             await trio.sleep(1)
             seen.append(
                 {value.decode() for _, value in shared.items("tls-alpn/")} >= {f"{one} {name}" for one in names}
@@ -211,43 +218,43 @@ async def test_orders_for_one_name_take_turns_and_none_waits_for_ever(autojump_c
             nursery.start_soon(order, "fourth", "d.test")
     assert seen == [True] * 4
     assert list(shared.items("")) == []
-    assert not tls._turns._locks  # nothing grows with the names that were ever proved
+    assert not tls._name_locks._locks  # nothing grows with the names that were ever proved
 
 
 async def test_what_another_order_has_put_there_since_stays() -> None:
-    tls = TlsChallenges(shared := SingleNode(), lambda: True)
-    async with tls.presented([trace("a.test", "new")]):
-        await tls.remove([trace("a.test", "old")])
+    tls = TlsAlpnSolver(shared := SingleNode(), lambda: True)
+    async with tls.present([trace("a.test", "new")]):
+        await tls.remove_records([trace("a.test", "old")])
         assert [value for _, value in shared.items("")] == [b"a.test new"]
 
 
 @pytest.mark.parametrize(
     "others", [[{"token": "t", "answer": "a"}], [{"type": "http-01", "store": "s3", "token": "t"}]]
 )
-async def test_what_was_presented_in_another_way_is_told(others: Sequence[Trace]) -> None:
-    tls = TlsChallenges(shared := SingleNode(), lambda: True)
-    async with tls.presented([trace("a.test", "a")]):
+async def test_what_was_presented_in_another_way_is_told(others: Sequence[ChallengeRecord]) -> None:
+    tls = TlsAlpnSolver(shared := SingleNode(), lambda: True)
+    async with tls.present([trace("a.test", "a")]):
         with pytest.raises(ChallengeFailed, match="with another method"):
-            await tls.remove([*others, trace("a.test", "a")])
+            await tls.remove_records([*others, trace("a.test", "a")])
         assert list(shared.items("")) == []
 
 
 async def test_an_answer_on_its_way_to_a_follower_is_waited_for(autojump_clock: trio.testing.MockClock) -> None:
     shared = SingleNode()
-    leader, follower = TlsChallenges(shared, lambda: True), TlsChallenges(shared, lambda: False)
+    leader, follower = TlsAlpnSolver(shared, lambda: True), TlsAlpnSolver(shared, lambda: False)
     shown: list[bytes] = []
 
     async def ask() -> None:
-        shown.append(await follower.certificate("A.test"))
+        shown.append(await follower.get_validation_certificate("A.test"))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(ask)
         await trio.sleep(1)
-        async with leader.presented([trace("a.test", "a.thumbprint")]):
+        async with leader.present([trace("a.test", "a.thumbprint")]):
             await trio.testing.wait_all_tasks_blocked()
     assert shown[0].count(b"BEGIN") == 2
     with pytest.raises(ChallengeNotFound):
-        await leader.certificate("a.test")
+        await leader.get_validation_certificate("a.test")
 
 
 TRACE = {"token": "tok", "answer": "tok.thumb"}
@@ -255,36 +262,36 @@ TRACE = {"token": "tok", "answer": "tok.thumb"}
 
 async def test_an_answer_that_is_on_its_way_is_waited_for(autojump_clock: trio.testing.MockClock) -> None:
     shared = SingleNode()
-    leader, follower = HttpChallenges(shared, lambda: True), HttpChallenges(shared, lambda: False)
+    leader, follower = BuiltinHttpSolver(shared, lambda: True), BuiltinHttpSolver(shared, lambda: False)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(partial(expect, follower, "tok.thumb"))
         await trio.sleep(1)
-        async with leader.presented([{"token": "tok2", "answer": "another"}]):
+        async with leader.present([{"token": "tok2", "answer": "another"}]):
             await trio.sleep(0.5)
-            async with leader.presented([TRACE]):
+            async with leader.present([TRACE]):
                 await trio.testing.wait_all_tasks_blocked()
 
 
 async def test_an_answer_that_nobody_has_is_not_waited_for_long(autojump_clock: trio.testing.MockClock) -> None:
     began = trio.current_time()
     with pytest.raises(ChallengeNotFound):
-        await HttpChallenges(SingleNode(), lambda: False).answer("tok")
+        await BuiltinHttpSolver(SingleNode(), lambda: False).get_key_authorization("tok")
     assert trio.current_time() - began == pytest.approx(2)
 
 
 async def test_the_leader_knows_at_once_what_there_is_not(autojump_clock: trio.testing.MockClock) -> None:
     began = trio.current_time()
     with pytest.raises(ChallengeNotFound):
-        await HttpChallenges(SingleNode(), lambda: True).answer("tok")
+        await BuiltinHttpSolver(SingleNode(), lambda: True).get_key_authorization("tok")
     assert trio.current_time() == began
 
 
 async def test_whoever_tries_many_tokens_out_is_soon_answered_at_once(autojump_clock: trio.testing.MockClock) -> None:
-    follower = HttpChallenges(SingleNode(), lambda: False)
+    follower = BuiltinHttpSolver(SingleNode(), lambda: False)
 
     async def ask() -> None:
         with pytest.raises(ChallengeNotFound):
-            await follower.answer("tok")
+            await follower.get_key_authorization("tok")
 
     async with trio.open_nursery() as nursery:
         for _ in range(64):
@@ -295,41 +302,41 @@ async def test_whoever_tries_many_tokens_out_is_soon_answered_at_once(autojump_c
         assert trio.current_time() == began
 
 
-async def expect(challenges: HttpChallenges, answer: str) -> None:
-    assert await challenges.answer("tok") == answer
+async def expect(challenges: BuiltinHttpSolver, answer: str) -> None:
+    assert await challenges.get_key_authorization("tok") == answer
 
 
 ACCOUNT = "https://example.com/acme/acct/ExampleAccount"
 RECORDS = {"_validation-persist.example.com TXT": [f'"ca.test; accounturi={ACCOUNT}"']}
 
 
-def methods(*, experimental: bool) -> DnsMethods:
+def methods(*, experimental: bool) -> DnsChallengeMethods:
     dns = memory_dns(MemoryLookup(RECORDS), {"plain": lambda _name, _environ, _lookup: MemoryProvider()})
-    return DnsMethods(dns, settings_with(Common(experimental=experimental)), FixedClock())
+    return DnsChallengeMethods(dns, settings_with(CommonConfig(experimental=experimental)), FixedClock())
 
 
 @pytest.mark.parametrize("name", ["dns-persist-01", "dns-account-01/plain"])
 def test_an_experiment_has_to_be_allowed(name: str) -> None:
     with pytest.raises(InvalidRequest, match=r"experiment.*common\.experimental"):
-        methods(experimental=False).solver(name, "alice")
-    assert methods(experimental=True).solver(name, "alice").type == name.partition("/")[0]
+        methods(experimental=False).create_solver(name, "alice")
+    assert methods(experimental=True).create_solver(name, "alice").type == name.partition("/")[0]
 
 
 def test_dns_01_and_unknown_providers_are_as_ever() -> None:
-    assert methods(experimental=False).solver("plain", "alice").type == "dns-01"
+    assert methods(experimental=False).create_solver("plain", "alice").type == "dns-01"
     for name in ("none", "dns-account-01/none", "dns-account-01"):
         with pytest.raises(InvalidRequest, match=name.rpartition("/")[2]):
-            methods(experimental=True).solver(name, "alice")
+            methods(experimental=True).create_solver(name, "alice")
 
 
 @asynccontextmanager
-async def look(**changes: Any) -> AsyncIterator[list[Finding]]:
+async def look(**changes: Any) -> AsyncIterator[list[PreflightResult]]:
     ca, ways = MemoryCa(), methods(experimental=True)
-    ca.said = IssuerFacts(caa_identities=("ca.test",), account=ACCOUNT)
+    ca.said = IssuerMetadata(caa_identities=("ca.test",), account=ACCOUNT)
     async with open_world(ca=ca) as world:
         of_world = world.base.issuers
-        issuers = Issuers(of_world._issuers, http_solver=of_world._http_solver, dns_solver=ways.solver)
-        yield await preflight(world, ways.dns, issuers=issuers).check(ALICE, wish(**changes))
+        issuers = IssuerRegistry(of_world._issuers, http_solver=of_world._http_solver, dns_solver=ways.create_solver)
+        yield await preflight(world, ways.dns, issuers=issuers).check_request(ALICE, wish(**changes))
 
 
 async def test_a_look_ahead_shows_the_record_to_create() -> None:

@@ -7,11 +7,11 @@ import trio
 import trio.testing
 from structlog.testing import capture_logs
 
-from acme_manager.domain.access import Access
+from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.errors import (
     StorageUnavailable,
 )
-from acme_manager.services.leader.preload import StatePreload
+from acme_manager.services.leader.preload import StatePreloader
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import (
     ALICE,
@@ -22,44 +22,44 @@ from tests.unit.services.world import (
 )
 
 
-def preload(world: World) -> StatePreload:
-    return StatePreload(base=world.base, picture=world.reconciler.picture, teams=world.services.teams)
+def preload(world: World) -> StatePreloader:
+    return StatePreloader(deps=world.base, snapshot=world.reconciler.snapshot, teams=world.services.teams)
 
 
 async def test_a_node_that_starts_without_a_leader_answers_reads(autojump_clock: trio.testing.MockClock) -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         await world.certificates.request(ALICE, wish(name="gone"))
-        _, bearer = await world.tokens.create(token_wish())
+        _, bearer = await world.tokens.create_token(token_wish())
     storage, cluster = world.storage, SingleNode()
     cluster.leading = False
     storage.fail_next = [StorageUnavailable("not yet")] * 2
     async with open_world(storage, load=False, lead=False, cluster=cluster) as late:
         with trio.fail_after(20), capture_logs() as logs:
-            await preload(late).run()
+            await preload(late).run_until_loaded()
         assert [str(line["error"]) for line in logs if "error" in line] == ["not yet"]
-        assert {one.name for one in late.certificates.list(Access("alice"))} == {"", "gone"}
+        assert {one.name for one in late.certificates.list(CertificateAccessFilter("alice"))} == {"", "gone"}
         assert late.tokens.authenticate(bearer).username == "bob"
-        assert await late.state.health() is None
+        assert await late.state.check_loaded() is None
 
         await storage.delete("certificates/alice/gone")
         cluster.leading = True
-        await late.reconciler.run_once()
+        await late.reconciler.resync()
         assert [key for key, _ in cluster.items("certificate/")] == ["certificate/alice/test/example.com"]
         assert len(list(cluster.items("token/"))) == 1
-        assert [one.name for one in late.certificates.list(Access("alice"))] == [""]
+        assert [one.name for one in late.certificates.list(CertificateAccessFilter("alice"))] == [""]
 
 
 async def test_what_another_leader_does_not_find_is_dropped() -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
-        await world.tokens.create(token_wish())
+        await world.tokens.create_token(token_wish())
     cluster = SingleNode()
     async with open_world(world.storage, load=False, lead=False, cluster=cluster) as late:
-        await preload(late).read()
+        await preload(late).load_from_storage()
         assert len(late.state.tokens) == len(late.state.certificates) == 1
         cluster.put("complete", b"1.1")
-        await late.state.catch_up(cluster)
+        await late.state.wait_until_caught_up(cluster)
         assert len(late.state.tokens) == len(late.state.certificates) == 0
 
 
@@ -69,5 +69,5 @@ async def test_preload_skips_storage_when_state_is_loaded(leading: bool) -> None
         world.cluster.leading = leading
         unused_error = StorageUnavailable("any call to storage consumes this error")
         world.storage.fail_next = [unused_error]
-        await preload(world).run()
+        await preload(world).run_until_loaded()
         assert world.storage.fail_next == [unused_error]

@@ -7,7 +7,7 @@ import trio
 import trio.testing
 from structlog.testing import capture_logs
 
-from acme_manager.domain.access import Access
+from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.team import Team
 from acme_manager.errors import (
     CertificateNotFound,
@@ -17,8 +17,8 @@ from acme_manager.errors import (
     StorageDenied,
     StorageUnavailable,
 )
-from acme_manager.ports.storage import Versioned
-from acme_manager.services.leader.differences import Resync
+from acme_manager.ports.storage import VersionedValue
+from acme_manager.services.leader.differences import StorageResyncResult
 from acme_manager.services.runtime.jobs import Job
 from acme_manager.storage import keys
 from tests.fakes.storage import MemoryStorage
@@ -43,8 +43,8 @@ async def test_what_the_go_program_wrote_is_loaded() -> None:
     storage = MemoryStorage(FixedClock())
     await storage.put("certificates/alice/web", GO_SECRET, expected=0)
     async with open_world(storage) as world:
-        assert [one.serial for one in world.certificates.list(Access("alice"))] == ["3f"]
-        stored = await world.certificates.get(world.certificates.list(Access("alice"))[0].id)
+        assert [one.serial for one in world.certificates.list(CertificateAccessFilter("alice"))] == ["3f"]
+        stored = await world.certificates.get(world.certificates.list(CertificateAccessFilter("alice"))[0].id)
         assert (stored.cert, stored.url) == ("PEM", "https://ca.test/1")
 
 
@@ -52,7 +52,7 @@ async def test_named_certificates_move_from_their_old_path() -> None:
     storage = MemoryStorage(FixedClock())
     await storage.put("certificates/alice/test/web/www.example.com", GO_SECRET, expected=0)
     async with open_world(storage) as world:
-        assert [one.name for one in world.certificates.list(Access("alice"))] == ["web"]
+        assert [one.name for one in world.certificates.list(CertificateAccessFilter("alice"))] == ["web"]
     assert (await storage.get("certificates/alice/web")).value == GO_SECRET
     assert (await storage.get("certificates/alice/test/web/www.example.com")).value is None
 
@@ -68,7 +68,7 @@ async def test_what_is_no_certificate_of_ours_is_left_alone() -> None:
     for key, value in strangers.items():
         await storage.put(key, value, expected=0)
     async with open_world(storage) as world:
-        assert world.certificates.list(Access("alice")) == []
+        assert world.certificates.list(CertificateAccessFilter("alice")) == []
     for key, value in strangers.items():
         assert (await storage.get(key)).value == value
 
@@ -80,17 +80,19 @@ async def test_a_node_that_starts_before_storage_waits_for_it(autojump_clock: tr
     async with open_world(world.storage, load=False) as late, trio.open_nursery() as nursery:
 
         async def lead() -> None:
-            await late.reconciler.take_over()
-            late.state.announce_complete(late.cluster.stamp())
+            await late.reconciler.take_over_as_leader()
+            late.state.announce_load_complete(late.cluster.get_latest_stamp())
 
         nursery.start_soon(lead)
         await trio.sleep(60)
         assert not late.state.loaded.is_set()
-        assert str(await late.state.health()).endswith("not all been read from storage yet: 0 certificates so far")
+        assert str(await late.state.check_loaded()).endswith(
+            "not all been read from storage yet: 0 certificates so far"
+        )
         world.storage.down = None
         await late.state.loaded.wait()
-        assert await late.state.health() is None
-        assert len(late.certificates.list(Access("alice"))) == 1
+        assert await late.state.check_loaded() is None
+        assert len(late.certificates.list(CertificateAccessFilter("alice"))) == 1
 
 
 async def test_an_order_record_that_can_not_be_read_stops_neither_the_node_nor_the_other_orders() -> None:
@@ -116,7 +118,9 @@ async def test_an_order_record_that_can_not_be_read_stops_neither_the_node_nor_t
     with capture_logs() as logs:
         async with open_world(world.storage) as following:
             await trio.testing.wait_all_tasks_blocked()
-            assert [one.domain for one in following.certificates.list(Access("alice"))] == ["example.com"]
+            assert [one.domain for one in following.certificates.list(CertificateAccessFilter("alice"))] == [
+                "example.com"
+            ]
     ignored = [one["key"] for one in logs if "order in storage can't be read" in one["event"]]
     assert ignored == [f"{orders}/{name}" for name in ("days", "expected", "key", "text", "traces")]
 
@@ -130,17 +134,17 @@ async def test_the_map_is_corrected_by_what_storage_says() -> None:
         await world.storage.delete("certificates/alice/deleted")
         newer = {**GO_SECRET, "domain": "example.com", "name": "", "serial": "77"}
         await world.storage.put("certificates/alice/test/example.com", newer, expected=1)
-        token, _ = await world.tokens.create(token_wish())
+        token, _ = await world.tokens.create_token(token_wish())
         await world.storage.purge(f"tokens/bob/{token.id}")
 
-        await world.reconciler.run_once()
+        await world.reconciler.resync()
 
-        assert [one.serial for one in world.certificates.list(Access("alice"))] == ["77"]
+        assert [one.serial for one in world.certificates.list(CertificateAccessFilter("alice"))] == ["77"]
         assert (await world.certificates.get(kept.certificate.id)).cert == "PEM"
         for lost in (gone, deleted):
             with pytest.raises(CertificateNotFound):
                 await world.certificates.get(lost.certificate.id)
-        assert world.tokens.list() == []
+        assert world.tokens.list_tokens() == []
 
 
 async def test_what_is_being_worked_on_is_left_to_the_work() -> None:
@@ -151,10 +155,10 @@ async def test_what_is_being_worked_on_is_left_to_the_work() -> None:
         async def work(_job: Job[None]) -> None:
             await go.wait()
 
-        world.jobs.start(first.certificate.id.key, "busy", work)
+        world.jobs.start_or_join(first.certificate.id.key, "busy", work)
         await world.storage.purge("certificates/alice/test/example.com")
-        await world.reconciler.run_once()
-        assert len(world.certificates.list(Access("alice"))) == 1
+        await world.reconciler.resync()
+        assert len(world.certificates.list(CertificateAccessFilter("alice"))) == 1
         go.set()
 
 
@@ -169,17 +173,17 @@ async def test_a_look_says_what_it_found_and_a_second_one_finds_nothing() -> Non
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         await world.certificates.request(ALICE, wish(name="gone"))
-        token, _ = await world.tokens.create(token_wish())
+        token, _ = await world.tokens.create_token(token_wish())
         await world.storage.delete("certificates/alice/gone")
         await world.storage.delete(f"tokens/bob/{token.id}")
         await world.storage.put("certificates/alice/web", GO_SECRET, expected=0)
         await world.storage.put("tokens/carol/t-go", GO_TOKEN, expected=0)
-        done = await world.reconciler.run_once()
+        done = await world.reconciler.resync()
         assert (done.certificates, done.tokens) == (2, 1)
         assert (done.certificates_changed, done.certificates_gone) == (["alice/web"], ["alice/gone"])
         assert (done.tokens_changed, done.tokens_gone) == (["t-go"], [token.id])
-        again = await world.reconciler.run_once()
-        assert again == Resync(certificates=2, tokens=1, seconds=again.seconds)
+        again = await world.reconciler.resync()
+        assert again == StorageResyncResult(certificates=2, tokens=1, seconds=again.seconds)
         for labels, value in (
             ({"kind": "certificate", "change": "changed"}, 1),
             ({"kind": "token", "change": "gone"}, 1),
@@ -194,21 +198,24 @@ async def test_who_asks_during_a_gentle_comparison_waits_for_a_quick_one_that_se
     async with open_world() as world:
         for number in range(30):
             await world.certificates.request(ALICE, wish(name=f"n{number:02}"))
-        get, read, found = world.storage.get, list[str](), list[Resync]()
+        get, read, found = world.storage.get, list[str](), list[StorageResyncResult]()
 
-        async def slowly(key: str, version: int | None = None) -> Versioned:
+        async def slowly(key: str, version: int | None = None) -> VersionedValue:
             read.append(key)
             await trio.sleep(1)
             return await get(key, version)
 
         async def compare(*, gently: bool = False) -> None:
-            found.append(await world.reconciler.run_once(gently=gently))
+            found.append(await world.reconciler.resync(throttled=gently))
 
         monkeypatch.setattr(world.storage, "get", slowly)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lambda: compare(gently=True))
             await trio.sleep(20)  # a third of it would take as long
-            assert world.reconciler.so_far() == {"certificates compared so far": 7, "certificates in total": 30}
+            assert world.reconciler.get_resync_progress() == {
+                "certificates compared so far": 7,
+                "certificates in total": 30,
+            }
             await world.storage.purge(read[0])  # which it has read already
             began = trio.current_time()
             for _ in range(3):
@@ -224,26 +231,26 @@ async def test_what_differs_after_storage_went_back_is_told_by_every_node_for_a_
         went_back, agreed = [True], []
         for name in ("older", "lost"):
             await world.certificates.request(ALICE, wish(name=name))
-        token, _ = await world.tokens.create(token_wish())
-        await world.services.teams.put("alice", Team(guards=("pay.example",)))
+        token, _ = await world.tokens.create_token(token_wish())
+        await world.services.teams.save_team("alice", Team(guards=("pay.example",)))
         guard = world.cluster.storage
 
         async def is_behind() -> bool:
             return went_back[0]
 
-        guard.is_behind, guard.caught_up = is_behind, lambda: agreed.append(went_back.pop())  # type: ignore[method-assign]
+        guard.is_rolled_back, guard.acknowledge_rollback = is_behind, lambda: agreed.append(went_back.pop())  # type: ignore[method-assign]
         await world.storage.purge("certificates/alice/lost")
         await world.storage.purge("certificates/alice/older")
         for name in ("older", "revoked"):
             await world.storage.put(f"certificates/alice/{name}", {**GO_SECRET, "name": name}, expected=0)
         await world.storage.purge(f"tokens/bob/{token.id}")
-        await world.storage.purge(keys.TEAM.at("certificates", "alice"))
+        await world.storage.purge(keys.TEAM.build_path("certificates", "alice"))
         await world.storage.put("tokens/carol/t-go", GO_TOKEN, expected=0)
         with capture_logs() as logs:
-            await world.reconciler.run_once()
+            await world.reconciler.resync()
         assert agreed == [True]
-        assert await world.services.teams.stored() == {"alice": Team(guards=("pay.example",))}
-        said = (await world.services.health.others())["restored"]
+        assert await world.services.teams.read_stored_teams() == {"alice": Team(guards=("pay.example",))}
+        said = (await world.services.health.check_optional_components())["restored"]
         assert said == (
             "storage went back to an older state, noticed at 2026-11-24 12:00 UTC: "
             "certificates that reappeared after deletion or revocation: 1 (alice/revoked); "
@@ -255,14 +262,14 @@ async def test_what_differs_after_storage_went_back_is_told_by_every_node_for_a_
         assert told >= {("alice/revoked", "back"), ("alice/older", "older"), ("alice/lost", "lost"), ("t-go", "back")}
         assert world.registry.get_sample_value("acme_manager_storage_setbacks_total") == 1
         clock.at += timedelta(days=1)
-        assert "restored" not in await world.services.health.others()
+        assert "restored" not in await world.services.health.check_optional_components()
 
 
 async def test_a_token_counts_only_below_its_own_username() -> None:
     storage = MemoryStorage(FixedClock())
     await storage.put("tokens/mallory/t-go", GO_TOKEN, expected=0)
     async with open_world(storage) as world:
-        assert world.tokens.list() == []
+        assert world.tokens.list_tokens() == []
 
 
 async def test_of_two_secrets_of_one_token_the_newer_one_counts() -> None:
@@ -273,8 +280,8 @@ async def test_of_two_secrets_of_one_token_the_newer_one_counts() -> None:
     await storage.put("tokens/carol/t-go", GO_TOKEN, expected=0)
     async with open_world(storage) as world:
         for _ in range(2):
-            assert [one.username for one in world.tokens.list()] == ["carol"]
-            assert (await world.reconciler.run_once()).tokens_changed == []
+            assert [one.username for one in world.tokens.list_tokens()] == ["carol"]
+            assert (await world.reconciler.resync()).tokens_changed == []
 
 
 @pytest.mark.parametrize("deleted_before", [True, False])
@@ -288,9 +295,9 @@ async def test_an_older_secret_of_a_token_does_not_outlive_the_newer_one(deleted
         await storage.delete("tokens/carol/t-go")
     async with open_world(storage) as world:
         await storage.purge("tokens/carol/t-go")  # as clean-up does with deleted tokens
-        await world.reconciler.run_once()
-        assert world.tokens.list() == []
-        assert len(await storage.versions("tokens/zoe/t-go")) == 1, "it can be undeleted"
+        await world.reconciler.resync()
+        assert world.tokens.list_tokens() == []
+        assert len(await storage.list_versions("tokens/zoe/t-go")) == 1, "it can be undeleted"
 
 
 async def test_a_policy_without_deletion_keeps_no_leader_from_starting(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -304,7 +311,7 @@ async def test_a_policy_without_deletion_keeps_no_leader_from_starting(monkeypat
     clock.at += timedelta(seconds=1)
     await storage.put("tokens/carol/t-go", GO_TOKEN, expected=0)
     async with open_world(storage) as world:
-        assert [one.username for one in world.tokens.list()] == ["carol"]
+        assert [one.username for one in world.tokens.list_tokens()] == ["carol"]
 
 
 async def test_a_secret_in_the_wrong_place_replaces_no_other() -> None:
@@ -331,5 +338,5 @@ async def test_a_secret_that_can_not_be_shared_hinders_no_other(monkeypatch: pyt
             put(key, value)
 
         monkeypatch.setattr(world.cluster, "put", narrow)
-        done = await world.reconciler.run_once()
+        done = await world.reconciler.resync()
         assert (done.certificates_changed, done.tokens_changed) == (["alice/small"], ["small"])

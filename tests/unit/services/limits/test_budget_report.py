@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from prometheus_client import CollectorRegistry
 
-from acme_manager.services.limits.budgets import BudgetCollector, report
+from acme_manager.services.limits.budgets import BudgetCollector, report_issuer_budgets
 from tests.unit.services.limits.test_budgets import HOUR, LAG, failed, limited, open_node, order
 
 
@@ -37,7 +37,7 @@ def test_only_what_is_low_is_shown_in_full_the_emptiest_first() -> None:
         for number in range(150):
             names = (f"{number}.example", f"www.{number}.example")
             node.orders(4 if number % 2 else 5, *names)
-        found = report(node.budgets)["le"]
+        found = report_issuer_budgets(node.budgets)["le"]
         account, *low = found.levels
         assert (account.kind, account.about) == ("new_orders", "")
         assert len(low) == 100
@@ -50,8 +50,8 @@ def test_a_set_of_names_is_shown_without_what_tells_it_from_others() -> None:
     with open_node() as node:
         text = "too many certificates (5) already issued for this exact set of identifiers"
         node.refused("b.example", "a.example", error=limited(text, HOUR))
-        (pause,) = report(node.budgets)["le"].pauses
+        (pause,) = report_issuer_budgets(node.budgets)["le"].pauses
         assert pause.about == "a.example and 1 more"
-        assert node.budgets.wait("le", order("a.example", "b.example", renewal=True))[1] == (
+        assert node.budgets.delay_for_order("le", order("a.example", "b.example", renewal=True))[1] == (
             "the CA asked this server to wait before ordering again (a.example and 1 more)"
         )

@@ -7,13 +7,20 @@ from datetime import UTC, datetime, timedelta
 import attrs
 import pytest
 
-from acme_manager.config.model import Common, Config, IssuerConfig, VaultConfig
-from acme_manager.domain.budget import WantedOrder
+from acme_manager.config.model import CommonConfig, Config, IssuerConfig, VaultConfig
+from acme_manager.domain.budget import PlannedOrder
 from acme_manager.domain.names import Identifier, parse_identifier
-from acme_manager.domain.rate_limits import PRESETS, Exempt, Limit, Limits
-from acme_manager.errors import BudgetSpent, IssuanceFailed, IssuerRateLimited, IssuerUnavailable, NotLeader, Problem
+from acme_manager.domain.rate_limits import RATE_LIMIT_PRESETS, CaRateLimits, RenewalExemption, TokenBucketLimit
+from acme_manager.errors import (
+    AcmeProblemDocument,
+    BudgetSpent,
+    IssuanceFailed,
+    IssuerRateLimited,
+    IssuerUnavailable,
+    NotLeader,
+)
 from acme_manager.services.limits import budgets as module
-from acme_manager.services.limits.budgets import Budgets
+from acme_manager.services.limits.budgets import CaRateLimitBudgets
 from acme_manager.services.settings import Settings
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import MovableClock
@@ -36,17 +43,17 @@ class Hands(MovableClock):
 
 @attrs.define
 class Node:
-    budgets: Budgets
+    budgets: CaRateLimitBudgets
     shared: SingleNode
     clock: Hands
     settings: Settings
 
     def wait(self, *names: str, renewal: bool = False, ari: bool = False, urgent: bool = False) -> tuple[float, str]:
         patient = renewal and not urgent
-        return self.budgets.wait("le", order(*names, renewal=renewal, ari=ari, patient=patient))
+        return self.budgets.delay_for_order("le", order(*names, renewal=renewal, ari=ari, can_wait=patient))
 
     def order(self, *names: str, renewal: bool = False, ari: bool = False) -> None:
-        self.budgets.admit("le", order(*names, renewal=renewal, ari=ari))
+        self.budgets.admit_order("le", order(*names, renewal=renewal, ari=ari))
 
     def orders(self, number: int, *names: str, renewal: bool = False) -> None:
         """So many in a row, each as soon as there is room."""
@@ -55,27 +62,29 @@ class Node:
             self.order(*names, renewal=renewal)
 
     def refused(self, *names: str, error: IssuanceFailed) -> None:
-        self.budgets.refused("le", ids(*names), error)
+        self.budgets.record_failure("le", ids(*names), error)
 
 
 def ids(*names: str) -> tuple[Identifier, ...]:
     return tuple(parse_identifier(name) for name in names)
 
 
-def order(*names: str, **how: bool) -> WantedOrder:
-    return WantedOrder(identifiers=ids(*names), **how)
+def order(*names: str, **how: bool) -> PlannedOrder:
+    return PlannedOrder(identifiers=ids(*names), **how)
 
 
-def settings(limits: Limits) -> Settings:
+def settings(limits: CaRateLimits) -> Settings:
     issuer = IssuerConfig(name="le", ca_dir_url="https://ca.example/dir", limits=limits)
-    return Settings(Config(common=Common(), issuers={"le": issuer}, vault=VAULT))
+    return Settings(Config(common=CommonConfig(), issuers={"le": issuer}, vault=VAULT))
 
 
 @contextmanager
-def open_node(limits: Limits = PRESETS["letsencrypt"], shared: SingleNode | None = None) -> Iterator[Node]:
+def open_node(
+    limits: CaRateLimits = RATE_LIMIT_PRESETS["letsencrypt"], shared: SingleNode | None = None
+) -> Iterator[Node]:
     node = Node(None, shared or SingleNode(), Hands(), settings(limits))  # type: ignore[arg-type]
-    node.budgets = Budgets(node.settings, node.shared, node.clock)
-    with node.budgets.following():
+    node.budgets = CaRateLimitBudgets(node.settings, node.shared, node.clock)
+    with node.budgets.subscribed():
         yield node
 
 
@@ -86,12 +95,14 @@ def node() -> Iterator[Node]:
 
 
 def limited(detail: str, retry_after: float | None = None, **problem: object) -> IssuerRateLimited:
-    told = Problem("urn:ietf:params:acme:error:rateLimited", detail, 429, **problem)  # type: ignore[arg-type]
+    told = AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", detail, 429, **problem)  # type: ignore[arg-type]
     return IssuerRateLimited(detail, told, retry_after)
 
 
-def failed(code: str, identifier: str = "", *more: Problem) -> IssuanceFailed:
-    return IssuanceFailed("failed", Problem(f"urn:ietf:params:acme:error:{code}", "", 403, identifier, more))
+def failed(code: str, identifier: str = "", *more: AcmeProblemDocument) -> IssuanceFailed:
+    return IssuanceFailed(
+        "failed", AcmeProblemDocument(f"urn:ietf:params:acme:error:{code}", "", 403, identifier, more)
+    )
 
 
 def test_the_fifth_certificate_with_the_same_names_waits_for_the_lag_and_the_sixth_for_more_than_a_day(
@@ -120,20 +131,24 @@ def test_a_registered_domain_has_a_budget_of_its_own(node: Node) -> None:
 
 @pytest.mark.parametrize(("one", "other"), [("2001:db8::1", "2001:db8::ffff"), ("192.0.2.1", "192.0.2.1")])
 def test_addresses_are_counted_like_domains(one: str, other: str) -> None:
-    with open_node(Limits(preset="none", certificates_per_domain=Limit(1, HOUR))) as node:
+    with open_node(CaRateLimits(preset="none", certificates_per_domain=TokenBucketLimit(1, HOUR))) as node:
         node.order(one)
         assert node.wait(other)[0] == HOUR + HOUR / 20
         assert node.wait("2001:db8:0:1::1", "192.0.2.2") == (0.0, "")
 
 
 def test_renewals_are_exempt_from_what_the_ca_exempts_them_from() -> None:
-    figures = Limits(
+    figures = CaRateLimits(
         preset="none",
-        new_orders=Limit(1, HOUR),
-        certificates_per_domain=Limit(1, DAY),
-        failed_authorizations=Limit(1, 60),
+        new_orders=TokenBucketLimit(1, HOUR),
+        certificates_per_domain=TokenBucketLimit(1, DAY),
+        failed_authorizations=TokenBucketLimit(1, 60),
     )
-    for exempt, waits in {Exempt.ALL: (0, 0, 63), Exempt.ARI: (1, 0, 63), Exempt.NONE: (1, 1, 63)}.items():
+    for exempt, waits in {
+        RenewalExemption.ALL: (0, 0, 63),
+        RenewalExemption.ARI: (1, 0, 63),
+        RenewalExemption.NONE: (1, 1, 63),
+    }.items():
         with open_node(attrs.evolve(figures, renewals_exempt=exempt)) as node:
             node.order("a.example")
             plain, ari, failures = waits
@@ -142,7 +157,7 @@ def test_renewals_are_exempt_from_what_the_ca_exempts_them_from() -> None:
             node.clock.forward(2 * DAY)
             node.refused("a.example", error=failed("dns", "a.example"))
             assert node.wait("a.example", renewal=True)[0] == failures
-            assert bool(node.wait("a.example", renewal=True, ari=True)[0]) == bool(exempt is Exempt.NONE)
+            assert bool(node.wait("a.example", renewal=True, ari=True)[0]) == bool(exempt is RenewalExemption.NONE)
 
 
 def test_certificates_that_the_ca_does_not_hold_back_count_for_the_set_of_their_names(node: Node) -> None:
@@ -153,7 +168,7 @@ def test_certificates_that_the_ca_does_not_hold_back_count_for_the_set_of_their_
 
 
 def test_the_last_tenth_of_the_orders_is_for_people_and_for_what_is_urgent() -> None:
-    with open_node(Limits(preset="none", new_orders=Limit(100, 100 * HOUR))) as node:
+    with open_node(CaRateLimits(preset="none", new_orders=TokenBucketLimit(100, 100 * HOUR))) as node:
         for number in range(89):
             node.order(f"{number}.example")
         assert node.wait("a.example", renewal=True) == (LAG, "100 new orders per 100h for this account")
@@ -172,9 +187,9 @@ def test_failed_validations_count_for_the_names_that_failed(node: Node) -> None:
             error=failed(
                 "compound",
                 "",
-                Problem("urn:ietf:params:acme:error:dns", "", 400, "a.example.com"),
-                Problem("urn:ietf:params:acme:error:unauthorized", "", 403, "b.example.com"),
-                Problem("urn:ietf:params:acme:error:rejectedIdentifier", "", 403, "c.example.com"),
+                AcmeProblemDocument("urn:ietf:params:acme:error:dns", "", 400, "a.example.com"),
+                AcmeProblemDocument("urn:ietf:params:acme:error:unauthorized", "", 403, "b.example.com"),
+                AcmeProblemDocument("urn:ietf:params:acme:error:rejectedIdentifier", "", 403, "c.example.com"),
             ),
         )
     lag = HOUR / 20
@@ -197,18 +212,22 @@ def test_failed_validations_count_for_the_names_that_failed(node: Node) -> None:
     ],
 )
 def test_only_what_a_ca_has_found_out_about_a_name_counts(error: IssuanceFailed, counts: bool) -> None:
-    with open_node(Limits(preset="none", failed_authorizations=Limit(1, HOUR))) as node:
+    with open_node(CaRateLimits(preset="none", failed_authorizations=TokenBucketLimit(1, HOUR))) as node:
         node.refused("a.example", error=error)
         assert bool(node.wait("a.example")[0]) == counts
 
 
 def test_a_success_ends_a_row_of_failures_and_no_other_budget() -> None:
-    limits = Limits(preset="none", consecutive_failures=Limit(2, 2 * DAY), failed_authorizations=Limit(2, HOUR))
+    limits = CaRateLimits(
+        preset="none",
+        consecutive_failures=TokenBucketLimit(2, 2 * DAY),
+        failed_authorizations=TokenBucketLimit(2, HOUR),
+    )
     with open_node(limits) as node:
         for _ in range(2):
             node.refused("a.example", error=failed("dns", "a.example"))
         assert node.wait("a.example") == (DAY + LAG, "2 consecutive failed validations per 2d for a.example")
-        node.budgets.issued("le", ids("a.example", "b.example"))
+        node.budgets.record_success("le", ids("a.example", "b.example"))
         seconds, reason = node.wait("a.example")
         assert (seconds, reason) == (HOUR / 2 + HOUR / 20, "2 failed validations per 1h for a.example")
 
@@ -259,7 +278,7 @@ def test_the_cas_own_word_counts_for_what_it_is_about(
 
 
 def test_a_word_about_all_orders_counts_for_exempt_renewals_and_without_any_limit_of_ours() -> None:
-    with open_node(PRESETS["none"]) as node:
+    with open_node(RATE_LIMIT_PRESETS["none"]) as node:
         node.refused("a.example", error=limited("slow down", 60.0))
         assert node.wait("b.example", renewal=True, ari=True)[0] == 60.0
 
@@ -287,7 +306,7 @@ def test_who_does_not_lead_can_not_spend_but_reports_what_the_ca_said_without_an
     with pytest.raises(NotLeader):
         node.order("a.example")
     node.refused("a.example", error=limited("slow down", 60.0))
-    node.budgets.issued("le", ids("a.example"))
+    node.budgets.record_success("le", ids("a.example"))
     assert node.wait("a.example") == (0.0, "")
 
 
@@ -302,13 +321,13 @@ def test_entries_go_once_they_say_nothing_any_more(node: Node) -> None:
         "budget/le/certificates_per_domain/b.example",
         "certificates_per_set/b.example",
     }
-    assert len(node.budgets.ledger("le")) == 3
+    assert len(node.budgets.get_ledger("le")) == 3
 
 
 def test_entries_of_an_issuer_that_is_configured_no_more_go(node: Node) -> None:
     node.order("a.example")
     other = attrs.evolve(node.settings.config.issuers["le"], name="other")
-    node.settings.go_by(attrs.evolve(node.settings.config, issuers={"other": other}))
+    node.settings.apply_config(attrs.evolve(node.settings.config, issuers={"other": other}))
     assert node.wait("a.example") == (0.0, "")
     node.clock.forward(60)
     node.budgets.spend("other", order("a.example"))
@@ -320,34 +339,36 @@ def test_what_a_ca_has_said_does_not_hold_for_the_next_one_under_its_name(node: 
     assert node.wait("a.example")[0] > HOUR
     new = attrs.evolve(node.settings.issuers["le"], ca_dir_url="https://other.example/dir")
     for config in (node.settings.config, attrs.evolve(node.settings.config, issuers={"le": new})):
-        node.budgets.go_by(config)
+        node.budgets.reconfigure(config)
         assert (node.wait("a.example")[0] > HOUR) is (config is node.settings.config)
 
 
 def test_what_says_least_goes_when_there_is_too_much(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_MOST", 10)
+    monkeypatch.setattr(module, "_MAX_ENTRIES_PER_ISSUER", 10)
     node.orders(3, "first.example")
     for number in range(20):
         node.order(f"{number}.example", renewal=True)
     node.clock.forward(60)
     node.order("last.example", renewal=True)
-    assert len(node.budgets.ledger("le")) == 11
-    assert any("certificates_per_set/first.example" in key for key in node.budgets.ledger("le"))
+    assert len(node.budgets.get_ledger("le")) == 11
+    assert any("certificates_per_set/first.example" in key for key in node.budgets.get_ledger("le"))
 
 
 def test_a_fleet_that_is_renewed_makes_us_forget_neither_a_pause_nor_what_the_account_has_used(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "_MOST", 10)
+    monkeypatch.setattr(module, "_MAX_ENTRIES_PER_ISSUER", 10)
     node.orders(100, *(f"{number}.example" for number in range(2)))
     node.refused("a.example", error=limited("slow down", 600.0))
-    known = {key: at for key, at in node.budgets.ledger("le").items() if not key.startswith("certificates_per_set/")}
+    known = {
+        key: at for key, at in node.budgets.get_ledger("le").items() if not key.startswith("certificates_per_set/")
+    }
     for number in range(20):
         node.budgets.spend("le", order(f"{number}.example", renewal=True, ari=True))
     node.clock.forward(60)
     node.budgets.spend("le", order("last.example", renewal=True, ari=True))
-    assert len(node.budgets.ledger("le")) == 11
-    assert known.items() <= node.budgets.ledger("le").items()
+    assert len(node.budgets.get_ledger("le")) == 11
+    assert known.items() <= node.budgets.get_ledger("le").items()
     assert node.wait("a.example")[0] == 540
 
 
@@ -360,11 +381,14 @@ def test_an_entry_that_nobody_can_read_or_believe_stops_nobody_for_long(node: No
 def test_orders_that_fail_leave_the_limits_on_certificates_as_they_were(node: Node) -> None:
     """Also renewals: five that failed once left "0 of 5 certificates" to somebody who wanted the first one."""
     for _ in range(7):
-        with pytest.raises(IssuanceFailed), node.budgets.ordering("le", order("a.example", renewal=True, ari=True)):
+        with (
+            pytest.raises(IssuanceFailed),
+            node.budgets.charging_order("le", order("a.example", renewal=True, ari=True)),
+        ):
             raise IssuanceFailed("no such profile")
-    with pytest.raises(IssuerUnavailable), node.budgets.ordering("le", order("a.example")):
+    with pytest.raises(IssuerUnavailable), node.budgets.charging_order("le", order("a.example")):
         raise IssuerUnavailable("away")  # it may still succeed
-    resumed = node.budgets.ordering("le", order("a.example"), resumed=True)
+    resumed = node.budgets.charging_order("le", order("a.example"), resumed=True)
     with pytest.raises(IssuanceFailed), resumed:
         raise IssuanceFailed("no such profile")
     for _ in range(4):

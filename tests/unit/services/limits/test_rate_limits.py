@@ -8,25 +8,25 @@ import attrs
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.config.model import Common
-from acme_manager.domain.access import Access
+from acme_manager.config.model import CommonConfig
+from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate
 from acme_manager.errors import (
+    AcmeProblemDocument,
     CertificateExists,
     IssuanceFailed,
     IssuerRateLimited,
     IssuerUnavailable,
-    Problem,
     RateLimited,
     StorageUnavailable,
 )
-from acme_manager.ports.issuance import Step
-from acme_manager.services.limits.rate_limits import RateLimits
+from acme_manager.ports.issuance import IssuanceStep
+from acme_manager.services.limits.rate_limits import OrderRateLimiter
 from tests.unit.services.world import ALICE, MovableClock, World, open_world
 
-LIMITED = Common(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=1)
+LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=1)
 WANTED = Certificate(owner="alice", issuer="test", domain="example.com")
-SAID_NO = Problem("urn:ietf:params:acme:error:rejectedIdentifier", "no")
+SAID_NO = AcmeProblemDocument("urn:ietf:params:acme:error:rejectedIdentifier", "no")
 
 
 @attrs.frozen
@@ -35,13 +35,13 @@ class _Setting:
     clock: MovableClock
 
     @property
-    def limits(self) -> RateLimits:
+    def limits(self) -> OrderRateLimiter:
         return self.world.rate_limits
 
     def order(self, wanted: Certificate = WANTED, fails: Exception | None = None, *, placed: bool = True) -> None:
-        with self.limits.counted(ALICE, wanted):
+        with self.limits.counting_order(ALICE, wanted):
             if placed:
-                self.world.progress.publish(wanted.id, Step.PRESENTED)
+                self.world.progress.publish_step(wanted.id, IssuanceStep.PRESENTED)
             if fails is not None:
                 raise fails
 
@@ -50,7 +50,7 @@ class _Setting:
 
 
 @asynccontextmanager
-async def _setting(common: Common = LIMITED) -> AsyncIterator[_Setting]:
+async def _setting(common: CommonConfig = LIMITED) -> AsyncIterator[_Setting]:
     clock = MovableClock()
     async with open_world(common=common, clock=clock) as world:
         yield _Setting(world, clock)
@@ -71,7 +71,7 @@ async def test_one_order_too_many_is_refused_until_the_window_ends() -> None:
 
 
 async def test_nothing_is_counted_while_limits_are_off() -> None:
-    async with _setting(Common()) as at:
+    async with _setting(CommonConfig()) as at:
         for _ in range(3):
             at.order()
         assert at.counts() == []
@@ -87,7 +87,7 @@ async def test_other_certificates_and_other_owners_have_counts_of_their_own() ->
         ):
             at.order(wanted)
         assert at.counts() == [1, 1, 1, 1]
-        assert len(at.limits.list(Access("alice"))) == 3
+        assert len(at.limits.list(CertificateAccessFilter("alice"))) == 3
         with pytest.raises(RateLimited):
             at.order(replace(WANTED, name="n", domain="c.example"))
 
@@ -130,7 +130,7 @@ async def test_two_at_once_can_not_both_take_the_last_place() -> None:
 
 @asynccontextmanager
 async def _never_placed(at: _Setting) -> AsyncIterator[None]:
-    with at.limits.counted(ALICE, WANTED):
+    with at.limits.counting_order(ALICE, WANTED):
         yield
 
 
@@ -150,12 +150,12 @@ async def test_a_token_may_have_limits_of_its_own() -> None:
     async with _setting() as at:
         caller = attrs.evolve(ALICE, rate_limit_window="24h", rate_limit_max_requests=2)
         for _ in range(2):
-            with at.limits.counted(caller, WANTED):
-                at.world.progress.publish(WANTED.id, Step.PRESENTED)
+            with at.limits.counting_order(caller, WANTED):
+                at.world.progress.publish_step(WANTED.id, IssuanceStep.PRESENTED)
             at.clock.at += timedelta(hours=2)
         with (
             pytest.raises(RateLimited, match="retry after 72000s"),
-            at.limits.counted(caller, WANTED),
+            at.limits.counting_order(caller, WANTED),
         ):
             pass
 
@@ -176,7 +176,7 @@ async def test_counts_go_when_no_token_of_their_owner_can_run_into_them_any_more
         at.world.cluster.put("ratelimit/carol/x", b"{}")
         for hours, left in ((0.5, ["alice", "bob"]), (1, ["alice"]), (23, [])):
             at.clock.at += timedelta(hours=hours)
-            await at.limits.forget_expired()
+            await at.limits.remove_expired_counts()
             assert [usage.owner for usage in at.limits.list()] == left
         assert list(at.world.cluster.items("ratelimit/")) == []
 

@@ -8,16 +8,16 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from acme_manager.config.model import Common
-from acme_manager.domain.renewal_plan import RenewalState, Suggestion
+from acme_manager.config.model import CommonConfig
+from acme_manager.domain.renewal_plan import AriRenewalWindow, RenewalState
 from acme_manager.errors import (
+    AcmeProblemDocument,
     BudgetSpent,
     DnsFailed,
     InvalidRequest,
     IssuanceFailed,
     IssuerRateLimited,
     IssuerUnavailable,
-    Problem,
 )
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from tests.fakes.ca import MemoryCa
@@ -26,9 +26,9 @@ from tests.unit.services.world import ALICE, NOW, World, open_world, wish, with_
 
 def left(world: World) -> dict[str, int]:
     """By kind, of the buckets that somebody has drawn on."""
-    at, limits = world.base.clock.now(), world.budgets.limits("test")
+    at, limits = world.base.clock.now(), world.budgets.get_limits("test")
     found = {}
-    for key, full_at in world.budgets.ledger("test").items():
+    for key, full_at in world.budgets.get_ledger("test").items():
         kind = key.partition("/")[0]
         limit = getattr(limits, kind)
         found[kind] = limit.left(full_at - limit.lag, at)
@@ -71,8 +71,8 @@ async def test_only_what_the_ca_exempts_goes_beyond_its_limits() -> None:
         with pytest.raises(BudgetSpent, match="exact set of names"):
             await world.certificates.renew(certificate.id, "forced")
         ((_, certificate),) = world.state.certificates.items()
-        window = Suggestion(start=NOW - timedelta(hours=1), end=NOW + timedelta(hours=1))
-        world.state.publish_renewal(key, RenewalState(leaf=certificate.fingerprint, ari=window))
+        window = AriRenewalWindow(start=NOW - timedelta(hours=1), end=NOW + timedelta(hours=1))
+        world.state.publish_renewal_state(key, RenewalState(leaf=certificate.fingerprint, ari=window))
         await world.certificates.renew(certificate.id, "due")
 
 
@@ -80,9 +80,9 @@ async def test_a_certificate_for_other_names_is_no_renewal_for_the_ca() -> None:
     async with open_world() as world:
         with_limits(world.base.context.settings, "letsencrypt")
         stored = await world.certificates.request(ALICE, wish(name="n"))
-        window = Suggestion(start=NOW - timedelta(hours=1), end=NOW + timedelta(hours=1))
+        window = AriRenewalWindow(start=NOW - timedelta(hours=1), end=NOW + timedelta(hours=1))
         state = RenewalState(leaf=stored.certificate.fingerprint, ari=window)
-        world.state.publish_renewal(stored.certificate.key, state)
+        world.state.publish_renewal_state(stored.certificate.key, state)
         await world.certificates.update(ALICE, wish(name="n", domain="other.example"))
         assert left(world)["new_orders"] == 298
 
@@ -92,7 +92,7 @@ async def test_a_certificate_for_other_names_is_no_renewal_for_the_ca() -> None:
     [
         (DnsFailed("no such zone"), {"new_orders": 299, "certificates_per_domain": 50, "certificates_per_set": 5}),
         (
-            IssuanceFailed("failed", Problem("urn:ietf:params:acme:error:dns", "", 400, "example.com")),
+            IssuanceFailed("failed", AcmeProblemDocument("urn:ietf:params:acme:error:dns", "", 400, "example.com")),
             {
                 "new_orders": 299,
                 "certificates_per_domain": 50,
@@ -138,7 +138,7 @@ async def test_an_order_that_is_taken_up_again_costs_nothing_more() -> None:
 async def test_the_ca_is_left_alone_for_as_long_as_it_says() -> None:
     async def refuse(step: str) -> None:
         if step == "order":
-            raise IssuerRateLimited("slow down", Problem("urn:ietf:params:acme:error:rateLimited"), 60.0)
+            raise IssuerRateLimited("slow down", AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited"), 60.0)
 
     async with open_world(before=refuse) as world:
         with pytest.raises(IssuerRateLimited, match="slow down"):
@@ -153,7 +153,7 @@ async def test_waiting_for_a_free_slot_takes_neither_time_nor_budget(autojump_cl
         if step == "finalize":
             await trio.sleep(50)
 
-    async with open_world(before=take_long, common=Common(cert_timeout=60.0)) as world:
+    async with open_world(before=take_long, common=CommonConfig(cert_timeout=60.0)) as world:
         with_limits(world.base.context.settings, "letsencrypt")
         world.ca.slots.total_tokens = 1
         async with trio.open_nursery() as nursery:
@@ -190,7 +190,7 @@ async def test_an_order_that_waited_for_a_slot_uses_the_issuer_that_is_configure
         async with trio.open_nursery() as nursery:
             nursery.start_soon(request, "a.example.com")
             await trio.sleep(1)
-            issuers.replace({"test": ConfiguredIssuer(config, later)})
+            issuers.replace_all({"test": ConfiguredIssuer(config, later)})
             world.ca.slots.release_on_behalf_of(one)
         assert (len(world.ca.placed), len(later.placed), errors, held) == (0, 1, [], {0})
         await later.slots.acquire_on_behalf_of(one)
@@ -198,7 +198,7 @@ async def test_an_order_that_waited_for_a_slot_uses_the_issuer_that_is_configure
         async with trio.open_nursery() as nursery:
             nursery.start_soon(request, "b.example.com")
             await trio.sleep(1)
-            issuers.replace({"bare": ConfiguredIssuer(config, present["bare"])})
+            issuers.replace_all({"bare": ConfiguredIssuer(config, present["bare"])})
             later.slots.release_on_behalf_of(one)
         assert len(later.placed) == 1
         assert "invalid issuer 'test'" in errors[0]

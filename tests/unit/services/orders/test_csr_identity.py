@@ -7,7 +7,7 @@ from contextlib import suppress
 import attrs
 import pytest
 
-from acme_manager.domain.causes import REFUSED_KEY, classify
+from acme_manager.domain.causes import REFUSED_KEY, classify_issuance_error
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.errors import CertificateRejected, InvalidRequest, IssuerUnavailable
 from tests.fakes.ca import MemoryCa
@@ -88,7 +88,7 @@ async def test_stored_csr_with_hidden_name_loads_but_is_not_renewed(monkeypatch)
     async with open_world(storage) as world:
         with pytest.raises(InvalidRequest, match="common name 'admin'") as refusal:
             await world.certificates.renew(ID, "due")
-        assert classify(refusal.value).name == REFUSED_KEY  # tells an agent to send a new CSR
+        assert classify_issuance_error(refusal.value).name == REFUSED_KEY  # tells an agent to send a new CSR
         assert world.ca.requests == []
         assert (await world.certificates.get(ID)).cert == stored.cert
 
@@ -106,7 +106,7 @@ async def test_interrupted_order_with_hidden_name_is_dropped_by_next_leader(monk
 
     async with open_world(storage) as world:
         with suppress(InvalidRequest):  # unless the resumed order has already ended
-            await world.certificates.outcome(ID)
+            await world.certificates.wait_for_order(ID)
         assert world.ca.requests == []
         assert world.ca.issued == {}
         assert await world.issuing.open_orders.order_records.read_all() == []
@@ -117,7 +117,7 @@ async def test_spooled_certificate_without_a_requested_name_is_not_stored(tmp_pa
     async with open_world(storage, ca=ca, spool=tmp_path) as world:
         with pytest.raises(IssuerUnavailable):
             await world.certificates.request(ALICE, wish(san="www.example.com"))
-        record = world.issuing.open_orders.of(ID)
+        record = world.issuing.open_orders.get_record(ID)
         incomplete = ca._sign(attrs.evolve(record.request, identifiers=record.request.identifiers[:1]))
         world.issuing.spool.save(ID, record.order.url, incomplete)  # as an earlier release may have left it
 

@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 from trio.testing import MockClock
 
 from acme_manager.errors import IssuanceFailed
-from acme_manager.ports.challenges import Challenge, Trace
+from acme_manager.ports.challenges import Challenge, ChallengeRecord
 from acme_manager.ports.issuance import PlacedOrder
 from tests.fakes.ca import MemoryCa
 from tests.unit.issuance.bench import MemorySolver, issue
@@ -19,9 +19,9 @@ from tests.unit.issuance.bench import MemorySolver, issue
 class Slow(MemorySolver):
     takes: float = 0.0
 
-    async def remove(self, traces: Sequence[Trace]) -> None:
+    async def remove_records(self, records: Sequence[ChallengeRecord]) -> None:
         await trio.sleep(self.takes)
-        await super().remove(traces)
+        await super().remove_records(records)
 
 
 @pytest.mark.parametrize(("takes", "in_time"), [(5, True), (3600, False)])
@@ -43,7 +43,7 @@ async def test_a_name_that_the_ca_refuses_is_given_up_even_if_the_order_is_cance
     given_up = []
 
     class Refusing(MemoryCa):
-        async def give_up(self, challenges: Sequence[Challenge]) -> None:
+        async def abandon_challenges(self, challenges: Sequence[Challenge]) -> None:
             await trio.sleep(5)
             given_up.extend(challenges)
 

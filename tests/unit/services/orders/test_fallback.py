@@ -8,14 +8,15 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from acme_manager.agent.files.formats import signing_request
-from acme_manager.config.model import Common, DnsConfig
+from acme_manager.agent.files.formats import build_base64_csr
+from acme_manager.config.model import CommonConfig, DnsConfig
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.keys import KeyType, key_to_pem, make_key
+from acme_manager.domain.keys import KeyType, generate_private_key, key_to_pem
 from acme_manager.domain.order import CaOrder
 from acme_manager.errors import (
     AccountRefused,
     AcmeManagerError,
+    AcmeProblemDocument,
     BudgetSpent,
     CertificateExists,
     DnsFailed,
@@ -23,18 +24,17 @@ from acme_manager.errors import (
     IssuanceTimedOut,
     IssuerRateLimited,
     IssuerUnavailable,
-    Problem,
     StorageUnavailable,
 )
-from acme_manager.ports.challenges import Trace
-from acme_manager.ports.issuance import IssuerFacts, OrderRequest
+from acme_manager.ports.challenges import ChallengeRecord
+from acme_manager.ports.issuance import IssuerMetadata, OrderRequest
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.storage import MemoryStorage
 from tests.unit.issuance.bench import MemorySolver
 from tests.unit.services.world import ALICE, FixedClock, World, open_world, wish
 
-SECOND = IssuerFacts(caa_identities=("second.test",), profiles={"shared": ""}, account="https://second.test/acct/7")
+SECOND = IssuerMetadata(caa_identities=("second.test",), profiles={"shared": ""}, account="https://second.test/acct/7")
 ID = CertificateId("alice", "test", "example.com")
 
 
@@ -42,7 +42,7 @@ async def settled(world: World) -> None:
     """Return once what was taken up is done: who asks for the same waits for it, or is told that it is there."""
     with suppress(CertificateExists):
         await world.certificates.request(ALICE, wish())
-    await world.certificates.outcome(ID)
+    await world.certificates.wait_for_order(ID)
 
 
 def failing(*errors: AcmeManagerError, at: str = "order") -> Callable[[str], Awaitable[None]]:
@@ -57,28 +57,28 @@ def failing(*errors: AcmeManagerError, at: str = "order") -> Callable[[str], Awa
     return before
 
 
-def second_ca(before: Callable[[str], Awaitable[None]] | None = None, facts: IssuerFacts = SECOND) -> MemoryCa:
+def second_ca(before: Callable[[str], Awaitable[None]] | None = None, facts: IssuerMetadata = SECOND) -> MemoryCa:
     ca = MemoryCa(before)
     ca.said = facts
     return ca
 
 
-BAD_CSR = IssuanceFailed("no country", Problem("urn:ietf:params:acme:error:badCSR"))
+BAD_CSR = IssuanceFailed("no country", AcmeProblemDocument("urn:ietf:params:acme:error:badCSR"))
 CURABLE: Mapping[str, AcmeManagerError] = {
     "5xx": IssuerUnavailable("the CA answers 503"),
-    "rate limit": IssuerRateLimited("too many", Problem("urn:ietf:params:acme:error:rateLimited")),
+    "rate limit": IssuerRateLimited("too many", AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited")),
     "our own budget": BudgetSpent("it would be refused", retry_after=60.0),
     "timeout": IssuanceTimedOut("not finished within 240 s"),
     "account": AccountRefused("it is deactivated"),
     "our own CSR": BAD_CSR,
-    "internal error": IssuanceFailed("sorry", Problem("urn:ietf:params:acme:error:serverInternal")),
+    "internal error": IssuanceFailed("sorry", AcmeProblemDocument("urn:ietf:params:acme:error:serverInternal")),
 }
 NOT_CURABLE: Mapping[str, AcmeManagerError] = {
-    "caa": IssuanceFailed("CAA forbids it", Problem("urn:ietf:params:acme:error:caa")),
-    "dns": IssuanceFailed("no record", Problem("urn:ietf:params:acme:error:dns")),
+    "caa": IssuanceFailed("CAA forbids it", AcmeProblemDocument("urn:ietf:params:acme:error:caa")),
+    "dns": IssuanceFailed("no record", AcmeProblemDocument("urn:ietf:params:acme:error:dns")),
     "our dns": DnsFailed("not written", server="192.0.2.53"),
     "storage": StorageUnavailable("sealed"),
-    "rejected": IssuanceFailed("bad name", Problem("urn:ietf:params:acme:error:rejectedIdentifier")),
+    "rejected": IssuanceFailed("bad name", AcmeProblemDocument("urn:ietf:params:acme:error:rejectedIdentifier")),
 }
 
 
@@ -91,7 +91,7 @@ async def test_a_second_ca_stands_in_for_what_another_ca_can_cure(error: AcmeMan
         certificate = stored.certificate
         assert (certificate.issuer, certificate.issued_by, certificate.id) == ("test", "second", ID)
         assert world.state.certificates.get(ID.key) == certificate
-        assert world.services.attempts.of(ID)[0]["issuer"] == "second"
+        assert world.services.attempts.latest_attempts(ID)[0]["issuer"] == "second"
         assert world.issuing.open_orders.records == {}
         await world.removal.delete(certificate.id, revoke=True)
         assert len(second.revoked) == 1  # who has issued it revokes it
@@ -105,7 +105,7 @@ async def test_what_another_ca_can_not_cure_is_raised(error: AcmeManagerError) -
         with pytest.raises(type(error), match=str(error)):
             await world.certificates.request(ALICE, wish())
         assert second.placed == []
-        assert world.services.attempts.of(ID)[0]["request"]["domain"] == "example.com"
+        assert world.services.attempts.latest_attempts(ID)[0]["request"]["domain"] == "example.com"
 
 
 async def test_what_the_first_order_has_left_in_dns_is_removed_before_the_second_is_placed(
@@ -113,8 +113,8 @@ async def test_what_the_first_order_has_left_in_dns_is_removed_before_the_second
 ) -> None:
     class Sticky(MemorySolver):
         @asynccontextmanager
-        async def presented(self, traces: Sequence[Trace]) -> AsyncIterator[Sequence[Trace]]:
-            self.visible += traces
+        async def present(self, records: Sequence[ChallengeRecord]) -> AsyncIterator[Sequence[ChallengeRecord]]:
+            self.visible += records
             yield ()
 
     async def look(step: str) -> None:
@@ -128,7 +128,7 @@ async def test_what_the_first_order_has_left_in_dns_is_removed_before_the_second
 
 
 async def test_whoever_sent_a_csr_hears_that_the_ca_refuses_it() -> None:
-    second, csr = second_ca(), signing_request(key_to_pem(make_key(KeyType.EC256)), "example.com", "")
+    second, csr = second_ca(), build_base64_csr(key_to_pem(generate_private_key(KeyType.EC256)), "example.com", "")
     async with open_world(before=failing(BAD_CSR), fallback={"second": second}) as world:
         with pytest.raises(IssuanceFailed, match="no country"):
             await world.certificates.request(ALICE, wish(csr=csr))
@@ -187,7 +187,7 @@ async def test_they_are_tried_in_their_order_and_the_first_error_is_raised_when_
             ("slow", "away"),
             ("good", "slow"),
         ]
-    slow = second_ca(failing(IssuanceFailed("CAA", Problem("urn:ietf:params:acme:error:caa"))))
+    slow = second_ca(failing(IssuanceFailed("CAA", AcmeProblemDocument("urn:ietf:params:acme:error:caa"))))
     async with open_world(before=failing(IssuerUnavailable("away")), fallback={"slow": slow}) as world:
         with pytest.raises(IssuerUnavailable, match="away"):
             await world.certificates.request(ALICE, wish())
@@ -208,12 +208,12 @@ async def test_what_belongs_to_another_ca_is_not_asked_of_the_stand_in() -> None
     seen = []
 
     class Noting(MemoryCa):
-        async def place(self, request: OrderRequest, until: float) -> CaOrder:
+        async def place_order(self, request: OrderRequest, deadline: float) -> CaOrder:
             seen.append((request.profile, request.days, request.replaces))
-            return await super().place(request, until)
+            return await super().place_order(request, deadline)
 
     second = Noting()
-    second.said = IssuerFacts(caa_identities=("letsencrypt.org",), profiles={"shared": ""}, account="a")
+    second.said = IssuerMetadata(caa_identities=("letsencrypt.org",), profiles={"shared": ""}, account="a")
     away = [IssuerUnavailable("away")] * 3
     async with open_world(before=failing(*away), fallback={"second": second}) as world:
         stored = await world.certificates.request(ALICE, wish(profile="own", days=60))
@@ -259,7 +259,7 @@ async def test_an_order_that_the_stand_in_can_not_finish_goes_back_to_the_own_is
         with pytest.raises(IssuerUnavailable, match="away"):
             await world.certificates.request(ALICE, wish(profile="own"))
     async with open_world(storage, fallback={"second": second}) as world:
-        await world.certificates.outcome(ID)
+        await world.certificates.wait_for_order(ID)
         assert [one.profile for one in world.ca.requests] == ["own"]
         assert len(second.resumed) == 1
         assert (await world.certificates.get(ID)).certificate.issued_by == ""
@@ -273,10 +273,10 @@ async def test_an_order_at_a_stand_in_that_is_configured_no_more_is_given_up() -
         with pytest.raises(IssuerUnavailable, match="away"):
             await world.certificates.request(ALICE, wish())
     async with open_world(storage, load=False) as world:
-        (record,) = await world.issuing.open_orders.read()
+        (record,) = await world.issuing.open_orders.load()
         assert record.ordered.issuer == "second"
-        world.jobs.admit()
-        world.state.announce_complete(world.cluster.stamp())
+        world.jobs.start_admitting()
+        world.state.announce_load_complete(world.cluster.get_latest_stamp())
         stored = await world.certificates.request(ALICE, wish(san="www.example.com"))
         assert stored.certificate.issued_by == ""
         assert await world.issuing.open_orders.order_records.read_all() == []
@@ -285,7 +285,7 @@ async def test_an_order_at_a_stand_in_that_is_configured_no_more_is_given_up() -
 async def test_an_issuer_that_is_configured_no_more_has_no_stand_in() -> None:
     async with open_world() as world:
         left = Certificate(owner="alice", issuer="gone", domain="example.com")
-        assert await world.issuing.fallback.after(IssuerUnavailable("away"), left, {"gone"}) is None
+        assert await world.issuing.fallback.next_fallback_request(IssuerUnavailable("away"), left, {"gone"}) is None
 
 
 async def test_a_timeout_of_the_own_issuer_leaves_time_for_the_stand_in(
@@ -296,7 +296,7 @@ async def test_a_timeout_of_the_own_issuer_leaves_time_for_the_stand_in(
             await trio.sleep_forever()
 
     second = second_ca()
-    async with open_world(before=hang, common=Common(cert_timeout=30), fallback={"second": second}) as world:
+    async with open_world(before=hang, common=CommonConfig(cert_timeout=30), fallback={"second": second}) as world:
         began = trio.current_time()
         stored = await world.certificates.request(ALICE, wish())
         assert stored.certificate.issued_by == "second"
@@ -307,7 +307,7 @@ ACCOUNT = "https://ca.test/acct/7"
 CAS_WORDS = "While processing CAA for example.com: CAA record for example.com prevents issuance"
 
 
-def refusing(problem: Problem) -> Callable[[str], Awaitable[None]]:
+def refusing(problem: AcmeProblemDocument) -> Callable[[str], Awaitable[None]]:
     async def refuse(step: str) -> None:
         await trio.lowlevel.checkpoint()
         if step == "order":
@@ -320,8 +320,8 @@ async def refused(record: str, *, silent: bool = False) -> str:
     """What a caller is told whose CA has refused because of CAA records."""
     lookup = MemoryLookup({"example.com CAA": [record]})
     lookup.silent |= {"example.com"} if silent else set()
-    ca = MemoryCa(refusing(forbidden := Problem("urn:ietf:params:acme:error:caa", CAS_WORDS)))
-    ca.said = IssuerFacts(caa_identities=("ca.test",), account=ACCOUNT)
+    ca = MemoryCa(refusing(forbidden := AcmeProblemDocument("urn:ietf:params:acme:error:caa", CAS_WORDS)))
+    ca.said = IssuerMetadata(caa_identities=("ca.test",), account=ACCOUNT)
     async with open_world(ca=ca, lookup=lookup) as world:
         with pytest.raises(IssuanceFailed) as caught:
             await world.certificates.request(ALICE, wish())
@@ -358,7 +358,7 @@ async def test_the_ca_s_words_stay_where_we_see_nothing_wrong_or_nothing_at_all(
 @pytest.mark.parametrize(("challenge", "about_firewalls"), [("http_challenge", True), ("dns_challenge", False)])
 async def test_a_firewall_may_let_in_only_some_of_those_who_ask_for_a_ca(challenge: str, about_firewalls: bool) -> None:
     said = "During secondary validation: 192.0.2.1: Timeout during connect (likely firewall problem)"
-    ca = MemoryCa(refusing(Problem("urn:ietf:params:acme:error:connection", said)))
+    ca = MemoryCa(refusing(AcmeProblemDocument("urn:ietf:params:acme:error:connection", said)))
     async with open_world(ca=ca) as world:
         with pytest.raises(IssuanceFailed) as caught:
             await world.certificates.request(ALICE, wish(**{challenge: "kvring"}))
@@ -369,9 +369,9 @@ async def test_a_firewall_may_let_in_only_some_of_those_who_ask_for_a_ca(challen
 @pytest.mark.parametrize(("left", "asked", "told"), [(8, True, True), (7, True, False), (8, False, False)])
 async def test_old_records_may_hide_ours(left: int, asked: bool, told: bool) -> None:
     said = "Incorrect TXT record (and more) found at _acme-challenge.example.com"
-    ca = MemoryCa(refusing(Problem("urn:ietf:params:acme:error:unauthorized", said)))
+    ca = MemoryCa(refusing(AcmeProblemDocument("urn:ietf:params:acme:error:unauthorized", said)))
     lookup = MemoryLookup({"_acme-challenge.example.com TXT": [f'"{number}"' for number in range(left)]})
-    lookup.rules = lambda _name: DnsConfig(ask_authoritative=asked)  # type: ignore[method-assign]
+    lookup.get_query_settings = lambda _name: DnsConfig(ask_authoritative=asked)  # type: ignore[method-assign]
     async with open_world(ca=ca, lookup=lookup) as world:
         with pytest.raises(IssuanceFailed) as caught:
             await world.certificates.request(ALICE, wish(dns_challenge="kvring"))
@@ -400,7 +400,7 @@ async def test_a_renewal_that_is_taken_up_again_still_says_what_it_replaces() ->
 
 @pytest.mark.parametrize("has_address", [False, True])
 async def test_dns_error_of_http_challenge_advises_a_missing_address_record(has_address):
-    ca = MemoryCa(refusing(Problem("urn:ietf:params:acme:error:dns", "NXDOMAIN")))
+    ca = MemoryCa(refusing(AcmeProblemDocument("urn:ietf:params:acme:error:dns", "NXDOMAIN")))
     lookup = MemoryLookup({"example.com A": ["192.0.2.1"]} if has_address else {})
     async with open_world(ca=ca, lookup=lookup) as world:
         with pytest.raises(IssuanceFailed, match="NXDOMAIN") as caught:

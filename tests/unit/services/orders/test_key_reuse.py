@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from acme_manager.domain import formats
-from acme_manager.domain.host_report import Installed, Report
-from acme_manager.domain.request import Reason
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.request import RevocationReason
 from acme_manager.errors import InvalidRequest
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.world import open_api
@@ -52,7 +52,7 @@ async def test_key_is_replaced_after_an_earlier_version_was_revoked_for_a_compro
     async with open_world() as world:
         first = await world.certificates.request(ALICE, wish(reuse_key=True))
         await world.certificates.renew(first.certificate.id, "test")
-        await world.certificates.update(ALICE, wish(revoke=True, reason=Reason.keyCompromise.name))
+        await world.certificates.update(ALICE, wish(revoke=True, reason=RevocationReason.keyCompromise.name))
         assert (await world.certificates.renew(first.certificate.id, "test")).private_key != first.private_key
 
 
@@ -61,8 +61,10 @@ async def test_agent_can_ask_to_keep_the_key_while_its_token_exists():
         certificates = api.world.certificates
         first = await certificates.request(ALICE, wish())
         api.world.state.tokens.put(ALICE.id, ALICE)
-        installed = Installed(issuer="test", domain="example.com", fingerprint="a" * 64, keep_key=True)
-        api.services.reports.take("alice", Report(host="mx1", certificates=(installed,)), sender=ALICE.id)
+        installed = InstalledCertificate(issuer="test", domain="example.com", fingerprint="a" * 64, keep_key=True)
+        api.services.reports.accept_report(
+            "alice", AgentHostReport(host="mx1", certificates=(installed,)), sender=ALICE.id
+        )
         assert (await certificates.renew(first.certificate.id, "test")).private_key == first.private_key
         api.world.state.tokens.remove(ALICE.id)
         assert (await certificates.renew(first.certificate.id, "test")).private_key != first.private_key
@@ -70,8 +72,8 @@ async def test_agent_can_ask_to_keep_the_key_while_its_token_exists():
 
 async def test_setting_waits_until_all_nodes_are_upgraded():
     class MixedCluster(SingleNode):
-        def format(self):
-            return formats.SIGHTINGS
+        def get_data_format(self):
+            return formats.DISCOVERY
 
     async with open_world(cluster=MixedCluster()) as world:
         with pytest.raises(InvalidRequest, match="upgrade all nodes first"):

@@ -12,15 +12,15 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.dns.challenge import record_of
+from acme_manager.dns.challenge import parse_txt_challenge_record
 from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.propagation import Propagation
-from acme_manager.dns.registry import Registry
-from acme_manager.dns.solver import DnsSolvers
-from acme_manager.dns.sources.builtin import BuiltIn
+from acme_manager.dns.propagation import DnsPropagationChecker
+from acme_manager.dns.registry import DnsProviderRegistry
+from acme_manager.dns.solver import DnsSolverFactory
+from acme_manager.dns.sources.builtin import BuiltInProviderSource
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.issuance import PlacedOrder
-from acme_manager.services.orders.open_orders import LeftRecords
+from acme_manager.services.orders.open_orders import OrphanedTxtRecords
 from acme_manager.services.orders.records import OrderRecord
 from tests.fakes.storage import MemoryStorage
 from tests.fakes.zones import ServedLookup
@@ -40,11 +40,13 @@ class Site:
     storage: MemoryStorage = attrs.field(factory=lambda: MemoryStorage(FixedClock()))
     registry: CollectorRegistry = attrs.field(factory=CollectorRegistry)
 
-    def leader(self) -> LeftRecords:
+    def leader(self) -> OrphanedTxtRecords:
         self.registry = CollectorRegistry()
-        registry = Registry([BuiltIn({"memory": lambda _name, _environ, _lookup: self.provider})])
-        solvers = DnsSolvers(OFFLINE, {}, DnsMetrics(self.registry), registry)
-        return LeftRecords(solvers=solvers, storage=self.storage, clock=self.clock, prefix="certificates")
+        registry = DnsProviderRegistry(
+            [BuiltInProviderSource({"memory": lambda _name, _environ, _lookup: self.provider})]
+        )
+        solvers = DnsSolverFactory(OFFLINE, {}, DnsMetrics(self.registry), registry)
+        return OrphanedTxtRecords(solvers=solvers, storage=self.storage, clock=self.clock, prefix="certificates")
 
 
 @pytest.fixture
@@ -52,10 +54,10 @@ def site() -> Site:
     return Site()
 
 
-async def leave(leader: LeftRecords, provider: MemoryProvider, *values: str) -> None:
+async def leave(leader: OrphanedTxtRecords, provider: MemoryProvider, *values: str) -> None:
     """An order whose records the provider does not remove."""
     provider.failing |= {("remove", value) for value in values}
-    async with leader.solvers.solver("memory").presented(traces(*values)):
+    async with leader.solvers.create_solver("memory").present(traces(*values)):
         pass
 
 
@@ -102,7 +104,7 @@ async def test_what_dns_no_longer_shows_is_gone_even_if_the_provider_refuses_to_
     leader.solvers.lookup = ServedLookup(
         {"a.test": "_acme-challenge 5 IN TXT other", "b.test": "_acme-challenge TXT b"}
     )
-    leader.solvers.propagation = Propagation(leader.solvers.lookup)
+    leader.solvers.propagation = DnsPropagationChecker(leader.solvers.lookup)
     await leader.save()
     site.clock.at += timedelta(minutes=59)
     assert await leader.run_once() == {"removed": 0, "left": 2}  # DNS may not show them yet
@@ -136,7 +138,7 @@ async def test_a_record_that_another_order_needs_stays_and_goes_with_it(site: Si
     leader = site.leader()
     await leave(leader, site.provider, "a")
     site.provider.failing.clear()
-    async with leader.solvers.solver("memory").presented(traces("a")):
+    async with leader.solvers.create_solver("memory").present(traces("a")):
         await leader.run_once()
         assert site.provider.records == {("_acme-challenge.a.test", "a")}
     assert site.provider.records == set()
@@ -146,18 +148,18 @@ async def test_what_an_earlier_process_left_and_nobody_could_remove_is_not_forgo
     leader = site.leader()
     site.provider.failing.add(("remove", "a"))
     with pytest.raises(DnsFailed):
-        await leader.solvers.solver("memory").remove(traces("a"))
+        await leader.solvers.create_solver("memory").remove_records(traces("a"))
     assert await leader.run_once() == {"removed": 0, "left": 1}
 
 
 async def test_they_are_in_storage_before_the_record_of_their_order_goes() -> None:
     async with open_world() as world:
         orders, order = world.issuing.open_orders, PlacedOrder("https://ca/1")
-        left = orders.left_records.solvers.records.left
-        left.update(dict.fromkeys(map(record_of, traces("a", "b"))))
+        left = orders.orphaned_txt_records.solvers.record_state.leftover_records
+        left.update(dict.fromkeys(map(parse_txt_challenge_record, traces("a", "b"))))
         stored = await world.certificates.request(ALICE, wish())
         assert len(await world.storage.list(LEFT)) == 2
-        left.update(dict.fromkeys(map(record_of, traces("c"))))
+        left.update(dict.fromkeys(map(parse_txt_challenge_record, traces("c"))))
         await orders.write(OrderRecord(certificate=stored.certificate, csr=b"csr", expected=1, order=order))
         await orders.withdraw(stored.certificate.id)
         assert len(await world.storage.list(LEFT)) == 3

@@ -4,29 +4,31 @@ import pytest
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from acme_manager.agent.files.formats import signing_request
+from acme_manager.agent.files.formats import build_base64_csr
 from acme_manager.domain import formats
-from acme_manager.domain.certificate import Certificate, StoredCertificate, quoted
-from acme_manager.domain.keys import KeyType, key_to_pem, make_key
-from acme_manager.domain.request import Reason
+from acme_manager.domain.certificate import Certificate, StoredCertificate, encode_quoted_text
+from acme_manager.domain.keys import KeyType, generate_private_key, key_to_pem
+from acme_manager.domain.request import RevocationReason
 from acme_manager.ports.issuance import PlacedOrder
-from acme_manager.services.certificate_store.versions import CertificateVersion, ReadVersion
-from acme_manager.services.orders.records import OrderRecord, OrderRecords
+from acme_manager.services.certificate_store.versions import CertificateVersion, LoadedVersion
+from acme_manager.services.orders.records import OrderRecord, OrderRecordStore
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import ALICE, NOW, FixedClock, open_world, wish
 
 KEY = "certificates/.acme-manager/orders/alice/test/example.com"
 
 
-@pytest.mark.parametrize("revoke", [None, Reason.unspecified, Reason.keyCompromise])
+@pytest.mark.parametrize("revoke", [None, RevocationReason.unspecified, RevocationReason.keyCompromise])
 async def test_a_record_keeps_what_the_old_certificate_is_revoked_for_and_which_operations_were_open(
-    revoke: Reason | None,
+    revoke: RevocationReason | None,
 ) -> None:
     storage = MemoryStorage(FixedClock())
-    order_records = OrderRecords(storage, "certificates", lambda: formats.NEWEST)
+    order_records = OrderRecordStore(storage, "certificates", lambda: formats.NEWEST)
     wanted = Certificate(owner="alice", issuer="test", domain="example.com")
     order = PlacedOrder("https://ca/1")
-    record = OrderRecord(certificate=wanted, csr=b"csr", expected=3, revoke=revoke, heeded=("7", "9"), order=order)
+    record = OrderRecord(
+        certificate=wanted, csr=b"csr", expected=3, revoke=revoke, applied_operation_ids=("7", "9"), order=order
+    )
     await order_records.write(record)
     assert await order_records.read_all() == [record]
     assert (await storage.get(KEY)).version == 1
@@ -36,8 +38,8 @@ async def test_a_record_of_a_version_that_knew_one_reason_is_read_with_that() ->
     storage = MemoryStorage(FixedClock())
     value = {"owner": "alice", "issuer": "test", "domain": "example.com", "order_url": "u", "order_csr": ""}
     await storage.put(KEY, {**value, "order_expected": 1, "order_revoke": True}, expected=0)
-    (found,) = await OrderRecords(storage, "certificates", lambda: formats.NEWEST).read_all()
-    assert (found.revoke, found.heeded) == (Reason.superseded, ())
+    (found,) = await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).read_all()
+    assert (found.revoke, found.applied_operation_ids) == (RevocationReason.superseded, ())
 
 
 async def test_the_record_of_a_dead_leader_that_the_network_delivers_late_is_replaced() -> None:
@@ -50,7 +52,7 @@ async def test_the_record_of_a_dead_leader_that_the_network_delivers_late_is_rep
         world.cluster.put("challenge/late", b"answer")
         order = PlacedOrder("https://ca/1", ({"token": "late", "answer": "answer"},))
         wanted = Certificate(owner="alice", issuer="test", domain="example.com")
-        dead = OrderRecords(storage, "certificates", lambda: formats.NEWEST)
+        dead = OrderRecordStore(storage, "certificates", lambda: formats.NEWEST)
         await dead.write(OrderRecord(certificate=wanted, csr=b"csr", expected=0, order=order))
         await world.certificates.request(ALICE, wish())
         assert noted == ["https://ca.test/order/1"]
@@ -71,11 +73,13 @@ async def test_what_an_order_has_yet_to_revoke_is_revoked_before_its_certificate
         old = await world.certificates.request(ALICE, wish())
         await world.certificates.renew(old.certificate.id, "a test")
         orders, order = world.issuing.open_orders, PlacedOrder("https://ca/1")
-        record = OrderRecord(certificate=old.certificate, csr=b"csr", expected=1, revoke=Reason.superseded, order=order)
+        record = OrderRecord(
+            certificate=old.certificate, csr=b"csr", expected=1, revoke=RevocationReason.superseded, order=order
+        )
         await orders.write(record)
         orders.to_revoke.add(record.certificate.id.key)
         await orders.withdraw(record.certificate.id)
-        assert world.ca.revoked == [(old.cert, Reason.superseded)]
+        assert world.ca.revoked == [(old.cert, RevocationReason.superseded)]
         assert (orders.records, orders.to_revoke) == ({}, set())
 
 
@@ -88,7 +92,7 @@ async def test_a_leader_knows_nothing_of_the_orders_of_its_earlier_terms() -> No
         assert orders.to_revoke == set()  # but of the certificate that has replaced it
         orders.to_revoke.add(wanted.id.key)
         await world.storage.purge(KEY)
-        assert (await orders.read(), orders.records, orders.to_revoke) == ([], {}, set())
+        assert (await orders.load(), orders.records, orders.to_revoke) == ([], {}, set())
 
 
 def test_a_record_shows_no_key() -> None:
@@ -99,18 +103,18 @@ def test_a_record_shows_no_key() -> None:
     assert "hidden" not in repr(record)
 
 
-@pytest.mark.parametrize(("revoke", "versions"), [(None, []), (Reason.superseded, [1, 2])])
+@pytest.mark.parametrize(("revoke", "versions"), [(None, []), (RevocationReason.superseded, [1, 2])])
 async def test_any_node_can_tell_which_versions_an_order_is_about_to_revoke(
-    revoke: Reason | None, versions: list[int]
+    revoke: RevocationReason | None, versions: list[int]
 ) -> None:
     wanted, order = Certificate(owner="alice", issuer="test", domain="example.com"), PlacedOrder("https://ca/1")
     facts = [CertificateVersion(version=number, created=NOW) for number in (1, 2, 3)]
-    replaced = [ReadVersion(facts=one, stored=StoredCertificate(certificate=wanted)) for one in facts]
+    replaced = [LoadedVersion(info=one, stored=StoredCertificate(certificate=wanted)) for one in facts]
     async with open_world() as world:
         orders = world.issuing.open_orders
-        assert list(await orders.revoked_next(wanted.id, replaced)) == []
+        assert list(await orders.find_versions_about_to_be_revoked(wanted.id, replaced)) == []
         await orders.write(OrderRecord(certificate=wanted, csr=b"csr", expected=2, revoke=revoke, order=order))
-        assert list(await orders.revoked_next(wanted.id, replaced)) == versions
+        assert list(await orders.find_versions_about_to_be_revoked(wanted.id, replaced)) == versions
 
 
 async def test_a_record_that_somebody_has_deleted_is_no_fault() -> None:
@@ -118,29 +122,29 @@ async def test_a_record_that_somebody_has_deleted_is_no_fault() -> None:
     await storage.put(KEY, {"order_url": "u"}, expected=0)
     await storage.delete(KEY)
     with capture_logs() as logs:
-        assert await OrderRecords(storage, "certificates", lambda: formats.NEWEST).read_all() == []
+        assert await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).read_all() == []
     assert not logs
 
 
 async def test_a_record_without_an_owner_keeps_no_leader_from_the_others() -> None:
     storage, value = MemoryStorage(FixedClock()), {"issuer": "test", "domain": "example.com", "order_url": "u"}
-    value |= {"order_csr": "", "order_expected": 1, "labels": key_to_pem(make_key(KeyType.EC256))}
+    value |= {"order_csr": "", "order_expected": 1, "labels": key_to_pem(generate_private_key(KeyType.EC256))}
     await storage.put(KEY, value, expected=0)
     await storage.put(f"{KEY}.org", {**value, "owner": "alice"}, expected=0)
-    (found,) = await OrderRecords(storage, "certificates", lambda: formats.NEWEST).read_all()
+    (found,) = await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).read_all()
     assert found.certificate.owner == "alice"
 
 
 async def test_a_private_key_that_was_pasted_into_a_request_goes_from_all_versions_of_the_record() -> None:
     storage = MemoryStorage(FixedClock())
-    pasted = f"team=web {key_to_pem(make_key(KeyType.EC256))}"
+    pasted = f"team=web {key_to_pem(generate_private_key(KeyType.EC256))}"
     value = {"owner": "alice", "issuer": "test", "domain": "example.com", "labels": pasted}
     value |= {"order_url": "u", "order_csr": "", "order_expected": 1}
     for number in range(2):
         await storage.put(KEY, value, expected=number)
-    (found,) = await OrderRecords(storage, "certificates", lambda: formats.NEWEST).read_all()
+    (found,) = await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).read_all()
     assert found.certificate.labels.strip() == "team=web"
-    assert [one.destroyed for one in await storage.versions(KEY)] == [True, True, False]
+    assert [one.destroyed for one in await storage.list_versions(KEY)] == [True, True, False]
 
 
 async def test_an_order_whose_predecessor_is_no_longer_in_storage_is_settled_all_the_same() -> None:
@@ -148,9 +152,9 @@ async def test_an_order_whose_predecessor_is_no_longer_in_storage_is_settled_all
         orders = world.issuing.open_orders
         wanted, order = Certificate(owner="alice", issuer="test", domain="example.com"), PlacedOrder("https://ca/1")
         await orders.write(
-            OrderRecord(certificate=wanted, csr=b"csr", expected=1, revoke=Reason.superseded, order=order)
+            OrderRecord(certificate=wanted, csr=b"csr", expected=1, revoke=RevocationReason.superseded, order=order)
         )
-        await orders.settle(orders.records[wanted.id.key])
+        await orders.finish_stored_order(orders.records[wanted.id.key])
         assert orders.records == {}
 
 
@@ -158,18 +162,20 @@ async def test_of_a_certificate_that_another_ca_issues_only_what_differs_is_kept
     storage, order = MemoryStorage(FixedClock()), PlacedOrder("https://ca/1")
     before = Certificate(owner="alice", issuer="test", domain="example.com", profile="own", labels="team=web")
     ordered = replace(before, issuer="other", profile="")
-    csr = signing_request(key_to_pem(make_key(KeyType.EC256)), "example.com", "")
-    wanted = replace(before, quoted_csr=quoted(csr))
-    record = OrderRecord(certificate=wanted, csr=b"", expected=0, stand_in=ordered, order=order).with_csr_of(wanted)
-    await OrderRecords(storage, "certificates", lambda: formats.NEWEST).write(record)
+    csr = build_base64_csr(key_to_pem(generate_private_key(KeyType.EC256)), "example.com", "")
+    wanted = replace(before, quoted_csr=encode_quoted_text(csr))
+    record = OrderRecord(
+        certificate=wanted, csr=b"", expected=0, fallback_request=ordered, order=order
+    ).with_latest_csr(wanted)
+    await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).write(record)
     assert (await storage.get(KEY)).value["order_instead"] == {"issuer": "other", "profile": None}
 
 
 async def test_a_csr_that_a_caller_has_sent_is_in_the_record_once() -> None:
     storage, order = MemoryStorage(FixedClock()), PlacedOrder("https://ca/1")
-    wanted = Certificate(owner="alice", issuer="test", domain="example.com", quoted_csr=quoted("sent"))
+    wanted = Certificate(owner="alice", issuer="test", domain="example.com", quoted_csr=encode_quoted_text("sent"))
     record = OrderRecord(certificate=wanted, csr=b"csr", expected=0, order=order)
-    await OrderRecords(storage, "certificates", lambda: formats.NEWEST).write(record)
+    await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).write(record)
     stored = (await storage.get(KEY)).value
     assert stored is not None
     assert (stored["csr"], stored["order_csr"]) == ("sent", "")

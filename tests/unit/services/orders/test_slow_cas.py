@@ -15,13 +15,19 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.agent.files.formats import signing_request
+from acme_manager.agent.files.formats import build_base64_csr
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.keys import KeyType, key_to_pem, make_key
+from acme_manager.domain.keys import KeyType, generate_private_key, key_to_pem
 from acme_manager.domain.order import AcmeStatus, CaOrder
-from acme_manager.errors import IssuerUnavailable, OperationInProgress, OrderUnderWay, Problem, StorageUnavailable
-from acme_manager.ports.challenges import Challenge, Trace
-from acme_manager.ports.issuance import IssuerFacts, OrderRequest
+from acme_manager.errors import (
+    AcmeProblemDocument,
+    IssuerUnavailable,
+    OperationInProgress,
+    OrderInProgress,
+    StorageUnavailable,
+)
+from acme_manager.ports.challenges import Challenge, ChallengeRecord
+from acme_manager.ports.issuance import IssuerMetadata, OrderRequest
 from acme_manager.services.activity.attempts import RUNNING
 from tests.fakes.ca import MemoryCa
 from tests.fakes.clock import elapsed
@@ -49,7 +55,7 @@ def responses(world: World) -> list[str]:
 
 async def told(world: World, within: float = 31) -> float:
     """Ask for a certificate, and return the Retry-After of the answer."""
-    with trio.fail_after(within), pytest.raises(OrderUnderWay, match="repeat the same request") as caught:
+    with trio.fail_after(within), pytest.raises(OrderInProgress, match="repeat the same request") as caught:
         await world.certificates.request(ALICE, wish())
     return caught.value.retry_after
 
@@ -67,7 +73,7 @@ async def test_callers_are_told_in_time_and_the_same_request_joins_the_order(
         put = world.storage.put
         monkeypatch.setattr(world.storage, "put", slow)
         assert 1 <= await told(world) <= 10
-        assert world.services.attempts.of(EXAMPLE)[0]["outcome"] == RUNNING
+        assert world.services.attempts.latest_attempts(EXAMPLE)[0]["outcome"] == RUNNING
         assert 1 <= await told(world) <= 10
         ca.habits = Habits()
         with capture_logs() as logs:
@@ -83,14 +89,14 @@ async def test_callers_are_told_in_time_and_the_same_request_joins_the_order(
 
 
 async def test_an_agent_that_signs_its_csr_again_joins_its_order_too(autojump_clock: MockClock) -> None:
-    ca, key = FakeCa(habits=Habits(processing=3 * HOUR)), make_key(KeyType.EC256)
+    ca, key = FakeCa(habits=Habits(processing=3 * HOUR)), generate_private_key(KeyType.EC256)
     storage = MemoryStorage(FixedClock())
     async with opened(ca) as issuer:
         for _ in range(2):
             async with open_world(storage, ca=issuer) as world:  # type: ignore[arg-type]
                 for _ in range(2):
-                    csr = signing_request(key_to_pem(key), "example.com", "")
-                    with pytest.raises(OrderUnderWay):
+                    csr = build_base64_csr(key_to_pem(key), "example.com", "")
+                    with pytest.raises(OrderInProgress):
                         await world.certificates.request(ALICE, wish(csr=csr))
     assert counted(ca) == (1, 1)
 
@@ -150,8 +156,8 @@ class SlowSolver(MemorySolver):
     takes = 480.0  # until every name server has the record
 
     @asynccontextmanager
-    async def presented(self, traces: Sequence[Trace]) -> AsyncIterator[Sequence[Trace]]:
-        async with super().presented(traces):
+    async def present(self, records: Sequence[ChallengeRecord]) -> AsyncIterator[Sequence[ChallengeRecord]]:
+        async with super().present(records):
             await trio.sleep(self.takes)
             yield ()
 
@@ -163,23 +169,23 @@ async def test_an_order_at_a_ca_that_falls_silent_is_kept_for_the_next_request(
         await trio.sleep_forever()
 
     async with opened(FakeCa()) as issuer, open_world(ca=issuer) as world:  # type: ignore[arg-type]
-        monkeypatch.setattr(type(issuer), "answer", silent)
+        monkeypatch.setattr(type(issuer), "answer_challenges", silent)
         monkeypatch.setattr(world.base.issuers, "_dns_solver", lambda _name, _owner: SlowSolver())
-        with pytest.raises(OrderUnderWay):
+        with pytest.raises(OrderInProgress):
             await world.certificates.request(ALICE, wish(dns_challenge="slow"))
         with pytest.raises(IssuerUnavailable, match="the order timed out: the CA is still validating"):
-            await world.certificates.outcome(EXAMPLE)
-        assert world.issuing.open_orders.of(EXAMPLE) is not None
+            await world.certificates.wait_for_order(EXAMPLE)
+        assert world.issuing.open_orders.get_record(EXAMPLE) is not None
 
 
 class OneByOne(MemorySolver):
     """A provider that keeps one record per name, which all challenges share."""
 
     @asynccontextmanager
-    async def presented(self, traces: Sequence[Trace]) -> AsyncIterator[Sequence[Trace]]:
-        async with super().presented(traces[:1]):
+    async def present(self, records: Sequence[ChallengeRecord]) -> AsyncIterator[Sequence[ChallengeRecord]]:
+        async with super().present(records[:1]):
             assert len(self.visible) == 1
-            yield traces[1:]
+            yield records[1:]
 
 
 class Careless(MemoryCa):
@@ -195,27 +201,29 @@ class Careless(MemoryCa):
         told = self.told.get(name, [])
         return "a word" if len(told) < 2 else "time" if trio.current_time() < told[1] + self.takes else ""
 
-    async def place(self, request: OrderRequest, until: float) -> CaOrder:
+    async def place_order(self, request: OrderRequest, deadline: float) -> CaOrder:
         names = tuple(one.value for one in request.identifiers)
-        return replace(await super().place(request, until), authorizations=names)
+        return replace(await super().place_order(request, deadline), authorizations=names)
 
-    async def challenges(self, order: CaOrder, request: OrderRequest, type: str, until: float) -> Sequence[Challenge]:
-        found = await super().challenges(order, request, type, until)
+    async def get_pending_challenges(
+        self, order: CaOrder, request: OrderRequest, challenge_type: str, deadline: float
+    ) -> Sequence[Challenge]:
+        found = await super().get_pending_challenges(order, request, challenge_type, deadline)
         return [
-            attrs.evolve(one, authorization=name, problem=Problem("dns") if lack == "a word" else None)
+            attrs.evolve(one, authorization=name, problem=AcmeProblemDocument("dns") if lack == "a word" else None)
             for one in found
             if (name := one.identifier.value) in order.authorizations and (lack := self.lacks(name))
         ]
 
-    async def answer(self, order: CaOrder, challenges: Sequence[Challenge], until: float) -> CaOrder:
+    async def answer_challenges(self, order: CaOrder, challenges: Sequence[Challenge], deadline: float) -> CaOrder:
         for one in challenges:
             assert one.authorization in {trace["name"] for trace in self.solver.visible}
             self.told.setdefault(one.authorization, []).append(trio.current_time())
         return replace(order, answered=True)
 
-    async def look(self, order: CaOrder, until: float) -> CaOrder:
+    async def poll_order(self, order: CaOrder, deadline: float) -> CaOrder:
         lacking = any(map(self.lacks, order.authorizations))
-        return replace(order, looks=order.looks + 1, status=order.status if lacking else AcmeStatus.READY)
+        return replace(order, poll_count=order.poll_count + 1, status=order.status if lacking else AcmeStatus.READY)
 
 
 @pytest.mark.parametrize("takes", [30, 600])
@@ -225,10 +233,10 @@ async def test_challenges_that_can_not_be_there_at_once_are_there_one_after_the_
     ca = Careless(takes)
     async with open_world(ca=ca) as world:
         monkeypatch.setattr(world.base.issuers, "_dns_solver", lambda _name, _owner: ca.solver)
-        with trio.fail_after(240), suppress(OrderUnderWay):
+        with trio.fail_after(240), suppress(OrderInProgress):
             await world.certificates.request(ALICE, wish(dns_challenge="slow", san="a.example"))
-        await world.certificates.outcome(EXAMPLE)
-        assert world.certificates.find(EXAMPLE).serial
+        await world.certificates.wait_for_order(EXAMPLE)
+        assert world.certificates.get_metadata(EXAMPLE).serial
     assert {name: len(told) for name, told in ca.told.items()} == {"example.com": 2, "a.example": 2}
     assert 2 * (15 + takes) <= elapsed() < 2.3 * (20 + takes)
 
@@ -240,9 +248,9 @@ async def test_an_order_goes_on_after_its_issuer_has_left_the_configuration(auto
     ):
         await world.certificates.begin_request(ALICE, wish())
         settings = world.base.context.settings
-        settings.go_by(attrs.evolve(settings.config, issuers={}))
-        await world.certificates.outcome(EXAMPLE)
-        assert world.certificates.find(EXAMPLE).serial
+        settings.apply_config(attrs.evolve(settings.config, issuers={}))
+        await world.certificates.wait_for_order(EXAMPLE)
+        assert world.certificates.get_metadata(EXAMPLE).serial
 
 
 async def test_a_dns_provider_gets_its_time_too(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -250,11 +258,11 @@ async def test_a_dns_provider_gets_its_time_too(autojump_clock: MockClock, monke
     async with opened(ca, max_orders=1) as issuer, open_world(ca=issuer) as world:  # type: ignore[arg-type]
         monkeypatch.setattr(world.base.issuers, "_dns_solver", lambda _name, _owner: solver)
         slow = wish(dns_challenge="slow")
-        with trio.fail_after(240), pytest.raises(OrderUnderWay, match="not visible yet"):
+        with trio.fail_after(240), pytest.raises(OrderInProgress, match="not visible yet"):
             await world.certificates.request(ALICE, slow)
         await trio.sleep(300)
         assert (len(solver.visible), ca.answered) == (1, 1)
-        with trio.fail_after(240), pytest.raises(OrderUnderWay, match="still validating"):
+        with trio.fail_after(240), pytest.raises(OrderInProgress, match="still validating"):
             await world.certificates.request(ALICE, slow)
         await trio.sleep(2 * HOUR)
         assert (await world.certificates.get(EXAMPLE)).certificate.id == EXAMPLE
@@ -268,7 +276,7 @@ async def test_callers_are_told_in_time_even_if_dns_leaves_only_seconds_for_the_
     solver.takes = 236
     async with opened(ca) as issuer, open_world(ca=issuer) as world:  # type: ignore[arg-type]
         monkeypatch.setattr(world.base.issuers, "_dns_solver", lambda _name, _owner: solver)
-        with trio.fail_after(240), pytest.raises(OrderUnderWay, match="still validating"):
+        with trio.fail_after(240), pytest.raises(OrderInProgress, match="still validating"):
             await world.certificates.request(ALICE, wish(dns_challenge="slow"))
 
 
@@ -287,7 +295,7 @@ async def test_a_ca_that_is_away_for_a_while_costs_no_order_that_it_validates(au
 
 async def test_a_fallback_takes_over_from_a_ca_that_validates_too_slowly(autojump_clock: MockClock) -> None:
     slow, second = FakeCa(habits=Habits(validating=HOUR)), MemoryCa()
-    second.said = IssuerFacts(caa_identities=("b.test",), account="https://b.test/account/1")
+    second.said = IssuerMetadata(caa_identities=("b.test",), account="https://b.test/account/1")
     async with opened(slow) as issuer, open_world(ca=issuer, fallback={"b": second}, lookup=MemoryLookup({})) as world:  # type: ignore[arg-type]
         stored = await world.certificates.request(ALICE, wish())
     assert stored.certificate.issued_by == "b"
@@ -339,10 +347,10 @@ async def test_an_order_that_its_ca_never_finishes_leaves_time_for_another(
         if left is not None:
             await world.certificates.request(ALICE, wish())
         ca.habits = Habits(processing=1000 * DAY)
-        with pytest.raises(OrderUnderWay):
+        with pytest.raises(OrderInProgress):
             await (world.certificates.request(ALICE, wish()) if left is None else world.certificates.renew(EXAMPLE, ""))
         with pytest.raises(IssuerUnavailable, match="the order timed out"):
-            await world.certificates.outcome(EXAMPLE)
+            await world.certificates.wait_for_order(EXAMPLE)
         assert elapsed() == pytest.approx(longest * DAY, abs=HOUR)
         ca.habits, before = Habits(), counted(ca)
         await (world.certificates.request(ALICE, wish()) if left is None else world.certificates.renew(EXAMPLE, ""))
@@ -356,7 +364,7 @@ async def test_a_ca_that_has_lost_the_csr_gets_it_again_with_the_next_attempt(au
     async with opened(ca) as issuer, open_world(ca=issuer) as world:  # type: ignore[arg-type]
         await told(world)
         with pytest.raises(IssuerUnavailable, match="is still 'ready'; the next attempt sends the CSR again"):
-            await world.certificates.outcome(EXAMPLE)
+            await world.certificates.wait_for_order(EXAMPLE)
         assert HOUR < elapsed() < 1.2 * HOUR
         ca.always = lambda _: None
         await world.certificates.request(ALICE, wish())
@@ -376,7 +384,7 @@ async def test_people_get_another_order_for_one_that_its_ca_has_had_for_an_hour(
         await trio.sleep(HOUR)
         await world.certificates.begin_renewal(ALICE, EXAMPLE)
         await trio.sleep(60)
-        assert world.certificates.find(EXAMPLE).serial != first.certificate.serial
+        assert world.certificates.get_metadata(EXAMPLE).serial != first.certificate.serial
         assert await world.storage.list(ORDERS) == []
     assert counted(ca) == (4, 4)
 
@@ -389,14 +397,14 @@ async def test_labels_can_be_changed_while_an_order_is_under_way(
     async with opened(ca) as issuer, open_world(ca=issuer) as world:  # type: ignore[arg-type]
         first = await world.certificates.request(ALICE, wish(labels="env=test", renewal_days="20"))
         ca.habits = Habits(processing=HOUR)
-        with pytest.raises(OrderUnderWay):
+        with pytest.raises(OrderInProgress):
             await world.certificates.renew(EXAMPLE, "test")
         await world.certificates.update(ALICE, wish(labels="env=prod", renewal_days="20"))
-        assert world.certificates.find(EXAMPLE).labels == "env=prod"
+        assert world.certificates.get_metadata(EXAMPLE).labels == "env=prod"
         if deleted:  # by somebody in Vault
             await world.storage.delete(f"certificates/{EXAMPLE.key}")
         await trio.sleep(2 * HOUR)
-        present = world.certificates.find(EXAMPLE)
+        present = world.certificates.get_metadata(EXAMPLE)
         assert present.serial != first.certificate.serial
         assert (present.labels, present.renewal_days, present.renewal_count) == (labels, "20", 1)
     assert counted(ca) == (2, 2)
@@ -406,10 +414,10 @@ async def test_other_labels_for_a_certificate_under_way_place_no_second_order(au
     ca = FakeCa(habits=Habits(processing=HOUR))
     async with opened(ca) as issuer, open_world(ca=issuer) as world:  # type: ignore[arg-type]
         await told(world)
-        with pytest.raises(OrderUnderWay):
+        with pytest.raises(OrderInProgress):
             await world.certificates.request(ALICE, wish(labels="env=prod"))
         await trio.sleep(2 * HOUR)
-        assert world.certificates.find(EXAMPLE).labels == "env=prod"
+        assert world.certificates.get_metadata(EXAMPLE).labels == "env=prod"
     assert counted(ca) == (1, 1)
 
 
@@ -419,8 +427,8 @@ async def test_a_request_that_only_waits_for_its_ca_can_be_dismissed(autojump_cl
         await told(world)
         with pytest.raises(OperationInProgress):
             await world.certificates.request(ALICE, wish(san="www.example.com"))
-        await world.removal.dismiss(EXAMPLE)
+        await world.removal.dismiss_failed_request(EXAMPLE)
         assert await world.storage.list(ORDERS) == []
-        assert not world.jobs.running()
+        assert not world.jobs.running_keys()
         await trio.sleep(4 * HOUR)
         assert len(world.state.certificates) == 0

@@ -13,21 +13,21 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from structlog.testing import capture_logs
 
-from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.providers import PatientProvider
-from acme_manager.dns.solver import DnsSolvers
-from acme_manager.dns.sources.builtin import Factory
-from acme_manager.domain.budget import WantedOrder
+from acme_manager.dns.lookup import DnsLookup
+from acme_manager.dns.providers import DnsProviderWithTiming
+from acme_manager.dns.solver import DnsSolverFactory
+from acme_manager.dns.sources.builtin import ProviderFactory
+from acme_manager.domain.budget import PlannedOrder
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.keys import DEFAULT_KEY_TYPE, PrivateKey, make_csr, make_key
+from acme_manager.domain.keys import DEFAULT_KEY_TYPE, PrivateKey, create_csr, generate_private_key
 from acme_manager.domain.names import Identifier, parse_identifier
-from acme_manager.domain.renewal_plan import RenewalState, Suggestion
-from acme_manager.domain.request import Finding
+from acme_manager.domain.renewal_plan import AriRenewalWindow, RenewalState
+from acme_manager.domain.request import PreflightResult
 from acme_manager.domain.token import Scope
-from acme_manager.errors import Complaint, ConfigInvalid, DnsFailed, IssuerUnavailable
-from acme_manager.ports.issuance import IssuerFacts, Step
-from acme_manager.services.issuers.issuers import Issuers
-from acme_manager.services.preflight.check import ChallengesAhead, Preflight
+from acme_manager.errors import ConfigInvalid, DnsFailed, IssuerUnavailable, ValidationError
+from acme_manager.ports.issuance import IssuanceStep, IssuerMetadata
+from acme_manager.services.issuers.issuers import IssuerRegistry
+from acme_manager.services.preflight.check import PreflightChecker, SkippedChallengeMonitor
 from tests.fakes.ca import MemoryCa
 from tests.fakes.csr import for_clients
 from tests.fakes.dns import MemoryLookup, memory_dns
@@ -35,7 +35,7 @@ from tests.unit.api.served import Follower
 from tests.unit.dns.fakes import MemoryProvider
 from tests.unit.services.world import ALICE, NOW, World, open_world, preflight, wish, with_limits
 
-LETS_ENCRYPT = IssuerFacts(
+LETS_ENCRYPT = IssuerMetadata(
     caa_identities=("letsencrypt.org",),
     profiles={"classic": "", "tlsserver": "", "shortlived": "", "new": ""},
     renewal_info=True,
@@ -55,7 +55,7 @@ RECORDS = {
 class ZonedProvider(MemoryProvider):
     """One that knows that it serves auth.test and nothing else."""
 
-    async def own_zone(self, name: str) -> str:
+    async def find_hosted_zone(self, name: str) -> str:
         await trio.lowlevel.checkpoint()
         if name.endswith("auth.test"):
             return "auth.test"
@@ -63,11 +63,11 @@ class ZonedProvider(MemoryProvider):
         raise DnsFailed(told, cause="zone")
 
 
-def _broken(_name: str, _environ: Mapping[str, str], _lookup: Lookup) -> PatientProvider:
-    raise ConfigInvalid("DNS provider broken", [Complaint("BROKEN_KEY", "is missing")])
+def _broken(_name: str, _environ: Mapping[str, str], _lookup: DnsLookup) -> DnsProviderWithTiming:
+    raise ConfigInvalid("DNS provider broken", [ValidationError("BROKEN_KEY", "is missing")])
 
 
-FACTORIES: Mapping[str, Factory] = {
+FACTORIES: Mapping[str, ProviderFactory] = {
     "zoned": lambda _name, _environ, _lookup: ZonedProvider(),
     "plain": lambda _name, _environ, _lookup: MemoryProvider(),
     "broken": _broken,
@@ -79,16 +79,16 @@ class Look:
     world: World
     ca: MemoryCa
     lookup: MemoryLookup
-    dns: DnsSolvers
-    ready: Preflight
+    dns: DnsSolverFactory
+    ready: PreflightChecker
 
-    async def found(self, *, caller: Any = ALICE, **changes: Any) -> list[Finding]:
-        return await self.ready.check(caller, wish(**changes))
+    async def found(self, *, caller: Any = ALICE, **changes: Any) -> list[PreflightResult]:
+        return await self.ready.check_request(caller, wish(**changes))
 
-    async def about(self, check: str, *, caller: Any = ALICE, **changes: Any) -> list[Finding]:
+    async def about(self, check: str, *, caller: Any = ALICE, **changes: Any) -> list[PreflightResult]:
         return [one for one in await self.found(caller=caller, **changes) if one.check == check]
 
-    async def only(self, check: str, **changes: Any) -> Finding:
+    async def only(self, check: str, **changes: Any) -> PreflightResult:
         (found,) = await self.about(check, **changes)
         return found
 
@@ -101,7 +101,9 @@ async def open_look(**changes: Any) -> AsyncIterator[Look]:
     dns = memory_dns(lookup, FACTORIES)
     async with open_world(ca=ca) as world:
         issuers = world.base.issuers
-        real = Issuers(issuers._issuers, http_solver=lambda _name, _store: world.challenges, dns_solver=dns.solver)
+        real = IssuerRegistry(
+            issuers._issuers, http_solver=lambda _name, _store: world.challenges, dns_solver=dns.create_solver
+        )
         ready = preflight(world, dns, issuers=real, **changes)
         yield Look(world=world, ca=ca, lookup=lookup, dns=dns, ready=ready)
 
@@ -169,7 +171,7 @@ async def test_the_tokens_lists_are_held_against_issuer_and_names_separately(loo
 
 
 async def test_an_issuer_whose_account_is_deactivated_is_told_with_the_setting_that_does_it(look: Look) -> None:
-    look.ca.said = IssuerFacts(account="")
+    look.ca.said = IssuerMetadata(account="")
     found = await look.only("issuer")
     assert found.ok is False
     assert "unregister" in found.remedy
@@ -316,7 +318,7 @@ async def test_only_shortlived_is_for_ip_addresses(look: Look, profile: str, ok:
 
 
 async def test_of_a_ca_whose_limits_nobody_knows_nothing_is_claimed(look: Look) -> None:
-    look.ca.said = IssuerFacts(account="https://ca.test/acct/1", profiles={"mine": ""})
+    look.ca.said = IssuerMetadata(account="https://ca.test/acct/1", profiles={"mine": ""})
     assert (await look.only("profile")).ok is True
     assert (await look.only("profile", profile="mine")).ok is True
     assert (await look.only("lifetime", days=30, renewal_days="5")).ok is None
@@ -342,13 +344,13 @@ async def test_a_key_that_the_ca_refuses_is_found_before_the_order(look: Look) -
     csr = _csr(parse_identifier("example.com"), key=ec.generate_private_key(ec.SECP521R1()))
     refused = (await look.about("key", csr=csr))[-1]
     assert (refused.ok, refused.detail) == (False, "the CA does not accept keys of type ECDSA-521")
-    look.ca.said = IssuerFacts(account="https://ca.test/acct/1")
+    look.ca.said = IssuerMetadata(account="https://ca.test/acct/1")
     assert (await look.only("key", csr=csr)).ok is True
 
 
 @pytest.mark.parametrize(("ca", "ok"), [("pki.goog", False), ("letsencrypt.org", None), ("ca.example", True)])
 async def test_a_usage_that_the_ca_does_not_grant_is_found_before_the_order(look: Look, ca: str, ok: bool) -> None:
-    look.ca.said = IssuerFacts(account="https://ca.test/acct/1", caa_identities=(ca,))
+    look.ca.said = IssuerMetadata(account="https://ca.test/acct/1", caa_identities=(ca,))
     csr = base64.b64encode(for_clients().public_bytes(Encoding.PEM)).decode()
     found = (await look.about("key", csr=csr))[-1]
     assert found.ok is ok
@@ -356,7 +358,7 @@ async def test_a_usage_that_the_ca_does_not_grant_is_found_before_the_order(look
 
 
 def _csr(*names: Identifier, key: PrivateKey | None = None) -> str:
-    der = make_csr(key or make_key(DEFAULT_KEY_TYPE), names)
+    der = create_csr(key or generate_private_key(DEFAULT_KEY_TYPE), names)
     body = base64.encodebytes(der).decode()
     pem = f"-----BEGIN CERTIFICATE REQUEST-----\n{body}-----END CERTIFICATE REQUEST-----\n"
     return base64.b64encode(pem.encode()).decode()
@@ -377,12 +379,12 @@ async def test_an_operation_in_progress_is_a_no_which_only_the_leader_can_give(l
         going.set()
         await done.wait()
 
-    look.world.jobs.start("alice/test/example.com", "a test", work)
+    look.world.jobs.start_or_join("alice/test/example.com", "a test", work)
     await going.wait()
     assert (await look.only("operation")).ok is False
     done.set()
-    elsewhere = attrs.evolve(look.ready, base=attrs.evolve(look.ready.base, ring=Follower("http://192.0.2.1")))
-    (found,) = [one for one in await elsewhere.check(ALICE, wish()) if one.check == "operation"]
+    elsewhere = attrs.evolve(look.ready, deps=attrs.evolve(look.ready.deps, ring=Follower("http://192.0.2.1")))
+    (found,) = [one for one in await elsewhere.check_request(ALICE, wish()) if one.check == "operation"]
     assert found.ok is None
     assert "node-b" in found.detail
 
@@ -391,17 +393,17 @@ async def test_a_budget_that_is_used_up_is_a_no_with_the_time_to_wait(look: Look
     with_limits(look.world.base.context.settings, "letsencrypt")
     assert (await look.only("budget")).ok is True
     for _ in range(5):
-        look.world.budgets.spend("test", WantedOrder(identifiers=(parse_identifier("example.com"),)))
+        look.world.budgets.spend("test", PlannedOrder(identifiers=(parse_identifier("example.com"),)))
     found = await look.only("budget")
     assert found.ok is False
     assert "5 certificates per 7d for this exact set of names" in found.detail
     assert found.remedy.startswith(f"wait until {NOW + timedelta(hours=34):%Y-%m-%d} ")
     assert (await look.only("budget", san="www.example.com")).ok is True
     present = Certificate(owner="alice", issuer="test", domain="example.com", fingerprint="f")
-    look.world.state.publish(present)
+    look.world.state.publish_certificate(present)
     assert (await look.only("budget")).ok is False
-    window = Suggestion(start=NOW, end=NOW + timedelta(days=1))
-    look.world.state.publish_renewal(present.id.key, RenewalState(leaf="f", ari=window))
+    window = AriRenewalWindow(start=NOW, end=NOW + timedelta(days=1))
+    look.world.state.publish_renewal_state(present.id.key, RenewalState(leaf="f", ari=window))
     assert (await look.only("budget")).ok is True  # the CA wants it replaced at this time
 
 
@@ -411,11 +413,11 @@ async def test_a_check_that_hangs_or_breaks_is_an_unknown_and_hides_nothing(
     async with open_look() as look:
         look.lookup.silent.add("example.com")
 
-        async def defect(_until: float) -> IssuerFacts:
+        async def defect(_until: float) -> IssuerMetadata:
             await trio.lowlevel.checkpoint()
             raise RuntimeError("a defect")
 
-        monkeypatch.setattr(look.ca, "facts", defect)
+        monkeypatch.setattr(look.ca, "fetch_metadata", defect)
         began = trio.current_time()
         found = {one.check: one for one in await look.found()}
         assert trio.current_time() - began < 10
@@ -455,26 +457,30 @@ async def test_a_new_name_that_tokens_of_hosts_lack_is_told_with_their_number(lo
 async def test_a_challenge_that_the_ca_did_not_ask_for_is_tried_before_it_does_again() -> None:
     async with open_look() as look:
         world = look.world
-        ahead = ChallengesAhead(base=look.ready.base, attempts=world.services.attempts, dns=look.dns)
+        ahead = SkippedChallengeMonitor(deps=look.ready.deps, attempts=world.services.attempts, dns=look.dns)
         for domain, provider, steps in (
-            ("www.example.com", "zoned", (Step.ORDERED, Step.VALIDATED)),
-            ("example.com", "zoned", (Step.ORDERED, Step.VALIDATED)),  # in a zone that the provider does not serve
-            ("open.example.com", "zoned", (Step.ORDERED, Step.PRESENTED, Step.VALIDATED)),
+            ("www.example.com", "zoned", (IssuanceStep.ORDERED, IssuanceStep.VALIDATED)),
+            (
+                "example.com",
+                "zoned",
+                (IssuanceStep.ORDERED, IssuanceStep.VALIDATED),
+            ),  # in a zone that the provider does not serve
+            ("open.example.com", "zoned", (IssuanceStep.ORDERED, IssuanceStep.PRESENTED, IssuanceStep.VALIDATED)),
         ):
             one = Certificate(owner="alice", issuer="test", domain=domain, dns_challenge=provider)
             world.state.certificates.put(one.id.key, one)
-            with world.services.attempts.following(), world.services.attempts.noted(one.id, "renewal"):
+            with world.services.attempts.subscribed(), world.services.attempts.record_attempt(one.id, "renewal"):
                 for step in steps:
-                    world.progress.publish(one.id, step)
+                    world.progress.publish_step(one.id, step)
         with capture_logs() as logs:
             for _ in range(2):
-                assert await ahead.run_once() == {"checked": 2, "failing": 1}
+                assert await ahead.check_skipped_challenges() == {"checked": 2, "failing": 1}
         (warning,) = [line for line in logs if line["log_level"] == "warning"]
         assert warning["key"] == "alice/test/example.com"
         assert "name server 192.0.2.53:53 is not authoritative" in warning["reason"]
 
-        look.ca.said = IssuerFacts(account="https://ca.test/acct/1")  # domains may be validated in its portal
-        assert await ahead.run_once() == {"checked": 0, "failing": 0}
+        look.ca.said = IssuerMetadata(account="https://ca.test/acct/1")  # domains may be validated in its portal
+        assert await ahead.check_skipped_challenges() == {"checked": 0, "failing": 0}
 
 
 PRIVATE = {
@@ -507,7 +513,7 @@ async def test_addresses_that_a_public_ca_can_not_reach_are_told() -> None:
         assert not [
             one for one in await look.found(**names, dns_challenge="plain") if "private addresses" in one.detail
         ]
-        look.ca.said = IssuerFacts()  # a CA of one's own
+        look.ca.said = IssuerMetadata()  # a CA of one's own
         assert not [one for one in await look.found(**names) if "private addresses" in one.detail]
 
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from acme_manager.config.model import Common, Plugin
-from acme_manager.domain.causes import Cure, classify
+from acme_manager.config.model import CommonConfig, Plugin
+from acme_manager.domain.causes import FailureRecovery, classify_issuance_error
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.errors import LEADERS_LOG, IssuerUnavailable, OrderRefused
+from acme_manager.errors import LEADER_LOG_HINT, IssuerUnavailable, OrderRejectedByHook
 from tests.fakes.ca import MemoryCa
 from tests.fakes.plugins import plugin
 from tests.fakes.storage import MemoryStorage
@@ -40,7 +40,7 @@ def notes(tmp_path: Path) -> Notes:
 
 @asynccontextmanager
 async def world_with(*plugins: Plugin, **options: object) -> AsyncIterator[World]:
-    async with open_world(common=Common(plugins=plugins), **options) as world:  # type: ignore[arg-type]
+    async with open_world(common=CommonConfig(plugins=plugins), **options) as world:  # type: ignore[arg-type]
         yield world
 
 
@@ -62,15 +62,15 @@ async def test_hooks_are_asked_in_order_before_each_order_with_names_issuer_and_
 async def test_a_hook_that_refuses_ends_it_before_anything_is_spent_or_written(notes: Notes) -> None:
     refusing = notes.hook("no", 'echo "out planted"; echo "planted: not on a friday" >&2; exit 4')
     async with world_with(refusing, notes.hook("later")) as world:
-        with capture_logs() as logs, pytest.raises(OrderRefused) as caught:
+        with capture_logs() as logs, pytest.raises(OrderRejectedByHook) as caught:
             await world.certificates.request(ALICE, wish())
         assert str(caught.value) == (
             "the certificate was not ordered: the pre-issuance hook 'no' rejected the order with exit code 4; "
-            f"{LEADERS_LOG}"
+            f"{LEADER_LOG_HINT}"
         )
         assert notes.lines == ["no 3 example.com test http"]
         assert world.ca.requests == []
-        assert world.budgets.ledger("test") == {}
+        assert world.budgets.get_ledger("test") == {}
         assert await world.storage.list("") == []
         (line,) = [line for line in logs if line["event"] == "plugin ended"]
         assert (line["log_level"], line["stderr"]) == ("warning", "****: not on a friday")
@@ -81,13 +81,13 @@ async def test_a_hook_that_can_t_be_asked_refuses_too(notes: Notes) -> None:
     hook = notes.hook("changed")
     hook.path.write_text("#!/bin/sh\n# another\n")
     async with world_with(hook) as world:
-        with pytest.raises(OrderRefused, match=r"plugin 'changed' was not run: .* does not match its checksum"):
+        with pytest.raises(OrderRejectedByHook, match=r"plugin 'changed' was not run: .* does not match its checksum"):
             await world.certificates.request(ALICE, wish())
         assert world.ca.requests == []
 
 
 async def test_an_order_that_is_taken_up_again_is_not_asked_about_again(notes: Notes) -> None:
-    storage, common = MemoryStorage(FixedClock()), Common(plugins=(notes.hook("first"),))
+    storage, common = MemoryStorage(FixedClock()), CommonConfig(plugins=(notes.hook("first"),))
 
     async def away(step: str) -> None:
         if step == "validate":
@@ -98,7 +98,7 @@ async def test_an_order_that_is_taken_up_again_is_not_asked_about_again(notes: N
             await world.certificates.request(ALICE, wish())
         assert len(notes.lines) == 1
     async with open_world(storage, common=common) as world:
-        await world.certificates.outcome(CertificateId("alice", "test", "example.com"))
+        await world.certificates.wait_for_order(CertificateId("alice", "test", "example.com"))
         assert (len(world.ca.issued), len(notes.lines)) == (1, 1)
 
 
@@ -112,5 +112,5 @@ async def test_a_stand_in_is_asked_about_by_its_own_name(notes: Notes) -> None:
 
 
 def test_only_a_person_can_cure_a_refusal() -> None:
-    cause = classify(OrderRefused("not ordered: plugin 'no' rejected it with exit code 4"))
-    assert (cause.name, cause.cure, cause.counted) == ("hook", Cure.PERSON, True)
+    cause = classify_issuance_error(OrderRejectedByHook("not ordered: plugin 'no' rejected it with exit code 4"))
+    assert (cause.name, cause.cure, cause.counted) == ("hook", FailureRecovery.PERSON, True)

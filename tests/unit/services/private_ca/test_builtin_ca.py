@@ -7,7 +7,7 @@ from datetime import timedelta
 import attrs
 
 from acme_manager.config.model import VAULT_PKI
-from acme_manager.services.private_ca.builtin_ca import ending_lists, use_intermediate
+from acme_manager.services.private_ca.builtin_ca import check_offline_root_crl_expiry, import_from_offline_root
 from tests.unit.domain.test_private_ca import new_root, revoked_by
 from tests.unit.services.world import NOW, MovableClock, open_world
 
@@ -17,11 +17,11 @@ async def test_people_hear_of_a_list_that_ends_until_they_bring_another() -> Non
     async with open_world(clock=clock) as world:
         settings, base = world.base.context.settings, world.base
         house = attrs.evolve(settings.issuers["test"], type=VAULT_PKI)
-        settings.go_by(attrs.evolve(settings.config, issuers={"house": house}))
-        await use_intermediate(base.storage, base.prefix, revoked_by(root, key, NOW), NOW)
-        assert await ending_lists(base) == {}
+        settings.apply_config(attrs.evolve(settings.config, issuers={"house": house}))
+        await import_from_offline_root(base.storage, base.certificate_prefix, revoked_by(root, key, NOW), NOW)
+        assert await check_offline_root_crl_expiry(base) == {}
         for days in (1085, 1100):
             clock.at = NOW + timedelta(days=days)
-            assert "CN=Root expires on 23 Nov 2029" in str((await ending_lists(base))["expiry CRL"])
-        await use_intermediate(base.storage, base.prefix, revoked_by(root, key, clock.at), clock.at)
-        assert await ending_lists(base) == {}
+            assert "CN=Root expires on 23 Nov 2029" in str((await check_offline_root_crl_expiry(base))["expiry CRL"])
+        await import_from_offline_root(base.storage, base.certificate_prefix, revoked_by(root, key, clock.at), clock.at)
+        assert await check_offline_root_crl_expiry(base) == {}

@@ -13,10 +13,10 @@ from msgspec.structs import replace
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.errors import InvalidRequest, IssuerUnavailable
-from acme_manager.ports.issuance import IssuerFacts
+from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.certificate_store.versions import RevokedSerials
-from acme_manager.services.renewal.ari import CrlWorker
-from acme_manager.util.concurrency import background
+from acme_manager.services.renewal.ari import CrlRevocationChecker
+from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
 from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.renewing import DAY, Renewing, open_renewing
@@ -25,7 +25,7 @@ from tests.unit.services.world import ALICE, wish
 URL = "http://ca.test/crl"
 
 
-def worker(renewing: Renewing, answer: Callable[[], bytes], fetched: list[str]) -> CrlWorker:
+def worker(renewing: Renewing, answer: Callable[[], bytes], fetched: list[str]) -> CrlRevocationChecker:
     """The worker of a node, and what it gets for a CRL."""
 
     async def fetch(url: str, config: IssuerConfig, _environ: Mapping[str, str]) -> bytes:
@@ -34,11 +34,11 @@ def worker(renewing: Renewing, answer: Callable[[], bytes], fetched: list[str]) 
         return answer()
 
     world = renewing.world
-    return CrlWorker(
+    return CrlRevocationChecker(
         base=world.base,
         store=world.issuing.store,
         revoked=RevokedSerials(world.cluster, world.base.clock),
-        results=CrlWorker.counter(renewing.registry),
+        result_counter=CrlRevocationChecker.create_result_counter(renewing.registry),
         fetch=fetch,
     )
 
@@ -51,12 +51,12 @@ async def test_what_its_ca_has_revoked_is_renewed_within_a_day_and_nothing_else(
         ca.crl_url = URL
         first, second = [await certificates.request(ALICE, wish(domain=f"{one}.example")) for one in "ab"]
         crls = worker(renewing, lambda: ca.crl(*revoked), fetched)
-        async with background(renewing.run, crls):
+        async with run_in_background(renewing.run, crls):
             await trio.sleep(DAY)
             assert fetched == [f"test {URL}"]  # once for both
             assert renewing.world.state.renewals.get(first.certificate.key) is None
             revoked.append(first.cert)
-            crls.revoked.note(first)  # by a leader that died before it could delete or mark it
+            crls.revoked.record_revocation(first)  # by a leader that died before it could delete or mark it
             await trio.sleep(DAY)
         present = await certificates.get(first.certificate.id)
         assert (present.certificate.renewal_count, present.cert) != (0, first.cert)
@@ -71,7 +71,7 @@ async def test_people_are_told_why_it_is_renewed() -> None:
         stored = await renewing.world.certificates.request(ALICE, wish())
         crls = worker(renewing, lambda: renewing.ca.crl(stored.cert), [])
         assert await crls.run_once() == {"good": 0, "revoked": 1, "unknown": 0}
-        said = renewing.plans.describe(stored.certificate)
+        said = renewing.plans.describe_renewal(stored.certificate)
         assert said["reason"] == "the CA revoked the certificate at 2026-11-24 12:00 UTC"
         assert "ari" not in said
 
@@ -81,13 +81,13 @@ async def test_what_a_ca_of_the_house_has_revoked_is_noticed_without_an_address_
         settings = renewing.world.base.context.settings
         stored, other = [await renewing.world.certificates.request(ALICE, wish(domain=f"{one}.test")) for one in "ab"]
         crls = worker(renewing, _away, [])
-        await renewing.ca.revoke(stored.cert)
+        await renewing.ca.revoke_certificate(stored.cert)
         assert await crls.run_once() == {"good": 0, "revoked": 0, "unknown": 0}
         house = attrs.evolve(settings.issuers["test"], type=VAULT_PKI, role="clients")
-        settings.go_by(attrs.evolve(settings.config, issuers={"test": house}))
+        settings.apply_config(attrs.evolve(settings.config, issuers={"test": house}))
         assert await crls.run_once() == {"good": 1, "revoked": 1, "unknown": 0}
         assert (
-            renewing.plans.describe(stored.certificate)["reason"]
+            renewing.plans.describe_renewal(stored.certificate)["reason"]
             == "the CA revoked the certificate at 2026-11-24 12:00 UTC"
         )
         assert renewing.world.state.renewals.get(other.certificate.key) is None
@@ -101,16 +101,16 @@ async def test_a_host_replaces_a_key_for_which_its_ca_has_revoked_the_certificat
         ca.crl_url, csr = URL, csr_for("example.com")
         stored = await certificates.request(ALICE, wish(csr=csr))
         crls = worker(renewing, lambda: ca.crl(stored.cert, reason=x509.ReasonFlags.key_compromise), [])
-        async with background(renewing.run, crls):
+        async with run_in_background(renewing.run, crls):
             await trio.sleep(DAY)
         assert await certificates.get(stored.certificate.id) == stored
-        view = renewing.plans.describe(stored.certificate)
+        view = renewing.plans.describe_renewal(stored.certificate)
         assert view["new_key_wanted"]
         assert "revoked for keyCompromise, or by the holder of the key: create another key" in view["last_error"]
         with pytest.raises(InvalidRequest, match="revoked for keyCompromise"):
             await certificates.update(ALICE, wish(csr=csr, days=30))
         renewed = await certificates.update(ALICE, wish(csr=csr_for("example.com")))
-        assert "new_key_wanted" not in renewing.plans.describe(renewed.certificate)
+        assert "new_key_wanted" not in renewing.plans.describe_renewal(renewed.certificate)
 
 
 def _away() -> bytes:
@@ -139,7 +139,7 @@ async def test_nobody_looks_where_the_ca_tells_itself_or_who_revoked_it_has_told
         stored = await renewing.world.certificates.request(ALICE, wish())
         crls = worker(renewing, _away, fetched)
         await crls.run_once()
-        renewing.ca.said = IssuerFacts(renewal_info=False)
-        renewing.world.state.publish(replace(stored.certificate, revoked_at=1))
+        renewing.ca.said = IssuerMetadata(renewal_info=False)
+        renewing.world.state.publish_certificate(replace(stored.certificate, revoked_at=1))
         await crls.run_once()
         assert fetched == []

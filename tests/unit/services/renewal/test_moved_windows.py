@@ -9,67 +9,71 @@ from random import Random
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.alerts import Ledger, Message, advance, due
-from acme_manager.domain.encoding import b64
-from acme_manager.domain.keys import der_integer
-from acme_manager.domain.renewal_plan import RenewalState, Suggestion
+from acme_manager.domain.alerts import Notification, NotificationState, list_due_notifications, track_active_alerts
+from acme_manager.domain.encoding import encode_base64url
+from acme_manager.domain.keys import encode_der_integer
+from acme_manager.domain.renewal_plan import AriRenewalWindow, RenewalState
 from acme_manager.ports.issuance import RenewalInfo
-from acme_manager.services.notifications.dispatcher import Teller
-from acme_manager.services.renewal.ari import moved_windows
-from acme_manager.util.concurrency import background
+from acme_manager.services.notifications.dispatcher import NotificationDispatcher
+from acme_manager.services.renewal.ari import moved_window_entries
+from acme_manager.util.concurrency import run_in_background
 from tests.unit.services.renewing import DAY, HOUR, Renewing, open_renewing
 from tests.unit.services.world import ALICE, wish
 
 MOVED = 500
 
 
-async def tell(renewing: Renewing, told: list[Message]) -> None:
+async def tell(renewing: Renewing, told: list[Notification]) -> None:
     """Look every 30 s, as a node does."""
     services = renewing.world.services
-    teller = Teller(
+    teller = NotificationDispatcher(
         alerts=services.alerts,
         plans=services.plans,
         notifier=services.notifier,
-        base=renewing.world.base,
-        log=told.append,
+        deps=renewing.world.base,
+        record_in_audit_log=told.append,
     )
     while True:
-        await teller.run_once()
+        await teller.send_due_notifications()
         await trio.sleep(30)
 
 
 async def test_a_ca_that_moves_500_windows_causes_one_message_within_15_minutes(
     autojump_clock: trio.abc.Clock,
 ) -> None:
-    told, random = list[Message](), Random(1)
+    told, random = list[Notification](), Random(1)
     async with open_renewing(ari=True) as renewing:
         world, ca = renewing.world, renewing.ca
         made = (await world.certificates.request(ALICE, wish())).certificate
         now = world.base.clock.now()
-        before = Suggestion(start=now + timedelta(days=59), end=now + timedelta(days=61))
+        before = AriRenewalWindow(start=now + timedelta(days=59), end=now + timedelta(days=61))
         for number in range(1, MOVED + 1):  # the CA is asked about each every six hours
             one = replace(made, domain=f"{number}.example", serial=f"{number:x}", fingerprint=str(number))
             ask_at, id = (
                 now + timedelta(seconds=random.uniform(0, 6 * HOUR)),
-                f"{b64(b'ca')}.{b64(der_integer(number))}",
+                f"{encode_base64url(b'ca')}.{encode_base64url(encode_der_integer(number))}",
             )
-            world.state.publish(one)
+            world.state.publish_certificate(one)
             known = RenewalState(leaf=str(number), ari_id=id, ari=before, ask_at=ask_at, noted_at=now)
-            world.state.publish_renewal(one.key, known)
+            world.state.publish_renewal_state(one.key, known)
             ca.windows[one.serial] = RenewalInfo(
                 start=now + timedelta(days=1), end=now + timedelta(days=2), ask_again=6 * HOUR
             )
-        with world.services.catalogue.following(), world.services.reports.following():
-            async with background(renewing.run, partial(tell, renewing, told)):
+        with world.services.catalogue.watch_state(), world.services.reports.subscribed():
+            async with run_in_background(renewing.run, partial(tell, renewing, told)):
                 await trio.sleep(15 * 60)
                 assert [one.title for one in told] == ["Issuer test asks for early renewal of many certificates"]
-                trouble = world.services.alerts.of(await world.services.alerts.look(), None)["windows of test"]
+                trouble = world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)[
+                    "windows of test"
+                ]
                 assert (trouble.link, trouble.page) == (
                     "Replace now",
                     "operation-new?kind=replace&ari=on&issuers=test",
                 )
-                seen = advance(Ledger(), {trouble.key: trouble}, now.timestamp(), 900.0)
-                assert due(seen, {trouble.key: trouble}, now.timestamp(), 900.0)  # whoever waits with others gets it
+                seen = track_active_alerts(NotificationState(), {trouble.key: trouble}, now.timestamp(), 900.0)
+                assert list_due_notifications(
+                    seen, {trouble.key: trouble}, now.timestamp(), 900.0
+                )  # whoever waits with others gets it
                 await trio.sleep(HOUR / 2)
                 assert len(told) == 1
 
@@ -88,5 +92,5 @@ async def test_half_a_year_of_ordinary_renewals_causes_none(autojump_clock: trio
             await trio.sleep(DAY)
         assert min(one.renewal_count for _, one in world.state.certificates.items()) >= 2
         assert renewing.counted("acme_manager_renewal_windows_moved_total", issuer="test") == 0
-        assert dict(moved_windows(world.cluster).items()) == {}
+        assert dict(moved_window_entries(world.cluster).items()) == {}
         nursery.cancel_scope.cancel()

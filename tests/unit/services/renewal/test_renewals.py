@@ -10,17 +10,17 @@ import trio
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from acme_manager.config.model import Common
+from acme_manager.config.model import CommonConfig
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.keys import split_chain
-from acme_manager.domain.renewal_plan import RenewalState, Suggestion
-from acme_manager.domain.times import parse_time
-from acme_manager.errors import BudgetSpent, IssuanceFailed, IssuerRateLimited, IssuerUnavailable, Problem
-from acme_manager.ports.issuance import IssuerFacts, RenewalInfo
-from acme_manager.ports.storage import Versioned
-from acme_manager.services.renewal.renewals import Renewals
-from acme_manager.services.runtime.background_tasks import Figures
-from acme_manager.util.concurrency import background
+from acme_manager.domain.renewal_plan import AriRenewalWindow, RenewalState
+from acme_manager.domain.times import parse_go_time
+from acme_manager.errors import AcmeProblemDocument, BudgetSpent, IssuanceFailed, IssuerRateLimited, IssuerUnavailable
+from acme_manager.ports.issuance import IssuerMetadata, RenewalInfo
+from acme_manager.ports.storage import VersionedValue
+from acme_manager.services.renewal.renewals import RenewalScheduler
+from acme_manager.services.runtime.background_tasks import WorkerStats
+from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.test_actions import csr_for
@@ -42,7 +42,7 @@ def refusing(code: str, *, until: Callable[[], bool], detail: str = "no") -> Cal
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
         if step == "validate" and not until():
-            problem = Problem(type=f"urn:ietf:params:acme:error:{code}", detail=detail)
+            problem = AcmeProblemDocument(type=f"urn:ietf:params:acme:error:{code}", detail=detail)
             raise IssuanceFailed(f"refused: {code}", problem)
 
     return before
@@ -52,11 +52,11 @@ async def test_the_date_in_a_record_is_the_one_that_is_planned_though_its_ca_bac
     async with open_renewing() as renewing:
         renewing.ca.lifetime, renewing.ca.backdated = timedelta(days=30), timedelta(hours=1)
         stored = await renewing.world.certificates.request(ALICE, wish())
-        planned = renewing.plans.plan(stored.certificate, NOW)
+        planned = renewing.plans.plan_renewal(stored.certificate, NOW)
         assert planned is not None
         # Counted from its notBefore, the window of 20 to 30 days would just fit, and have it renewed at once.
         assert planned.code == "share"
-        assert parse_time(stored.certificate.renewal_date) == planned.due > NOW + timedelta(days=20)
+        assert parse_go_time(stored.certificate.renewal_date) == planned.due > NOW + timedelta(days=20)
         changed = await renewing.world.certificates.update(ALICE, wish(labels="a=b"))
         assert changed.certificate.renewal_date == stored.certificate.renewal_date
 
@@ -65,7 +65,7 @@ async def test_a_certificate_is_renewed_at_its_renewal_date_with_a_new_key(autoj
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         first = await renewing.world.certificates.request(ALICE, wish())
         nursery.start_soon(renewing.run)
-        due = (parse_time(first.certificate.renewal_date) - NOW).total_seconds()
+        due = (parse_go_time(first.certificate.renewal_date) - NOW).total_seconds()
         await trio.sleep(due - 5)
         assert kept(renewing) == first.certificate
         await trio.sleep(10)
@@ -73,7 +73,7 @@ async def test_a_certificate_is_renewed_at_its_renewal_date_with_a_new_key(autoj
         assert second.certificate.renewal_count == 1
         assert second.certificate.serial != first.certificate.serial
         assert second.private_key not in ("", first.private_key)
-        assert parse_time(second.certificate.expires) - parse_time(first.certificate.expires) > timedelta(days=60)
+        assert parse_go_time(second.certificate.expires) - parse_go_time(first.certificate.expires) > timedelta(days=60)
         assert renewing.ca.requests[-1].replaces.startswith("-----BEGIN CERTIFICATE")
         assert renewing.counted("acme_manager_renewals_total", issuer="test") == 1
         assert renewing.failed_rounds == 0
@@ -84,23 +84,23 @@ async def test_a_certificate_is_renewed_at_its_renewal_date_with_a_new_key(autoj
 async def test_a_bug_ends_no_renewal_that_follows(
     where: str, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.abc.Clock
 ) -> None:
-    bugs, run_once = list[Exception](), Renewals.run_once
+    bugs, run_once = list[Exception](), RenewalScheduler.run_once
 
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
         if where == "one renewal" and step == "validate" and bugs:
             raise bugs.pop()
 
-    async def run(renewals: Renewals) -> Figures | None:
+    async def run(renewals: RenewalScheduler) -> WorkerStats | None:
         if where == "a whole run" and bugs:
             raise bugs.pop()
         return await run_once(renewals)
 
-    monkeypatch.setattr(Renewals, "run_once", run)
+    monkeypatch.setattr(RenewalScheduler, "run_once", run)
     async with open_renewing(before=before) as renewing, trio.open_nursery() as nursery:
         first = await renewing.world.certificates.request(ALICE, wish())
         nursery.start_soon(renewing.run)
-        due = (parse_time(first.certificate.renewal_date) - NOW).total_seconds()
+        due = (parse_go_time(first.certificate.renewal_date) - NOW).total_seconds()
         await trio.sleep(due - 5)
         bugs.append(RuntimeError("a bug"))
         await trio.sleep(DAY)
@@ -115,7 +115,7 @@ async def test_certificates_of_six_days_are_renewed_again_and_again(autojump_clo
         nursery.start_soon(renewing.run)
         for _ in range(100):
             await trio.sleep(DAY)
-            assert parse_time(kept(renewing).expires) > renewing.ca.now() + timedelta(hours=10)
+            assert parse_go_time(kept(renewing).expires) > renewing.ca.now() + timedelta(hours=10)
         assert 100 * 24 / 160 < kept(renewing).renewal_count < 100 * 24 / 79
         nursery.cancel_scope.cancel()
 
@@ -149,7 +149,7 @@ async def test_a_certificate_is_renewed_before_that_of_its_ca_expires(autojump_c
         renewing.ca.own_end = NOW + timedelta(days=30)
         with capture_logs() as logs:
             first = await renewing.world.certificates.request(ALICE, wish())
-        assert parse_time(first.certificate.expires) == renewing.ca.own_end
+        assert parse_go_time(first.certificate.expires) == renewing.ca.own_end
         issued, warned = logs[-2:]
         assert (issued["event"], issued["seconds"]) == ("certificate issued", 0)
         assert ("CA's own certificate expires" in warned["event"], warned["expires"]) == (
@@ -179,7 +179,7 @@ async def test_the_old_one_is_served_and_counts_as_due_while_the_new_one_is_made
     async with open_renewing(ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
         first = await renewing.world.certificates.request(ALICE, wish())
         nursery.start_soon(renewing.run)
-        await trio.sleep((parse_time(first.certificate.renewal_date) - NOW).total_seconds() + 60)
+        await trio.sleep((parse_go_time(first.certificate.renewal_date) - NOW).total_seconds() + 60)
         assert await renewing.world.certificates.get(ID) == first
         assert renewing.counted("acme_manager_renewals_due") == 1
         go.set()
@@ -198,10 +198,10 @@ async def test_failures_back_off_and_what_a_person_must_cure_is_said_once(autoju
         with capture_logs() as logs:
             nursery.start_soon(renewing.run)
             await trio.sleep(70 * DAY + 3 * HOUR)
-            state = renewing.world.state.renewal(kept(renewing))
+            state = renewing.world.state.get_renewal_state(kept(renewing))
             assert (state.cause, state.cure, state.failures) == ("caa", "person", 4)
             assert state.error == "refused: caa"
-            planned = renewing.plans.plan(kept(renewing), renewing.ca.now())
+            planned = renewing.plans.plan_renewal(kept(renewing), renewing.ca.now())
             assert planned is not None
             assert planned.code == "retry"
             assert planned.reason.startswith("failed 4 times, next attempt at 2027-02-0")
@@ -228,10 +228,10 @@ async def test_a_host_replaces_a_key_that_the_ca_accepts_no_more(autojump_clock:
         else:
             nursery.start_soon(renewing.run)
             await trio.sleep(80 * DAY)
-        assert renewing.plans.describe(kept(renewing))["new_key_wanted"]
+        assert renewing.plans.describe_renewal(kept(renewing))["new_key_wanted"]
         accepts[0] = True
         await renewing.world.certificates.update(ALICE, wish(csr=csr_for("example.com")))
-        assert "new_key_wanted" not in renewing.plans.describe(kept(renewing))
+        assert "new_key_wanted" not in renewing.plans.describe_renewal(kept(renewing))
         nursery.cancel_scope.cancel()
 
 
@@ -281,7 +281,7 @@ async def test_a_ca_without_room_holds_its_certificates_back_and_says_which_limi
         await trio.sleep(60 * DAY + 1800)
         assert renewing.counted("acme_manager_renewals_deferred", issuer="test") == 3
         for key, certificate in renewing.world.state.certificates.items():
-            state = renewing.world.state.renewal(certificate)
+            state = renewing.world.state.get_renewal_state(certificate)
             assert (state.waits_for, state.failures) == ("300 new orders per 3h for this account", 0), key
         asked = renewing.room.asked
         await trio.sleep(HOUR)
@@ -296,7 +296,7 @@ async def test_a_ca_without_room_holds_its_certificates_back_and_says_which_limi
 async def test_a_slow_ca_holds_nobody_else_up_and_the_most_urgent_goes_first(autojump_clock: trio.abc.Clock) -> None:
     order: list[str] = []
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
-        world, renewing.ca.at_once = renewing.world, 1
+        world, renewing.ca.max_concurrent_orders = renewing.world, 1
         for number, days in enumerate((90, 89, 88)):
             renewing.ca.lifetime = timedelta(days=days)
             await world.certificates.request(ALICE, wish(domain=f"{days}.example", renewal_days="30"))
@@ -346,12 +346,12 @@ async def test_a_ca_is_asked_at_once_and_by_its_own_time_and_its_window_counts(a
         pauses = [later - earlier for earlier, later in itertools.pairwise(asked)]
         assert pauses
         assert all(6 * HOUR <= pause <= 6.7 * HOUR for pause in pauses)
-        view = renewing.plans.describe(kept(renewing))
+        view = renewing.plans.describe_renewal(kept(renewing))
         assert (view["code"], view["ari"]["explanation"]) == ("ari", "https://ca.test/why")
         await trio.sleep(41 * DAY)
         assert kept(renewing).renewal_count == 1
         assert kept(renewing).issued_at / 1000 < (NOW + timedelta(days=42)).timestamp()
-        assert renewing.world.state.renewal(kept(renewing)).ari is None  # that was of the one before
+        assert renewing.world.state.get_renewal_state(kept(renewing)).ari is None  # that was of the one before
         nursery.cancel_scope.cancel()
 
 
@@ -373,13 +373,13 @@ async def test_the_ca_s_name_for_a_certificate_is_read_from_storage_once_even_wh
         )
         get = renewing.world.storage.get
 
-        async def counted(key: str, version: int | None = None) -> Versioned:
+        async def counted(key: str, version: int | None = None) -> VersionedValue:
             read.append(key)
             return await get(key, version)
 
         monkeypatch.setattr(renewing.world.storage, "get", counted)
         for _ in range(2):  # the second is that of another leader
-            async with background(renewing.run):
+            async with run_in_background(renewing.run):
                 await trio.sleep(3 * DAY)
         assert asked[0] > 4 + 2 * 10
         assert read == [f"certificates/{ID.key}"]
@@ -429,14 +429,14 @@ async def test_a_ca_that_does_not_answer_questions_is_left_alone(autojump_clock:
 async def test_a_person_s_wish_counts_at_once_and_a_forced_one_as_soon_as_there_is_room(
     autojump_clock: trio.abc.Clock,
 ) -> None:
-    frozen = Common(renewal_freezes=("nov-jan",))
+    frozen = CommonConfig(renewal_freezes=("nov-jan",))
     async with open_renewing(common=frozen) as renewing, trio.open_nursery() as nursery:
         await renewing.world.certificates.request(ALICE, wish())
         nursery.start_soon(renewing.run)
         renewed = await renewing.world.certificates.renew(ID, "asked for by alice")
         assert renewed.certificate.renewal_count == 1
         leaf = renewed.certificate.fingerprint
-        renewing.world.state.publish_renewal(ID.key, RenewalState(leaf=leaf, forced="operation 7"))
+        renewing.world.state.publish_renewal_state(ID.key, RenewalState(leaf=leaf, forced="operation 7"))
         await trio.sleep(1)
         assert kept(renewing).renewal_count == 2
         assert renewing.world.state.renewals.get(ID.key) is None
@@ -451,7 +451,7 @@ async def test_a_freeze_moves_a_renewal_and_lets_nothing_expire(autojump_clock: 
         if step == "order":
             months.setdefault(renewing.ca.requests[-1].identifiers[0].value, []).append(renewing.ca.now().month)
 
-    frozen = Common(renewal_freezes=("jan",))
+    frozen = CommonConfig(renewal_freezes=("jan",))
     async with open_renewing(common=frozen, ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
         await renewing.world.certificates.request(ALICE, wish(domain="late.example", renewal_days="30"))
         renewing.ca.lifetime = timedelta(days=64)
@@ -462,7 +462,7 @@ async def test_a_freeze_moves_a_renewal_and_lets_nothing_expire(autojump_clock: 
         for _ in range(80):
             await trio.sleep(DAY)
             for key, certificate in renewing.world.state.certificates.items():
-                assert parse_time(certificate.expires) > renewing.ca.now() + timedelta(hours=6), key
+                assert parse_go_time(certificate.expires) > renewing.ca.now() + timedelta(hours=6), key
         assert months["late.example"][:2] == [11, 2]  # put off
         assert months["early.example"][:2] == [11, 12]  # it could not wait so long
         assert 1 in months["often.example"]  # nor be done long before
@@ -476,14 +476,14 @@ async def test_an_issuer_that_is_gone_is_no_error_and_counts_again_when_it_is_ba
         await renewing.world.certificates.request(ALICE, wish())
         settings = renewing.world.base.context.settings
         both = settings.config
-        settings.go_by(attrs.evolve(both, issuers={}))
+        settings.apply_config(attrs.evolve(both, issuers={}))
         nursery.start_soon(renewing.run)
         await trio.sleep(80 * DAY)
         assert len(renewing.ca.placed) == 1
         assert renewing.failed_rounds == 0
-        view = renewing.plans.describe(kept(renewing))
+        view = renewing.plans.describe_renewal(kept(renewing))
         assert "issuer 'test' is not configured" in view["reason"]
-        settings.go_by(both)
+        settings.apply_config(both)
         await trio.sleep(6 * HOUR)
         assert kept(renewing).renewal_count == 1
         nursery.cancel_scope.cancel()
@@ -497,11 +497,11 @@ async def test_a_record_of_the_go_program_is_renewed_at_its_own_date_or_a_new_on
         for name, date in dates.items():
             stored = await renewing.world.certificates.request(ALICE, wish(domain=f"{name}.example"))
             old = replace(stored.certificate, issued_at=0, renewal_date=date)
-            renewing.world.state.publish(old)
+            renewing.world.state.publish_certificate(old)
         nursery.start_soon(renewing.run)
         good, bad = (CertificateId("alice", "test", f"{name}.example") for name in dates)
-        assert renewing.plans.plan(kept(renewing, good), NOW).due == parse_time(dates["good"])  # type: ignore[union-attr]
-        planned = renewing.plans.plan(kept(renewing, bad), NOW)
+        assert renewing.plans.plan_renewal(kept(renewing, good), NOW).due == parse_go_time(dates["good"])  # type: ignore[union-attr]
+        planned = renewing.plans.plan_renewal(kept(renewing, bad), NOW)
         assert planned is not None
         assert planned.reason.startswith("20-30 days before expiry; the stored renewal_date can't be read")
         await trio.sleep(72 * DAY)
@@ -553,16 +553,16 @@ async def test_the_next_leader_goes_on_where_the_last_one_was_with_failures_and_
         asked.clear()
         known = RenewalState(
             leaf=stored.certificate.fingerprint,
-            ari=Suggestion(start=NOW + timedelta(days=50), end=NOW + timedelta(days=51)),
+            ari=AriRenewalWindow(start=NOW + timedelta(days=50), end=NOW + timedelta(days=51)),
             ask_at=NOW + timedelta(hours=5),
             failures=2,
             retry_at=NOW + timedelta(days=55),
         )
-        renewing.world.state.publish_renewal(ID.key, known)
+        renewing.world.state.publish_renewal_state(ID.key, known)
         nursery.start_soon(renewing.run)
         await trio.sleep(4 * HOUR)
         assert asked == []
-        renewing.ca.said = IssuerFacts()  # it does not answer any more, and what it has said still counts
+        renewing.ca.said = IssuerMetadata()  # it does not answer any more, and what it has said still counts
         await trio.sleep(54 * DAY)
         assert kept(renewing).renewal_count == 0
         await trio.sleep(DAY)
@@ -574,7 +574,7 @@ def stand_in(renewing: Renewing) -> None:
     """Let `bare` stand in for `test`."""
     settings = renewing.world.base.context.settings
     issuers = {**settings.issuers, "test": attrs.evolve(settings.issuers["test"], fallback=("bare",))}
-    settings.go_by(attrs.evolve(settings.config, issuers=issuers))
+    settings.apply_config(attrs.evolve(settings.config, issuers=issuers))
 
 
 async def test_what_is_urgent_is_tried_without_room_where_another_ca_stands_in(autojump_clock: trio.abc.Clock) -> None:
@@ -599,7 +599,7 @@ async def test_a_wait_of_days_for_room_ends_when_the_renewal_is_urgent(autojump_
         nursery.start_soon(renewing.run)
         await trio.sleep(143 * HOUR)
         assert kept(renewing) == stored.certificate
-        assert renewing.world.state.renewal(stored.certificate).waits_for == "a limit"
+        assert renewing.world.state.get_renewal_state(stored.certificate).waits_for == "a limit"
         await trio.sleep(2 * HOUR)
         assert kept(renewing).renewal_count == 1
         nursery.cancel_scope.cancel()
@@ -646,11 +646,11 @@ async def test_a_record_that_nobody_can_order_is_a_failure_of_its_own_and_of_no_
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         stored = await renewing.world.certificates.request(ALICE, wish())
         odd = replace(stored.certificate, domain="not a name")
-        renewing.world.state.publish(odd)
+        renewing.world.state.publish_certificate(odd)
         nursery.start_soon(renewing.run)
         await trio.sleep(72 * DAY)
         assert kept(renewing).renewal_count == 1
-        assert renewing.world.state.renewal(odd).cause == "configuration"
+        assert renewing.world.state.get_renewal_state(odd).cause == "configuration"
         assert renewing.failed_rounds == 0
         nursery.cancel_scope.cancel()
 
@@ -662,5 +662,5 @@ async def test_what_an_earlier_leader_s_order_has_just_replaced_is_not_ordered_a
         certificates = renewing.world.certificates
         planned = (await certificates.request(ALICE, wish())).certificate
         await certificates.renew(planned.id, "resumed from an earlier process")
-        await renewing.renewals._renewed("test", planned, "planned before that")
+        await renewing.renewals._renew_and_release_slot("test", planned, "planned before that")
         assert len(renewing.ca.placed) == 2

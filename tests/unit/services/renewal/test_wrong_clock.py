@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 import trio
 
-from acme_manager.domain.budget import WantedOrder
-from acme_manager.domain.times import parse_time
-from acme_manager.errors import IssuanceFailed, IssuerRateLimited, Problem
+from acme_manager.domain.budget import PlannedOrder
+from acme_manager.domain.times import parse_go_time
+from acme_manager.errors import AcmeProblemDocument, IssuanceFailed, IssuerRateLimited
 from acme_manager.ports.issuance import RenewalInfo
 from tests.fakes.ca import MemoryCa
 from tests.unit.services.renewal.test_renewals import ID, kept
@@ -27,18 +27,18 @@ async def wrong_for_a_minute(renewing: Renewing, ahead: timedelta) -> AsyncItera
     """What rings after a jump is the loop that watches the clock (services/health/monitors.py)."""
     clock = renewing.world.services.clock
     clock.ahead = ahead
-    renewing.renewals.bell.ring()
+    renewing.renewals.wakeup.notify()
     await trio.sleep(60)
     yield
     clock.ahead = timedelta()
-    renewing.renewals.bell.ring()
+    renewing.renewals.wakeup.notify()
     await trio.sleep(1)
 
 
 @asynccontextmanager
 async def running(**options: Any) -> AsyncIterator[Renewing]:
     async with open_renewing(**options) as renewing, trio.open_nursery() as nursery:
-        renewing.ca.now = renewing.world.services.clock.passed  # it has a clock of its own
+        renewing.ca.now = renewing.world.services.clock.certainly_passed_time  # it has a clock of its own
         await renewing.world.certificates.request(ALICE, wish())
         nursery.start_soon(renewing.run)
         await trio.sleep(HOUR)
@@ -56,16 +56,18 @@ async def test_what_failed_meanwhile_is_forgotten_and_renewed_when_it_is_due(
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
         if step == "order" and wrong():
-            raise IssuanceFailed("the name server refuses a signature of next year", Problem("dns", "BADTIME"))
+            raise IssuanceFailed(
+                "the name server refuses a signature of next year", AcmeProblemDocument("dns", "BADTIME")
+            )
 
     there: list[Renewing] = []
     async with running(ca=MemoryCa(before)) as renewing:
         there.append(renewing)
-        due = renewing.plans.plan(kept(renewing), renewing.ca.now())
+        due = renewing.plans.plan_renewal(kept(renewing), renewing.ca.now())
         async with wrong_for_a_minute(renewing, ahead):
-            assert bool(renewing.world.state.renewal(kept(renewing)).failures) is (ahead > timedelta())
-        assert renewing.plans.plan(kept(renewing), renewing.ca.now()) == due
-        assert not renewing.world.state.renewal(kept(renewing)).failures
+            assert bool(renewing.world.state.get_renewal_state(kept(renewing)).failures) is (ahead > timedelta())
+        assert renewing.plans.plan_renewal(kept(renewing), renewing.ca.now()) == due
+        assert not renewing.world.state.get_renewal_state(kept(renewing)).failures
         await trio.sleep(75 * DAY)
         assert kept(renewing).renewal_count == 1
 
@@ -75,13 +77,13 @@ async def test_a_failure_that_another_leader_noted_in_the_future_is_forgotten_as
 ) -> None:
     async with running() as renewing:
         certificate = kept(renewing)
-        known = renewing.world.state.renewal(certificate)
+        known = renewing.world.state.get_renewal_state(certificate)
         for noted_at in (renewing.ca.now() + YEAR, None):  # older nodes don't say when it was
             later = renewing.ca.now() + YEAR + timedelta(hours=1)
             failed = type(known)(leaf=certificate.fingerprint, failures=3, error="x", retry_at=later, noted_at=noted_at)
-            renewing.world.state.publish_renewal(ID.key, failed)
+            renewing.world.state.publish_renewal_state(ID.key, failed)
             await trio.sleep(1)
-            assert not renewing.world.state.renewal(certificate).failures
+            assert not renewing.world.state.get_renewal_state(certificate).failures
 
 
 async def test_who_waited_for_a_limit_meanwhile_does_not_wait_until_next_year(autojump_clock: trio.abc.Clock) -> None:
@@ -133,8 +135,8 @@ async def test_one_that_is_issued_meanwhile_is_renewed_before_it_expires(autojum
     async with running() as renewing:
         async with wrong_for_a_minute(renewing, YEAR):
             assert kept(renewing).renewal_count == 1  # not again and again, although it has expired by that clock
-        ends = parse_time(kept(renewing).expires)
-        planned = renewing.plans.plan(kept(renewing), renewing.ca.now())
+        ends = parse_go_time(kept(renewing).expires)
+        planned = renewing.plans.plan_renewal(kept(renewing), renewing.ca.now())
         assert planned is not None
         assert planned.due < ends - timedelta(days=19)
         await trio.sleep(72 * DAY)
@@ -145,7 +147,7 @@ async def test_after_a_long_sleep_what_is_due_is_renewed_at_once(autojump_clock:
     async with running() as renewing:
         renewing.ca.now = renewing.world.services.clock.now
         renewing.world.services.clock.ahead = timedelta(days=75)  # Trio's clock stood still
-        renewing.renewals.bell.ring()
+        renewing.renewals.wakeup.notify()
         await trio.sleep(1)
         assert kept(renewing).renewal_count == 1
 
@@ -157,11 +159,17 @@ async def test_a_pause_that_a_ca_asked_for_meanwhile_ends_with_the_wrong_time(au
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
         if step == "order" and wrong():
-            raise IssuerRateLimited("too many orders", Problem("rateLimited", "too many orders"), HOUR)
+            raise IssuerRateLimited("too many orders", AcmeProblemDocument("rateLimited", "too many orders"), HOUR)
 
     there: list[Renewing] = []
     async with running(ca=MemoryCa(before), limits="letsencrypt") as renewing:
         there.append(renewing)
         async with wrong_for_a_minute(renewing, timedelta(days=75)):
-            assert renewing.world.budgets.wait("test", WantedOrder(identifiers=kept(renewing).identifiers))[0] > 1800
-        assert renewing.world.budgets.wait("test", WantedOrder(identifiers=kept(renewing).identifiers)) == (0.0, "")
+            assert (
+                renewing.world.budgets.delay_for_order("test", PlannedOrder(identifiers=kept(renewing).identifiers))[0]
+                > 1800
+            )
+        assert renewing.world.budgets.delay_for_order("test", PlannedOrder(identifiers=kept(renewing).identifiers)) == (
+            0.0,
+            "",
+        )

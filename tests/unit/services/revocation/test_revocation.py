@@ -12,20 +12,20 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.domain.access import EVERYTHING
+from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.certificate import CertificateId, StoredCertificate
-from acme_manager.domain.request import Reason
+from acme_manager.domain.request import RevocationReason
 from acme_manager.errors import (
+    AcmeProblemDocument,
     CertificateNotFound,
     IssuanceFailed,
     IssuerUnavailable,
     NameNotAllowed,
-    Problem,
     StorageDenied,
     StorageUnavailable,
 )
-from acme_manager.ports.issuance import Step
-from acme_manager.services.revocation.revocation import Unrevoked
+from acme_manager.ports.issuance import IssuanceStep
+from acme_manager.services.revocation.revocation import UnrevokedCertificates
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import ALICE, FixedClock, MovableClock, World, open_world, wish
@@ -38,15 +38,15 @@ LEFT = "certificates/.acme-manager/unrevoked"
 
 async def readable(world: World) -> list[int]:
     """The versions that anyone with access to storage can still read."""
-    versions = await world.storage.versions(KEY)
+    versions = await world.storage.list_versions(KEY)
     return [one.version for one in versions if (await world.storage.get(KEY, one.version)).value is not None]
 
 
 async def valid(world: World) -> list[int]:
-    return [one.version for one in await world.certificates.versions(EXAMPLE) if one.valid]
+    return [one.version for one in await world.certificates.list_versions(EXAMPLE) if one.valid]
 
 
-def unrevoked(world: World) -> Unrevoked:
+def unrevoked(world: World) -> UnrevokedCertificates:
     return world.issuing.open_orders.revocations.unrevoked
 
 
@@ -63,9 +63,9 @@ async def test_a_deletion_revokes_every_version_once_and_leaves_no_key() -> None
     async with open_world() as world:
         made = await make(world)
         assert await valid(world) == [4, 3, 2, 1]
-        await world.removal.delete(EXAMPLE, revoke=True, reason=Reason.keyCompromise)
+        await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise)
         assert {cert for cert, _ in world.ca.revoked} == {one.cert for one in made}
-        assert [reason for _, reason in world.ca.revoked] == [Reason.keyCompromise] * 3
+        assert [reason for _, reason in world.ca.revoked] == [RevocationReason.keyCompromise] * 3
         assert (await readable(world), await valid(world)) == ([], [])
 
 
@@ -78,7 +78,7 @@ async def test_what_was_deleted_without_revocation_can_still_be_revoked() -> Non
         assert {one["cert"] for one in kept} == {one.cert for one in made}
         assert not any("private_key" in one for one in kept)
     async with open_world(world.storage, ca=world.ca) as world:
-        assert (await unrevoked(world).run_once(), unrevoked(world).unanswered) == ({"revoked": 0, "left": 0}, 0)
+        assert (await unrevoked(world).run_once(), unrevoked(world).unanswered_count) == ({"revoked": 0, "left": 0}, 0)
         with pytest.raises(CertificateNotFound):
             await world.removal.delete(EXAMPLE, revoke=False)
         limited = attrs.evolve(ALICE, domains=("other.example",))
@@ -98,7 +98,7 @@ async def test_what_was_deleted_and_requested_again_is_revoked_with_the_rest() -
         second = await world.certificates.request(ALICE, wish())
         assert await valid(world) == [2, 1]
         await world.certificates.update(ALICE, wish(revoke=True))
-        assert (world.ca.revoked, await valid(world)) == ([(first.cert, Reason.superseded)], [2])
+        assert (world.ca.revoked, await valid(world)) == ([(first.cert, RevocationReason.superseded)], [2])
         assert await world.certificates.get(EXAMPLE) == attrs.evolve(second, certificate=ANY)
 
 
@@ -108,8 +108,8 @@ async def test_an_update_revokes_all_that_the_current_certificate_has_replaced(c
         made = await make(world)
         updated = await world.certificates.update(ALICE, wish(**{**SAME, "revoke": True, **changes}))
         replaced = [one.cert for one in made if one.cert != updated.cert]
-        assert sorted(world.ca.revoked) == sorted((cert, Reason.superseded) for cert in replaced)
-        assert {one.serial for one in await world.certificates.versions(EXAMPLE) if one.valid} == {
+        assert sorted(world.ca.revoked) == sorted((cert, RevocationReason.superseded) for cert in replaced)
+        assert {one.serial for one in await world.certificates.list_versions(EXAMPLE) if one.valid} == {
             updated.certificate.serial
         }
         assert await world.certificates.get(EXAMPLE) == updated
@@ -143,17 +143,17 @@ async def test_a_version_that_its_ca_refuses_to_revoke_is_shown_and_tried_again_
 ) -> None:
     async with open_world() as world:
         first, *_ = await make(world)
-        revoke, known = world.ca.revoke, False
+        revoke, known = world.ca.revoke_certificate, False
 
         async def refuse(cert: str, reason: int | None = None, *, private_key: str = "", **_: object) -> None:
             if cert == first.cert and not known:
-                raise IssuanceFailed("unknown certificate", Problem("urn:ietf:params:acme:error:malformed"))
+                raise IssuanceFailed("unknown certificate", AcmeProblemDocument("urn:ietf:params:acme:error:malformed"))
             await revoke(cert, reason, private_key=private_key)
 
-        world.ca.revoke = refuse  # type: ignore[method-assign]
+        world.ca.revoke_certificate = refuse  # type: ignore[method-assign]
         await world.removal.delete(EXAMPLE, revoke=True)
         assert (len(world.ca.revoked), await readable(world)) == (2, [])
-        (left,) = [one for one in await world.certificates.versions(EXAMPLE) if one.valid]
+        (left,) = [one for one in await world.certificates.list_versions(EXAMPLE) if one.valid]
         assert (left.version, left.serial, left.unrevoked) == (1, first.certificate.serial, "unknown certificate")
         (kept,) = await world.storage.list(LEFT)
         assert "private_key" not in ((await world.storage.get(kept)).value or {})
@@ -203,7 +203,7 @@ async def test_what_somebody_revokes_during_the_further_attempts_needs_none(
                 raise IssuerUnavailable("away")
             asked += 1
             if asked == 1:
-                await world.removal.revoke_earlier(EXAMPLE)
+                await world.removal.revoke_replaced_versions(EXAMPLE)
 
     async with open_world(before=before) as world:
         await make(world)
@@ -229,20 +229,20 @@ async def test_a_key_that_did_not_help_either_is_not_kept_any_longer(autojump_cl
         await trio.sleep(600)
         assert await unrevoked(world).run_once() == {"revoked": 0, "left": 1}
         (path,) = await world.storage.list(LEFT)
-        kept = [(await world.storage.get(path, one.version)).value for one in await world.storage.versions(path)]
+        kept = [(await world.storage.get(path, one.version)).value for one in await world.storage.list_versions(path)]
         assert [sorted(one.keys() & {"private_key", "cert"}) for one in kept if one] == [["cert"]]
-        assert [one.unrevoked for one in await world.certificates.versions(EXAMPLE)] == ["", "unknown certificate"]
+        assert [one.unrevoked for one in await world.certificates.list_versions(EXAMPLE)] == ["", "unknown certificate"]
 
 
 async def test_a_revocation_that_is_interrupted_is_finished_by_the_next_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_world() as world:
         await make(world)
         with monkeypatch.context() as patch:
-            patch.setattr(world.storage, "destroy", _failing(StorageUnavailable("sealed")))
+            patch.setattr(world.storage, "destroy_versions", _failing(StorageUnavailable("sealed")))
             await world.certificates.update(ALICE, wish(san="shop.example.com", revoke=True))
         assert await readable(world) == [1, 2, 3, 4, 5]
     async with open_world(world.storage, ca=world.ca) as following:
-        await following.certificates.outcome(EXAMPLE)
+        await following.certificates.wait_for_order(EXAMPLE)
         assert (await readable(following), len({cert for cert, _ in world.ca.revoked})) == ([5], 3)
 
 
@@ -255,16 +255,21 @@ async def test_a_deletion_that_is_cut_off_after_the_revocation_is_finished_by_th
     async with open_world() as world:
         await make(world)
         with monkeypatch.context() as patch:
-            patch.setattr(world.storage, "destroy", hang)
+            patch.setattr(world.storage, "destroy_versions", hang)
             await world.removal.delete(EXAMPLE, revoke=True, wait=False)
             await trio.testing.wait_all_tasks_blocked()
             world.cluster.leading = False
     assert await readable(world) == [1, 2, 3, 4]
     world.cluster.leading = True
     async with open_world(world.storage, ca=world.ca, cluster=world.cluster) as following:
-        await following.certificates.outcome(EXAMPLE)
-        assert (await readable(following), following.certificates.list(EVERYTHING)) == ([], [])
-        assert await following.issuing.attempts.cut_off("revocation and deletion", Step.REVOKED) == []
+        await following.certificates.wait_for_order(EXAMPLE)
+        assert (await readable(following), following.certificates.list(ALL_CERTIFICATES)) == ([], [])
+        assert (
+            await following.issuing.attempts.find_interrupted_after_step(
+                "revocation and deletion", IssuanceStep.REVOKED
+            )
+            == []
+        )
 
 
 async def test_versions_that_vault_does_not_let_us_destroy_are_known_to_be_revoked(
@@ -273,7 +278,7 @@ async def test_versions_that_vault_does_not_let_us_destroy_are_known_to_be_revok
     async with open_world() as world:
         await make(world)
         with monkeypatch.context() as patch:
-            patch.setattr(world.storage, "destroy", _failing(StorageDenied("Vault denies update")))
+            patch.setattr(world.storage, "destroy_versions", _failing(StorageDenied("Vault denies update")))
             await world.certificates.update(ALICE, wish(san="shop.example.com", revoke=True))
         assert (await readable(world), await valid(world)) == ([1, 2, 3, 4, 5], [5])
         await world.services.cleanup.run_once()
@@ -296,7 +301,7 @@ async def test_everything_is_revoked_however_few_versions_storage_keeps() -> Non
         await storage.put("certificates/.acme-manager/fence", {}, expected=number)
     async with open_world(storage) as world:
         made = await make(world)
-        assert len(await storage.versions(KEY)) == 2
+        assert len(await storage.list_versions(KEY)) == 2
         await world.removal.delete(EXAMPLE, revoke=True)
         assert {one.cert for one in made} == {cert for cert, _ in world.ca.revoked}
 
@@ -308,7 +313,7 @@ async def test_what_had_a_pasted_key_beside_it_can_still_be_revoked() -> None:
         pasted = "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----"
         await world.storage.put(KEY, {**value, "labels": pasted}, expected=4)  # as somebody restores it by hand
         await world.certificates.renew(EXAMPLE, "a test")
-        await world.storage.destroy(KEY, [2])
+        await world.storage.destroy_versions(KEY, [2])
         await world.services.pasted_keys.run_once()
         assert 5 not in await readable(world)
         await world.removal.delete(EXAMPLE, revoke=True)

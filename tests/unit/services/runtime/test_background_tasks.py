@@ -9,16 +9,18 @@ import trio
 import trio.testing
 from prometheus_client import CollectorRegistry
 
-from acme_manager.services.runtime.background_tasks import Duties, WorkerGroup, WorkerRuns
-from acme_manager.services.runtime.readiness import Dependencies, Findings
-from acme_manager.util.concurrency import Bell, background
+from acme_manager.services.runtime.background_tasks import BackgroundTasks, WorkerGroup, WorkerRunTracker
+from acme_manager.services.runtime.readiness import DependencyHealthTracker, HealthResults
+from acme_manager.util.concurrency import WakeupEvent, run_in_background
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import FixedClock, worker_metrics
 
 
-def none(loaded: trio.Event | None = None) -> Duties:
+def none(loaded: trio.Event | None = None) -> BackgroundTasks:
     registry = CollectorRegistry()
-    return Duties(worker_metrics(registry), Dependencies(registry), trio.Event() if loaded is None else loaded)
+    return BackgroundTasks(
+        worker_metrics(registry), DependencyHealthTracker(registry), trio.Event() if loaded is None else loaded
+    )
 
 
 async def test_what_needs_storage_waits_until_a_node_may_use_it(
@@ -27,29 +29,31 @@ async def test_what_needs_storage_waits_until_a_node_may_use_it(
     loaded, looks = trio.Event(), list[str]()
     duties = none(loaded)
 
-    async def look() -> Findings:
+    async def look() -> HealthResults:
         looks.append("looked")
         return {"part": "it is broken"}
 
-    duties.watch(10, "parts", look, once_loaded=True)
-    async with background(*duties.always.loops):
+    duties.add_dependency_monitor(10, "parts", look, after_state_loaded=True)
+    async with run_in_background(*duties.on_every_node.loops):
         await trio.sleep(60)
-        assert (looks, duties.dependencies.all()) == ([], {})
+        assert (looks, duties.dependencies.latest_results()) == ([], {})
         loaded.set()
         await trio.sleep(15)
-        assert (len(looks), duties.dependencies.all()) == (2, {"part": "it is broken"})
+        assert (len(looks), duties.dependencies.latest_results()) == (2, {"part": "it is broken"})
 
 
 async def test_the_leader_tidies_the_shared_map_each_hour(autojump_clock: trio.testing.MockClock) -> None:
     cluster, registry, tidied = SingleNode(), CollectorRegistry(), list[float]()
-    duties = Duties(WorkerRuns(cluster, FixedClock(), registry), Dependencies(registry), trio.Event())
+    duties = BackgroundTasks(
+        WorkerRunTracker(cluster, FixedClock(), registry), DependencyHealthTracker(registry), trio.Event()
+    )
 
     async def tidy() -> None:
         tidied.append(trio.current_time())
 
-    duties.upkeep.append(tidy)
+    duties.map_cleanups.append(tidy)
     began = trio.current_time()
-    async with background(*duties.always.loops):
+    async with run_in_background(*duties.on_every_node.loops):
         await trio.sleep(3601)
         cluster.leading = False
         await trio.sleep(3600)
@@ -68,11 +72,11 @@ async def test_parts_follow_the_shared_map_in_the_order_in_which_they_were_made(
             yield
             told.append(f"{name} ends")
 
-        duties.follow(follow)
+        duties.add_subscriptions(follow)
 
     following("state")
     following("catalogue")
-    with duties.following():
+    with duties.subscribed():
         assert told == ["state begins", "catalogue begins"]
     assert told[2:] == ["catalogue ends", "state ends"]
 
@@ -84,7 +88,7 @@ async def test_a_round_comes_at_once_and_then_every_period(autojump_clock: trio.
         times.append(trio.current_time())
         await trio.sleep(1)
 
-    async with background(WorkerGroup(worker_metrics(CollectorRegistry())).worker(10, "w", work)):
+    async with run_in_background(WorkerGroup(worker_metrics(CollectorRegistry())).make_periodic_loop(10, "w", work)):
         await trio.sleep(35)
     assert [round(time - times[0]) for time in times] == [0, 10, 20, 30]
 
@@ -98,7 +102,7 @@ async def test_a_round_that_fails_is_counted_and_the_next_one_comes(autojump_clo
         await trio.lowlevel.checkpoint()
         raise RuntimeError("boom")
 
-    async with background(WorkerGroup(worker_metrics(registry)).worker(10, "w", work)):
+    async with run_in_background(WorkerGroup(worker_metrics(registry)).make_periodic_loop(10, "w", work)):
         await trio.sleep(25)
         assert registry.get_sample_value("acme_manager_worker_last_success_timestamp_seconds", {"worker": "w"}) == 0
     assert rounds == 3
@@ -108,7 +112,9 @@ async def test_a_round_that_fails_is_counted_and_the_next_one_comes(autojump_clo
 async def test_only_a_worker_that_runs_can_be_missed(autojump_clock: trio.testing.MockClock) -> None:
     registry = CollectorRegistry()
     names = ("acme_manager_worker_last_success_timestamp_seconds", "acme_manager_worker_interval_seconds")
-    async with background(WorkerGroup(worker_metrics(registry)).worker(10, "w", trio.lowlevel.checkpoint)):
+    async with run_in_background(
+        WorkerGroup(worker_metrics(registry)).make_periodic_loop(10, "w", trio.lowlevel.checkpoint)
+    ):
         await trio.sleep(1)
         last, interval = (registry.get_sample_value(name, {"worker": "w"}) for name in names)
         assert last is not None
@@ -123,7 +129,7 @@ async def test_a_slow_round_delays_the_next_without_a_rush_afterwards(autojump_c
         times.append(trio.current_time())
         await trio.sleep(25 if len(times) == 1 else 0)
 
-    async with background(WorkerGroup(worker_metrics(CollectorRegistry())).worker(10, "w", work)):
+    async with run_in_background(WorkerGroup(worker_metrics(CollectorRegistry())).make_periodic_loop(10, "w", work)):
         await trio.sleep(50)
     assert [round(time - times[0]) for time in times] == [0, 25, 35, 45]
 
@@ -132,16 +138,18 @@ async def test_a_round_comes_sooner_when_the_bell_rings_and_the_next_counts_from
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     times: list[float] = []
-    bell = Bell()
+    bell = WakeupEvent()
 
     async def work() -> None:
         times.append(trio.current_time())
         if len(times) == 2:
-            bell.ring()  # during a round: the next comes at once
+            bell.notify()  # during a round: the next comes at once
         await trio.sleep(1)
 
-    async with background(WorkerGroup(worker_metrics(CollectorRegistry())).worker(10, "w", work, bell)):
+    async with run_in_background(
+        WorkerGroup(worker_metrics(CollectorRegistry())).make_periodic_loop(10, "w", work, bell)
+    ):
         await trio.sleep(4)
-        bell.ring()
+        bell.notify()
         await trio.sleep(12)
     assert [round(time - times[0]) for time in times] == [0, 4, 5, 15]

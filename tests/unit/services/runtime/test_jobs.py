@@ -8,16 +8,16 @@ import trio
 import trio.testing
 
 from acme_manager.errors import NotFound, NotLeader, OperationInProgress, OutcomeUnknown, StorageUnavailable
-from acme_manager.services.runtime.jobs import InterimAnswer, Job, Jobs
-from acme_manager.util.concurrency import background
+from acme_manager.services.runtime.jobs import InterimJobResponse, Job, JobRunner
+from acme_manager.util.concurrency import run_in_background
 
 Work = Callable[[Job[int]], Awaitable[int]]
 
 
 @asynccontextmanager
-async def taking_orders(jobs: Jobs) -> AsyncIterator[None]:
+async def taking_orders(jobs: JobRunner) -> AsyncIterator[None]:
     async with jobs.open():
-        jobs.admit()
+        jobs.start_admitting()
         yield
 
 
@@ -33,11 +33,11 @@ def counted(result: int, calls: list[int], go: trio.Event) -> Work:
 async def test_whoever_asks_for_the_same_joins_the_job() -> None:
     calls: list[int] = []
     go, results = trio.Event(), []
-    jobs = Jobs()
+    jobs = JobRunner()
     async with taking_orders(jobs), trio.open_nursery() as nursery:
 
         async def ask() -> None:
-            results.append(await jobs.run("k", "same", counted(7, calls, go)))
+            results.append(await jobs.run_or_join("k", "same", counted(7, calls, go)))
 
         for _ in range(5):
             nursery.start_soon(ask)
@@ -49,26 +49,26 @@ async def test_whoever_asks_for_the_same_joins_the_job() -> None:
 
 async def test_whoever_asks_for_something_else_is_refused() -> None:
     go = trio.Event()
-    jobs = Jobs()
+    jobs = JobRunner()
     async with taking_orders(jobs):
-        jobs.start("k", "one", counted(1, [], go))
+        jobs.start_or_join("k", "one", counted(1, [], go))
         with pytest.raises(OperationInProgress):
-            await jobs.run("k", "other", counted(2, [], go))
+            await jobs.run_or_join("k", "other", counted(2, [], go))
         go.set()
 
 
 async def test_a_caller_that_goes_away_does_not_end_the_job() -> None:
     calls: list[int] = []
     go = trio.Event()
-    jobs = Jobs()
+    jobs = JobRunner()
     async with taking_orders(jobs):
         with trio.move_on_after(0):
-            await jobs.run("k", "s", counted(3, calls, go))
+            await jobs.run_or_join("k", "s", counted(3, calls, go))
         await trio.testing.wait_all_tasks_blocked()
-        assert jobs.running() == ["k"]
+        assert jobs.running_keys() == ["k"]
         go.set()
-        assert await jobs.run("k", "s", counted(4, calls, go)) == 3
-        assert jobs.running() == []
+        assert await jobs.run_or_join("k", "s", counted(4, calls, go)) == 3
+        assert jobs.running_keys() == []
 
 
 @pytest.mark.parametrize("error", [NotFound("gone"), RuntimeError("a bug")])
@@ -76,30 +76,30 @@ async def test_an_error_reaches_every_waiter_and_no_one_else(error: Exception) -
     async def work(_job: Job[int]) -> int:
         raise error
 
-    jobs = Jobs()
+    jobs = JobRunner()
     async with taking_orders(jobs):
         with pytest.raises(type(error)):
-            await jobs.run("k", "s", work)
+            await jobs.run_or_join("k", "s", work)
         go = trio.Event()
         go.set()
-        assert await jobs.run("k", "s", counted(1, [], go)) == 1
+        assert await jobs.run_or_join("k", "s", counted(1, [], go)) == 1
 
 
 async def test_waiters_may_be_answered_while_the_work_goes_on() -> None:
     go, done = trio.Event(), trio.Event()
 
     async def work(job: Job[int]) -> int:
-        job.tell(InterimAnswer(StorageUnavailable("later")))
+        job.set_interim_response(InterimJobResponse(StorageUnavailable("later")))
         await go.wait()
         done.set()
         return 1
 
-    jobs = Jobs()
+    jobs = JobRunner()
     async with taking_orders(jobs):
         for _ in range(2):
             with pytest.raises(StorageUnavailable):
-                await jobs.run("k", "s", work)
-        assert jobs.running() == ["k"]
+                await jobs.run_or_join("k", "s", work)
+        assert jobs.running_keys() == ["k"]
         go.set()
         await done.wait()
 
@@ -113,13 +113,13 @@ async def test_the_end_cancels_what_flies_and_tells_who_waits() -> None:
         except OutcomeUnknown as error:
             answers.append(error)
 
-    jobs = Jobs()
+    jobs = JobRunner()
     async with trio.open_nursery() as nursery, taking_orders(jobs):
-        nursery.start_soon(ask, lambda: jobs.run("k", "s", counted(1, [], trio.Event())))
+        nursery.start_soon(ask, lambda: jobs.run_or_join("k", "s", counted(1, [], trio.Event())))
         await trio.testing.wait_all_tasks_blocked()
     assert len(answers) == 1
     with pytest.raises(NotLeader):
-        await jobs.run("k", "s", counted(1, [], trio.Event()))
+        await jobs.run_or_join("k", "s", counted(1, [], trio.Event()))
 
 
 async def test_requests_wait_until_what_is_unfinished_is_known_and_join_it(
@@ -128,26 +128,26 @@ async def test_requests_wait_until_what_is_unfinished_is_known_and_join_it(
     calls: list[int] = []
     go, results = trio.Event(), []
     go.set()
-    jobs = Jobs()
+    jobs = JobRunner()
 
     async def ask() -> None:
-        results.append(await jobs.run("k", "same", counted(2, calls, go)))
+        results.append(await jobs.run_or_join("k", "same", counted(2, calls, go)))
 
     async with trio.open_nursery() as nursery, jobs.open():
         nursery.start_soon(ask)
         await trio.sleep(1)
         assert calls == []
-        jobs.start("k", "same", counted(1, calls, go))
-        jobs.admit()
+        jobs.start_or_join("k", "same", counted(1, calls, go))
+        jobs.start_admitting()
         await trio.testing.wait_all_tasks_blocked()
     assert results == [1]
 
 
 async def test_requests_do_not_wait_for_ever_for_what_is_unfinished(autojump_clock: trio.testing.MockClock) -> None:
-    jobs = Jobs()
+    jobs = JobRunner()
     async with jobs.open():
         with trio.fail_after(6), pytest.raises(StorageUnavailable):
-            await jobs.run("k", "s", counted(1, [], trio.Event()))
+            await jobs.run_or_join("k", "s", counted(1, [], trio.Event()))
 
 
 async def test_a_request_just_after_the_election_waits_until_the_winner_has_begun(
@@ -155,10 +155,10 @@ async def test_a_request_just_after_the_election_waits_until_the_winner_has_begu
 ) -> None:
     go, results, leads = trio.Event(), [], [True]
     go.set()
-    jobs = Jobs(lambda: leads[0])
+    jobs = JobRunner(lambda: leads[0])
 
     async def ask() -> None:
-        results.append(await jobs.run("k", "s", counted(1, [], go)))
+        results.append(await jobs.run_or_join("k", "s", counted(1, [], go)))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(ask)
@@ -167,19 +167,19 @@ async def test_a_request_just_after_the_election_waits_until_the_winner_has_begu
             await trio.testing.wait_all_tasks_blocked()
     assert results == [1]
     with pytest.raises(NotLeader), trio.fail_after(6):  # one whose work never begins
-        await jobs.run("k", "s", counted(1, [], go))
+        await jobs.run_or_join("k", "s", counted(1, [], go))
     leads[0] = False
     with pytest.raises(NotLeader), trio.fail_after(0):
-        await jobs.run("k", "s", counted(1, [], go))
+        await jobs.run_or_join("k", "s", counted(1, [], go))
 
 
 async def test_requests_that_wait_learn_that_the_node_does_not_lead_any_more() -> None:
     answers: list[object] = []
-    jobs = Jobs()
+    jobs = JobRunner()
 
     async def ask() -> None:
         try:
-            await jobs.run("k", "s", counted(1, [], trio.Event()))
+            await jobs.run_or_join("k", "s", counted(1, [], trio.Event()))
         except NotLeader as error:
             answers.append(error)
 
@@ -190,33 +190,33 @@ async def test_requests_that_wait_learn_that_the_node_does_not_lead_any_more() -
 
 
 async def test_an_order_that_fails_in_the_moment_in_which_the_term_ends_is_only_a_failed_order() -> None:
-    jobs = Jobs()
+    jobs = JobRunner()
     with trio.CancelScope() as term:
         async with taking_orders(jobs):
 
             async def work(_job: Job[int]) -> int:
-                async with background(trio.sleep_forever):
+                async with run_in_background(trio.sleep_forever):
                     term.cancel()
                     raise NotLeader("another node leads")
 
-            job = jobs.start("k", "one", work)
+            job = jobs.start_or_join("k", "one", work)
             await trio.sleep_forever()
     assert term.cancelled_caught
     with pytest.raises(NotLeader):
-        await job.result()
+        await job.wait_for_result()
 
 
 async def test_whoever_waits_for_work_of_several_tasks_learns_that_the_term_has_ended() -> None:
-    jobs = Jobs()
+    jobs = JobRunner()
     with trio.CancelScope() as term:
         async with taking_orders(jobs):
 
             async def work(_job: Job[int]) -> int:
-                async with background(trio.sleep_forever):
+                async with run_in_background(trio.sleep_forever):
                     term.cancel()
                     return await trio.sleep_forever()
 
-            job = jobs.start("k", "one", work)
+            job = jobs.start_or_join("k", "one", work)
             await trio.sleep_forever()
     with pytest.raises(OutcomeUnknown):
-        await job.result()
+        await job.wait_for_result()

@@ -7,7 +7,12 @@ import trio.testing
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
-from acme_manager.services.runtime.readiness import Dependencies, Findings, Health, in_time
+from acme_manager.services.runtime.readiness import (
+    DependencyHealthTracker,
+    HealthResults,
+    NodeHealthChecker,
+    run_check_with_timeout,
+)
 
 
 async def test_a_part_that_never_answers_is_reported_as_such_and_holds_nobody_up(
@@ -22,8 +27,8 @@ async def test_a_part_that_never_answers_is_reported_as_such_and_holds_nobody_up
         return "sealed"
 
     with trio.fail_after(3.5):
-        assert await in_time(never) == "no response within 3 s"
-    assert await in_time(wrong) == "sealed"
+        assert await run_check_with_timeout(never) == "no response within 3 s"
+    assert await run_check_with_timeout(wrong) == "sealed"
 
 
 async def _fine() -> str | None:
@@ -33,43 +38,43 @@ async def _fine() -> str | None:
 async def test_a_look_is_kept_for_pages_and_says_whether_it_is_news() -> None:
     wrong: list[str | None] = [None, "sealed", "sealed"]
 
-    async def storage() -> Findings:
+    async def storage() -> HealthResults:
         return {"storage": wrong.pop(0)}
 
-    health = Health({"state": _fine}, [storage])
+    health = NodeHealthChecker({"state": _fine}, [storage])
     assert health.latest == {}
-    assert [await health.look() for _ in range(3)] == [True, True, False]
+    assert [await health.refresh() for _ in range(3)] == [True, True, False]
     assert health.latest == {"state": None, "storage": "sealed"}
 
 
 async def test_each_change_is_logged_once_and_the_metric_shows_what_does_not_work() -> None:
     registry = CollectorRegistry()
-    dependencies = Dependencies(registry)
-    found: list[Findings] = [
+    dependencies = DependencyHealthTracker(registry)
+    found: list[HealthResults] = [
         {"clock": None, "tls": "gone"},
         {"clock": None, "tls": "gone"},
         {"clock": "late", "tls": None},
         {"tls": None},
     ]
 
-    async def look() -> Findings:
+    async def look() -> HealthResults:
         return found.pop(0)
 
-    async def elsewhere() -> Findings:
+    async def elsewhere() -> HealthResults:
         return {"members": None}
 
     def shown(part: str) -> float | None:
         return registry.get_sample_value("acme_manager_dependency_error", {"part": part})
 
     with capture_logs() as logs:
-        await dependencies.look(elsewhere)
-        await dependencies.look(look)
-        await dependencies.look(look)
-        assert dependencies.all() == {"clock": None, "tls": "gone", "members": None}
+        await dependencies.run_probe(elsewhere)
+        await dependencies.run_probe(look)
+        await dependencies.run_probe(look)
+        assert dependencies.latest_results() == {"clock": None, "tls": "gone", "members": None}
         assert [shown(part) for part in ("clock", "tls", "members")] == [0, 1, 0]
-        await dependencies.look(look)
-        await dependencies.look(look)
-    assert dependencies.all() == {"tls": None, "members": None}
+        await dependencies.run_probe(look)
+        await dependencies.run_probe(look)
+    assert dependencies.latest_results() == {"tls": None, "members": None}
     assert [shown(part) for part in ("clock", "tls", "members")] == [None, 0, 0]
     assert [(line["log_level"], line["part"], line.get("error")) for line in logs] == [
         ("warning", "tls", "gone"),

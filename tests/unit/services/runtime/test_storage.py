@@ -10,7 +10,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.embedded import EmbeddedConfig
-from acme_manager.config.model import Common, Config, Flags, VaultConfig
+from acme_manager.config.model import CommonConfig, Config, Flags, VaultConfig
 from acme_manager.services.runtime import storage, storage_node
 
 
@@ -29,8 +29,10 @@ async def test_a_command_knows_the_other_nodes_from_the_configuration_unless_it_
 
     monkeypatch.setattr(storage_node, "run_storage_node", run)
     embedded = EmbeddedConfig()
-    vault = VaultConfig.embedded(embedded.socket, "role", "secret")
-    config = Config(common=Common(ring_members=("127.0.0.2", "127.0.0.3")), issuers={}, vault=vault, embedded=embedded)
+    vault = VaultConfig.for_embedded_storage(embedded.socket, "role", "secret")
+    config = Config(
+        common=CommonConfig(ring_members=("127.0.0.2", "127.0.0.3")), issuers={}, vault=vault, embedded=embedded
+    )
     flags = Flags(ring_force_new_cluster=forced)
-    async with storage.run_embedded(config, flags, CollectorRegistry(), may_create=restores):
+    async with storage.run_embedded_storage(config, flags, CollectorRegistry(), may_create=restores):
         assert known == ["127.0.0.2,127.0.0.3" if others else ""]

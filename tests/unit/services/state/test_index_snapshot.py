@@ -19,10 +19,10 @@ from acme_manager.errors import (
     StorageDenied,
     StorageUnavailable,
 )
-from acme_manager.ports.storage import Versioned
+from acme_manager.ports.storage import VersionedValue
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from acme_manager.services.state import index_snapshot as module
-from acme_manager.util.concurrency import background
+from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.leader.test_preload import preload
@@ -40,7 +40,7 @@ class Dying(MemoryStorage):
         self.left, self.late = 10**9, False
         self.read: list[str] = []
 
-    async def get(self, key: str, version: int | None = None) -> Versioned:
+    async def get(self, key: str, version: int | None = None) -> VersionedValue:
         self.read.append(key)
         return await super().get(key, version)
 
@@ -68,7 +68,7 @@ class Dying(MemoryStorage):
 
 @pytest.fixture(autouse=True)
 def _worth_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_FEW", 1)
+    monkeypatch.setattr(module, "_MIN_CHANGES_WHEN_IDLE", 1)
 
 
 async def identify(storage: MemoryStorage, format: int = formats.NEWEST, id: str = "here") -> None:
@@ -80,9 +80,9 @@ async def identify(storage: MemoryStorage, format: int = formats.NEWEST, id: str
 async def leading(storage: MemoryStorage, term: int = 1, **options: Any) -> AsyncIterator[World]:
     """A term of a node that has nothing but storage."""
     async with open_world(storage, load=False, **options) as world:
-        with world.reconciler.picture.following(term):
-            await world.reconciler.take_over()
-            world.state.announce_complete(world.cluster.stamp())
+        with world.reconciler.snapshot.track_changes(term):
+            await world.reconciler.take_over_as_leader()
+            world.state.announce_load_complete(world.cluster.get_latest_stamp())
             yield world
 
 
@@ -102,7 +102,7 @@ async def with_picture(names: int = 20) -> Dying:
     async with leading(storage) as world:
         for number in range(names):
             await world.certificates.request(ALICE, wish(name=f"n{number}"))
-        await world.reconciler.picture.update()
+        await world.reconciler.snapshot.update_if_worthwhile()
     storage.read.clear()
     return storage
 
@@ -130,7 +130,7 @@ async def test_a_first_node_reads_the_picture_and_what_has_changed_since() -> No
             "alice/new": "",
             "alice/n1": "a=b",
         }
-        assert (await world.reconciler.run_once()).figures["certificates that differed"] == 0
+        assert (await world.reconciler.resync()).figures["certificates that differed"] == 0
 
 
 @pytest.mark.parametrize("late", [False, True])
@@ -156,12 +156,12 @@ async def test_whenever_a_leader_dies_the_next_first_node_has_what_storage_has(
                     acknowledged[f"alice/n{turn + 10}"] = None
                     await world.certificates.request(ALICE, wish(name=f"m{turn}"))
                     acknowledged[f"alice/m{turn}"] = ""
-                    await world.reconciler.picture.update()
+                    await world.reconciler.snapshot.update_if_worthwhile()
         finished, storage.left = storage.left >= 0, 10**9
         async with leading(storage) as world:
             there = shown(world)
             assert {key: there.get(key) for key in acknowledged} == acknowledged, f"after {writes} writes"
-            found = await world.reconciler.run_once()
+            found = await world.reconciler.resync()
             assert found.figures["certificates that differed"] == 0, f"after {writes} writes: {found}"
         if finished:
             break
@@ -193,7 +193,7 @@ async def spoil(storage: MemoryStorage, folder: str, /, **fields: object) -> Non
         lambda storage: spoil(storage, f"{FOLDER}/changes", secrets=None),
         lambda storage: spoil(storage, IDENTITY),
         lambda storage: identify(storage, id="made anew"),
-        lambda storage: identify(storage, format=formats.PICTURE - 1),
+        lambda storage: identify(storage, format=formats.INDEX_SNAPSHOT - 1),
     ],
 )
 async def test_a_picture_that_can_not_be_trusted_is_replaced(
@@ -211,7 +211,7 @@ async def test_a_picture_that_can_not_be_trusted_is_replaced(
             assert shown(world)["alice/n1"] == "a=b"
             assert not ((await storage.get(HEAD)).value or {})["layers"]
             await identify(storage)
-            await world.reconciler.picture.update()
+            await world.reconciler.snapshot.update_if_worthwhile()
     storage.read.clear()
     async with leading(storage) as world:
         assert (len(shown(world)), secrets_read(storage)) == (20, set())
@@ -220,14 +220,14 @@ async def test_a_picture_that_can_not_be_trusted_is_replaced(
 async def test_a_token_that_was_revoked_while_all_nodes_were_stopped_never_works_again() -> None:
     storage = await with_picture()
     async with leading(storage) as world:
-        token, bearer = await world.tokens.create(token_wish())
-        _, kept = await world.tokens.create(token_wish())
-        await world.reconciler.picture.update()
+        token, bearer = await world.tokens.create_token(token_wish())
+        _, kept = await world.tokens.create_token(token_wish())
+        await world.reconciler.snapshot.update_if_worthwhile()
     await storage.purge(f"tokens/bob/{token.id}")  # by hand, or by an older release
     async with open_world(storage, load=False) as world:
-        await world.reconciler.take_over()
+        await world.reconciler.take_over_as_leader()
         assert not world.state.loaded.is_set()
-        world.state.announce_complete(world.cluster.stamp())
+        world.state.announce_load_complete(world.cluster.get_latest_stamp())
         assert len(shown(world)) == 20
         assert world.tokens.authenticate(kept).username == "bob"
         with pytest.raises(NotAuthenticated):
@@ -237,7 +237,7 @@ async def test_a_token_that_was_revoked_while_all_nodes_were_stopped_never_works
 async def test_tokens_work_before_the_picture_is_read() -> None:
     storage = await with_picture()
     async with leading(storage) as world:
-        token, _ = await world.tokens.create(token_wish())
+        token, _ = await world.tokens.create_token(token_wish())
     storage.read.clear()
     async with leading(storage):
         read = [key for key in storage.read if key.startswith(("tokens/", f"{FOLDER}/parts/"))]
@@ -249,12 +249,12 @@ async def test_what_others_have_changed_is_found_by_the_comparison_and_told() ->
     await storage.purge("certificates/alice/n1")
     await spoil(storage, "certificates/alice/n2", labels="by=hand")
     async with leading(storage) as world:
-        done = await world.reconciler.run_once(gently=True)
+        done = await world.reconciler.resync(throttled=True)
         assert (done.certificates_gone, done.certificates_changed) == (["alice/n1"], ["alice/n2"])
         assert (len(shown(world)), shown(world)["alice/n2"]) == (19, "by=hand")
-        await world.reconciler.picture.update()
+        await world.reconciler.snapshot.update_if_worthwhile()
     async with leading(storage) as world:
-        assert (await world.reconciler.run_once()).figures["certificates that differed"] == 0
+        assert (await world.reconciler.resync()).figures["certificates that differed"] == 0
 
 
 async def test_what_somebody_has_removed_is_not_renewed() -> None:
@@ -276,10 +276,10 @@ async def test_what_an_earlier_leader_writes_last_hides_nothing(before: bool, ma
     async with leading(storage) as old, leading(storage, term=2) as new:
         await relabel(new, "n1", "a=b")
         await relabel(old, "n2", "c=d")  # it does not know yet that it no longer leads
-        await old.reconciler.picture.update()
+        await old.reconciler.snapshot.update_if_worthwhile()
         await relabel(new, "n3", "e=f")
         if made:
-            await new.reconciler.picture.update()
+            await new.reconciler.snapshot.update_if_worthwhile()
     async with leading(storage, term=3) as world:
         assert (shown(world)["alice/n1"], shown(world)["alice/n3"]) == ("a=b", "e=f")
 
@@ -292,12 +292,12 @@ async def test_storage_that_went_back_in_time_has_no_picture_until_it_was_compar
         await relabel(world, "n1", "a=b")
         earlier = copy.deepcopy(storage)
         await relabel(world, "n2", "c=d")
-        await world.reconciler.picture.update()
+        await world.reconciler.snapshot.update_if_worthwhile()
         vars(storage).update(vars(earlier))  # an administrator restores a snapshot
         went_back = [True]
-        monkeypatch.setattr(world.cluster.storage, "is_behind", lambda: answer(bool(went_back)))
-        monkeypatch.setattr(world.cluster.storage, "caught_up", went_back.clear)
-        assert (await world.reconciler.run_once()).certificates_changed == ["alice/n2"]
+        monkeypatch.setattr(world.cluster.storage, "is_rolled_back", lambda: answer(bool(went_back)))
+        monkeypatch.setattr(world.cluster.storage, "acknowledge_rollback", went_back.clear)
+        assert (await world.reconciler.resync()).certificates_changed == ["alice/n2"]
         assert not ((await storage.get(HEAD)).value or {})["layers"]
         await relabel(world, "n1", "g=h")
     async with leading(storage) as world:
@@ -310,8 +310,8 @@ async def test_a_picture_that_came_back_with_storage_is_given_up(monkeypatch: py
     await storage.purge(HEAD)
     async with leading(storage) as world:
         vars(storage).update(vars(earlier))
-        monkeypatch.setattr(world.cluster.storage, "is_behind", lambda: answer(True))
-        await world.reconciler.run_once()
+        monkeypatch.setattr(world.cluster.storage, "is_rolled_back", lambda: answer(True))
+        await world.reconciler.resync()
         await relabel(world, "n1", "a=b")
     async with leading(storage) as world:
         assert shown(world)["alice/n1"] == "a=b"
@@ -329,7 +329,7 @@ async def test_a_node_without_a_leader_reads_the_picture_too() -> None:
     cluster = SingleNode()
     cluster.leading = False
     async with open_world(storage, load=False, lead=False, cluster=cluster) as world:
-        await preload(world).read()
+        await preload(world).load_from_storage()
         assert (len(shown(world)), shown(world)["alice/n1"]) == (20, "a=b")
         assert secrets_read(storage) == {"certificates/alice/n1"}
 
@@ -350,7 +350,7 @@ async def test_an_order_that_is_resumed_does_not_hide_the_certificate_that_it_re
     stuck.set()
     async with leading(storage, before=before) as world:
         await trio.testing.wait_all_tasks_blocked()
-        assert world.jobs.running() == ["alice/n1"]
+        assert world.jobs.running_keys() == ["alice/n1"]
         assert len(shown(world)) == 20
 
 
@@ -358,37 +358,37 @@ async def test_while_older_releases_may_lead_there_is_neither_a_picture_nor_a_no
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     storage = MemoryStorage(FixedClock())
-    await identify(storage, format=formats.PICTURE - 1)
+    await identify(storage, format=formats.INDEX_SNAPSHOT - 1)
     async with leading(storage) as world:
-        monkeypatch.setattr(world.cluster, "format", lambda: formats.PICTURE - 1)
+        monkeypatch.setattr(world.cluster, "get_data_format", lambda: formats.INDEX_SNAPSHOT - 1)
         await world.certificates.request(ALICE, wish())
-        await world.reconciler.picture.update()
+        await world.reconciler.snapshot.update_if_worthwhile()
         assert await storage.list(FOLDER) == []
 
 
 async def test_few_changes_cost_little_however_many_certificates_there_are(monkeypatch: pytest.MonkeyPatch) -> None:
     storage, written = await with_picture(100), list[int]()
-    pack = module.pack
-    monkeypatch.setattr(module, "pack", lambda entries: (written.append(len(entries)), pack(entries))[1])
+    pack = module.pack_snapshot_part
+    monkeypatch.setattr(module, "pack_snapshot_part", lambda entries: (written.append(len(entries)), pack(entries))[1])
     async with leading(storage) as world:
         for turn in range(20):
             await relabel(world, f"n{turn}", "a=b")
-            await world.reconciler.picture.update()
+            await world.reconciler.snapshot.update_if_worthwhile()
         assert max(written) < 50
         assert sum(written) < 150
         assert len(await storage.list(f"{FOLDER}/parts")) < 8
     async with leading(storage) as world:
-        assert (await world.reconciler.run_once()).figures["certificates that differed"] == 0
+        assert (await world.reconciler.resync()).figures["certificates that differed"] == 0
 
 
 async def test_the_picture_has_no_entry_that_is_too_long_or_has_a_private_key(monkeypatch: pytest.MonkeyPatch) -> None:
     storage = await with_picture()
     async with leading(storage) as world:
-        monkeypatch.setattr(module, "_LONG", 500)
+        monkeypatch.setattr(module, "_MAX_ENTRY_BYTES", 500)
         await relabel(world, "n1", f"a={'b' * 500}")
         await relabel(world, "n2", "a=b")
-        world.state.unclean.add("alice/n2")
-        await world.reconciler.picture.update()
+        world.state.keys_with_pasted_private_key.add("alice/n2")
+        await world.reconciler.snapshot.update_if_worthwhile()
     storage.read.clear()
     async with leading(storage) as world:
         assert secrets_read(storage) == {"certificates/alice/n1", "certificates/alice/n2"}
@@ -399,11 +399,11 @@ async def test_what_a_comparison_has_found_is_not_forgotten_by_the_next_leader(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
     storage = await with_picture()
-    monkeypatch.setattr(module, "_FEW", 10)
-    async with leading(storage) as world, background(world.reconciler.picture.notes.run):
+    monkeypatch.setattr(module, "_MIN_CHANGES_WHEN_IDLE", 10)
+    async with leading(storage) as world, run_in_background(world.reconciler.snapshot.dirty_log.flush_continuously):
         await storage.purge("certificates/alice/n1")
-        await world.reconciler.run_once()
-        await world.reconciler.picture.update()
+        await world.reconciler.resync()
+        await world.reconciler.snapshot.update_if_worthwhile()
         await trio.sleep(1)
     async with leading(storage) as world:
         assert len(shown(world)) == 19
@@ -422,7 +422,7 @@ async def test_a_policy_that_allows_no_picture_hinders_nobody(monkeypatch: pytes
     async with leading(storage) as world:
         assert len(secrets_read(storage)) == len(shown(world)) == 20
         await relabel(world, "n1", "a=b")
-        await world.reconciler.picture.update()
+        await world.reconciler.snapshot.update_if_worthwhile()
         assert shown(world)["alice/n1"] == "a=b"
 
 
@@ -430,8 +430,8 @@ async def test_secrets_that_change_without_their_certificates_add_nothing_to_the
     storage = await with_picture()
     async with leading(storage) as world:
         for number in range(5):
-            await world.issuing.store._storage.destroy(f"certificates/alice/n{number}", [7])
-            await world.reconciler.picture.update()
+            await world.issuing.store._storage.destroy_versions(f"certificates/alice/n{number}", [7])
+            await world.reconciler.snapshot.update_if_worthwhile()
         assert len(((await storage.get(HEAD)).value or {})["layers"]) == 1
         assert await storage.list(f"{FOLDER}/changes") == []
 
@@ -449,15 +449,15 @@ async def test_a_policy_that_does_not_name_the_picture_hinders_nobody_during_an_
     await identify(storage)
     async with leading(storage) as world:
         with monkeypatch.context() as earlier:
-            earlier.setattr(world.cluster, "format", lambda: formats.PICTURE - 1)
-            await world.reconciler.picture.begin()
+            earlier.setattr(world.cluster, "get_data_format", lambda: formats.INDEX_SNAPSHOT - 1)
+            await world.reconciler.snapshot.begin_term()
         await world.certificates.request(ALICE, wish(name="n1"))
         with capture_logs() as logs:
-            await world.reconciler.picture.update()
+            await world.reconciler.snapshot.update_if_worthwhile()
             await relabel(world, "n1", "a=b")
         assert not [one for one in logs if one["log_level"] == "error"]
     async with open_world(storage, load=False) as world:
-        await preload(world).read()
+        await preload(world).load_from_storage()
         assert shown(world) == {"alice/n1": "a=b"}
 
 
@@ -465,8 +465,8 @@ async def test_a_picture_from_before_older_releases_led_is_given_up(monkeypatch:
     storage = await with_picture()
     async with leading(storage) as world:
         with monkeypatch.context() as mixed:
-            mixed.setattr(world.cluster, "format", lambda: formats.PICTURE - 1)
-            await world.reconciler.picture.begin()
+            mixed.setattr(world.cluster, "get_data_format", lambda: formats.INDEX_SNAPSHOT - 1)
+            await world.reconciler.snapshot.begin_term()
             await relabel(world, "n1", "a=b")  # without a note
     storage.read.clear()
     async with leading(storage, 2) as world:
@@ -477,11 +477,11 @@ async def test_a_picture_from_before_older_releases_led_is_given_up(monkeypatch:
 async def test_a_certificate_that_could_not_be_noted_was_not_changed() -> None:
     storage = await with_picture()
     async with leading(storage) as world:
-        notes = world.reconciler.picture.notes
+        notes = world.reconciler.snapshot.dirty_log
         storage.fail_next = [StorageUnavailable("down")]
         with pytest.raises(StorageUnavailable):
-            async with notes.changing("certificates/alice/n1"):
+            async with notes.log_before_write("certificates/alice/n1"):
                 pytest.fail("the note is missing")
-        assert not notes.changed("certificates/alice/n1")
-        async with notes.changing("certificates/alice/n1"):
-            assert notes.changed("certificates/alice/n1")
+        assert not notes.is_dirty("certificates/alice/n1")
+        async with notes.log_before_write("certificates/alice/n1"):
+            assert notes.is_dirty("certificates/alice/n1")

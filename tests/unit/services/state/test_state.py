@@ -5,28 +5,28 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from acme_manager.domain.access import Access
+from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.renewal_plan import RenewalState
 from acme_manager.domain.request import TokenParams
 from acme_manager.errors import NotLeader, OutcomeUnknown, StillStarting
-from acme_manager.services.state.state import State
-from acme_manager.workers.leader import LeaderTasks
+from acme_manager.services.state.state import ClusterState
+from acme_manager.workers.leader import LeaderTermRunner
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import ALICE, open_world, wish, worker_runs
 
 
 async def test_an_owner_who_was_told_to_ask_again_comes_first_from_then_on() -> None:
-    state = State(SingleNode())
-    [queue] = await state.arrival.expect(["alice/a", "bob/a", "bob/b", "carol/a"])
+    state = ClusterState(SingleNode())
+    [queue] = await state.load_progress.make_load_queues(["alice/a", "bob/a", "bob/b", "carol/a"])
     with pytest.raises(StillStarting):
         state.require_loaded("bob")
     assert list(queue)[:2] == ["bob/a", "bob/b"]
-    state.arrival.came(["bob/a", "bob/b"])
+    state.load_progress.mark_loaded(["bob/a", "bob/b"])
     state.require_loaded("bob")
-    await state.arrival.expect(["bob/c", "carol/a"])  # by the leader of another term
+    await state.load_progress.make_load_queues(["bob/c", "carol/a"])  # by the leader of another term
     state.require_loaded("bob")
-    state.arrival.came(["bob/c"])
+    state.load_progress.mark_loaded(["bob/c"])
     state.require_loaded("bob")
     with pytest.raises(StillStarting):
         state.require_loaded("carol")
@@ -40,11 +40,11 @@ async def test_a_follower_counts_as_loaded_once_it_has_all_that_a_leader_had_fou
         assert stamp == "7.3"
         await seen.wait()
 
-    shared.wait_for = wait_for  # type: ignore[method-assign]
-    state = State(shared)
-    with state.following():
+    shared.wait_for_stamp = wait_for  # type: ignore[method-assign]
+    state = ClusterState(shared)
+    with state.subscribed():
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(state.catch_up, shared)
+            nursery.start_soon(state.wait_until_caught_up, shared)
             await trio.testing.wait_all_tasks_blocked()
             shared.put("complete", b"7.3")
             await trio.testing.wait_all_tasks_blocked()
@@ -55,8 +55,8 @@ async def test_a_follower_counts_as_loaded_once_it_has_all_that_a_leader_had_fou
 
 async def test_an_entry_that_can_not_be_read_harms_no_other() -> None:
     shared = SingleNode()
-    state = State(shared)
-    with state.following():
+    state = ClusterState(shared)
+    with state.subscribed():
         shared.put("certificate/alice/a", b"{")
         shared.put("certificate/alice/b", b'{"days":"many"}')
         shared.put("token/t", b"[]")
@@ -71,53 +71,53 @@ async def test_a_term_begins_with_a_look_through_storage_and_repeats_it(autojump
         storage = world.storage
     async with open_world(storage, load=False, lead=False) as world:
         agreed: list[int] = []
-        reign = LeaderTasks(
+        reign = LeaderTermRunner(
             cluster=world.cluster,
             state=world.state,
             jobs=world.jobs,
             reconciler=world.reconciler,
             worker_runs=worker_runs(),
-            reconciled=agreed.append,
-            interval=1800,
+            on_reconciled=agreed.append,
+            reconcile_interval=1800,
         )
         with trio.move_on_after(4000):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(reign, 5)
                 await world.state.loaded.wait()
-                assert len(world.certificates.list(Access("alice"))) == 1
+                assert len(world.certificates.list(CertificateAccessFilter("alice"))) == 1
                 await storage.purge("certificates/alice/test/example.com")
                 await trio.sleep(1900)
-                assert world.certificates.list(Access("alice")) == []
+                assert world.certificates.list(CertificateAccessFilter("alice")) == []
         assert agreed == [5, 5, 5]
 
 
 async def test_what_is_in_storage_when_leadership_is_lost_is_not_said_to_be_undone() -> None:
     async with open_world() as world:
-        token, _ = await world.tokens.create(TokenParams(username="alice", scope=("read",)))
+        token, _ = await world.tokens.create_token(TokenParams(username="alice", scope=("read",)))
 
         def refuse(key: str) -> None:
             raise NotLeader("this node is not the leader; 'n2' is", "n2")
 
         world.cluster.remove = refuse  # type: ignore[method-assign]
         with pytest.raises(OutcomeUnknown, match="'n2' is"):
-            await world.tokens.revoke(token.id)
+            await world.tokens.revoke_token(token.id)
         assert (await world.storage.get(f"tokens/alice/{token.id}")).value is None
 
 
 def test_what_is_known_of_a_renewal_is_told_once_and_goes_with_its_certificate() -> None:
     cluster = SingleNode()
-    state = State(cluster)
+    state = ClusterState(cluster)
     heard: list[str] = []
     certificate = Certificate(owner="o", issuer="i", domain="a.example", fingerprint="new")
     known = RenewalState(leaf="new", failures=2, error="no luck", cause="dns")
-    with state.following(), state.renewals.watched_by(heard.append):
-        state.publish(certificate)
+    with state.subscribed(), state.renewals.watch_changes(heard.append):
+        state.publish_certificate(certificate)
         for _ in range(2):
-            state.publish_renewal(certificate.id.key, known)
+            state.publish_renewal_state(certificate.id.key, known)
         assert heard == [certificate.id.key]
-        assert state.renewal(certificate) == known
-        assert state.renewal(replace(certificate, fingerprint="newer")) == RenewalState(leaf="newer")
-        state.withdraw(certificate.id.key)
+        assert state.get_renewal_state(certificate) == known
+        assert state.get_renewal_state(replace(certificate, fingerprint="newer")) == RenewalState(leaf="newer")
+        state.unpublish_certificate(certificate.id.key)
         assert len(state.renewals) == 0
         assert list(cluster.items("renewal/")) == []
 
@@ -129,6 +129,6 @@ def test_an_entry_about_a_renewal_that_can_not_be_read_is_left_out() -> None:
     ):
         cluster.put(f"renewal/{number}", value)
     cluster.put("renewal/good", b'{"leaf":"f","failures":1,"unknown":[]}')
-    state = State(cluster)
-    with state.following():
+    state = ClusterState(cluster)
+    with state.subscribed():
         assert dict(state.renewals.items()) == {"good": RenewalState(leaf="f", failures=1)}

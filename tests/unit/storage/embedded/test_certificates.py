@@ -9,17 +9,17 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from acme_manager.storage.embedded.certificates import NodeFacts, issue, read_facts
+from acme_manager.storage.embedded.certificates import NodeClaims, issue_node_certificate, parse_node_claims
 
 OLD, NEW, STRANGE = (bytes([number]) * 32 for number in (1, 2, 3))
-FACTS = NodeFacts(members=("10.0.0.1", "fd00::2", "n3.example.test"), forced=2)
+FACTS = NodeClaims(members=("10.0.0.1", "fd00::2", "n3.example.test"), forced=2)
 NODES = {"old": (OLD, b""), "both": (NEW, OLD), "new": (NEW, b""), "strange": (STRANGE, b"")}
 
 
 def side(folder: Path, name: str, *, server: bool) -> ssl.SSLContext:
     """What a node uses on one side of a connection."""
     authority, previous = NODES[name]
-    issued = issue(authority, "10.0.0.1", FACTS, previous=previous)
+    issued = issue_node_certificate(authority, "10.0.0.1", FACTS, previous_ca_key=previous)
     (folder / "certificate").write_bytes(issued.certificate)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_REQUIRED
@@ -53,7 +53,7 @@ def test_nodes_know_each_other_while_the_secret_is_changed(tmp_path: Path, clien
         return
     shown = connect(tmp_path, client, server).getpeercert()
     assert shown is not None
-    facts, authority = read_facts(shown)
+    facts, authority = parse_node_claims(shown)
     assert facts == FACTS
     assert authority.startswith("ACME Manager embedded storage ")
 
@@ -65,7 +65,7 @@ def test_a_node_with_another_secret_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("previous", [b"", OLD])
 def test_no_clock_is_so_wrong_that_a_certificate_is_not_valid(previous: bytes) -> None:
-    issued = issue(NEW, "10.0.0.1", FACTS, previous=previous)
+    issued = issue_node_certificate(NEW, "10.0.0.1", FACTS, previous_ca_key=previous)
     everything = x509.load_pem_x509_certificates(issued.authority + issued.certificate)
     assert {one.not_valid_before_utc for one in everything} == {datetime(1970, 1, 1, tzinfo=UTC)}
     assert {one.not_valid_after_utc.year for one in everything} == {9999}

@@ -9,26 +9,26 @@ from msgspec.structs import replace
 
 from acme_manager.storage.embedded.decisions import (
     UNREACHABLE,
-    Holds,
-    Peer,
+    PeerDataState,
+    RaftMembership,
     RaftServer,
-    RaftStanding,
-    adjust_votes,
-    has_successor,
-    minority,
-    outdated,
-    risk,
-    standing,
-    strangers,
-    why_wait,
+    StoragePeer,
+    describe_down_voters,
+    describe_foreign_storage_members,
+    describe_missing_leader,
+    determine_membership,
+    find_member_with_newer_forced_cluster,
+    find_reason_to_delay_creation,
+    has_voter_with_free_disk,
+    plan_voter_changes,
 )
 
 A, B, C = "10.0.0.1", "10.0.0.2", "10.0.0.3"
 ALL = frozenset({A, B, C})
-EMPTY = Peer(holds=Holds.NOTHING, members=ALL)
-DATA = Peer(holds=Holds.DATA, members=ALL, cluster="one")
-STRANGER = Peer(holds=Holds.OTHER_SECRET)
-HIDDEN = Peer(holds=Holds.HIDDEN, port=8200)
+EMPTY = StoragePeer(data_state=PeerDataState.NOTHING, members=ALL)
+DATA = StoragePeer(data_state=PeerDataState.DATA, members=ALL, cluster="one")
+STRANGER = StoragePeer(data_state=PeerDataState.OTHER_SECRET)
+HIDDEN = StoragePeer(data_state=PeerDataState.HIDDEN, port=8200)
 
 
 @pytest.mark.parametrize(
@@ -51,17 +51,22 @@ HIDDEN = Peer(holds=Holds.HIDDEN, port=8200)
             f"{C} runs, but the storage there does not answer {A} at port 8200: open TCP ports 8200 and",
         ),
         (A, {B: DATA, C: HIDDEN}, (), f"{C} runs, but"),
-        (A, {B: EMPTY, C: Peer(holds=Holds.OTHER_TIME)}, (C,), "correct the clock that is wrong"),
+        (A, {B: EMPTY, C: StoragePeer(data_state=PeerDataState.OTHER_TIME)}, (C,), "correct the clock that is wrong"),
         (C, {A: replace(DATA, ahead=7200.0), B: DATA}, (), f"the clock of {A} is 2 hours ahead of that of {C}"),
         (C, {A: replace(DATA, ahead=-864000.0), B: DATA}, (), f"the clock of {A} is 10 days behind that of {C}"),
         (A, {B: replace(EMPTY, ahead=60.0), C: EMPTY}, (), ""),
-        (A, {B: EMPTY, C: Peer(holds=Holds.NOTHING, members=frozenset({B, C}))}, (), f"but {C} lists {B} and {C}"),
+        (
+            A,
+            {B: EMPTY, C: StoragePeer(data_state=PeerDataState.NOTHING, members=frozenset({B, C}))},
+            (),
+            f"but {C} lists {B} and {C}",
+        ),
     ],
 )
 def test_only_the_first_member_creates_storage_once_all_others_are_empty(
-    own: str, peers: dict[str, Peer], without: tuple[str, ...], said: str
+    own: str, peers: dict[str, StoragePeer], without: tuple[str, ...], said: str
 ) -> None:
-    reason = why_wait(own, ALL, peers, without)
+    reason = find_reason_to_delay_creation(own, ALL, peers, without)
     assert bool(reason) == bool(said)
     assert said in reason
 
@@ -70,8 +75,8 @@ def test_two_members_never_create_storage_at_the_same_time() -> None:
     lists = [frozenset(some) for count in (1, 2, 3) for some in itertools.combinations((A, B, C), count)]
     for of_a, of_b, of_c in itertools.product(lists, lists, lists):
         listed = {A: of_a | {A}, B: of_b | {B}, C: of_c | {C}}
-        seen = {one: Peer(holds=Holds.NOTHING, members=members) for one, members in listed.items()}
-        creators = [one for one in listed if not why_wait(one, listed[one], seen)]
+        seen = {one: StoragePeer(data_state=PeerDataState.NOTHING, members=members) for one, members in listed.items()}
+        creators = [one for one in listed if not find_reason_to_delay_creation(one, listed[one], seen)]
         reachable = [(one, other) for one in creators for other in creators if one != other and other in listed[one]]
         assert not reachable, listed
 
@@ -106,7 +111,7 @@ def servers(*words: str) -> list[RaftServer]:
     ],
 )
 def test_the_number_of_voters_stays_odd(present: tuple[str, ...], expected: list[tuple[str, str]]) -> None:
-    assert adjust_votes(servers(*present)) == expected
+    assert plan_voter_changes(servers(*present)) == expected
 
 
 @pytest.mark.parametrize(
@@ -122,41 +127,41 @@ def test_the_number_of_voters_stays_odd(present: tuple[str, ...], expected: list
 def test_a_node_makes_way_only_for_one_that_can_lead_and_has_room(
     present: tuple[str, ...], roomy: str, expected: bool
 ) -> None:
-    assert has_successor(servers(*present), {*roomy}) is expected
+    assert has_voter_with_free_disk(servers(*present), {*roomy}) is expected
 
 
 @pytest.mark.parametrize(
     ("own", "address", "present", "expected"),
     [
-        ("a", "a:1", ("leader", "voter"), RaftStanding.MEMBER),
-        ("x", "a:1", ("leader", "voter"), RaftStanding.REMOVED),
-        ("b", "z:1", ("leader", "voter"), RaftStanding.MOVED),
-        ("a", "z:1", ("leader",), RaftStanding.MOVED_ALONE),
+        ("a", "a:1", ("leader", "voter"), RaftMembership.MEMBER),
+        ("x", "a:1", ("leader", "voter"), RaftMembership.REMOVED),
+        ("b", "z:1", ("leader", "voter"), RaftMembership.MOVED),
+        ("a", "z:1", ("leader",), RaftMembership.MOVED_ALONE),
     ],
 )
 def test_a_node_learns_what_it_is_to_the_others(
-    own: str, address: str, present: tuple[str, ...], expected: RaftStanding
+    own: str, address: str, present: tuple[str, ...], expected: RaftMembership
 ) -> None:
-    assert standing(own, address, servers(*present)) is expected
+    assert determine_membership(own, address, servers(*present)) is expected
 
 
 def test_data_from_before_a_forced_start_is_outdated_but_only_in_the_same_cluster() -> None:
-    went_on = Peer(holds=Holds.DATA, cluster="one", forced=1)
-    assert outdated("one", 0, {B: DATA, C: went_on}) == C
-    assert not outdated("one", 1, {B: DATA, C: went_on})
-    assert not outdated("another", 0, {B: DATA, C: went_on})
+    went_on = StoragePeer(data_state=PeerDataState.DATA, cluster="one", forced=1)
+    assert find_member_with_newer_forced_cluster("one", 0, {B: DATA, C: went_on}) == C
+    assert not find_member_with_newer_forced_cluster("one", 1, {B: DATA, C: went_on})
+    assert not find_member_with_newer_forced_cluster("another", 0, {B: DATA, C: went_on})
 
 
 def test_members_with_another_storage_are_named_with_the_remedy() -> None:
-    said = strangers(A, "another", 0, {B: DATA, C: EMPTY})
+    said = describe_foreign_storage_members(A, "another", 0, {B: DATA, C: EMPTY})
     assert f"{A} belongs to a different storage cluster than {B}" in said
     assert "storage reset" in said
-    assert strangers(A, "one", 1, {B: DATA, C: EMPTY})
-    assert not strangers(A, "one", 0, {B: DATA, C: UNREACHABLE})
+    assert describe_foreign_storage_members(A, "one", 1, {B: DATA, C: EMPTY})
+    assert not describe_foreign_storage_members(A, "one", 0, {B: DATA, C: UNREACHABLE})
 
 
 def test_a_minority_says_who_is_missing_since_when_and_the_next_command() -> None:
-    said = minority(A, "one", 0, {B: UNREACHABLE, C: UNREACHABLE}, "14:03 UTC")
+    said = describe_missing_leader(A, "one", 0, {B: UNREACHABLE, C: UNREACHABLE}, "14:03 UTC")
     assert f"since 14:03 UTC without {B} and {C} of" in said
     assert "-ring.force-new-cluster" in said
 
@@ -177,8 +182,8 @@ def test_a_minority_says_who_is_missing_since_when_and_the_next_command() -> Non
         (DATA, "start one of them once with -ring.force-new-cluster"),
     ],
 )
-def test_without_a_leader_each_cause_has_its_remedy(other: Peer, said: str) -> None:
-    assert said in minority(A, "one", 0, {B: DATA, C: other})
+def test_without_a_leader_each_cause_has_its_remedy(other: StoragePeer, said: str) -> None:
+    assert said in describe_missing_leader(A, "one", 0, {B: DATA, C: other})
 
 
 @pytest.mark.parametrize(
@@ -191,4 +196,4 @@ def test_without_a_leader_each_cause_has_its_remedy(other: Peer, said: str) -> N
     ],
 )
 def test_a_dead_voter_is_named_with_what_may_still_fail(present: tuple[str, ...], tolerance: int, said: str) -> None:
-    assert risk(servers(*present), tolerance) == said
+    assert describe_down_voters(servers(*present), tolerance) == said

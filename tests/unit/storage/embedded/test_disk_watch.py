@@ -16,7 +16,7 @@ from trio.testing import MockClock
 
 from acme_manager.storage.embedded import parent_watchdog
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
-from acme_manager.storage.embedded.supervisor import PROGRAM, Supervisor
+from acme_manager.storage.embedded.supervisor import PROGRAM_COMPONENT, OpenBaoSupervisor
 
 IMPATIENT = (
     "import sys, parent_watchdog as watchdog; watchdog.SILENCE = 0.01; "
@@ -47,7 +47,7 @@ async def test_a_leader_whose_disk_hangs_is_not_vouched_for(autojump_clock: Mock
     program = SimpleNamespace(vouch=lambda *, leads: said.append(leads))
     bao: Any = SimpleNamespace(keeper=SimpleNamespace(health=health), program=program)
     with trio.move_on_after(60):
-        await Supervisor(node, EmbeddedMetrics(CollectorRegistry()))._vouch(bao)
+        await OpenBaoSupervisor(node, EmbeddedMetrics(CollectorRegistry()))._send_heartbeats(bao)
     disk_goes_on.set()
     assert said == [False]
-    assert "writes to the disk of storage hang" in node.findings[PROGRAM]
+    assert "writes to the disk of storage hang" in node.findings[PROGRAM_COMPONENT]

@@ -20,11 +20,11 @@ async def test_a_folder_with_other_files_is_left_alone(tmp_path: Path) -> None:
 async def test_only_complete_data_is_kept(tmp_path: Path) -> None:
     (tmp_path / "lost+found").mkdir()
     async with open_storage_folder(tmp_path) as folder:
-        folder.start_anew()
-        assert folder.completed is None
-        folder.complete(DataMarker(node_id="a"))
+        folder.reset_data()
+        assert folder.data_marker is None
+        folder.write_data_marker(DataMarker(node_id="a"))
     async with open_storage_folder(tmp_path) as folder:
-        assert folder.completed == DataMarker(node_id="a")
-        folder.start_anew()
-        assert folder.completed is None
+        assert folder.data_marker == DataMarker(node_id="a")
+        folder.reset_data()
+        assert folder.data_marker is None
         assert list(folder.data.iterdir()) == []

@@ -12,16 +12,16 @@ import pytest
 import trio
 
 from acme_manager.storage.embedded import certificates
-from acme_manager.storage.embedded.certificates import issue
-from acme_manager.storage.embedded.decisions import Holds
-from acme_manager.storage.embedded.node import AppRole, Peers, Place
+from acme_manager.storage.embedded.certificates import issue_node_certificate
+from acme_manager.storage.embedded.decisions import PeerDataState
+from acme_manager.storage.embedded.node import AppRole, StorageNodeAddress, StoragePeerClient
 from tests.parts.program import free_ports
 
 OWN, OTHER = "127.0.0.1", "127.0.0.2"
 SECRET, STRANGE = bytes(range(32)), bytes(range(1, 33))
 
 
-async def held(*listening: trio.abc.Listener, port: int, ring: int) -> Holds:
+async def held(*listening: trio.abc.Listener, port: int, ring: int) -> PeerDataState:
     """What the other member holds, while these listeners accept its connections."""
 
     async def hang_up(stream: trio.abc.Stream) -> None:
@@ -29,17 +29,19 @@ async def held(*listening: trio.abc.Listener, port: int, ring: int) -> Holds:
             await stream.receive_some()
         await trio.aclose_forcefully(stream)
 
-    place = Place(host=OWN, port=port, ring_port=ring, members=(OWN, OTHER))
+    place = StorageNodeAddress(host=OWN, port=port, ring_port=ring, members=(OWN, OTHER))
     async with trio.open_nursery() as nursery:
         for one in listening:
             nursery.start_soon(partial(trio.serve_listeners, hang_up, [one]))
-        found = await Peers(place, AppRole("keeper", "x"), issue(SECRET, OWN)).look(patience=1)
+        found = await StoragePeerClient(place, AppRole("keeper", "x"), issue_node_certificate(SECRET, OWN)).query_peers(
+            timeout=1
+        )
         nursery.cancel_scope.cancel()
-    return found[OTHER].holds
+    return found[OTHER].data_state
 
 
 def tls(folder: Path, authority: bytes) -> ssl.SSLContext:
-    (folder / "own").write_bytes(issue(authority, OTHER).certificate)
+    (folder / "own").write_bytes(issue_node_certificate(authority, OTHER).certificate)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(folder / "own")
     return context
@@ -52,16 +54,16 @@ async def secured(port: int, context: ssl.SSLContext) -> trio.abc.Listener:
 
 async def test_a_member_that_is_not_there_differs_from_one_whose_port_is_closed() -> None:
     port, ring = free_ports(2, OTHER)
-    assert await held(port=port, ring=ring) is Holds.UNKNOWN
+    assert await held(port=port, ring=ring) is PeerDataState.UNKNOWN
     for open_one in (ring, port + 1, port):
         [listener] = await trio.open_tcp_listeners(open_one, host=OTHER)
-        assert await held(listener, port=port, ring=ring) is Holds.HIDDEN
+        assert await held(listener, port=port, ring=ring) is PeerDataState.HIDDEN
 
 
 async def test_another_secret_differs_from_a_wrong_clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     port, ring = free_ports(2, OTHER)
-    assert await held(await secured(port, tls(tmp_path, STRANGE)), port=port, ring=ring) is Holds.OTHER_SECRET
-    monkeypatch.setattr(certificates, "END", datetime(2001, 1, 1, tzinfo=UTC))
+    assert await held(await secured(port, tls(tmp_path, STRANGE)), port=port, ring=ring) is PeerDataState.OTHER_SECRET
+    monkeypatch.setattr(certificates, "NOT_AFTER", datetime(2001, 1, 1, tzinfo=UTC))
     expired = tls(tmp_path, SECRET)
     monkeypatch.undo()
-    assert await held(await secured(port, expired), port=port, ring=ring) is Holds.OTHER_TIME
+    assert await held(await secured(port, expired), port=port, ring=ring) is PeerDataState.OTHER_TIME

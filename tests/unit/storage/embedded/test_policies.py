@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import hashlib
 
-from acme_manager.storage.embedded.node import POLICY_REVISION, policies
+from acme_manager.storage.embedded.node import POLICY_REVISION, build_role_policies
 
 KNOWN = (6, "092bf1b260c8b183")
 
 
 def test_a_changed_policy_has_a_new_revision() -> None:
     text = "".join(
-        line for policy in policies().values() for line in policy.splitlines(keepends=True) if "#" not in line
+        line
+        for policy in build_role_policies().values()
+        for line in policy.splitlines(keepends=True)
+        if "#" not in line
     )
     digest = hashlib.sha256(text.encode()).hexdigest()[:16]
     assert (POLICY_REVISION, digest) == KNOWN, "raise POLICY_REVISION, and note both here"

@@ -11,8 +11,8 @@ from typing import Any, cast
 import pytest
 from cryptography import x509
 
-from acme_manager.storage.embedded.admin_client import BaoHealth, Keeper
-from acme_manager.storage.embedded.certificates import became_active_at_another_time, replace_raft_certificate
+from acme_manager.storage.embedded.admin_client import BaoAdminClient, BaoHealth
+from acme_manager.storage.embedded.certificates import has_clock_changed_since_election, replace_raft_certificate
 
 KEY = bytes(range(32))
 NOW = int(datetime(2026, 12, 22, 12, tzinfo=UTC).timestamp())
@@ -45,7 +45,7 @@ class FakeKeeper:
 async def test_the_others_learn_it_before_it_is_used() -> None:
     bao = FakeKeeper()
     for _ in range(3):
-        await replace_raft_certificate(cast("Keeper", bao), KEY)
+        await replace_raft_certificate(cast("BaoAdminClient", bao), KEY)
     first, second = bao.writes
     assert [len(one["keys"]) for one in bao.writes] == [2, 2]
     assert (first["active_key_id"], first["term"]) == ("raft-own", 1)
@@ -56,7 +56,7 @@ async def test_it_is_the_same_in_every_cluster_and_valid_at_any_time() -> None:
     found = set()
     for _ in range(2):
         bao = FakeKeeper()
-        await replace_raft_certificate(cast("Keeper", bao), KEY, alone=True)
+        await replace_raft_certificate(cast("BaoAdminClient", bao), KEY, alone=True)
         [ours] = bao.keyring["keys"]
         assert bao.keyring["active_key_id"] == ours["id"]
         found.add(ours["cluster_cert"])
@@ -69,4 +69,4 @@ async def test_it_is_the_same_in_every_cluster_and_valid_at_any_time() -> None:
     ("since", "expected"), [(0, False), (-400 * DAY, False), (7200, True), (30, True), (-40 * 365 * DAY, True)]
 )
 async def test_an_active_node_whose_clock_was_corrected_is_noticed(since: int, expected: bool) -> None:
-    assert await became_active_at_another_time(cast("Keeper", FakeKeeper(NOW + since))) is expected
+    assert await has_clock_changed_since_election(cast("BaoAdminClient", FakeKeeper(NOW + since))) is expected

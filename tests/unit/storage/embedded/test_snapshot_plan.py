@@ -18,11 +18,11 @@ import trio
 from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
-from acme_manager.storage.embedded.folder import SnapshotPlan
+from acme_manager.storage.embedded.folder import SnapshotSchedule
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
-from acme_manager.storage.embedded.snapshots import keep_snapshots
-from acme_manager.util.concurrency import background
-from acme_manager.util.files import user_name
+from acme_manager.storage.embedded.snapshots import run_scheduled_snapshots
+from acme_manager.util.concurrency import run_in_background
+from acme_manager.util.files import get_user_name
 from tests.integration.site import eventually
 
 KILLED = """
@@ -38,49 +38,49 @@ NOON = datetime(2026, 5, 1, 12, tzinfo=UTC)
 
 
 def test_the_newest_snapshots_are_kept_and_other_files_are_left_alone(tmp_path: Path) -> None:
-    plan = SnapshotPlan(folder=tmp_path, interval=3600.0, keep=2)
+    plan = SnapshotSchedule(folder=tmp_path, interval=3600.0, keep=2)
     now = NOON.timestamp()
-    assert plan.latest(now) == 0
+    assert plan.find_latest_snapshot_time(now) == 0
     (tmp_path / "notes").touch()
-    files = [plan.file(NOON + timedelta(hours=hour)) for hour in (2, 0, 1)]
+    files = [plan.make_snapshot_path(NOON + timedelta(hours=hour)) for hour in (2, 0, 1)]
     for file in files:
         file.touch()
         os.utime(file, (now, now))
-    plan.tidy(now)
+    plan.remove_excess_snapshots(now)
     assert sorted(tmp_path.iterdir()) == [tmp_path / "notes", files[2], files[0]]
-    assert plan.latest(now) == now
+    assert plan.find_latest_snapshot_time(now) == now
 
 
 def test_old_snapshots_make_room_on_a_full_disk_until_half_are_left(tmp_path: Path) -> None:
-    plan = SnapshotPlan(folder=tmp_path, interval=3600.0, keep=4)
-    files = [plan.file(NOON + timedelta(hours=hour)) for hour in range(4)]
+    plan = SnapshotSchedule(folder=tmp_path, interval=3600.0, keep=4)
+    files = [plan.make_snapshot_path(NOON + timedelta(hours=hour)) for hour in range(4)]
     for file in files:
         file.touch()
     for left in (files[1:], files[2:], files[2:]):
-        plan.make_room(NOON.timestamp())
+        plan.remove_oldest_for_space(NOON.timestamp())
         assert sorted(tmp_path.iterdir()) == left
 
 
 def test_what_a_killed_node_was_writing_is_removed_once_nobody_writes_it(tmp_path: Path) -> None:
-    plan = SnapshotPlan(folder=tmp_path, interval=3600.0, keep=2)
-    subprocess.run([sys.executable, "-c", KILLED, str(plan.file(NOON))], check=False)
+    plan = SnapshotSchedule(folder=tmp_path, interval=3600.0, keep=2)
+    subprocess.run([sys.executable, "-c", KILLED, str(plan.make_snapshot_path(NOON))], check=False)
     (left,) = tmp_path.iterdir()
     written = left.stat().st_mtime
     (tmp_path / ".notes.new").touch()  # of somebody else
-    plan.prepare(written + 60)
+    plan.prepare_snapshot_folder(written + 60)
     assert left.exists()
-    plan.prepare(written + 7200)
+    plan.prepare_snapshot_folder(written + 7200)
     assert list(tmp_path.iterdir()) == [tmp_path / ".notes.new"]
 
 
 def test_one_that_a_clock_which_was_ahead_has_dated_takes_the_place_of_no_other(tmp_path: Path) -> None:
-    plan, now, hour = SnapshotPlan(folder=tmp_path, interval=3600.0, keep=1), NOON.timestamp(), timedelta(hours=1)
+    plan, now, hour = SnapshotSchedule(folder=tmp_path, interval=3600.0, keep=1), NOON.timestamp(), timedelta(hours=1)
     for at in (NOON - hour, NOON + timedelta(days=365)):
-        plan.file(at).touch()
-        os.utime(plan.file(at), (at.timestamp(), at.timestamp()))
-    assert plan.latest(now) == now - 3600
-    plan.tidy(now)
-    assert list(tmp_path.iterdir()) == [plan.file(NOON - hour)]
+        plan.make_snapshot_path(at).touch()
+        os.utime(plan.make_snapshot_path(at), (at.timestamp(), at.timestamp()))
+    assert plan.find_latest_snapshot_time(now) == now - 3600
+    plan.remove_excess_snapshots(now)
+    assert list(tmp_path.iterdir()) == [plan.make_snapshot_path(NOON - hour)]
 
 
 async def test_a_folder_that_hangs_is_told_while_the_node_goes_on(
@@ -93,7 +93,7 @@ async def test_a_folder_that_hangs_is_told_while_the_node_goes_on(
         trio.from_thread.run_sync(forward_clock.jump, 10)
         over.wait()
 
-    monkeypatch.setattr(SnapshotPlan, "latest", hang)
+    monkeypatch.setattr(SnapshotSchedule, "find_latest_snapshot_time", hang)
     try:
         await until_told(tmp_path, "the directory does not respond")
     finally:
@@ -106,8 +106,10 @@ async def test_a_folder_that_only_the_service_can_not_write_to_has_a_remedy(
     def refuse(*_: object) -> None:
         raise OSError(errno.EROFS, os.strerror(errno.EROFS))
 
-    monkeypatch.setattr(SnapshotPlan, "latest", refuse)
-    await until_told(tmp_path, f"as root: chown {user_name(os.geteuid())} {tmp_path}; systemctl edit acme-manager, ")
+    monkeypatch.setattr(SnapshotSchedule, "find_latest_snapshot_time", refuse)
+    await until_told(
+        tmp_path, f"as root: chown {get_user_name(os.geteuid())} {tmp_path}; systemctl edit acme-manager, "
+    )
 
 
 async def test_a_node_says_so_if_the_one_that_leads_saves_none_in_its_folder(tmp_path: Path) -> None:
@@ -124,8 +126,8 @@ async def until_told(folder: Path, words: str, interval: float = 3600.0) -> None
     async def follows(*_: object) -> dict[str, bool]:
         return {"is_self": False}
 
-    plan = SnapshotPlan(folder=folder, interval=interval, keep=2)
+    plan = SnapshotSchedule(folder=folder, interval=interval, keep=2)
     node: Any = SimpleNamespace(snapshots=plan, findings=findings, folder=SimpleNamespace(path=folder))
     bao: Any = SimpleNamespace(keeper=SimpleNamespace(call=follows))
-    async with background(partial(keep_snapshots, node, bao, EmbeddedMetrics(CollectorRegistry()))):
+    async with run_in_background(partial(run_scheduled_snapshots, node, bao, EmbeddedMetrics(CollectorRegistry()))):
         await eventually(told)
