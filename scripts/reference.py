@@ -13,7 +13,7 @@ from typing import Any
 import attrs
 from prometheus_client import CollectorRegistry
 
-from acme_manager.agent.config.devices import DEVICES, Device
+from acme_manager.agent.config.devices import DEVICES, DeviceType
 from acme_manager.agent.config.model import CommonSection, ConfiguredCertificate, Destination
 from acme_manager.api.problem_kinds import ALL_PROBLEM_KINDS
 from acme_manager.cli.goflags import format_flag_value
@@ -27,8 +27,8 @@ from acme_manager.config.model import (
     DnsZone,
     EmbeddedConfig,
     IssuerConfig,
+    NotificationReceiver,
     Plugin,
-    Receiver,
     TlsConfig,
     VaultConfig,
 )
@@ -42,7 +42,7 @@ from acme_manager.dns.sources.lego import LegoProviderSource
 from acme_manager.dns.sources.lexicon import LexiconProviderSource, load_lexicon_providers
 from acme_manager.dns.sources.shipped import ShippedPluginSource
 from acme_manager.domain.audit import AUDIT_ACTIONS
-from acme_manager.domain.rate_limits import Limits
+from acme_manager.domain.rate_limits import CaRateLimits
 from acme_manager.domain.session import OidcOwner
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
 from acme_manager.util.clock import SystemClock
@@ -113,7 +113,7 @@ def _all_providers() -> list[DnsProviderInfo]:
     libraries = (LegoProviderSource(runner, installed=True), LexiconProviderSource(runner, installed=True))
     providers = DnsProviderRegistry(
         (BuiltInProviderSource(), ShippedPluginSource(runner), AcmeShProviderSource(runner), *libraries)
-    ).providers()
+    ).list_providers()
     return sorted(
         (provider for provider in providers if not provider.same_as), key=lambda provider: provider.summary.casefold()
     )
@@ -171,7 +171,7 @@ def _in_short(provider: DnsProviderInfo) -> str:
 def _programs(_present: Rows) -> Rows:
     """Return the devices that have a destination program of their own."""
     rows = [
-        [device.name, device.test_status, f"[`{device.program}`](destinations.md#{device.program})", device.limits]
+        [device.name, device.test_status, f"[`{device.program}`](destinations.md#{device.program})", device.limitations]
         for device in DEVICES
         if not device.hook
     ]
@@ -188,13 +188,15 @@ def _scripts(_present: Rows) -> Rows:
     return [["Device", "Tested", "`ACMESH_HOOK`", "Variables", "Limits"], *rows]
 
 
-def _limits(device: Device) -> str:
-    return ", ".join(filter(None, (device.limits, device.keys and f"{device.keys.upper()} keys")))
+def _limits(device: DeviceType) -> str:
+    return ", ".join(
+        filter(None, (device.limitations, device.key_type_prefix and f"{device.key_type_prefix.upper()} keys"))
+    )
 
 
-def _variables(device: Device) -> str:
+def _variables(device: DeviceType) -> str:
     """Return the required and the commonly used variables; those with a suggested value come last."""
-    variables = sorted((*device.needed, *device.common_variables), key=lambda variable: ":" in variable)
+    variables = sorted((*device.required_variables, *device.common_variables), key=lambda variable: ":" in variable)
     return ", ".join(f"`{variable}`" for variable in variables)
 
 
@@ -204,7 +206,7 @@ SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
         "`common.api_keys[]`": ApiKey,
         "`common.plugins[]`": Plugin,
         "`issuer.<name>`": IssuerConfig,
-        "`issuer.<name>.limits`": Limits,
+        "`issuer.<name>.limits`": CaRateLimits,
         "`dns_credentials.<name>`": DnsCredentials,
         "`dns_zones.<zone>`": DnsZone,
         "`ui`": UiConfig,
@@ -215,7 +217,7 @@ SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
         "`storage.vault`": VaultConfig,
         "`storage.embedded`": EmbeddedConfig,
     },
-    "docs/operations/notifications.md": {"Receiver settings": Receiver},
+    "docs/operations/notifications.md": {"Receiver settings": NotificationReceiver},
     "docs/certificates/http-01.md": {"S3 bucket": S3Config},
     "docs/reference/agent-configuration.md": {
         "`common`": CommonSection,

@@ -51,7 +51,7 @@ async def _provides(runner: PluginRunner, path: Path) -> bool:
 
 
 async def _delivers(runner: PluginRunner, path: Path) -> bool:
-    return await DestinationProgram(Destination(name=path.name, program=path.name), runner).can("deploy")
+    return await DestinationProgram(Destination(name=path.name, program=path.name), runner).supports_action("deploy")
 
 
 if __name__ == "__main__":
