@@ -40,7 +40,7 @@ from tests.parts.program import PartFailed
 LEAST = 30  # writes that must have succeeded: fewer would say little
 _WRITERS = 4  # Pebble takes that many orders at once without locking itself up
 _FORMED = 60.0  # seconds until all nodes are voters again
-_EQUAL = 30.0  # and then, until all copies are equal: docs/internals/leadership.md, "How we know"
+_EQUAL = 30.0  # and then, until all replicas are equal: invariant 5 in docs/internals/leadership.md
 _RECONCILE = "-check-renewal-interval=10s"  # what a leader wrote as it lost its lease is found by then
 _ORDERS = f"{CERTIFICATES}/.acme-manager/orders"
 
