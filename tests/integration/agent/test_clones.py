@@ -29,7 +29,7 @@ async def test_a_certificate_is_revoked_once_neither_the_original_nor_the_clone_
             agent.folder.unlink(missing_ok=True)
             agent.folder.symlink_to(tmp_path / host)
             for module in (hooks, report, run, inspection):
-                monkeypatch.setattr(module, "this_host", lambda: host)
+                monkeypatch.setattr(module, "get_reported_host_name", lambda: host)
             agent.configure(*certificates, STAYS, revoke_on_delete=True, revoke_on_update=True)
             return "\n".join((await agent.once()).problems)
 

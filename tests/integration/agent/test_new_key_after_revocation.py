@@ -43,7 +43,7 @@ async def run_as(host, agent):
 
 async def run(agent):
     result = await run_as("worker-1" if agent.content["certificate"] else "nginx-1", agent)
-    assert result.code == OK, result
+    assert result.exit_code == OK, result
 
 
 async def start_worker(site, tmp_path):
@@ -91,7 +91,7 @@ async def test_revoking_replacing_the_key_and_locking_out_do_what_they_say(tmp_p
             locked = await post(site.node, "hosts/lock-out", owner="alice", host="worker-1")
             assert [certificate["action"] for certificate in locked["certificates"]] == ["revoke"]
             await wait_for(site.api, path, 404)
-            assert (await run_as("worker-1", worker)).code != OK
+            assert (await run_as("worker-1", worker)).exit_code != OK
             assert (await site.api.get(path)).status_code == 404
             await run(site.agent)
             assert not await site.accepts(clients[-1])

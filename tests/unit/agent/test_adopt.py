@@ -391,7 +391,7 @@ class Host:
     flags: AgentFlags = attrs.field(factory=AgentFlags)
     offered: tuple[str, ...] = ("ca", "other")
 
-    async def issuers(self) -> tuple[str, ...]:
+    async def list_issuers(self) -> tuple[str, ...]:
         return self.offered
 
     @property
@@ -402,10 +402,10 @@ class Host:
         return NOW
 
     @asynccontextmanager
-    async def view(self) -> AsyncIterator[Any]:
+    async def prepare_run(self) -> AsyncIterator[Any]:
         situation = SimpleNamespace(server=self.server)
-        tools = SimpleNamespace(config=self.config, state_file=self.state_file, manager=self)
-        yield SimpleNamespace(situation=situation, tools=tools)
+        tools = SimpleNamespace(config=self.config, state_file=self.state_file, server_client=self)
+        yield SimpleNamespace(plan_input=situation, context=tools)
 
 
 @pytest.fixture

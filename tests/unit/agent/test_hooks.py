@@ -227,7 +227,7 @@ async def test_no_host_goes_back_to_a_certificate_that_expires_before_the_next_t
     command, host.server.ahead = host.only_with(NAME), timedelta(days=60)
     new, now = host.server.renew_by_itself(NAME).cert, host.clock.at + timedelta(days=89, hours=1)
     host.clock.at = now if wrong == "no clock" else now - timedelta(days=2)
-    host.server.date = now
+    host.server.server_time = now
     host.configure(rolling, cmd_enabled=True, post_cmd_run=command)
     assert (await host.run()).exit_code == COMMAND_FAILED
     assert host.text(f"{NAME}.crt") == new
@@ -340,7 +340,7 @@ async def test_nothing_is_revoked_before_the_service_was_reloaded(host: Host, mo
     common = {"revoke_on_update": True, "cmd_enabled": True, "post_cmd_run": f"test ! -e {broken}"}
     host.configure({**WWW, "san": "api.example.com"}, **common)
     with monkeypatch.context() as lost:
-        lost.setattr(Server, "has_revoked", AsyncMock(side_effect=ServerUnavailable("no answer")))
+        lost.setattr(Server, "is_version_revoked", AsyncMock(side_effect=ServerUnavailable("no answer")))
         assert (await host.run()).exit_code == INCOMPLETE
     assert host.server.revoked == []
     assert (await host.run()).exit_code == COMMAND_FAILED

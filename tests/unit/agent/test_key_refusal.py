@@ -37,7 +37,7 @@ def test_a_refusal_of_the_key_is_told_apart_from_other_problems(problem, refused
 
 def refuse_first_key(monkeypatch):
     """Have the server refuse the first key that it sees from now on."""
-    create, refused = Server.create, []
+    create, refused = Server.create_certificate, []
 
     async def refusing(server, params, **options):
         if not refused:
@@ -48,7 +48,7 @@ def refuse_first_key(monkeypatch):
             raise refusal
         return await create(server, params, **options)
 
-    monkeypatch.setattr(Server, "create", refusing)
+    monkeypatch.setattr(Server, "create_certificate", refusing)
     return refused
 
 
@@ -59,7 +59,7 @@ async def test_a_refused_key_is_replaced_in_the_same_run(host, monkeypatch, inst
         await host.run()
         host.server.kept.clear()
     refused = refuse_first_key(monkeypatch)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert not key_matches_csr(host.text(KEY_FILE), refused[0])
 
 

@@ -101,7 +101,7 @@ async def test_certspotter_hook_succeeds_and_queues_certificates_while_the_serve
         raise error
 
     with monkeypatch.context() as patched:
-        patched.setattr(type(host.server), "tell_found", refuse)
+        patched.setattr(type(host.server), "report_discovered_certificates", refuse)
         error: Exception = ServerRejectedRequest("there is no room", 400)
         assert await report(host, **state, **EVENT, CERT_FILENAME=str(saved)) == OK
         assert not queue.exists()

@@ -70,7 +70,7 @@ async def test_a_certificate_is_asked_for_once_and_kept(host: Host) -> None:
 
 async def test_runs_at_the_same_time_get_one_certificate(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     host.configure(WWW)
-    requests, both, create = list[Any](), trio.Event(), Server.create
+    requests, both, create = list[Any](), trio.Event(), Server.create_certificate
 
     async def create_once_both_ask(server: Server, params: Any, **options: Any) -> Any:
         requests.append(params["csr"])
@@ -82,7 +82,7 @@ async def test_runs_at_the_same_time_get_one_certificate(host: Host, monkeypatch
     async def run() -> None:
         assert (await host.run()).exit_code == OK
 
-    monkeypatch.setattr(Server, "create", create_once_both_ask)
+    monkeypatch.setattr(Server, "create_certificate", create_once_both_ask)
     with trio.fail_after(60):
         async with trio.open_nursery() as agents:
             agents.start_soon(run)
@@ -236,14 +236,14 @@ async def test_a_clock_that_is_wrong_for_a_minute_deletes_nothing_and_delays_not
     host.configure(STAYS, delay_before_delete="7d")
     right, wrong = host.clock.at, host.clock.at + timedelta(days=days)
     for at in (wrong, right, wrong, right):
-        host.clock.at, host.server.date = at, right
+        host.clock.at, host.server.server_time = at, right
         await host.run()
         assert host.counted("client_clock_ahead_seconds") == (at - right).total_seconds()
         assert NAME in host.server.kept
-    host.clock.at = host.server.date = right + timedelta(days=6)
+    host.clock.at = host.server.server_time = right + timedelta(days=6)
     await host.run()
     assert NAME in host.server.kept
-    host.clock.at = host.server.date = right + timedelta(days=7, minutes=1)
+    host.clock.at = host.server.server_time = right + timedelta(days=7, minutes=1)
     await host.run()
     assert NAME not in host.server.kept
 

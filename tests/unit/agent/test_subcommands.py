@@ -241,6 +241,6 @@ async def test_renew_on_a_pull_only_host_says_where_to_renew(host: Host, monkeyp
     async def refuse(*_: object) -> None:
         raise ServerRejectedRequest("invalid scope, missing 'update' scope", 403)
 
-    monkeypatch.setattr(type(host.server), "renew", refuse)
+    monkeypatch.setattr(type(host.server), "renew_certificate", refuse)
     with pytest.raises(ServerRejectedRequest, match=r"only fetches certificates .*: renew the certificate on its page"):
         await AgentSubcommands(runner=host.runner(pull_only=True)).run("renew", [NAME])

@@ -64,7 +64,7 @@ async def test_files_are_readable_as_soon_as_they_appear(host, ca, monkeypatch):
     host.configure(trust=["private"], certificate_dir_perm=0o711)
     umask = os.umask(0o077)
     try:
-        assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == OK
     finally:
         os.umask(umask)
     assert (host.text(ROOTS), host.text(CRL)) == host.server.trust_bundle
@@ -77,8 +77,8 @@ async def test_command_runs_after_a_run_that_found_the_disk_full(host, ca, monke
     host.configure(trust=["private"], cmd_enabled=True, post_cmd_run=f"touch {reloaded}")
     with monkeypatch.context() as full_disk:
         full_disk.setattr(AgentStateFile, "_write_change", Mock(side_effect=OSError(errno.ENOSPC, "full")))
-        assert (await host.run()).code == INCOMPLETE
-    assert (await host.run()).code == OK
+        assert (await host.run()).exit_code == INCOMPLETE
+    assert (await host.run()).exit_code == OK
     assert reloaded.exists()
 
 
@@ -86,15 +86,17 @@ async def test_crl_of_an_issuer_that_is_no_longer_configured_is_updated_and_watc
     await host.run()
     host.configure(cmd_enabled=True)
     newer = publish(host, ca, [1, 2, 3])
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.text(CRL) == newer
-    monkeypatch.setattr(Server, "trust", AsyncMock(side_effect=ServerRejectedRequest("no such issuer", 404)))
-    assert (await host.run()).code == OK
+    monkeypatch.setattr(
+        Server, "fetch_roots_and_crls", AsyncMock(side_effect=ServerRejectedRequest("no such issuer", 404))
+    )
+    assert (await host.run()).exit_code == OK
     host.clock.at += 11 * DAY
     [problem] = (await host.run()).problems
     assert "delete the file" in problem
     (host.certificates / CRL).unlink()
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
 
 
 @pytest.mark.parametrize("damage", ["empty", "text", "truncated", "garbled"])
@@ -111,33 +113,33 @@ async def test_unusable_files_are_never_installed(host, ca, damage):
     assert "no readable root certificate" in root_problem
     assert not (host.certificates / "private").exists()
     host.server.trust_bundle = good
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     host.server.trust_bundle = bad
-    assert (await host.run()).code == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
     assert (host.text(ROOTS), host.text(CRL)) == good
 
 
 async def test_damaged_installed_crl_is_replaced(host, ca):
     await host.run()
     (host.certificates / CRL).write_text(host.text(CRL)[:200])
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.text(CRL) == host.server.trust_bundle[1]
 
 
 async def test_crl_is_installed_only_once_it_is_valid_by_the_hosts_clock(host, ca):
     first = publish(host, ca, ahead=HOUR)
-    assert (await host.run()).code == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
     assert not (host.certificates / CRL).exists()
     host.clock.at += HOUR
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     second = publish(host, ca, [3], ahead=timedelta(minutes=2))
-    host.server.date = host.clock.at + timedelta(minutes=2)
+    host.server.server_time = host.clock.at + timedelta(minutes=2)
     [problem] = (await host.run()).problems
     assert "clock is 2 minutes behind" in problem
     assert host.text(CRL) == first
     assert host.server.reports[-1]["crls"][0]["update_failed"]
     host.clock.at += timedelta(minutes=2)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.text(CRL) == second
 
 
@@ -151,7 +153,7 @@ async def test_dropped_revocations_are_reported_and_the_repaired_crl_is_installe
         return frozenset({1})
 
     restore = mock_restore(monkeypatch, droppable=frozenset({1}), restore=revoke_again)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     restore.assert_awaited_once_with("private", installed)
     assert host.text(CRL) == host.server.trust_bundle[1] != installed
 
@@ -160,7 +162,7 @@ async def test_expired_revocations_are_dropped_without_uploading_the_crl(host, c
     await host.run()
     tidied = publish(host, ca, [2])
     restore = mock_restore(monkeypatch, droppable=frozenset({1}))
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.text(CRL) == tidied
     restore.assert_not_awaited()
 
@@ -188,7 +190,7 @@ async def test_with_an_old_server_the_crl_number_tells_a_restore_from_a_clean_up
     assert "Upgrade the server" in problem
     assert host.text(CRL) == installed
     tidied = publish(host, ca, [2], number=21)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.text(CRL) == tidied
 
 
@@ -202,7 +204,7 @@ async def test_missing_crl_is_kept_while_its_root_is_trusted(host, ca):
     assert "no CRL for the root" in problem
     assert host.text(CRL) == successor_crl + root_crl
     host.server.trust_bundle = successor.root, successor_crl
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.text(CRL) == successor_crl
 
 
@@ -211,10 +213,10 @@ async def test_another_signature_of_the_same_crl_is_not_installed(host, ca):
     await host.run()
     host.clock.at += timedelta(seconds=20)
     publish(host, ca, [1], number=5)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.text(CRL) == installed
     publish(host, ca, [1], number=5, ahead=-DAY)  # from a node that has been running for longer
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert host.text(CRL) == installed
     longer = publish(host, ca, [1, 2], number=5)
     await host.run()
@@ -225,7 +227,7 @@ async def test_another_signature_of_the_same_crl_is_not_installed(host, ca):
 async def test_crl_with_100000_entries_is_compared(host, ca, monkeypatch):
     serials = range(2**150, 2**150 + 100_000)
     installed = publish(host, ca, serials)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     publish(host, ca, serials[:50_000])
     restore = mock_restore(monkeypatch, droppable=AssertionError("too many for a query"), restore=[frozenset()])
     [problem] = (await host.run()).problems
@@ -252,7 +254,7 @@ async def test_run_status_and_metrics_warn_while_the_servers_are_down(host, ca, 
     warning = f"expires on {expiry:%Y-%m-%d %H:%M} UTC"
     assert warning in (await status())["to_do"]
     result = await host.run()
-    assert result.code == UNREACHABLE
+    assert result.exit_code == UNREACHABLE
     assert any(warning in problem for problem in result.problems)
     assert host.counted("local_crl_expiry_timestamp_seconds", issuer="private") == expiry.timestamp()
     assert host.counted("local_crl_warning_timestamp_seconds", issuer="private") == (expiry - 4 * DAY).timestamp()
@@ -262,9 +264,9 @@ async def test_run_status_and_metrics_warn_while_the_servers_are_down(host, ca, 
 async def test_healthy_host_gets_no_warning_whatever_the_crl_lifetime(host, ca, lifetime):
     publish(host, ca, lifetime=lifetime)
     host.clock.at += lifetime * 2 / 3  # the latest time at which any server replaces it
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     host.clock.at += lifetime / 6
-    assert (await host.run()).code == INCOMPLETE
+    assert (await host.run()).exit_code == INCOMPLETE
 
 
 async def test_failed_run_still_reports_the_crls(host, ca):

@@ -69,45 +69,49 @@ class Server:
     found: Mapping[str, Any] = attrs.field(factory=dict)  # the last that it was told
     trust_bundle: tuple[str, str] = ("", "")  # roots and CRLs, in PEM
     renewal_due: bool = False
-    nodes: None = None
+    node_urls: None = None
     ahead: timedelta = timedelta()  # the CA's clock
-    date: datetime | None = None
+    server_time: datetime | None = None
     issued: int = int(START.timestamp() * 1000)  # when the last certificate was, in milliseconds
 
-    async def certificates(self) -> Sequence[Certificate]:
+    async def list_certificates(self) -> Sequence[Certificate]:
         if self.away:
             raise ServerUnavailable("no server answered")
         return [one.certificate for one in self.kept.values()]
 
-    async def issuers(self) -> Sequence[str]:
+    async def list_issuers(self) -> Sequence[str]:
         return ["ca"]
 
-    async def acme_key(self) -> EabCredentials:
+    async def fetch_eab_credentials(self) -> EabCredentials:
         return EabCredentials("https://acme.test/acme/directory", "id", "secret", ("*.shop.example",))
 
-    async def fetch(self, certificate: Certificate) -> StoredCertificate:
+    async def fetch_certificate(self, certificate: Certificate) -> StoredCertificate:
         return self.kept[_identity(certificate)]
 
-    async def has_revoked(self, _entry: CertificateStateEntry, seen: str) -> bool | None:
-        return seen in self.recalled if self.tells_versions else None
+    async def is_version_revoked(self, _entry: CertificateStateEntry, fingerprint: str) -> bool | None:
+        return fingerprint in self.recalled if self.tells_versions else None
 
-    async def listed_on(self, certificate: Certificate, *, old: bool = False) -> Mapping[str, str]:
+    async def list_hosts_using_certificate(
+        self, certificate: Certificate, *, outdated: bool = False
+    ) -> Mapping[str, str]:
         if isinstance(self.others, Exception):
             raise self.others
-        current = self.kept[_identity(certificate)].certificate.fingerprint if old else ""
-        return {host: seen for host, seen in self.others.items() if not old or seen != current}
+        current = self.kept[_identity(certificate)].certificate.fingerprint if outdated else ""
+        return {host: seen for host, seen in self.others.items() if not outdated or seen != current}
 
-    async def objections(self, params: Mapping[str, Any]) -> Sequence[str]:
+    async def list_preflight_failures(self, params: Mapping[str, Any]) -> Sequence[str]:
         return [f"{params['domain']}: port 80 leads elsewhere"] if self.refusing else []
 
-    async def create(self, params: Mapping[str, Any], *, refuse_revoked_key: bool = False) -> StoredCertificate:
+    async def create_certificate(
+        self, params: Mapping[str, Any], *, refuse_revoked_key: bool = False
+    ) -> StoredCertificate:
         self.calls.append("create")
         stored = self._issue(params)
         if _identity(stored.certificate) in self.kept:
             raise ServerRejectedRequest("certificate already exists", 409)
         return self._answered(stored)
 
-    async def update(self, params: Mapping[str, Any]) -> StoredCertificate:
+    async def update_certificate(self, params: Mapping[str, Any]) -> StoredCertificate:
         self.calls.append("update")
         if params.get("revoke"):
             self.revoked.append(params["domain"])
@@ -117,22 +121,22 @@ class Server:
             return self._answered(attrs.evolve(old, certificate=replace(old.certificate, **facts)))
         return self._answered(self._issue(params))
 
-    async def delete(self, certificate: Certificate, *, revoke: bool) -> None:
+    async def delete_certificate(self, certificate: Certificate, *, revoke: bool) -> None:
         self.calls.append("revoke" if revoke else "delete")
         del self.kept[_identity(certificate)]
 
-    async def trust(self, issuer: str) -> tuple[str, str]:
+    async def fetch_roots_and_crls(self, issuer: str) -> tuple[str, str]:
         if self.away:
             raise ServerUnavailable(f"no server answered GET /issuers/{issuer}/trust")
         return self.trust_bundle
 
-    async def tell_found(self, document: Mapping[str, Any]) -> None:
+    async def report_discovered_certificates(self, document: Mapping[str, Any]) -> None:
         self.found = document
 
-    async def report(self, document: Mapping[str, Any]) -> None:
+    async def send_host_report(self, document: Mapping[str, Any]) -> None:
         self.reports.append(document)
 
-    async def renew(self, certificate: Certificate) -> StoredCertificate:
+    async def renew_certificate(self, certificate: Certificate) -> StoredCertificate:
         self.calls.append("renew")
         return self._answered(self._issue(certificate_to_json(certificate)))
 
@@ -192,7 +196,7 @@ class Vault(MemoryStorage):
     opened = 0
 
     @asynccontextmanager
-    async def logged_in(self) -> AsyncIterator[None]:
+    async def maintain_login(self) -> AsyncIterator[None]:
         yield
 
 

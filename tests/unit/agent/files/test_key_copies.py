@@ -30,7 +30,7 @@ async def test_tightened_mode_reaches_earlier_versions_and_dropped_formats(host,
     host.configure(WWW | {"formats": ["pkcs12"]}, certificate_keyfile_perm="0666", certificate_plain_files=plain)
     await host.run()
     host.configure(WWW, certificate_keyfile_perm="0600", certificate_plain_files=plain)
-    assert (await host.run()).code == OK
+    assert (await host.run()).exit_code == OK
     assert {read_file_permissions(path).mode for path in key_copies(host)} == {0o600}
 
 
