@@ -18,31 +18,31 @@ _STATUS = {IssuanceStep.VALIDATED: "ready", IssuanceStep.FINALIZED: "processing"
 
 @attrs.define
 class FakeOrder:
-    """Stands in for services.orders.at_ca.Order."""
+    """Stands in for services.orders.driver.ActiveOrder."""
 
     request: OrderRequest
-    patience: float
+    certificate_timeout: float
     placed: Callable[[PlacedOrder], Awaitable[None]]
     step: Callable[[IssuanceStep], None]
     told: Callable[[float], Awaitable[None]] | None
     client_lost: bool
-    until: float = attrs.field(factory=trio.current_effective_deadline)
+    deadline: float = attrs.field(factory=trio.current_effective_deadline)
     issuer: str = "ca"
     status: str = "pending"
 
-    async def note(self, order: PlacedOrder) -> None:
+    async def save_placed_order(self, order: PlacedOrder) -> None:
         await self.placed(order)
 
-    def reached(self, step: IssuanceStep) -> None:
+    def report_step(self, step: IssuanceStep) -> None:
         self.status = _STATUS.get(step, self.status)
         self.step(step)
 
     def is_client_lost(self) -> bool:
         return self.client_lost
 
-    async def take_latest_csr(self) -> None: ...
+    async def adopt_latest_csr(self) -> None: ...
 
-    async def go_on_alone(self, wait: float) -> None:
+    async def continue_in_background(self, wait: float) -> None:
         if self.told is None:
             raise IssuerUnavailable(f"the order is still {self.status}; the next check is due in {wait:.0f} s", wait)
         await self.told(wait)
@@ -61,6 +61,6 @@ async def obtain(
 ) -> IssuedChain:
     """Have a CA issue a certificate, and hear how that goes."""
     config = getattr(issuer, "config", None)
-    patience = config.certificate_timeout if config else CERTIFICATE_TIMEOUT
-    order = FakeOrder(request, patience, placed, step, late, client_lost)
+    certificate_timeout = config.certificate_timeout if config else CERTIFICATE_TIMEOUT
+    order = FakeOrder(request, certificate_timeout, placed, step, late, client_lost)
     return await OrderDriver(issuer=issuer, solver=solver, order=order).issue(resume or PlacedOrder(""))  # type: ignore[arg-type]

@@ -36,7 +36,14 @@ class ServedLookup(DnsLookup):
         self.failing: set[str] = set()  # names for which resolvers fail
 
     async def ask(
-        self, server: DnsServer, name: str, kind: RdataType, *, recurse: bool, among: int = 1, validated: bool = True
+        self,
+        server: DnsServer,
+        name: str,
+        kind: RdataType,
+        *,
+        recurse: bool,
+        server_count: int = 1,
+        validated: bool = True,
     ) -> Message:
         wanted = dns.name.from_text(name)
         answer = dns.message.make_response(dns.message.make_query(wanted, kind))

@@ -48,7 +48,7 @@ class Room:
         self.full: tuple[float, str] = (0.0, "")
         self.asked = 0
 
-    def wait(self, _issuer: str, _wanted: PlannedOrder) -> tuple[float, str]:
+    def delay_for_order(self, _issuer: str, _wanted: PlannedOrder) -> tuple[float, str]:
         self.asked += 1
         return self.full
 

@@ -120,9 +120,9 @@ def base_of(
 ) -> NodeDeps:
     """As much of a node as the parts need that let people and programs in."""
     context = SimpleNamespace(settings=settings)
-    known = {"context": context, "clock": clock, "prefix": "certificates", "token_prefix": "tokens"}
+    known = {"context": context, "clock": clock, "certificate_prefix": "certificates", "token_prefix": "tokens"}
     base = SimpleNamespace(storage=storage, ring=cluster, state=state or ClusterState(cluster), **known)
-    base.records = partial(NodeDeps.make_record_store, base)
+    base.make_record_store = partial(NodeDeps.make_record_store, base)
     return cast("NodeDeps", base)
 
 
