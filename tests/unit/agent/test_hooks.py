@@ -93,7 +93,7 @@ async def test_a_command_that_was_not_reached_runs_after_the_restart(
 ) -> None:
     told = host.folder / "told"
     host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told))
-    await run_until(host, monkeypatch, HookRunner, "after")
+    await run_until(host, monkeypatch, HookRunner, "run_post_commands")
     assert not told.exists()
     assert (await host.run()).exit_code == OK
     assert told.read_text() == f"{NAME}\n"
@@ -144,7 +144,7 @@ async def test_a_version_whose_installation_was_interrupted_is_rolled_back_once(
     await host.run()
     old, command = host.text(f"{NAME}.crt"), host.only_with(NAME)
     host.server.renew_by_itself(NAME)
-    await run_until(host, monkeypatch, PlanExecutor, "_remember")
+    await run_until(host, monkeypatch, PlanExecutor, "_write_state_entry")
     assert host.text(f"{NAME}.crt") != old
     host.configure(rolling, cmd_enabled=True, post_cmd_run=command)
     assert (await host.run()).exit_code == COMMAND_FAILED

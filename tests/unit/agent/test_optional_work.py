@@ -47,10 +47,10 @@ def failures(host: Host, task: str, reason: str) -> float:
 @pytest.mark.parametrize(
     ("target", "replacement", "entry", "reason"),
     [
-        ("services.listeners", crash, {}, "error"),
-        ("services.Sights.look", hang, {}, "timeout"),
-        ("verifier.probe", crash, {"check": "127.0.0.1:1"}, "error"),
-        ("verifier.probe", hang, {"check": "127.0.0.1:1"}, "timeout"),
+        ("services.find_tcp_listeners", crash, {}, "error"),
+        ("services.LocalServiceProber.probe_services", hang, {}, "timeout"),
+        ("verifier.verify_served_certificate", crash, {"check": "127.0.0.1:1"}, "error"),
+        ("verifier.verify_served_certificate", hang, {"check": "127.0.0.1:1"}, "timeout"),
     ],
 )
 async def test_failed_verification_is_reported_as_not_verified(
