@@ -95,7 +95,7 @@ async def issuer(adapter, tmp_path: Path) -> AsyncIterator[Issuer]:
 
 
 async def url_scheme(issuer):
-    return "vault:" if (await issuer.facts()).private_ca else "https://"
+    return "vault:" if (await issuer.fetch_metadata()).private_ca else "https://"
 
 
 async def test_the_chain_begins_with_a_leaf_for_the_key_and_the_names(issuer: Issuer) -> None:

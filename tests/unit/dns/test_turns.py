@@ -72,11 +72,20 @@ class Served(ServedLookup):
         self.provider = provider
 
     async def ask(
-        self, server: DnsServer, name: str, kind: RdataType, *, recurse: bool, among: int = 1, validated: bool = True
+        self,
+        server: DnsServer,
+        name: str,
+        kind: RdataType,
+        *,
+        recurse: bool,
+        server_count: int = 1,
+        validated: bool = True,
     ) -> Message:
         values = self.provider.of(name)
         if kind != TXT or not values or name.endswith("frozen.test"):
-            return await super().ask(server, name, kind, recurse=recurse, among=among, validated=validated)
+            return await super().ask(
+                server, name, kind, recurse=recurse, server_count=server_count, validated=validated
+            )
         answer = dns.message.make_response(dns.message.make_query(name, kind))
         answer.flags |= AA
         answer.answer.append(dns.rrset.from_text(dns.name.from_text(name), TTL, "IN", "TXT", *values))

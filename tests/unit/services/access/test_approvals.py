@@ -39,12 +39,12 @@ async def ask(world, name=NAME, caller=ALICE, **params):
 
 
 def statuses(world):
-    return {(request.name, request.issuer): request.status for request in world.services.approvals.all()}
+    return {(request.name, request.issuer): request.status for request in world.services.approvals.list_requests()}
 
 
 def alert_titles(world, owner):
     approvals = world.services.approvals
-    alerts = build_approval_alerts(approvals, approvals.all(), owner.__eq__, world.services.clock.now())
+    alerts = build_approval_alerts(approvals, approvals.list_requests(), owner.__eq__, world.services.clock.now())
     return [alert.title for alert in alerts]
 
 

@@ -28,11 +28,11 @@ BOB = attrs.evolve(ALICE, id="t-bob", username="bob")
 def restrict(world, issuer="test"):
     settings = world.services.settings
     issuers = {**settings.issuers, issuer: attrs.evolve(settings.issuers[issuer], restricted=True)}
-    settings.go_by(attrs.evolve(settings.config, issuers=issuers))
+    settings.apply_config(attrs.evolve(settings.config, issuers=issuers))
 
 
 def domains_of(world, owner="alice"):
-    return sorted(certificate.domain for certificate in world.state.certificates.of(owner))
+    return sorted(certificate.domain for certificate in world.state.certificates.records_of_owner(owner))
 
 
 @pytest.mark.parametrize(

@@ -30,12 +30,12 @@ def crl(lifetime=14 * DAY, *, since=NOW, issuer="test", **fields):
 
 
 def report(api, *crls, host="gate", **options):
-    api.services.reports.take("alice", AgentHostReport(host=host, crls=crls), **options)
+    api.services.reports.accept_report("alice", AgentHostReport(host=host, crls=crls), **options)
 
 
 async def crl_alerts(api, owner=None):
     alerts = api.services.alerts
-    found = alerts.of(await alerts.look(), owner and owner.__eq__)
+    found = alerts.compute_alerts(await alerts.take_snapshot(), owner and owner.__eq__)
     return [alert for alert in found.values() if " CRL " in alert.key]
 
 
@@ -43,7 +43,7 @@ async def test_stopped_agent_is_in_the_forecast_after_a_day_and_alerts_four_days
     report(api, crl())
     assert "until" not in await forecast(api)
     clock.at += 2 * DAY
-    api.world.findings.note("test", None)
+    api.world.findings.record_check("test", None)
     predicted = await forecast(api)
     assert (predicted["until"], predicted["host"], predicted["crl_issuer"]) == (14, "gate", "test")
     assert "certificate" not in predicted
@@ -90,7 +90,7 @@ async def test_forecast_counts_a_failed_update_an_unavailable_issuer_and_an_offl
     assert (await forecast(api))["until"] == 14
     report(api, crl(), crl(1000 * DAY, since=NOW - 970 * DAY))
     assert (await forecast(api))["until"] == 30
-    api.world.findings.note("test", IssuerUnavailable("sealed"))
+    api.world.findings.record_check("test", IssuerUnavailable("sealed"))
     assert (await forecast(api))["until"] == 14
 
 
@@ -103,11 +103,11 @@ async def test_agents_with_limited_tokens_on_one_host_keep_each_others_crls(api)
         return [crl.issuer for crl in decode_host_report(host.key, encode_host_report(host)).report.crls]
 
     with_certificate = AgentHostReport(host="gate", certificates=(InstalledCertificate(name="web"),))
-    api.services.reports.take("alice", with_certificate, sees=lambda _: True, sender="web")
-    report(api, crl(), sees=sees_nothing, sender="proxy")
-    api.services.reports.take("alice", with_certificate, sees=lambda _: True, sender="web")
+    api.services.reports.accept_report("alice", with_certificate, can_see=lambda _: True, sender="web")
+    report(api, crl(), can_see=sees_nothing, sender="proxy")
+    api.services.reports.accept_report("alice", with_certificate, can_see=lambda _: True, sender="web")
     assert reported_issuers() == ["test"]
-    report(api, sees=sees_nothing, sender="proxy")
+    report(api, can_see=sees_nothing, sender="proxy")
     assert reported_issuers() == []
 
 

@@ -290,7 +290,7 @@ async def test_reading_needs_no_right_to_write(storage: MemoryStorage) -> None:
     async def refuse(*_: Any, **__: Any) -> int:
         raise AssertionError("it writes")
 
-    for name in ("put", "delete", "destroy", "purge"):
+    for name in ("put", "delete", "destroy_versions", "purge"):
         setattr(storage, name, refuse)
     with trio.fail_after(PATIENCE):
         assert await saved(storage)

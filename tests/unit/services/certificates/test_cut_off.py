@@ -261,7 +261,7 @@ async def test_a_deletion_that_was_begun_is_finished_whoever_is_left(
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         with monkeypatch.context() as patch:
-            patch.setattr(*((world.storage, "destroy") if asked else (world.ca, "revoke")), hang)
+            patch.setattr(*((world.storage, "destroy_versions") if asked else (world.ca, "revoke_certificate")), hang)
             await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise, wait=False)
             await trio.testing.wait_all_tasks_blocked()
             world.cluster.leading = False

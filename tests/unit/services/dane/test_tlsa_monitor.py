@@ -86,7 +86,9 @@ class MailServer:
         await self.api.services.tlsa.run_once()
         alerts = self.api.services.alerts
         return {
-            alert.title: alert.detail for alert in alerts.of(await alerts.look(), None).values() if "TLSA" in alert.key
+            alert.title: alert.detail
+            for alert in alerts.compute_alerts(await alerts.take_snapshot(), None).values()
+            if "TLSA" in alert.key
         }
 
 

@@ -31,7 +31,7 @@ def left(world: World) -> dict[str, int]:
     for key, full_at in world.budgets.get_ledger("test").items():
         kind = key.partition("/")[0]
         limit = getattr(limits, kind)
-        found[kind] = limit.left(full_at - limit.lag, at)
+        found[kind] = limit.count_available_tokens(full_at - limit.lag, at)
     return found
 
 

@@ -75,7 +75,7 @@ async def test_csr_may_repeat_requested_names():
 def accept_hidden_names(patch):
     """Behave like the releases without the check."""
     for module in ("domain.keys", "services.orders.driver"):
-        patch.setattr(f"acme_manager.{module}.check_no_hidden_names", lambda *_: None)
+        patch.setattr(f"acme_manager.{module}.reject_hidden_csr_names", lambda *_: None)
 
 
 async def test_stored_csr_with_hidden_name_loads_but_is_not_renewed(monkeypatch):
