@@ -24,19 +24,19 @@ class RecordingPrivateCas:
         self._cluster = cluster
 
     def get(self, _issuer):
-        async def published():
+        async def read_published():
             return _PUBLISHED
 
-        return SimpleNamespace(built_in=True, published=published)
+        return SimpleNamespace(built_in=True, read_published=read_published)
 
-    async def trust_bundle(self, _issuer):
+    async def get_trust_bundle(self, _issuer):
         return _PUBLISHED.trust
 
     async def revoke_serial(self, _issuer, serial, **_options):
         self._cluster.put(f"private CA revoked {serial}", b"1")
         return Revoked(serial=serial, subject="", already_revoked=False)
 
-    async def expired_among(self, _issuer, _serials):
+    async def filter_expired_serials(self, _issuer, _serials):
         return ()
 
     async def add_root(self, _issuer):

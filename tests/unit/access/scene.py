@@ -140,7 +140,10 @@ class Scene:
             sessions, session = self.services.sessions, self._new_session(principal)
             self._sessions[principal] = ("", "")
             if session is not None:
-                self._sessions[principal] = (await sessions.seal(session), await sessions.form_token(session.id))
+                self._sessions[principal] = (
+                    await sessions.encrypt_session(session),
+                    await sessions.compute_csrf_token(session.id),
+                )
         return self._sessions[principal]
 
     def _new_session(self, principal: Principal):
@@ -152,7 +155,7 @@ class Scene:
             person = OidcIdentity(subject=group, username=f"person-of-{group}", groups=(group,))
             return sessions.log_in_with_oidc(person.username, self.services.teams.get_login_rights(person, _OIDC))
         if principal in self.bearers and principal is not Principal.REPORT_TOKEN:
-            return sessions.with_token(self.bearers[principal])
+            return sessions.log_in_with_token(self.bearers[principal])
         return None
 
     async def credentials(self, principal: Principal, path: str) -> dict[str, str]:
@@ -220,7 +223,7 @@ def _configure(settings) -> None:
     receiver = NotificationReceiver(
         name="chat", to=SecretSource("notifications", "chat")
     )  # not in storage, so nothing is sent
-    settings.go_by(
+    settings.apply_config(
         attrs.evolve(
             config,
             common=attrs.evolve(
@@ -239,12 +242,12 @@ def _configure(settings) -> None:
 async def _populate(scene: Scene) -> None:
     services = scene.services
     # The first use stores the keys of sessions and of the ACME server, which must not count as a request's change.
-    await services.sessions.form_token("")
+    await services.sessions.compute_csrf_token("")
     await scene.house.client().nonce()
-    await services.teams.put("shop", Team(groups=("shop-staff",), guards=(PROTECTED_DOMAIN,)))
-    await services.teams.put("blog", Team(groups=("blog-staff",), names=("*.blog.example", PROTECTED_DOMAIN)))
+    await services.teams.save_team("shop", Team(groups=("shop-staff",), guards=(PROTECTED_DOMAIN,)))
+    await services.teams.save_team("blog", Team(groups=("blog-staff",), names=("*.blog.example", PROTECTED_DOMAIN)))
     for principal, fields in _TOKENS.items():
-        token, bearer = await services.tokens.create(
+        token, bearer = await services.tokens.create_token(
             TokenParams(**{"username": "shop", "scope": FULL_ACCESS_SCOPES, **fields})
         )
         scene.tokens[principal] = token
@@ -253,14 +256,14 @@ async def _populate(scene: Scene) -> None:
     stored = await services.certificates.request(scene.plain_token, wish(domain=DOMAIN, labels=f"a={LABEL}"))
     scene.certificate = stored.certificate
 
-    code, _ = await services.host_codes.make(scene.certificate, actor="API key")
-    invitation = await services.invitations.find(code.host_id)
-    host_token, bearer = await services.host_codes.admit(invitation, HOST, None, by="the test")
+    code, _ = await services.host_enrollment.create_enrollment_code(scene.certificate, actor="API key")
+    invitation = await services.invitations.get_invitation(code.host_id)
+    host_token, bearer = await services.host_enrollment.enroll_host(invitation, HOST, None, by="the test")
     scene.tokens[Principal.HOST_TOKEN], scene.bearers[Principal.HOST_TOKEN] = host_token, bearer
     _report(scene, sender=host_token.id)
 
     managed = TokenParams(username="shop", scope=FULL_ACCESS_SCOPES, domains=(DOMAIN,), duration="90d", purpose=PURPOSE)
-    token, _ = await services.tokens.create(managed)
+    token, _ = await services.tokens.create_token(managed)
     scene.values |= {
         "token": token.id,
         "host_token": host_token.id,
@@ -272,7 +275,7 @@ async def _populate(scene: Scene) -> None:
 
 def _report(scene: Scene, sender: str) -> None:
     installed = InstalledCertificate(issuer="test", domain=DOMAIN, fingerprint=scene.certificate.fingerprint)
-    scene.services.reports.take(
+    scene.services.reports.accept_report(
         "shop", AgentHostReport(host=HOST, redelivers=True, certificates=(installed,)), sender=sender
     )
 
@@ -329,28 +332,28 @@ async def given_crl(scene: Scene) -> None:
     async def trust():
         return TrustBundle(roots="", revoked=crl)
 
-    scene.world.ca.trust = trust
+    scene.world.ca.fetch_trust_bundle = trust
     scene.values["key_id"] = parse_crl_bundle(crl)[0].signer.key_id
 
 
 async def given_loaded_reports(scene: Scene) -> None:
-    with scene.services.worker_runs.noted(HOSTS_WORKER, 60):
+    with scene.services.worker_runs.record_run(HOSTS_WORKER, 60):
         pass
 
 
 async def given_legacy_token(scene: Scene) -> None:
     """A restricted token of the first release, which still sees all certificates of its owner."""
-    await scene.services.tokens._change(scene.values["token"], limits_reading=False)
+    await scene.services.tokens._update_token_fields(scene.values["token"], limits_reading=False)
 
 
 async def given_install_code(scene: Scene) -> None:
-    code, _ = await scene.services.host_codes.make(scene.certificate, actor="API key")
+    code, _ = await scene.services.host_enrollment.create_enrollment_code(scene.certificate, actor="API key")
     scene.values["code"] = code.text
 
 
 async def given_node_invitation(scene: Scene) -> None:
     scene.values["invitation"] = "1" * 32
-    await scene.services.invitations.leave(scene.values["invitation"], "sealed")
+    await scene.services.invitations.create_invitation(scene.values["invitation"], "sealed")
 
 
 async def given_discovered_certificate(scene: Scene) -> None:
@@ -358,14 +361,16 @@ async def given_discovered_certificate(scene: Scene) -> None:
     found = DiscoveryReport(
         by="scanner", found=(DiscoveryReportItem(certificate=pem(discovered), place=f"{HOST}:443"),)
     )
-    await scene.services.discovery.take("shop", found, reporter=scene.plain_token.id)
+    await scene.services.discovery.record_submission("shop", found, reporter=scene.plain_token.id)
     scene.values["discovered"] = str(extract_discovery_fields(discovered)["certificate"])
 
 
 async def given_audit_entry(scene: Scene) -> None:
     async with audited(scene):
         key = scene.certificate.key
-        scene.services.audit.note(action="certificate.renew", owner="shop", actor="API key", status=200, object=key)
+        scene.services.audit.record_action(
+            action="certificate.renew", owner="shop", actor="API key", status=200, object=key
+        )
         await trio.testing.wait_all_tasks_blocked()
 
 
@@ -373,14 +378,14 @@ async def given_approval_request(scene: Scene) -> None:
     """`blog` has requested a certificate for a name that `shop` protects. The request waits for approval."""
     form = {"issuer": "test", "domain": PROTECTED_DOMAIN, "purpose": "checkout"}
     await scene.send(Principal.OTHER_MEMBER, "POST", "/ui/certificate-request", "form", form)
-    (request,) = scene.services.approvals.all()
+    (request,) = scene.services.approvals.list_requests()
     scene.values["approval"] = request.id
 
 
 async def given_operation(scene: Scene) -> None:
     selection = OperationParams(owners=("shop",))
     scene.values["operation"] = (
-        await scene.services.operations.start(BulkOperationKind.RENEW, selection, "API key")
+        await scene.services.operations.start_operation(BulkOperationKind.RENEW, selection, "API key")
     ).id
 
 
@@ -425,5 +430,5 @@ async def given_key_change(scene: Scene) -> None:
 
 async def given_heir(scene: Scene) -> None:
     """An owner without limits, and no host that would keep the certificate from being transferred to it."""
-    await scene.services.tokens.create(TokenParams(username="heir", scope=FULL_ACCESS_SCOPES))
+    await scene.services.tokens.create_token(TokenParams(username="heir", scope=FULL_ACCESS_SCOPES))
     await given_no_host(scene)

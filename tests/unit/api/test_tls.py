@@ -165,7 +165,7 @@ async def test_settings_that_change_are_used_at_once_and_bad_ones_never(tmp_path
     await change(TlsConfig(cert_file=certificate, key_file=key))
     assert seen(tls) == x509.load_pem_x509_certificate(certificate.read_bytes())
     await change(TlsConfig())
-    assert tls.server is None
+    assert tls.server_context is None
 
 
 async def test_its_own_certificate_is_replaced_in_time(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -31,7 +31,7 @@ async def process_queue(api):
 
 
 async def approve_all(api):
-    for request in api.services.approvals.all():
+    for request in api.services.approvals.list_requests():
         await api.services.approvals.approve(request.id, OTHER_ADMIN)
     await process_queue(api)
 

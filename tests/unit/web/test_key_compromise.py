@@ -22,7 +22,7 @@ LOCK_OUT = "/api/v1/hosts/lock-out"
 
 
 async def new_token(api, *scope):
-    token, bearer = await api.services.tokens.create(token_wish(username="alice", scope=scope))
+    token, bearer = await api.services.tokens.create_token(token_wish(username="alice", scope=scope))
     return token, {"Authorization": f"Bearer {bearer}"}
 
 

@@ -182,7 +182,7 @@ class Asked:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.names: set[str] = set()
         for kind in (TypeConversionDict, MultiDict, Form):
-            for method in {"get", "getlist", "__getitem__", "all"} & vars(kind).keys():
+            for method in {"get", "getlist", "__getitem__", "get_values"} & vars(kind).keys():
                 monkeypatch.setattr(kind, method, self._noting(getattr(kind, method)))
 
     def _noting(self, method: Callable[..., Any]) -> Callable[..., Any]:

@@ -20,7 +20,7 @@ async def submit(browser, page, token=None, **fields):
 
 async def enroll(desk, host):
     """Create an install command as the team member, use it, and return the host's token."""
-    desk.api.world.state.publish(certificate("shop.example", "shop"))
+    desk.api.world.state.publish_certificate(certificate("shop.example", "shop"))
     form = (await desk.browser.get("host-add?certificate=shop/le/shop.example")).form("host-add")
     code = re.search(r"/install/([\w.~-]+)", (await desk.browser.submit(form)).text)[1]
     joined = await desk.api.client.post("/api/v1/invitation/host", json={"code": code, "host": host})
