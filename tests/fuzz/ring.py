@@ -34,7 +34,8 @@ from tests.data.vectors import VECTORS, Vector
 from tests.fuzz.compress import bomb, compressed, with_crc, wrapped
 
 PLAIN = GossipEnvelope()
-_LIMITS = {"MAX_PAYLOAD": 1 << 20, "MAX_PLAIN": 2 << 20, "MAX_COMPRESSED": 1 << 18}  # less than usual, to save time
+# Lower than the real limits, to save time.
+_LIMITS = {"MAX_PAYLOAD_BYTES": 1 << 20, "MAX_PLAINTEXT_BYTES": 2 << 20, "MAX_COMPRESSED_BYTES": 1 << 18}
 _WARM_UP = 5000  # packets after which memory should no longer grow
 GROWTH = 64  # megabytes that it may grow all the same: the largest of packets at once, and what malloc keeps
 _NUMBERS = [0, 1, 0x7F, 0x80, 0xA0, 0xBF, 0xC0, 0xC4, 0xC6, 0xD9, 0xDA, 0xDB, 0xDC, 0xDD, 0xDE, 0xDF, 0xFF]

@@ -60,7 +60,7 @@ def test_a_forecast_is_exact_if_nothing_works_any_more_just_before_a_renewal(ter
 
 @given(terms())
 def test_no_error_is_forecast_where_nothing_is_in_the_way(term) -> None:
-    assert term.predict_expiry(NEVER, 0.0) == NEVER or term.expires < term.life / 20 + max(0.0, term.due)
+    assert term.predict_expiry(NEVER, 0.0) == NEVER or term.expires < term.lifetime / 20 + max(0.0, term.due)
 
 
 @st.composite
@@ -92,12 +92,14 @@ def test_no_certificate_expires_in_a_queue_before_the_time_that_was_forecast(fle
         one = min((one for one in lives if one[1] <= now), key=itemgetter(0), default=None)
         if one is None:
             now = min(map(itemgetter(1), lives), default=FORECAST_HORIZON_SECONDS)
-        elif wait := limit.wait(full, start + timedelta(seconds=now), keep=INTERACTIVE_RESERVE_SHARE):
+        elif wait := limit.compute_wait_for_tokens(
+            full, start + timedelta(seconds=now), reserve=INTERACTIVE_RESERVE_SHARE
+        ):
             now += wait.total_seconds()
             assert one[0] > min(now, promised - 1)
         else:
-            full = limit.spend(full, start + timedelta(seconds=now))
-            one[:2] = now + one[2].life, now + one[2].renewal_age
+            full = limit.spend_token(full, start + timedelta(seconds=now))
+            one[:2] = now + one[2].lifetime, now + one[2].renewal_age
 
 
 def test_orders_leave_a_tenth_of_a_limit_to_people_and_half_a_day_for_each_delivery() -> None:

@@ -60,7 +60,7 @@ def _mortal(name: str) -> Callable[..., Any]:
     return call
 
 
-for _name in ("get", "list", "versions", "put", "delete", "destroy", "purge"):
+for _name in ("get", "list", "list_versions", "put", "delete", "destroy_versions", "purge"):
     setattr(Storage, _name, _mortal(_name))
 
 

@@ -42,7 +42,8 @@ def _start_soon(voter: LeaseVoter, config: LeaseConfig, now: float) -> None:
 
 
 def _shorten(voter: LeaseVoter, claim: LeaderClaim, now: float, promise: float) -> bool:
-    voter._claim, voter._until = claim, now + promise
+    voter._claim = claim
+    voter.promise_expires_at = now + promise
     return True
 
 
@@ -89,7 +90,7 @@ def _half(voters: int) -> int:
 
 
 _ELECTION = "acme_manager.ring.election."
-VOTER_CHANGES = _ELECTION + "term.LeaderTerm.next_voters"
+VOTER_CHANGES = _ELECTION + "term.LeaderTerm.propose_next_voter_list"
 _SIMULATION = "tests.simulation.cluster."
 
 # The first seed that is tried, for rules that a run seldom needs. Any other would do, and would take longer.
@@ -108,25 +109,31 @@ FIRST_SEEDS = {
 }
 RULES: Mapping[str, Mapping[str, Any]] = {
     "a voter grants twice": {
-        _ELECTION + "leases.Voter.grant": _grant_twice,
-        _ELECTION + "leases.Voter.would_grant": lambda voter, claim, now: True,
+        _ELECTION + "leases.LeaseVoter.grant_vote": _grant_twice,
+        _ELECTION + "leases.LeaseVoter.would_grant_vote": lambda voter, claim, now: True,
     },
-    "a leader ignores its lease": {_ELECTION + "term.LeaderTerm.until": lambda leader_term: math.inf},
+    "a leader ignores its lease": {_ELECTION + "term.LeaderTerm.get_leadership_expiry": lambda leader_term: math.inf},
     "a winner does not check its lease after writing the fence": {
-        _ELECTION + "leadership.Leadership.fence_written": _trust_the_fence,
-        _ELECTION + "candidacy.Candidacy.begin_write": _write_without_end,
+        _ELECTION + "leadership.ElectionStateMachine.on_fence_written": _trust_the_fence,
+        _ELECTION + "candidacy.Candidacy.begin_fence_write": _write_without_end,
     },
     "storage ignores check-and-set": {_SIMULATION + "outside.Storage.fits": lambda *_: True},
-    "a restarted voter grants at once": {_ELECTION + "leases.Voter.__init__": _start_free},
-    "a promise is shorter than an earlier release's leader trusts": {_ELECTION + "leases.Voter.renew": _promise_less},
-    "a restarted voter waits for renewals only": {_ELECTION + "leases.Voter.__init__": _start_soon},
-    "a renewal shortens the promise of a vote": {_ELECTION + "leases.Voter._bind": _shorten},
-    "a lease counts from the answer": {_ELECTION + "leadership.Leadership._renewal_answered": _count_from_the_answer},
-    "a lease has no margin for drift": {_ELECTION + "leases.LeaseConfig.trusted": lambda config, promise: promise},
+    "a restarted voter grants at once": {_ELECTION + "leases.LeaseVoter.__init__": _start_free},
+    "a promise is shorter than an earlier release's leader trusts": {
+        _ELECTION + "leases.LeaseVoter.renew_lease": _promise_less
+    },
+    "a restarted voter waits for renewals only": {_ELECTION + "leases.LeaseVoter.__init__": _start_soon},
+    "a renewal shortens the promise of a vote": {_ELECTION + "leases.LeaseVoter._make_promise": _shorten},
+    "a lease counts from the answer": {
+        _ELECTION + "leadership.ElectionStateMachine._handle_renewal_reply": _count_from_the_answer
+    },
+    "a lease has no margin for drift": {
+        _ELECTION + "leases.LeaseConfig.compute_trusted_seconds": lambda config, promise: promise
+    },
     "voters are whoever is in sight": {VOTER_CHANGES: _everyone_in_sight},
     "half of the voters is a majority": {
-        _ELECTION + "leases.majority": _half,
-        _ELECTION + "candidacy.majority": _half,
+        _ELECTION + "leases.majority_size": _half,
+        _ELECTION + "candidacy.majority_size": _half,
     },
     "a new leader does not look for the order of the one before": {
         _SIMULATION + "node.Node.knows_order": lambda *_: False,
@@ -134,7 +141,13 @@ RULES: Mapping[str, Mapping[str, Any]] = {
     "a new leader does not compare its map with storage": {_SIMULATION + "node.Node._reconcile": _do_nothing},
 }
 LASTING_RULES: Mapping[str, Mapping[str, Any]] = {
-    "a leader needs no storage": {_ELECTION + "term.LeaderTerm.gives_up_at": property(lambda leader_term: math.inf)},
-    "a claim need not stand": {_ELECTION + "takeover.Takeover._needed": lambda takeover, now: 0.0},
-    "an older record counts": {_ELECTION + "leadership.Leadership._went_back": lambda core, version: False},
+    "a leader needs no storage": {
+        _ELECTION + "term.LeaderTerm.storage_deadline": property(lambda leader_term: math.inf)
+    },
+    "a claim need not stand": {
+        _ELECTION + "takeover.TakeoverTracker._compute_required_wait": lambda takeover, now: 0.0
+    },
+    "an older record counts": {
+        _ELECTION + "leadership.ElectionStateMachine._is_stale_fence_version": lambda core, version: False
+    },
 }

@@ -238,7 +238,7 @@ class Node:
     def _known(self, message: Any) -> Any:
         """What this node's release sends or reads of a message."""
         earlier = self.is_earlier and isinstance(message, LeaseRenewalRequest)
-        return replace(message, promise=0, successor="") if earlier else message
+        return replace(message, promise_ms=0, successor="") if earlier else message
 
     def _tick(self, alarm: int) -> None:
         if alarm != self._alarm:

@@ -112,37 +112,37 @@ async def _nothing(*_: object) -> list[object]:
 
 BROKEN: Mapping[str, tuple[str, Any, Mapping[str, Any], str]] = {
     "limits are not obeyed": (
-        "services.limits.budgets.Budgets.admit",
+        "services.limits.budgets.CaRateLimitBudgets.admit_order",
         lambda *_, **__: None,
         {"crowd": 75, "length": 10 * DAY},
         "refused by a CA: too many certificates",
     ),
     "the windows of a CA do not count": (
-        "domain.renewal_plan._suggested",
+        "domain.renewal_plan._apply_ari_window",
         lambda planned, *_: planned,
         _SHORT_LIVED | {"certificates": 5, "length": 10 * DAY},
         r"its window \(ari\)",
     ),
     "all draw the same instant": (
-        "domain.renewal_plan.spread",
+        "domain.renewal_plan.compute_jitter_fraction",
         lambda _key: 0.0,
         _SHORT_LIVED | {"length": 15 * DAY},
         "renewals by ari are not even",
     ),
     "people are told to sleep whatever fails": (
-        "services.alerts.forecasts.Forecasts._is_stuck",
+        "services.alerts.forecasts.OutageForecaster._is_renewal_stuck",
         lambda *_: False,
         {"certificates": 51, "share_of_short_lived": 1, "length": 30 * DAY},
         "no error was forecast",
     ),
     "what failed is left alone": (
-        "domain.causes.backoff",
+        "domain.causes.compute_renewal_retry_delay",
         lambda *_: 1e7,
         {"certificates": 20, "crowd": 5, "length": 60 * DAY},
         "expired",
     ),
     "a new leader does not read the journal": (
-        "services.orders.open_orders.OpenOrders.read",
+        "services.orders.open_orders.OpenOrders.load",
         _nothing,
         {},
         "issued for nobody|orders have come to nothing",  # depending on where a leader dies

@@ -70,12 +70,14 @@ def founder() -> tuple[ElectionStateMachine, int]:
     "event",
     [
         lambda core, now: core.tick(now),
-        lambda core, now: core.receive("node2", LeaseRenewalReply(1, 0, 1, granted=True, established_term=1), now),
+        lambda core, now: core.handle_message(
+            "node2", LeaseRenewalReply(1, 0, 1, granted=True, established_term=1), now
+        ),
         lambda core, now: core.on_fence_read(FENCE, 1, now),
         lambda core, now: core.on_fence_read_failed(now),
         lambda core, now: core.on_fence_written(WriteFence(FENCE, 1), FenceWriteOutcome.OK, now),
-        lambda core, now: core.members_changed([], now),
-        lambda core, now: core.forget("node2", now),
+        lambda core, now: core.update_members([], now),
+        lambda core, now: core.forget_voter("node2", now),
         lambda core, now: core.resign(now),
     ],
 )

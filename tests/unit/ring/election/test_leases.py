@@ -15,16 +15,16 @@ A1, A2, B1, B2, B3 = (LeaderClaim(term, name, 1) for term, name in [(1, "a"), (2
 
 def test_all_durations_follow_from_the_lease() -> None:
     durations = {
-        "renewal": 2.0,
-        "renew_every": 0.5,
-        "repeat_every": 0.2,
-        "round": 1.0,
-        "stagger": 0.3,
-        "sign_every": 6.0,
-        "write_patience": 6.0,
-        "storage_patience": 15.0,
-        "quiet": 9.0,
-        "claim_every": 2.0,
+        "renewal_promise_seconds": 2.0,
+        "renew_interval": 0.5,
+        "resend_interval": 0.2,
+        "vote_timeout": 1.0,
+        "candidacy_stagger": 0.3,
+        "fence_heartbeat_interval": 6.0,
+        "fence_write_timeout": 6.0,
+        "storage_outage_timeout": 15.0,
+        "takeover_quiet_period": 9.0,
+        "claim_interval": 2.0,
     }
     assert (CONFIG.lease, CONFIG.drift, CONFIG.forget_after) == (3, 0.05, 180)
     assert CONFIG.compute_trusted_seconds(2) == pytest.approx(2 * 0.95 / 1.05 - 0.05)

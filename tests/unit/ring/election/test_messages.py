@@ -48,7 +48,7 @@ def test_what_is_larger_than_any_node_says_is_a_bad_packet() -> None:
     longest = "n" * 255
     for message in (MOST, LeaseRelease(1, 2, longest), LeaseRenewalRequest(1, 2, 3, successor=longest)):
         assert parse_election_message_untrusted(encode_election_message(longest, message)) == (longest, message)
-    for field in ("term", "life", "number", "known"):
+    for field in ("term", "boot_id", "request_number", "highest_known_term"):
         with pytest.raises(BadPacket):
             parse_election_message_untrusted(
                 encode_election_message("n", replace(MOST, **{field: getattr(MOST, field) + 1}))

@@ -14,7 +14,7 @@ def message(text: str, size: int = 0) -> bytes:
 
 
 def broadcasts(**knobs: int) -> GossipQueues:
-    return GossipQueues(**({"budget": 1400, "max_members": 100, "max_user": 100} | knobs))
+    return GossipQueues(**({"max_packet_bytes": 1400, "max_members": 100, "max_user_messages": 100} | knobs))
 
 
 def texts(packet: bytes) -> list[str]:

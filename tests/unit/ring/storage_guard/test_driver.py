@@ -97,7 +97,7 @@ def test_nodes_restarted_one_by_one_with_another_storage_change_nothing_until_to
         before = other.version, other.identity_version
         for node in sorted(nodes, key=lambda node: node is leader):
             restarted = await restart(world, node, other)
-            await until(lambda restarted=restarted: restarted.ring.storage.trouble, NOTICED)
+            await until(lambda restarted=restarted: restarted.ring.storage.error, NOTICED)
             assert restarted.ring.get("certificate/a") == b"1"
         await trio.sleep(30)
         assert (other.version, other.identity_version) == before
@@ -149,7 +149,7 @@ def test_another_storage_is_accepted_after_the_last_node_with_the_old_one_was_st
         for node in nodes:
             if node is not leader:
                 restarted = await restart(world, node, other)
-                await until(lambda restarted=restarted: restarted.ring.storage.trouble, NOTICED)
+                await until(lambda restarted=restarted: restarted.ring.storage.error, NOTICED)
         await until(lambda: leader.ring.get_statistics()["voters"] == [leader.name], SOON)
         leader.stop.set()
         await leader.ended.wait()
