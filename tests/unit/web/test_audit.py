@@ -58,8 +58,10 @@ async def test_entries_that_can_not_be_read_are_not_said_to_be_missing() -> None
 
 async def test_every_action_has_words_for_people() -> None:
     sources = "".join(path.read_text() for path in Path(acme_manager.__file__).parent.rglob("*.py"))
-    own = set(re.findall(r'note_own\(\s*"([^"]+)"', sources))
-    commands = set(re.findall(r'(?:HostCommand\(|_note, config, \w+, [^,]+, )[^,]+, "([^"]+)"', sources))
+    own = set(re.findall(r'record_system_action\(\s*"([^"]+)"', sources))
+    commands = set(
+        re.findall(r'(?:AuditedCommand\(|_store_key_rotation,\s*config,\s*\w+,[^,]+,)[^,]+,\s*"([^"]+)"', sources)
+    )
     assert own
     assert commands
     async with open_api() as api:
