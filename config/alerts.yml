@@ -318,7 +318,7 @@ groups:
           severity: warning
         annotations:
           summary: "The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}"
-          description: "The node's clock differs from the clock of Prometheus. Run `timedatectl` on each machine to find the wrong clock, and correct it. No restart is needed: renewal times are recalculated automatically."
+          description: "The node's clock differs from the clock of Prometheus. Run `timedatectl` on each machine to find the clock skew, and correct it. No restart is needed: renewal times are recalculated automatically."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#this-nodes-clock-differs-from-other-clocks'
 
       # A leader that stalls for 1.3 s may lose its lease. Single stalls are normal, for example during a live migration.

@@ -139,14 +139,14 @@ def _build_discovery_search_text(certificate: DiscoveryEntry) -> str:
     )
 
 
-def build_takeover_request_url(viewer: Viewer, one: DiscoveryEntry) -> str:
+def build_takeover_request_url(viewer: Viewer, entry: DiscoveryEntry) -> str:
     """Return the URL of the request form for the same names; empty if there is nothing to take over."""
-    if one.ours or not viewer.has_scope(Scope.CREATE):
+    if entry.ours or not viewer.has_scope(Scope.CREATE):
         return ""
-    domain, *alternative_names = one.names
-    locations = sorted(one.seen, key=lambda location: not location.file)  # files, which agents report, come first
+    domain, *alternative_names = entry.names
+    locations = sorted(entry.seen, key=lambda location: not location.file)  # files, which agents report, come first
     owner = next((location.owner for location in locations if location.owner), "") if viewer.admin else viewer.owner
-    key_type = encryption_to_key_type(one.about.encryption).upper()
+    key_type = encryption_to_key_type(entry.about.encryption).upper()
     san = "\n".join(alternative_names)
     return build_page_url("certificate-request", owner=owner, domain=domain, san=san, key_type=key_type)
 

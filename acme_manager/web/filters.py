@@ -212,11 +212,11 @@ def _render_relative_time_element(at: datetime, text: str) -> Markup:
     )
 
 
-def format_count(number: float, one: str, plural: str = "") -> str:
+def format_count(number: float, singular: str, plural: str = "") -> str:
     """Format a number of things: `1 certificate`, `12,000 certificates`."""
-    noun = one
+    noun = singular
     if number != 1:
-        noun = plural or one + "s"
+        noun = plural or singular + "s"
     return f"{number:,} {noun}"
 
 

@@ -14,8 +14,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from scripts.packages import release
-from scripts.packages.check import ANSWERS, CA, DIST, INCLUDED, production, restarted_once, say
+from scripts.packages.check import ANSWERS, CA, DIST, INCLUDED, production, restarted_once
 from scripts.packages.check_programs import start_programs
+from scripts.packages.release import say
 from scripts.packages.system import Failed, System, booted
 
 _KEY = "check of ACME Manager"
