@@ -285,7 +285,7 @@ async def revoke_token(token_id: str) -> Response:
     Also destroys all stored versions of the token. With `If-Match`, the request fails with 412 unless the token still
     has that `ETag`.
     """
-    audit_token_revocation(current_services().tokens.get_token(token_id))
+    add_token_owner_to_audit_entry(current_services().tokens.get_token(token_id))
     await current_services().tokens.revoke_token(token_id, expected_version=_check_if_match_token_version(token_id))
     return Response(b"", 204)
 
@@ -303,7 +303,7 @@ def audit_token_change(token: Token, old_token: Token | None = None) -> None:
     )
 
 
-def audit_token_revocation(token: Token) -> None:
+def add_token_owner_to_audit_entry(token: Token) -> None:
     """Add the token's owner to the request's audit entry, because a revoked token can't be looked up."""
     request = current_request()
     request.audit_object = token.id

@@ -14,8 +14,8 @@ from quart import Blueprint, Response
 
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.tokens import (
+    add_token_owner_to_audit_entry,
     audit_token_change,
-    audit_token_revocation,
     filter_tokens_by_creator,
     token_to_json_without_hash,
 )
@@ -264,7 +264,7 @@ async def show_revoke_token_form(viewer: Viewer, form: Form, error: BaseExceptio
 async def submit_revoke_token(viewer: Viewer, form: Form) -> Response:
     """Revoke a token permanently."""
     token = _get_managed_token(viewer, form)
-    audit_token_revocation(token)
+    add_token_owner_to_audit_entry(token)
     form.require_typed_confirmation(token.username)
     await current_services().tokens.revoke_token(token.id, expected_version=form["known"])
     return redirect_to("tokens", said="token-revoked")

@@ -226,7 +226,7 @@ def _collect_config_warnings(
             f"world-writable. Run: chmod o-w {shlex.quote(str(path))}"
         )
         reader.add_strict_warning(("common", "cmd_enabled"), message)
-    reader.warnings += reader.add_file_positions(find_host_warnings(common, certificates))
+    reader.warnings += reader.add_file_positions(find_local_config_warnings(common, certificates))
     problems = (*find_syntax_warnings(reader.document), *find_strict_warnings(common, certificates))
     reader.strict_warnings += reader.add_file_positions(
         problem for problem in problems if problem[0][-1] not in _DOMAIN_NAME_KEYS
@@ -515,7 +515,9 @@ def _list_configured_commands(
     return ((steps, HookCommand(text=text, timeout=0, shell=common.cmd_shell)) for steps, text in texts if text)
 
 
-def find_host_warnings(common: CommonSection, certificates: Sequence[ConfiguredCertificate]) -> Iterator[SettingError]:
+def find_local_config_warnings(
+    common: CommonSection, certificates: Sequence[ConfiguredCertificate]
+) -> Iterator[SettingError]:
     """Yield warnings about this host: missing programs, and files that services can't reach."""
     for steps, command in _list_configured_commands(common, certificates):
         if common.cmd_enabled and (problem := command.explain_why_unrunnable()):
