@@ -63,7 +63,7 @@ def test_a_node_that_has_tokens_elsewhere_in_the_same_storage_never_leads() -> N
         await world.cluster()
         await world.agreed()
         elsewhere = copy.copy(world.fences)
-        elsewhere.tokens = "token"
+        elsewhere.token_path = "token"
         node = await restart(world, world.followers()[0], elsewhere)
         await until(lambda: node.ring.storage.error, NOTICED)
         assert "storage.vault.token_prefix" in str(node.ring.storage.error)
