@@ -20,17 +20,17 @@ input(type="imuxsock" Socket="{folder}/log.sock")
 LOGS = """
 import structlog
 from acme_manager.observability import logs
-from acme_manager.domain.audit import AuditRecord, entry_to_json
+from acme_manager.domain.audit import AuditRecord, audit_entry_to_json
 
-logs.configure("info", "json")
+logs.configure_logging("info", "json")
 log = structlog.get_logger()
 log.info("certificate issued", detail="of no interest")
-log.info("audit", **entry_to_json(AuditRecord(
+log.info("audit", **audit_entry_to_json(AuditRecord(
     at=1795500000000, actor="token 5f0c", action="certificate.update", object="web/le/a.example",
     status=200, detail="labels: +a=1\\n suser=root \\\\", source="192.0.2.7", request_id="req_8c1d",
     purpose="Anna, laptop", forwarded_for="203.0.113.5 src=1",
 )))
-log.info("audit", **entry_to_json(AuditRecord(at=1795500000000, actor="system", action="token.expire")))
+log.info("audit", **audit_entry_to_json(AuditRecord(at=1795500000000, actor="system", action="token.expire")))
 """
 
 

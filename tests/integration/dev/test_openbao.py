@@ -26,13 +26,13 @@ FORMER_DATA = Path(__file__).parents[2] / "data" / "dev-data-1.zip"
 RESOLVER = ("127.0.0.1", 5300)
 STARTER = """
 import sys, trio
-from acme_manager.dev.folder import open_folder
-from acme_manager.dev.run import open_openbao
+from acme_manager.dev.folder import open_dev_data_folder
+from acme_manager.dev.run import run_dev_openbao
 async def main():
-    async with open_folder(sys.argv[1]) as folder:
-        state = folder.load()
-        folder.save(state)
-        async with open_openbao(folder, state, ("127.0.0.1", 5300)) as openbao:
+    async with open_dev_data_folder(sys.argv[1]) as folder:
+        state = folder.load_state()
+        folder.save_state(state)
+        async with run_dev_openbao(folder, state, ("127.0.0.1", 5300)) as openbao:
             print("ready", flush=True)
             await trio.sleep_forever()
 trio.run(main)

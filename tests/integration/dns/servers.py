@@ -46,10 +46,10 @@ class Impatient:
     showing: int
     answers: dict[Server, TxtQueryResult] = attrs.field(factory=dict)
 
-    def written(self, record: TxtRecord) -> None: ...
+    def on_record_written(self, record: TxtRecord) -> None: ...
 
-    def seen(self, name: str, server: Server, answer: TxtQueryResult) -> None:
-        self.answers[server] = answer
+    def on_server_queried(self, name: str, server: Server, result: TxtQueryResult) -> None:
+        self.answers[server] = result
         latest = self.answers.values()
         if NO_RESPONSE_YET not in latest and sum(one.has_all_values for one in latest) == self.showing:
             self.clock.jump(3600)

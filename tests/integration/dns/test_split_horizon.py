@@ -30,12 +30,12 @@ class Notes:
     records: list[TxtRecord] = attrs.field(factory=list)
     answers: dict[DnsServer, list[TxtQueryResult]] = attrs.field(factory=dict)
 
-    def written(self, record: TxtRecord) -> None:
+    def on_record_written(self, record: TxtRecord) -> None:
         self.records.append(record)
 
-    def seen(self, name: str, server: DnsServer, answer: TxtQueryResult) -> None:
+    def on_server_queried(self, name: str, server: DnsServer, result: TxtQueryResult) -> None:
         assert name == NAME
-        self.answers.setdefault(server, []).append(answer)
+        self.answers.setdefault(server, []).append(result)
 
 
 async def test_each_zone_has_servers_of_its_own_to_be_asked(tmp_path: Path, forward_clock: MockClock) -> None:

@@ -73,8 +73,8 @@ def random_csr(rng, name):
 def without_csr_checks():
     """Accept and sign any CSR that can be parsed, as releases without these checks did."""
     places = (
-        "domain.keys.check_no_hidden_names",
-        "services.orders.driver.check_no_hidden_names",
+        "domain.keys.reject_hidden_csr_names",
+        "services.orders.driver.reject_hidden_csr_names",
         "services.preflight.validation.check_csr_for_private_ca",
         "issuance.pki_signing.check_csr_for_private_ca",
     )
@@ -109,7 +109,7 @@ class Paths:
         assert page.status in {303, 400}, page.text
         id = CertificateId("alice", "private", name)
         with suppress(AcmeManagerError):
-            await self.site.house.world.certificates.outcome(id)
+            await self.site.house.world.certificates.wait_for_order(id)
         return self.site.house.world.state.certificates.get(id.key) is not None
 
     async def acme(self, name, csr):

@@ -97,7 +97,7 @@ async def test_wrongly_issued_certificates_raise_alerts_until_revoked(tmp_path, 
             await world.removal.delete(CertificateId("alice", "private", "current"), revoke=True)
 
         with case("while a node of an earlier release may lead, each leader scans"), monkeypatch.context() as patch:
-            patch.setattr(world.cluster, "format", lambda: formats.VALIDATED_IDENTITIES - 1)
+            patch.setattr(world.cluster, "get_data_format", lambda: formats.VALIDATED_IDENTITIES - 1)
             assert await scan.run_once() == {"findings": 0}
             assert await alerts(admin) == {}
             assert await IdentityScan(base=world.base, revocations=revocations).run_once() == {"findings": 0}

@@ -141,12 +141,12 @@ async def check_roles(site, headers):
     with case("the built-in CA is waited for while it is set up for the first time"):
         issuer = site.make_issuer(IssuerConfig(name="new", type=VAULT_PKI, engine="new", role="open"), built_in=True)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(issuer.check)
+            nursery.start_soon(issuer.check_account)
             await trio.sleep(0.1)
             await create_engine(site.bao, "new")
         await site.bao.api("DELETE", "new/roles/open")
         with trio.fail_after(10), pytest.raises(PrivateCaFault, match="unknown role"):
-            await issuer.check()
+            await issuer.check_account()
 
 
 async def test_certificate_without_a_requested_name_is_revoked_and_the_old_one_stays(tmp_path):
