@@ -225,7 +225,7 @@ async def nodes(store: Store) -> AsyncIterator[Callable[[int], Awaitable[app.Run
     async def open_vault(*_: object, **__: object) -> AsyncIterator[Store]:
         yield store
 
-    def make_issuers(
+    def make_issuer_pool(
         _context: NodeContext,
         _vault: object,
         _ring: object,
@@ -251,7 +251,7 @@ async def nodes(store: Store) -> AsyncIterator[Callable[[int], Awaitable[app.Run
         context = NodeContext.from_config(settings.config, flags, ConfigSources.from_flags(flags, {}), WakeupEvent())
         await app.run_node(context, trio.Event(), task_status.started)
 
-    with patch.multiple(app, open_vault=open_vault, make_issuers=make_issuers):
+    with patch.multiple(app, open_vault=open_vault, make_issuer_pool=make_issuer_pool):
         async with trio.open_nursery() as nursery:
             yield partial(nursery.start, run)
             nursery.cancel_scope.cancel()

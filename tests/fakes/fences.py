@@ -17,7 +17,7 @@ class MemoryFence:
     """
 
     def __init__(self, delay: float = 0.0, place: str = "memory") -> None:
-        self.delay, self.place, self.token_path, self.away = delay, place, "tokens", False
+        self.delay, self.location, self.token_path, self.away = delay, place, "tokens", False
         self.fence: FenceRecord | None = None
         self.version = 0
         self.identity: StorageIdentity | None = None

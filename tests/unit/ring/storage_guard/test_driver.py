@@ -23,7 +23,7 @@ NOTICED = 60.0
 
 def snapshot(fences: MemoryFence, place: str = "copy") -> MemoryFence:
     copied = copy.copy(fences)
-    copied.place, copied.history = place, []
+    copied.location, copied.history = place, []
     return copied
 
 
@@ -46,7 +46,7 @@ class Standby(MemoryFence):
     """The records of another storage, as they were when the fence record was last read here."""
 
     def __init__(self, active: MemoryFence) -> None:
-        super().__init__(place=active.place)
+        super().__init__(place=active.location)
         self._active = active
 
     async def read(self) -> tuple[FenceRecord | None, int]:

@@ -134,7 +134,7 @@ async def test_a_certificate_that_ends_with_that_of_its_ca_is_told() -> None:
             await world.certificates.request(ALICE, wish())
             world.ca.own_end = NOW + world.ca.lifetime
             await world.certificates.request(ALICE, wish(name="short"))
-    told = [(one["key"], one["issuer"], one["told"]) for one in logs if one["log_level"] == "warning"]
+    told = [(one["key"], one["issuer"], one["alerted_as"]) for one in logs if one["log_level"] == "warning"]
     assert told == [("alice/short", "test", "profile")]
 
 

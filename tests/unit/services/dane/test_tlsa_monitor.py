@@ -83,7 +83,7 @@ class MailServer:
 
     async def alerts(self):
         """Run the check, and return the details of the alerts that administrators are notified of, by title."""
-        await self.api.services.tlsa.run_once()
+        await self.api.services.tlsa.check_due_certificates()
         alerts = self.api.services.alerts
         return {
             alert.title: alert.detail

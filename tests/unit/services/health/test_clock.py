@@ -23,7 +23,7 @@ class Watched(MovingClock):
         super().__init__()
         self.compared: list[datetime] = []
 
-    def look(self, _now: float, others: Sequence[datetime]) -> None:
+    def sample_clocks(self, _now: float, others: Sequence[datetime]) -> None:
         self.compared = list(others)
 
 

@@ -235,8 +235,8 @@ async def test_who_lacks_a_message_gets_it_from_the_next_leader_and_others_only_
 ) -> None:
     failed, got = {"joe": RecipientDeliveryFailure("joe@x.example", "451 greylisted")}, list[str]()
 
-    async def send(*_: object, only: str, **_options: object) -> NotificationDeliveryReport:
-        got.append(only or "all")
+    async def send(*_: object, only_target: str, **_options: object) -> NotificationDeliveryReport:
+        got.append(only_target or "all")
         return NotificationDeliveryReport(failed=failed)
 
     monkeypatch.setattr(notifier, "send_via_apprise", send)
@@ -328,7 +328,7 @@ async def test_who_is_no_receiver_any_more_is_no_trouble_once_others_have_a_mess
         )
         with capture_logs() as logs:
             await notifier.send_test_message("on-call", "Somebody")
-        assert [one["over"] for one in logs if one["event"] == "notification sent"] == [True]
+        assert [one["resolved"] for one in logs if one["event"] == "notification sent"] == [True]
 
 
 async def test_what_a_receiver_hears_of_no_more_is_not_called_solved() -> None:
