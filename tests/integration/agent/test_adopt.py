@@ -1,4 +1,4 @@
-"""A host moves in from the real certbot, which comes with one of the libraries that our extras bring."""
+"""Migration of a host from the real certbot, which is installed as a dependency of the project's extras."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ server {{ listen {ADDRESS}:443 ssl; server_name {NAME}; ssl_certificate %s; ssl_
 
 
 async def certbot(folder: Path, ca: Pebble, *words: str) -> Path:
-    """Have it get a certificate, and return the folder that is /etc/letsencrypt elsewhere."""
+    """Obtain a certificate with certbot, and return the folder that replaces /etc/letsencrypt."""
     folders = {kind: folder / kind for kind in ("config", "work", "logs")}
     command = [str(CERTBOT), "certonly", "--non-interactive", "--agree-tos", "--register-unsafely-without-email"]
-    command += ["--server", ca.directory, *(f"--{kind}-dir={one}" for kind, one in folders.items()), *words]
+    command += ["--server", ca.directory, *(f"--{kind}-dir={path}" for kind, path in folders.items()), *words]
     env = {"PATH": os.environ["PATH"], "HOME": str(folder), "REQUESTS_CA_BUNDLE": str(ca.ca_pem)}
     with trio.fail_after(60):
         await trio.run_process(command, env=env, capture_stdout=True, capture_stderr=True)
@@ -45,7 +45,7 @@ async def certbot(folder: Path, ca: Pebble, *words: str) -> Path:
 
 
 async def serve(host: WebHost, servers: str) -> None:
-    """Have nginx go by other lines. It answers by the old ones for a moment after it was told to."""
+    """Reload nginx with other directives. nginx briefly keeps using the old configuration after a reload."""
     version = str(len(servers))
     host.site.write_text(f"{servers}\nserver {{ listen {ADDRESS}:80; server_name version; return 200 {version}; }}")
     await trio.run_process([f"{host.folder}/bin/nginx", "-s", "reload"], capture_stderr=True)
@@ -58,7 +58,7 @@ async def serve(host: WebHost, servers: str) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can serve ports 80 and 443")
-async def test_what_certbot_has_is_served_and_can_be_renewed_as_a_trial(tmp_path: Path) -> None:
+async def test_certbot_certificate_is_imported_served_and_renewed_early(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         host = await enter(web_host(tmp_path))
@@ -75,27 +75,27 @@ async def test_what_certbot_has_is_served_and_can_be_renewed_as_a_trial(tmp_path
         live = folder / "live" / NAME
         finding = scan_for_certificates(folder)
         assert not finding.errors
-        [found] = finding.by_names.values()
-        assert (found.domain, found.names, found.source) == (NAME, {NAME}, live / "cert.pem")
-        assert found.certificate.split() == (live / "cert.pem").read_text().split()
-        assert found.chain.split() == (live / "chain.pem").read_text().split()
-        assert found.key.split() == (live / "privkey.pem").read_text().split()
-        validate_key_and_chain(found.certificate, found.chain, found.key)
+        [discovered] = finding.by_names.values()
+        assert (discovered.domain, discovered.names, discovered.source) == (NAME, {NAME}, live / "cert.pem")
+        assert discovered.certificate.split() == (live / "cert.pem").read_text().split()
+        assert discovered.chain.split() == (live / "chain.pem").read_text().split()
+        assert discovered.key.split() == (live / "privkey.pem").read_text().split()
+        validate_key_and_chain(discovered.certificate, discovered.chain, discovered.key)
 
         agent = agent_of(tmp_path, server.url, server.token)
-        wanted = {"domain": NAME, "issuer": "ca", "bundle": True, "check": f"{ADDRESS}:443"}
-        agent.configure(wanted, cmd_enabled=True, post_cmd_run=f"{host.folder}/bin/nginx -s reload")
+        entry = {"domain": NAME, "issuer": "ca", "bundle": True, "check": f"{ADDRESS}:443"}
+        agent.configure(entry, cmd_enabled=True, post_cmd_run=f"{host.folder}/bin/nginx -s reload")
         imported = await agent.run("-import", str(folder))
         assert imported.returncode == 0, imported
         files = [agent.certificates / f"ca/{NAME}.{kind}" for kind in ("crt", "key")]
         await serve(host, SERVER % ("", *files))
-        before = x509.load_pem_x509_certificate(found.certificate.encode()).public_bytes(Encoding.DER)
+        before = x509.load_pem_x509_certificate(discovered.certificate.encode()).public_bytes(Encoding.DER)
         assert shown(NAME) == before
 
         refused = await agent.run("renew", NAME)
-        told = f"{refused.stdout.decode()}{refused.stderr.decode()}"
-        assert refused.returncode == INVALID, told
-        assert f"{ADDRESS} reaches a different server, which answers with status 404" in told
+        output = f"{refused.stdout.decode()}{refused.stderr.decode()}"
+        assert refused.returncode == INVALID, output
+        assert f"{ADDRESS} reaches a different server, which answers with status 404" in output
         assert shown(NAME) == before
         async with server.client() as api:
             assert (await api.get("/api/v1/certificate/metadata")).json() == []
@@ -107,4 +107,4 @@ async def test_what_certbot_has_is_served_and_can_be_renewed_as_a_trial(tmp_path
             stored = (await api.get(f"/api/v1/certificate/ca/{NAME}")).json()
         now = x509.load_pem_x509_certificate(stored["cert"].encode()).public_bytes(Encoding.DER)
         assert shown(NAME) == now != before
-        assert (live / "cert.pem").read_text().split() == found.certificate.split()
+        assert (live / "cert.pem").read_text().split() == discovered.certificate.split()

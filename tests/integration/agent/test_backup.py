@@ -1,4 +1,4 @@
-"""A host's backup in a real OpenBao, under a policy that lets it see nothing but its owner's secrets."""
+"""A host's backup in a real OpenBao, with a policy that grants access only to its owner's secrets."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.parts.openbao import CERTIFICATES, openbao
 
 
 def policy() -> str:
-    """The one that docs/installation/vault.md gives for hosts, for the owner `web`."""
+    """Return the host policy from docs/installation/vault.md, for the owner `web`."""
     (block,) = (block for block in blocks("docs/installation/vault.md") if block.language == "hcl")
     return block.text.replace("OWNER", "web")
 
@@ -39,16 +39,16 @@ def issued(key: str, owner: str) -> StoredCertificate:
         name, name, parse_rsa_or_ecdsa_key(key).public_key(), 1, begins, begins + timedelta(days=90)
     )
     pem = builder.sign(parse_rsa_or_ecdsa_key(key), hashes.SHA256()).public_bytes(Encoding.PEM).decode()
-    told = Certificate(
+    metadata = Certificate(
         owner=owner,
         issuer="ca",
         domain="example.com",
         quoted_csr=encode_quoted_text(build_base64_csr(key, "example.com", "")),
     )
-    return StoredCertificate(certificate=told, cert=pem)
+    return StoredCertificate(certificate=metadata, cert=pem)
 
 
-async def test_a_host_keeps_and_finds_its_keys_with_no_right_to_those_of_others(tmp_path: Path) -> None:
+async def test_host_backs_up_and_restores_keys_without_access_to_other_owners(tmp_path: Path) -> None:
     key = generate_private_key_pem("ec256")
     stored, foreign = issued(key, "web"), issued(key, "mail")
     secret = f"{CERTIFICATES}/web/ca/example.com"

@@ -1,4 +1,4 @@
-"""A machine that was cloned with its agent: neither of the two takes a certificate from the other."""
+"""A machine that was cloned with its agent: neither copy deletes a certificate that the other uses."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def test_a_certificate_is_revoked_once_neither_the_original_nor_the_clone_
         agent.folder.rename(tmp_path / "original")
 
         async def run_on(host: str, *certificates: dict[str, str]) -> str:
-            """Run the agent on one of the two, where all paths are the same, and return what is wrong."""
+            """Run the agent on the original or the clone, which have identical paths, and return its errors."""
             agent.folder.unlink(missing_ok=True)
             agent.folder.symlink_to(tmp_path / host)
             for module in (hooks, report, run, inspection):

@@ -1,4 +1,4 @@
-"""A certificate is delivered once the service shows it, whatever a command says."""
+"""A deployment is complete once the service presents the certificate, regardless of the command's exit code."""
 
 from __future__ import annotations
 
@@ -20,25 +20,25 @@ __all__ = ["host"]
 NAME = "ca/www.example.com"
 
 
-async def test_a_command_that_succeeds_in_vain_runs_again_until_the_certificate_is_served(
+async def test_ineffective_command_is_retried_until_the_certificate_is_served(
     host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told, deaf, port = tmp_path / "told", tmp_path / "deaf", free_port()
-    wanted = {"domain": "www.example.com", "issuer": "ca", "check": f"{LOOPBACK}:{port}"}
-    host.configure({**wanted, "check": ""}, verify=False)
+    hook_log, deaf, port = tmp_path / "told", tmp_path / "deaf", free_port()
+    entry = {"domain": "www.example.com", "issuer": "ca", "check": f"{LOOPBACK}:{port}"}
+    host.configure({**entry, "check": ""}, verify=False)
     await host.run()
     files = host.certificates / NAME
     block = f"listen {LOOPBACK}:{port} ssl; ssl_certificate {files}.crt; ssl_certificate_key {files}.key;"
     async with nginx(tmp_path, {"www.example.com": block}):
-        command = f"sh -c 'echo x >> {told}; test -e {deaf} || kill -HUP $(cat {tmp_path}/*/pid)'"
-        host.configure(wanted, verify=False, cmd_enabled=True, post_cmd_run=command)
+        command = f"sh -c 'echo x >> {hook_log}; test -e {deaf} || kill -HUP $(cat {tmp_path}/*/pid)'"
+        host.configure(entry, verify=False, cmd_enabled=True, post_cmd_run=command)
         host.server.renew_by_itself(NAME)
         deaf.touch()
         monkeypatch.setattr("acme_manager.agent.verification.verifier.RELOAD_WAIT_SECONDS", 0.0)
         tries = []
         for _ in range(8):
             assert (outcome := await host.run()).exit_code == INCOMPLETE
-            tries.append(told.read_text().count("x"))
+            tries.append(hook_log.read_text().count("x"))
             host.clock.at += timedelta(minutes=4)
         assert tries == [1, 2, 2, 3, 3, 3, 3, 4]
         assert "serves a different certificate" in outcome.problems[0]
@@ -49,7 +49,7 @@ async def test_a_command_that_succeeds_in_vain_runs_again_until_the_certificate_
         monkeypatch.setattr("acme_manager.agent.verification.verifier.RELOAD_WAIT_SECONDS", PATIENCE)
         assert (await host.run(forced=True)).exit_code == OK
         await host.run()  # a worker of before may still answer
-    assert told.read_text().count("x") == 5
+    assert hook_log.read_text().count("x") == 5
     assert host.server.calls == ["create"]
 
 
@@ -59,11 +59,9 @@ def end(pids: Path) -> None:
             os.kill(int(pid), signal.SIGKILL)
 
 
-async def test_a_proxy_that_its_successor_has_not_ended_is_found_out_and_the_command_runs_again(
-    host: Host, tmp_path: Path
-) -> None:
-    """Both listen at the port, so the first look may see either of them."""
-    port, pids, told = free_port(), tmp_path / "pids", tmp_path / "told"
+async def test_leftover_proxy_process_is_detected_and_the_command_is_retried(host: Host, tmp_path: Path) -> None:
+    """Both processes listen on the port, so the first probe may reach either."""
+    port, pids, hook_log = free_port(), tmp_path / "pids", tmp_path / "told"
     (tmp_path / "haproxy.cfg").write_text(
         "defaults\n mode http\n timeout connect 9s\n timeout client 9s\n timeout server 9s\n"
         f"frontend f\n bind {LOOPBACK}:{port} ssl crt {host.certificates}/{NAME}.combined.pem\n"
@@ -71,16 +69,16 @@ async def test_a_proxy_that_its_successor_has_not_ended_is_found_out_and_the_com
     start = (
         f"PATH=$PATH:/usr/sbin haproxy -D -f {tmp_path}/haproxy.cfg -p {tmp_path}/pid && cat {tmp_path}/pid >> {pids}"
     )
-    wanted = {"domain": "www.example.com", "issuer": "ca", "formats": ["combined"], "check": f"{LOOPBACK}:{port}"}
-    restart = f"echo x >> {told}; test $(wc -l < {told}) = 3 && kill $(cat {pids}); {start}"
+    entry = {"domain": "www.example.com", "issuer": "ca", "formats": ["combined"], "check": f"{LOOPBACK}:{port}"}
+    restart = f"echo x >> {hook_log}; test $(wc -l < {hook_log}) = 3 && kill $(cat {pids}); {start}"
     try:
-        host.configure(wanted, verify=False, cmd_enabled=True, post_cmd_run=f"sh -c '{restart}'")
+        host.configure(entry, verify=False, cmd_enabled=True, post_cmd_run=f"sh -c '{restart}'")
         assert (await host.run()).exit_code == OK
         host.server.renew_by_itself(NAME)
         assert INCOMPLETE in [(await host.run()).exit_code for _ in range(20)]
-        assert told.read_text().count("x") == 2
+        assert hook_log.read_text().count("x") == 2
         host.clock.at += timedelta(minutes=4)
         codes = [(await host.run()).exit_code for _ in range(40)]
-        assert (told.read_text().count("x"), codes[-20:]) == (3, [OK] * 20)
+        assert (hook_log.read_text().count("x"), codes[-20:]) == (3, [OK] * 20)
     finally:
         end(pids)

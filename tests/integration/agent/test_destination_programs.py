@@ -1,4 +1,4 @@
-"""The shipped programs for destinations, each with what it delivers to."""
+"""The shipped destination programs, each tested against its target."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ SHARED = "# --- The same in every shipped program"
 
 
 def certificate(*names: str) -> Mapping[str, Any]:
-    """What the agent tells a program about a new certificate."""
+    """Return the input that the agent passes to a program for a new certificate."""
     made = authority().issue_cert(*names)
-    leaf, *chain = (one.bytes().decode() for one in made.cert_chain_pems)
+    leaf, *chain = (blob.bytes().decode() for blob in made.cert_chain_pems)
     chain = "".join([*chain, authority().cert_pem.bytes().decode()])
     key = made.private_key_pem.bytes().decode()
-    told = {"certificate": leaf, "chain": chain, "fullchain": leaf + chain, "key": key}
-    return {"version": 1, "name": f"ca/{names[0]}", "domain": names[0], "names": list(names), **told}
+    document = {"certificate": leaf, "chain": chain, "fullchain": leaf + chain, "key": key}
+    return {"version": 1, "name": f"ca/{names[0]}", "domain": names[0], "names": list(names), **document}
 
 
 async def ask(folder: Path, program: str | Path, action: str, said: Mapping[str, Any], **env: str) -> Mapping[str, Any]:
-    """Run a program as the agent does, or what stands for it, and return its answer."""
+    """Run a program, or a substitute for it, as the agent does, and return its response."""
     done = await trio.run_process(
         [program if isinstance(program, Path) else locate_shipped_plugin(f"destinations/{program}"), action],
         env={"PATH": f"{Path(sys.executable).parent}:{PATH}", "LANG": "C.UTF-8", **env},
@@ -59,14 +59,14 @@ async def ask(folder: Path, program: str | Path, action: str, said: Mapping[str,
     return answer
 
 
-def test_what_must_be_the_same_in_all_programs_is() -> None:
+def test_shared_code_is_identical_in_all_programs() -> None:
     shared = {locate_shipped_plugin(f"destinations/{name}").read_text().partition(SHARED)[2] for name in PROGRAMS}
     assert len(shared) == 1
     assert shared != {""}
 
 
-async def test_the_agent_starts_them_where_the_system_has_no_python_that_fits() -> None:
-    """Except for those with libraries that people install for the system's Python."""
+async def test_programs_start_without_a_suitable_system_python() -> None:
+    """Programs that need libraries installed for the system's Python are excluded."""
     started = []
     for name in PROGRAMS:
         here = Destination(name="nas", program=name, env={"PATH": "/nonexistent"})
@@ -76,7 +76,7 @@ async def test_the_agent_starts_them_where_the_system_has_no_python_that_fits() 
 
 @asynccontextmanager
 async def sshd(folder: Path) -> AsyncIterator[Mapping[str, str]]:
-    """An SSH server that lets in one key of this user; yields the variables that lead there."""
+    """Run an SSH server that accepts one key of this user, and yield the variables for connecting to it."""
     home = new_folder(folder, "sshd")
     for name in ("host", "client"):
         await trio.run_process(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", home / name])
@@ -108,53 +108,53 @@ async def sshd(folder: Path) -> AsyncIterator[Mapping[str, str]]:
         program.kill()
 
 
-async def test_ssh_replaces_files_runs_a_command_and_says_what_is_in_the_way(tmp_path: Path) -> None:
-    said, cert, key = certificate("nas.example.test"), tmp_path / "it's here.pem", tmp_path / "nas.key"
+async def test_ssh_replaces_files_runs_a_command_and_explains_failures(tmp_path: Path) -> None:
+    payload, cert, key = certificate("nas.example.test"), tmp_path / "it's here.pem", tmp_path / "nas.key"
     key.write_text(certificate("nas.example.test")["key"])
     key.chmod(0o640)
     async with sshd(tmp_path) as way:
         env = {**way, "FULLCHAIN_PATH": str(cert), "KEY_PATH": str(key), "COMMAND": f"touch {tmp_path}/reloaded"}
-        assert "and run COMMAND" in (await ask(tmp_path, "ssh", "preview", said, **env))["would"]
+        assert "and run COMMAND" in (await ask(tmp_path, "ssh", "preview", payload, **env))["would"]
         assert not cert.exists()
         with key.open() as mounted:  # by a container there, which sees no other file
-            assert await ask(tmp_path, "ssh", "deploy", said, **env) == {}
-            assert mounted.read() == said["key"]
-        assert (cert.read_text(), key.read_text()) == (said["fullchain"], said["key"])
+            assert await ask(tmp_path, "ssh", "deploy", payload, **env) == {}
+            assert mounted.read() == payload["key"]
+        assert (cert.read_text(), key.read_text()) == (payload["fullchain"], payload["key"])
         assert (cert.stat().st_mode & 0o777, key.stat().st_mode & 0o777) == (0o600, 0o640)
         assert (tmp_path / "reloaded").exists()
-        assert await ask(tmp_path, "ssh", "verify", said, **env) == {}
+        assert await ask(tmp_path, "ssh", "verify", payload, **env) == {}
         for path, text in ((cert, certificate("nas.example.test")["fullchain"]), (key, "")):  # after an update there
             before = path.read_text()
             path.write_text(text)
-            assert (await ask(tmp_path, "ssh", "verify", said, **env))[
+            assert (await ask(tmp_path, "ssh", "verify", payload, **env))[
                 "error"
             ] == f"{path} does not contain the delivered certificate"
             path.write_text(before)
-        answer = await ask(tmp_path, "ssh", "deploy", said, **{**env, "COMMAND": "echo no such service; exit 3"})
+        answer = await ask(tmp_path, "ssh", "deploy", payload, **{**env, "COMMAND": "echo no such service; exit 3"})
         assert answer == {"error": "no such service", "cause": ""}
         both = tmp_path / "both.pem"  # as HAProxy and Postfix have it
-        assert await ask(tmp_path, "ssh", "deploy", said, **way, KEY_PATH=str(both), FULLCHAIN_PATH=str(both)) == {}
-        assert both.read_text() == said["key"] + said["fullchain"]
+        assert await ask(tmp_path, "ssh", "deploy", payload, **way, KEY_PATH=str(both), FULLCHAIN_PATH=str(both)) == {}
+        assert both.read_text() == payload["key"] + payload["fullchain"]
         for link in (cert, key):
             link.unlink()
             link.symlink_to(both)
-        assert await ask(tmp_path, "ssh", "deploy", said, **env) == {}
-        assert (cert.read_text(), key.read_text()) == (said["fullchain"], said["key"])
+        assert await ask(tmp_path, "ssh", "deploy", payload, **env) == {}
+        assert (cert.read_text(), key.read_text()) == (payload["fullchain"], payload["key"])
         for path in (way["SSH_IDENTITY"], way["SSH_IDENTITY"] + ".pub"):  # KEY_PATH is not that of the log-in's key
             for action in ("preview", "deploy"):
-                answer = await ask(tmp_path, "ssh", action, said, **{**env, "KEY_PATH": path})
+                answer = await ask(tmp_path, "ssh", action, payload, **{**env, "KEY_PATH": path})
                 assert f"{path} is neither a certificate nor a TLS key" in answer["error"]
-        answer = await ask(tmp_path, "ssh", "preview", said, **{**env, "SSH_IDENTITY": "/dev/null"})
+        answer = await ask(tmp_path, "ssh", "preview", payload, **{**env, "SSH_IDENTITY": "/dev/null"})
         assert answer["cause"] == "credentials"
-        answer = await ask(tmp_path, "ssh", "preview", said, **{**env, "SSH_KNOWN_HOSTS": "/dev/null"})
+        answer = await ask(tmp_path, "ssh", "preview", payload, **{**env, "SSH_KNOWN_HOSTS": "/dev/null"})
         assert (answer["cause"], "not in known_hosts: as the" in answer["error"]) == ("credentials", True)
         allowed = tmp_path / (way["SSH_IDENTITY"] + ".pub")
         allowed.write_text(f'command="internal-sftp" {allowed.read_text()}')  # as storage boxes do
-        assert "SSH_HOST to a user who has a shell" in (await ask(tmp_path, "ssh", "preview", said, **env))["error"]
-    assert (await ask(tmp_path, "ssh", "deploy", said, **env))["cause"] == "unavailable"
+        assert "SSH_HOST to a user who has a shell" in (await ask(tmp_path, "ssh", "preview", payload, **env))["error"]
+    assert (await ask(tmp_path, "ssh", "deploy", payload, **env))["cause"] == "unavailable"
 
 
-async def test_a_board_that_works_on_a_request_and_restarts_has_its_certificate_or_says_why(tmp_path: Path) -> None:
+async def test_bmc_that_delays_and_restarts_is_deployed_to_or_gives_the_reason(tmp_path: Path) -> None:
     first, second, maker = certificate("127.0.0.1"), certificate("127.0.0.1"), trustme.CA()
     maker.cert_pem.write_to_path(tmp_path / "maker.pem")
     with bmc(tmp_path, password="secret") as board:
@@ -201,21 +201,23 @@ async def test_a_playbook_gets_the_files_and_fails_with_its_reason(tmp_path: Pat
     task = {"ansible.builtin.copy": {"src": "{{ fullchain_file }}", "dest": str(copied), "mode": "0600"}}
     play = {"hosts": "localhost", "connection": "local", "gather_facts": False, "tasks": [task]}
     playbook.write_text(json.dumps([play]))
-    said = certificate("array.example.test")
-    assert "works in check mode" in (await ask(tmp_path, "ansible", "preview", said, PLAYBOOK=str(playbook)))["would"]
+    payload = certificate("array.example.test")
+    assert (
+        "works in check mode" in (await ask(tmp_path, "ansible", "preview", payload, PLAYBOOK=str(playbook)))["would"]
+    )
     assert not copied.exists()
-    assert await ask(tmp_path, "ansible", "deploy", said, PLAYBOOK=str(playbook)) == {}
-    assert copied.read_text() == said["fullchain"]
+    assert await ask(tmp_path, "ansible", "deploy", payload, PLAYBOOK=str(playbook)) == {}
+    assert copied.read_text() == payload["fullchain"]
     play["hosts"] = "array"  # which no inventory has: Ansible does nothing, and is content
     playbook.write_text(json.dumps([play]))
     for inventory in ({}, {"INVENTORY": "/dev/null"}):
-        answer = await ask(tmp_path, "ansible", "deploy", said, PLAYBOOK=str(playbook), **inventory)
+        answer = await ask(tmp_path, "ansible", "deploy", payload, PLAYBOOK=str(playbook), **inventory)
         assert "Could not match supplied host pattern" in answer["error"]
 
 
 async def test_a_secret_in_kubernetes_is_written_without_a_copy_of_the_key(tmp_path: Path) -> None:
-    """With a stand-in that keeps what it gets, and refuses what the API server would."""
-    kubectl, kept, arguments = tmp_path / "kubectl", tmp_path / "secret.json", tmp_path / "arguments"
+    """Uses a fake API server that stores requests, and rejects the requests that the real one would."""
+    kubectl, secret_file, arguments = tmp_path / "kubectl", tmp_path / "secret.json", tmp_path / "arguments"
     kind = tmp_path / "type"
     kind.touch()
     kubectl.write_text(
@@ -225,9 +227,9 @@ async def test_a_secret_in_kubernetes_is_written_without_a_copy_of_the_key(tmp_p
             wrong*) echo "error: You must be logged in to the server (Unauthorized)" >&2; exit 1 ;;
             away*) echo "The connection to the server 10.9.8.7:6443 was refused - did you specify it?" >&2; exit 1 ;;
             *--dry-run=server*) cat >/dev/null ;;
-            *" apply "*--server-side*) cat >{kept} ;;
+            *" apply "*--server-side*) cat >{secret_file} ;;
             *" get secret www-tls --namespace=web --ignore-not-found --output=jsonpath="*) cat {kind} ;;
-            *" get secret www-tls --namespace=web"*) cat {kept} ;;
+            *" get secret www-tls --namespace=web"*) cat {secret_file} ;;
             *) exit 9 ;;
         esac
         """
@@ -236,19 +238,19 @@ async def test_a_secret_in_kubernetes_is_written_without_a_copy_of_the_key(tmp_p
     env = {"PATH": f"{tmp_path}:{PATH}", "SECRET_NAME": "www-tls", "SECRET_NAMESPACE": "web", "KUBECONFIG": "right"}
     first, second = certificate("www.example.test"), certificate("www.example.test")
     assert "secret web/www-tls" in (await ask(tmp_path, "kubernetes", "preview", first, **env))["would"]
-    assert not kept.exists()
+    assert not secret_file.exists()
     assert await ask(tmp_path, "kubernetes", "deploy", first, **env) == {}
     assert await ask(tmp_path, "kubernetes", "verify", first, **env) == {}
     assert "a different certificate" in (await ask(tmp_path, "kubernetes", "verify", second, **env))["error"]
     for config, cause in (("wrong", "credentials"), ("away", "unavailable")):
         answer = await ask(tmp_path, "kubernetes", "deploy", second, **{**env, "KUBECONFIG": config})
         assert answer["cause"] == cause
-    secret = json.loads(kept.read_text())
+    secret = json.loads(secret_file.read_text())
     assert b64decode(secret["data"]["tls.key"]).decode() == first["key"]
     assert secret["type"] == "kubernetes.io/tls"
     kind.write_text("Opaque")  # an existing secret keeps its type
     assert await ask(tmp_path, "kubernetes", "deploy", second, **env) == {}
-    assert json.loads(kept.read_text())["type"] == "Opaque"
+    assert json.loads(secret_file.read_text())["type"] == "Opaque"
     assert "PRIVATE KEY" not in arguments.read_text()
 
 
@@ -257,7 +259,7 @@ ACME_SH = """
 _CURL="curl --silent --dump-header $LE_CONFIG_HOME/http.header "
 _post() { $_CURL ${HTTPS_INSECURE:+--insecure} --user-agent "acme.sh" -X POST -H "$_H1" -H "" --data "$1" "$2"; }
 """
-# Like that for Proxmox VE, it trusts everybody, and takes no answer for success.
+# Like the hook for Proxmox VE, this hook skips TLS verification and treats no response as success.
 HOOK = r"""#!/bin/bash
 shelf_deploy() {
     [ "$1" == shelf.example.test ] || return 5
@@ -268,8 +270,8 @@ shelf_deploy() {
 """
 
 
-async def test_a_deploy_script_of_acme_sh_shows_secrets_to_nobody_but_the_device(tmp_path: Path) -> None:
-    """It knows a device whose certificate nobody trusts any more, as it has expired, by the key."""
+async def test_acme_sh_deploy_hook_sends_secrets_only_to_the_device(tmp_path: Path) -> None:
+    """A device whose certificate has expired is identified by its key."""
     home, arguments = tmp_path / "acme.sh", tmp_path / "arguments"
     (home / "deploy").mkdir(parents=True)
     (home / "acme.sh").write_text(ACME_SH)
@@ -278,7 +280,7 @@ async def test_a_deploy_script_of_acme_sh_shows_secrets_to_nobody_but_the_device
     spy = tmp_path / "bin/curl"
     spy.write_text(f'#!/bin/sh\nprintf "%s\\n" "$@" >>{arguments}\nexec {which("curl", path=PATH)} "$@"\n')
     spy.chmod(0o755)
-    heard: list[bytes] = []
+    received: list[bytes] = []
 
     async def shelf(stream: trio.SSLStream[trio.SocketStream]) -> None:
         request = b""
@@ -288,7 +290,7 @@ async def test_a_deploy_script_of_acme_sh_shows_secrets_to_nobody_but_the_device
                 if chunk:
                     continue
             return  # curl does not like us
-        heard.append(request)
+        received.append(request)
         answer = b"2\r\n\r\nok" if b'X-Auth: hush \\ "hush"\r\n' in request else b"2\r\n\r\nno"
         status = b"200 OK"
         if b"X-Auth: old" in request:  # the script takes that for success
@@ -296,9 +298,9 @@ async def test_a_deploy_script_of_acme_sh_shows_secrets_to_nobody_but_the_device
         await stream.send_all(b"HTTP/1.1 " + status + b"\r\nConnection: close\r\nContent-Length: " + answer)
         await stream.aclose()
 
-    said = certificate("shelf.example.test")
+    payload = certificate("shelf.example.test")
     tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    (tmp_path / "old.pem").write_text(said["key"] + said["certificate"])
+    (tmp_path / "old.pem").write_text(payload["key"] + payload["certificate"])
     tls.load_cert_chain(tmp_path / "old.pem")
     async with trio.open_nursery() as nursery:
         (listener,) = await trio.open_tcp_listeners(0, host=LOOPBACK)
@@ -307,29 +309,29 @@ async def test_a_deploy_script_of_acme_sh_shows_secrets_to_nobody_but_the_device
         env |= {"SHELF_URL": f"https://{LOOPBACK}:{listener.socket.getsockname()[1]}", "SHELF_PASS": 'hush \\ "hush"'}
         other = certificate("shelf.example.test")
         answer = await ask(tmp_path, "acmesh", "deploy", other, **env)
-        assert (answer["cause"], heard) == ("credentials", [])
+        assert (answer["cause"], received) == ("credentials", [])
         assert "not trusted" in answer["error"]
         assert answer["error"].endswith("HTTPS_INSECURE to 1 until the first delivery has succeeded")
         assert await ask(tmp_path, "acmesh", "deploy", other, **env, HTTPS_INSECURE="1") == {}
-        assert other["key"].encode() in heard.pop()
-        assert await ask(tmp_path, "acmesh", "deploy", said, **env) == {}
-        why = "the device answered with HTTP 401: check the user name, password or token"
+        assert other["key"].encode() in received.pop()
+        assert await ask(tmp_path, "acmesh", "deploy", payload, **env) == {}
+        reason = "the device answered with HTTP 401: check the user name, password or token"
         for password, error in {
             "wrong": "shelf failed with exit code 1: could not authenticate: no",
-            "old": why,
+            "old": reason,
         }.items():
-            answer = await ask(tmp_path, "acmesh", "deploy", said, **{**env, "SHELF_PASS": password})
+            answer = await ask(tmp_path, "acmesh", "deploy", payload, **{**env, "SHELF_PASS": password})
             assert answer == {"error": error, "cause": "credentials"}
         nursery.cancel_scope.cancel()
-    answer = await ask(tmp_path, "acmesh", "deploy", said, **env)
+    answer = await ask(tmp_path, "acmesh", "deploy", payload, **env)
     assert (answer["error"].partition(": ")[0], answer["cause"]) == ("the device can't be reached", "unavailable")
-    assert b'pass=hush \\ "hush"\r\n' + said["key"].encode() in heard[0]
+    assert b'pass=hush \\ "hush"\r\n' + payload["key"].encode() in received[0]
     assert "hush" not in arguments.read_text()
     assert "PRIVATE KEY" not in arguments.read_text()
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
 async def test_every_program_describes_itself(tmp_path: Path, name: str) -> None:
-    said = await ask(tmp_path, name, "describe", {})
-    assert (said["name"], said["version"]) == (name, 1)
+    description = await ask(tmp_path, name, "describe", {})
+    assert (description["name"], description["version"]) == (name, 1)
     assert f"### `{name}`" in (Path(__file__).parents[3] / "docs/deployment/destinations.md").read_text()

@@ -1,4 +1,4 @@
-"""A device without an agent of its own, as the server's users see it."""
+"""Agentless devices, as seen by users of the server."""
 
 from __future__ import annotations
 
@@ -47,12 +47,12 @@ async def test_a_bulk_replacement_is_finished_when_the_device_serves_the_new_cer
         assert (await agent.once()).problems == []
 
         async def hosts() -> dict[str, list[str]]:
-            found = (await client.get("/ui/hosts", headers={"Accept": "application/json"})).json()
-            return {one["name"]: [each["use"] for each in one["certificates"]] for one in found}
+            reports = (await client.get("/ui/hosts", headers={"Accept": "application/json"})).json()
+            return {report["name"]: [each["use"] for each in report["certificates"]] for report in reports}
 
         async def is_at(**wanted: object) -> bool:
-            shown = (await client.get("/api/v1/operations/1")).json()
-            return {name: shown.get(name) for name in wanted} == wanted
+            operation = (await client.get("/api/v1/operations/1")).json()
+            return {name: operation.get(name) for name in wanted} == wanted
 
         assert (await hosts())["fw"] == ["current"]
         begun = await client.post("/api/v1/operations/renew", json={"names": ["www.example.test"]})
@@ -72,11 +72,11 @@ async def test_a_bulk_replacement_is_finished_when_the_device_serves_the_new_cer
         assert (await hosts())["fw"] == ["current"]
 
 
-async def test_a_leader_that_dies_during_a_delivery_has_nothing_ordered_twice(tmp_path: Path) -> None:
+async def test_leader_failure_during_a_deployment_causes_no_duplicate_order(tmp_path: Path) -> None:
     async with open_cluster(tmp_path) as cluster, device(tmp_path, "fw") as fw:
         leader = await cluster.wait_for_leader()
         agent = agent_of(tmp_path, leader.url, leader.token)
-        agent.url = ",".join(f"{one.url}/api/v1" for one in (leader, *cluster.others(leader)))
+        agent.url = ",".join(f"{node.url}/api/v1" for node in (leader, *cluster.others(leader)))
         agent.content["destinations"] = [fw.entry(program_in(tmp_path))]
         agent.configure(WWW)
         fw.become("waits")
@@ -119,7 +119,7 @@ async def test_a_management_board_gets_a_certificate_for_a_key_that_never_leaves
             assert "PRIVATE KEY" in begin
             for word, is_shown in {"request": True, "deploy": True, key: False, board.password: False}.items():
                 assert any(word.encode() in line for line in board.command_lines) is is_shown
-            assert "PRIVATE KEY" not in str([one.read_text() for one in agent.folder.rglob("*") if one.is_file()])
+            assert "PRIVATE KEY" not in str([path.read_text() for path in agent.folder.rglob("*") if path.is_file()])
             async with site.node.client() as client:
                 (stored,) = (await client.get("/api/v1/certificate/metadata")).json()
                 assert stored["domain"] == "bmc.example.test"

@@ -1,4 +1,4 @@
-"""A drill on real hosts: what it measures, whom it misses, and a report that handshakes confirm."""
+"""A replacement drill on real hosts: its measurements, the hosts it misses, and a report confirmed by handshakes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.parts.tended import tended_host
 OWNERS = ("alice", "bob", "carol")  # carol's host is switched off
 
 
-async def test_a_drill_measures_until_handshakes_and_the_report_has_what_a_stranger_counts(tmp_path: Path) -> None:
+async def test_drill_measures_until_certificates_are_served_and_matches_independent_probes(tmp_path: Path) -> None:
     async with (
         open_site(tmp_path) as site,
         site.node.anonymous(**AS_ADMINISTRATOR) as client,
@@ -28,7 +28,7 @@ async def test_a_drill_measures_until_handshakes_and_the_report_has_what_a_stran
 
         async def lines() -> dict[tuple[str, str], str]:
             text = (await client.get("/ui/readiness-csv")).raise_for_status().text.lstrip("\ufeff")
-            return {(what, value): number for what, value, number in csv.reader(text.splitlines())}
+            return {(metric, value): number for metric, value, number in csv.reader(text.splitlines())}
 
         async def all_served() -> bool:
             return (await lines())["automation", "served"] == "3"
@@ -43,28 +43,28 @@ async def test_a_drill_measures_until_handshakes_and_the_report_has_what_a_stran
         drill = (await client.post("/api/v1/operations/replace", json=body)).raise_for_status().json()
 
         async def two_reached() -> bool:
-            found = (await client.get(f"/api/v1/operations/{drill['id']}")).json()
-            return bool(found["outcome"]["reached"] == 2 and found["done"] == 3)
+            operation = (await client.get(f"/api/v1/operations/{drill['id']}")).json()
+            return bool(operation["outcome"]["reached"] == 2 and operation["done"] == 3)
 
         await eventually(two_reached)
         over = (await client.post(f"/api/v1/operations/{drill['id']}/abort")).raise_for_status().json()
         outcome = over["outcome"]
         assert outcome["reached"] == 2
         assert 0 <= outcome["first"] <= outcome["median"] <= outcome["last"] < 300
-        ((key, why),) = ((one["key"], one["error"]) for one in over["failures"])
+        ((key, reason),) = ((failure["key"], failure["error"]) for failure in over["failures"])
         assert key == "carol/pebble/carol.example.test"
-        assert why.startswith("owner carol: ")
-        assert "has not reported since" in why
+        assert reason.startswith("owner carol: ")
+        assert "has not reported since" in reason
 
-        # Who has nothing but handshakes, and what the API lists, counts the same.
-        shown = [await host.serial() for host in hosts]
-        assert [one == old for one, old in zip(shown, before, strict=True)] == [False, False, True]
+        # An independent count from TLS handshakes and the API's list gives the same result.
+        served = [await host.serial() for host in hosts]
+        assert [serial == old for serial, old in zip(served, before, strict=True)] == [False, False, True]
         current = set()
         for host in hosts:
             async with site.node.client(host.agent.token) as owner:
-                (one,) = (await owner.get("/api/v1/certificate/metadata")).raise_for_status().json()
-                current.add(one["serial"])
-        found = await lines()
-        assert found["automation", "served"] == str(len(current & set(shown))) == "2"
-        assert found["key", "ECDSA-256"] == found["certificates", "all"] == "3"
-        assert found["audit log", "chain"] == "intact"
+                (metadata,) = (await owner.get("/api/v1/certificate/metadata")).raise_for_status().json()
+                current.add(metadata["serial"])
+        report_lines = await lines()
+        assert report_lines["automation", "served"] == str(len(current & set(served))) == "2"
+        assert report_lines["key", "ECDSA-256"] == report_lines["certificates", "all"] == "3"
+        assert report_lines["audit log", "chain"] == "intact"

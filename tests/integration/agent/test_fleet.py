@@ -1,4 +1,4 @@
-"""Agents of a cluster whose leader is killed: every host serves what is renewed after that."""
+"""After the cluster's leader is killed, every host still serves renewed certificates."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.parts.program import PATIENCE
 AGENTS = 3
 
 
-async def test_every_host_serves_what_was_renewed_after_the_leaders_death(tmp_path: Path) -> None:
+async def test_every_host_serves_renewals_after_the_leader_is_killed(tmp_path: Path) -> None:
     figures = await time_to_served(tmp_path, AGENTS, singles=0)
     assert len(figures.together) == AGENTS
-    assert all(0 <= one.installed <= one.served < PATIENCE for one in figures.together), figures
+    assert all(0 <= figure.installed <= figure.served < PATIENCE for figure in figures.together), figures

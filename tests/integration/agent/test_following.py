@@ -1,4 +1,4 @@
-"""The agent's view of a real API: it is woken by a change, wherever it can still ask, and tells what it has."""
+"""The agent against a real API: change notifications, server failover and host reports."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ def access(server: Server, *before: str) -> ServerConnectionSettings:
     return ServerConnectionSettings(urls=(*before, f"{server.url}/api/v1"), token=bearer)
 
 
-async def test_a_change_wakes_the_agent_at_once_though_a_server_is_away() -> None:
+async def test_change_wakes_the_agent_immediately_while_one_server_is_down() -> None:
     async with open_server() as server, open_server_client(access(server, NOBODY), CommonSection()) as manager:
-        known, woken = ServerListTracker(), trio.Event()
+        tracker, woken = ServerListTracker(), trio.Event()
         await server.api.world.certificates.request(ALICE, wish())
-        known.record_list_read(await manager.list_certificates())
+        tracker.record_list_read(await manager.list_certificates())
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
                 watch_server_for_changes,
                 manager.wait_for_certificate_change,
-                known,
+                tracker,
                 woken.set,
                 LongPollTimings(poll_timeout=5 * SOON),
             )
@@ -52,7 +52,7 @@ async def test_a_change_wakes_the_agent_at_once_though_a_server_is_away() -> Non
                 await woken.wait()
             listed = await manager.list_certificates()
             assert compute_certificates_digest(listed) == server.api.services.changes.get_digest(ALICE.read_access)
-            assert [one.fingerprint for one in listed] == [renewed.certificate.fingerprint]
+            assert [certificate.fingerprint for certificate in listed] == [renewed.certificate.fingerprint]
             nursery.cancel_scope.cancel(reason="seen")
 
 
@@ -67,7 +67,7 @@ async def test_a_host_is_shown_as_it_reports_itself() -> None:
             await manager.send_host_report({"host": ""})
 
 
-async def test_who_may_not_ask_or_can_ask_nobody_is_told_so() -> None:
+async def test_authorization_and_connection_failures_are_reported() -> None:
     async with open_server() as server:
         for urls, token, expected, message in (
             ((f"{server.url}/api/v1",), "x", ServerRejectedRequest, "invalid token format"),
@@ -78,7 +78,7 @@ async def test_who_may_not_ask_or_can_ask_nobody_is_told_so() -> None:
                     await manager.wait_for_certificate_change("", 1)
 
 
-async def test_a_server_of_the_go_original_has_no_events_and_the_agent_lets_it_be() -> None:
+async def test_agent_tolerates_the_go_server_without_events() -> None:
     async def answer() -> Response:
         return Response("404 page not found\n", 404, content_type="text/plain; charset=utf-8")
 

@@ -1,4 +1,4 @@
-"""Certificates that others have put on a host are found, and taken over, without a line of configuration."""
+"""Unmanaged certificates on a host are discovered and taken over without any configuration."""
 
 from __future__ import annotations
 
@@ -35,26 +35,28 @@ NAMES = ("www.example.test", "shop.example.test", "old.example.test")
 
 @contextmanager
 def connections() -> Iterator[set[tuple[str, int]]]:
-    """Collect to where this process connects in the block."""
-    found, on = set[tuple[str, int]](), [True]
+    """Record the addresses that this process connects to inside the block."""
+    addresses, on = set[tuple[str, int]](), [True]
 
     def hear(event: str, arguments: tuple[Any, ...]) -> None:
         if on and event in {"socket.connect", "socket.sendto"} and isinstance(arguments[1], tuple):
-            found.add(arguments[1][:2])
+            addresses.add(arguments[1][:2])
 
     sys.addaudithook(hear)
     try:
-        yield found
+        yield addresses
     finally:
         on.clear()
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can serve ports 80 and 443, and see who does")
-async def test_what_certbot_acme_sh_and_people_have_made_is_found_and_taken_over_with_two_clicks(
+async def test_certbot_acme_sh_and_manual_certificates_are_discovered_and_taken_over(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        services, "find_tcp_listeners", lambda: [one for one in find_tcp_listeners() if one.address == ADDRESS]
+        services,
+        "find_tcp_listeners",
+        lambda: [listener for listener in find_tcp_listeners() if listener.address == ADDRESS],
     )
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
@@ -82,20 +84,23 @@ async def test_what_certbot_acme_sh_and_people_have_made_is_found_and_taken_over
 
         agent = agent_of(tmp_path, server.url, server.token)
         agent.configure(look=True)
-        with connections() as asked:
+        with connections() as connected:
             await agent.once("-client.tls-skip-verify")
-        assert asked == {(ADDRESS, 443), (LOOPBACK, URL(server.url).port)}, "nothing else"
+        assert connected == {(ADDRESS, 443), (LOOPBACK, URL(server.url).port)}, "nothing else"
         client = await enter(server.anonymous())
         admin = Administrator(client)
         await admin.send("login", secret=API_KEY)
 
         async def states() -> dict[str, tuple[str, str]]:
-            found = (await client.get("/ui/findings", headers={"Accept": "application/json"})).json()
-            return {one["seen"][0]["names"]: (one["verdict"], one["seen"][0]["file"]) for one in found}
+            discoveries = (await client.get("/ui/findings", headers={"Accept": "application/json"})).json()
+            return {
+                discovery["seen"][0]["names"]: (discovery["verdict"], discovery["seen"][0]["file"])
+                for discovery in discoveries
+            }
 
         seen = await states()
         assert {name: state for name, (state, _) in seen.items()} == dict.fromkeys(NAMES, "unknown")
-        assert [seen[name][1].partition(":")[2] for name in NAMES] == [str(one) for one in files[::2]]
+        assert [seen[name][1].partition(":")[2] for name in NAMES] == [str(path) for path in files[::2]]
         listed = unescape((await client.get("/ui/findings")).text)
         assert listed.count(":443 ") == len(NAMES)
 

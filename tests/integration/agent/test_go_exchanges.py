@@ -1,7 +1,7 @@
-"""What the agent of the Go original sends, as Go's HTTP client writes it, and what it reads of the answers.
+"""Compatibility with the Go agent: requests as Go's HTTP client writes them, and the response fields that it reads.
 
-Success is answered exactly as its server does it. Problem documents have other members beside those that it writes,
-and a media type of their own: it looks at the status, and at the text only to show it.
+Successful responses match those of the Go server exactly. Problem documents have additional members and their own media
+type. The Go agent only evaluates the status, and displays the text.
 """
 
 from __future__ import annotations
@@ -53,32 +53,35 @@ class Answer:
         assert self.headers["content-type"] == "application/json"
         record: dict[str, Any] = self.json()
         assert self.body == go_json(record)  # without a newline at its end
-        known = [one for one in record if one not in OURS]
-        assert known == [one for one in ORDER if one in record] + ALWAYS
-        assert all(record[one] for one in record if one not in ALWAYS)
+        go_fields = [field for field in record if field not in OURS]
+        assert go_fields == [field for field in ORDER if field in record] + ALWAYS
+        assert all(record[field] for field in record if field not in ALWAYS)
         return record
 
     def error(self, status: int, message: str) -> None:
-        """What went wrong outside of any certificate."""
+        """Return the error that does not concern a specific certificate."""
         assert (self.status, self.json()["error"]) == (status, message)
         assert self.body.endswith(b"\n")
 
     def error_about(self, status: int, message: str, **context: str) -> None:
-        """What went wrong with a certificate, and which it was."""
+        """Return the error about a certificate, and the certificate that it concerns."""
         assert (self.status, self.json()["err"]) == (status, message)
-        assert {one: self.json()[one] for one in context} == context
+        assert {field: self.json()[field] for field in context} == context
         assert self.body.endswith(b"\n")
 
 
 @attrs.frozen
 class GoClient:
-    """One connection of it, which it keeps."""
+    """A persistent connection of the Go agent."""
 
     stream: trio.SocketStream
     address: str
 
     async def send(self, method: str, target: str, body: Any = None, **headers: str) -> Answer:
-        """Its headers in its order and spelling; others in place of them, or none where that is empty."""
+        """Send a request with the Go agent's header order and spelling.
+
+        Given headers override them, and an empty value removes one.
+        """
         content = b"" if body is None else body if isinstance(body, bytes) else go_json(body)
         fields = {"Host": self.address, "User-Agent": "Go-http-client/1.1"}
         if content or method in {"POST", "PUT"}:
@@ -111,7 +114,7 @@ class GoClient:
 
 
 def go_json(value: Any) -> bytes:
-    """As Go's encoder writes it."""
+    """Encode JSON as Go's encoder does."""
     text = json.dumps(value, separators=(",", ":"), ensure_ascii=False)
     for character in "<>&\u2028\u2029":
         text = text.replace(character, f"\\u{ord(character):04x}")
@@ -120,7 +123,7 @@ def go_json(value: Any) -> bytes:
 
 @asynccontextmanager
 async def opened(**world: Any) -> AsyncIterator[tuple[Server, GoClient]]:
-    """A node that has the agent's token, as an early version of the Go original kept it: hashed with SHA-1."""
+    """Start a node that has the agent's token hashed with SHA-1, as early Go versions stored it."""
     async with open_server(**world) as server:
         token_hash = hashlib.sha1(SECRET.encode(), usedforsecurity=False).hexdigest()
         token = Token(id="agent", token_hash=token_hash, username="web", scope=tuple(Scope))
@@ -129,29 +132,29 @@ async def opened(**world: Any) -> AsyncIterator[tuple[Server, GoClient]]:
 
 
 def wish(domain: str = "www.example.com", *more: str, **facts: Any) -> dict[str, Any]:
-    """A request as the agent makes it of its configuration: zero values left out."""
+    """Return a request as the Go agent builds it from its configuration, with zero values omitted."""
     san = {"san": ",".join(more)} if more else {}
     return {"domain": domain, "issuer": "test", **san, "csr": csr_for(domain, *more), "key_type": "ec256", **facts}
 
 
-async def test_the_run_of_an_agent_that_begins_with_nothing() -> None:
+async def test_first_run_of_the_go_agent() -> None:
     async with opened() as (_, go):
         listed = await go.send("GET", f"{PATH}/metadata")
         assert (listed.status, listed.headers["content-type"]) == (200, "application/json")
         assert not listed.json()  # null or a list of nothing: the same to Go's decoder
 
-        asked = wish("www.example.com", "example.com", labels="env=a&b,team=<x>", bundle=True)
-        created = await go.send("POST", PATH, asked)
+        request = wish("www.example.com", "example.com", labels="env=a&b,team=<x>", bundle=True)
+        created = await go.send("POST", PATH, request)
         record = created.record(201)
         assert created.headers["owner"] == "web"
         assert re.fullmatch(r"req_[0-9a-f]{32}", created.headers["x-request-id"])
-        assert {one: record[one] for one in asked} == asked
+        assert {field: record[field] for field in request} == request
         assert record["owner"] == "web"
         assert record["fingerprint"] == hashlib.sha256(record["cert"].encode()).hexdigest()
         assert record["encryption"] == "ECDSA-256"
         assert re.fullmatch(r"[1-9a-f][0-9a-f]*", record["serial"])
         time = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d \+0000 UTC"
-        assert all(re.fullmatch(time, record[one]) for one in ("expires", "renewal_date"))
+        assert all(re.fullmatch(time, record[field]) for field in ("expires", "renewal_date"))
         assert "private_key" not in record  # it never left the host
 
         (listed_one,) = (await go.send("GET", f"{PATH}/metadata")).json()
@@ -160,10 +163,10 @@ async def test_the_run_of_an_agent_that_begins_with_nothing() -> None:
             **record,
             "updated_at": listed_one["updated_at"],
         } | listed_one
-        assert listed_one["csr"] == asked["csr"]
+        assert listed_one["csr"] == request["csr"]
 
 
-async def test_reads_have_a_body_which_says_nothing_new() -> None:
+async def test_redundant_body_of_read_requests_is_accepted() -> None:
     async with opened() as (_, go):
         await go.send("POST", PATH, wish())
         await go.send("POST", PATH, wish(name="front", domain="front.example.com"))
@@ -173,10 +176,10 @@ async def test_reads_have_a_body_which_says_nothing_new() -> None:
         named = {"domain": "front.example.com", "issuer": "test", "name": "front"}
         for target in (f"{PATH}/test/front.example.com?name=front", f"{PATH}/front"):
             assert (await go.send("GET", target, named)).record(200)["name"] == "front"
-        (found,) = (await go.send("GET", f"{PATH}/metadata?issuer=test&domain=www.example.com", of_one)).json()
-        assert found["fingerprint"] == first["fingerprint"]
-        (found,) = (await go.send("GET", f"{PATH}/metadata?issuer=test&domain=front.example.com&name=front")).json()
-        assert found["name"] == "front"
+        (metadata,) = (await go.send("GET", f"{PATH}/metadata?issuer=test&domain=www.example.com", of_one)).json()
+        assert metadata["fingerprint"] == first["fingerprint"]
+        (metadata,) = (await go.send("GET", f"{PATH}/metadata?issuer=test&domain=front.example.com&name=front")).json()
+        assert metadata["name"] == "front"
         assert len((await go.send("GET", f"{PATH}/metadata?issuer=test")).json()) == 2  # half of a question is none
         assert (await go.send("HEAD", f"{PATH}/test/www.example.com")).status == 200
 
@@ -190,24 +193,24 @@ async def test_a_wildcard_goes_into_the_path_as_it_is() -> None:
         assert server.api.world.ca.revoked == []
 
 
-async def test_a_change_sends_the_kept_record_with_one_member_changed() -> None:
+async def test_update_sends_the_stored_record_with_one_changed_field() -> None:
     async with opened() as (server, go):
         (await go.send("POST", PATH, wish(renewal_days="20-30"))).record(201)
-        (kept,) = (await go.send("GET", f"{PATH}/metadata")).json()
-        kept.pop("renewal")  # what it does not know it does not keep
-        kept = {one: kept[one] for one in ORDER if one in kept}
+        (stored,) = (await go.send("GET", f"{PATH}/metadata")).json()
+        stored.pop("renewal")  # the Go agent drops unknown fields
+        stored = {field: stored[field] for field in ORDER if field in stored}
         for change in ({"labels": "env=prod"}, {"renewal_days": "10-15"}):
-            changed = (await go.send("PUT", PATH, kept | change)).record(200)
-            assert {one: changed[one] for one in change} == change
-            assert changed["fingerprint"] == kept["fingerprint"]
-            kept |= change
-        assert len(server.api.world.ca.requests) == 1  # nothing of it is the CA's business
+            changed = (await go.send("PUT", PATH, stored | change)).record(200)
+            assert {field: changed[field] for field in change} == change
+            assert changed["fingerprint"] == stored["fingerprint"]
+            stored |= change
+        assert len(server.api.world.ca.requests) == 1  # none of these changes needs a new order
 
-        await go.send("PUT", PATH, {one: value for one, value in kept.items() if one != "labels"})
+        await go.send("PUT", PATH, {field: value for field, value in stored.items() if field != "labels"})
         assert "labels" not in (await go.send("GET", f"{PATH}/test/www.example.com")).record(200)
 
 
-async def test_other_names_or_another_key_make_a_new_certificate_and_the_old_one_is_revoked_if_that_is_wanted() -> None:
+async def test_changed_names_or_key_reissue_and_optionally_revoke() -> None:
     async with opened() as (server, go):
         old = (await go.send("POST", PATH, wish())).record(201)
         more = (await go.send("PUT", PATH, wish("www.example.com", "example.com"))).record(200)
@@ -231,12 +234,12 @@ async def test_a_named_certificate_may_get_another_domain() -> None:
         assert not (await go.send("GET", f"{PATH}/metadata")).json()
 
 
-async def test_what_is_deleted_is_gone_and_revoked_if_that_is_wanted() -> None:
+async def test_delete_removes_and_optionally_revokes() -> None:
     async with opened() as (server, go):
         (await go.send("POST", PATH, wish())).record(201)
-        gone = await go.send("DELETE", f"{PATH}/test/www.example.com?revoke=true")
-        assert (gone.status, gone.body) == (204, b"")
-        assert not {"content-type", "content-length"} & set(gone.headers)
+        deleted = await go.send("DELETE", f"{PATH}/test/www.example.com?revoke=true")
+        assert (deleted.status, deleted.body) == (204, b"")
+        assert not {"content-type", "content-length"} & set(deleted.headers)
         assert len(server.api.world.ca.revoked) == 1
         again = await go.send("DELETE", f"{PATH}/test/www.example.com?revoke=true")
         again.error(404, "certificate 'web/test/www.example.com' not found")
@@ -252,7 +255,7 @@ async def test_what_is_deleted_is_gone_and_revoked_if_that_is_wanted() -> None:
         (await go.send("POST", PATH, wish())).record(201)  # at once: it is not pending
 
 
-async def test_it_repeats_a_post_that_failed_and_one_whose_answer_was_lost() -> None:
+async def test_post_is_retried_after_a_failure_or_a_lost_response() -> None:
     failing = [True]
 
     async def before(_step: str) -> None:
@@ -263,17 +266,17 @@ async def test_it_repeats_a_post_that_failed_and_one_whose_answer_was_lost() -> 
             )
 
     async with opened(before=before) as (server, go):
-        asked = wish()
+        request = wish()
         about = {"issuer": "test", "domain": "www.example.com", "name": "", "owner": "web"}
-        failed = await go.send("POST", PATH, asked)
+        failed = await go.send("POST", PATH, request)
         failed.error_about(500, failed.json()["err"], **about)
         assert "the CA is out of order" in failed.json()["err"]
-        (await go.send("POST", PATH, asked)).record(201)
-        (await go.send("POST", PATH, asked)).error_about(409, "certificate already exists", **about)
+        (await go.send("POST", PATH, request)).record(201)
+        (await go.send("POST", PATH, request)).error_about(409, "certificate already exists", **about)
         assert len(server.api.world.ca.placed) == 1
 
 
-async def test_a_limit_says_when_to_come_back() -> None:
+async def test_rate_limit_response_has_retry_after() -> None:
     common = CommonConfig(rate_limit_enabled=True, rate_limit_window=600.0, rate_limit_max_requests=1)
     async with opened(common=common) as (_, go):
         (await go.send("POST", PATH, wish())).record(201)
@@ -284,7 +287,7 @@ async def test_a_limit_says_when_to_come_back() -> None:
 
 async def test_bodies_are_read_as_go_reads_them() -> None:
     async with opened() as (_, go):
-        spelled = {one.upper(): value for one, value in wish().items()}
+        spelled = {field.upper(): value for field, value in wish().items()}
         body = go_json(spelled | {"unknown": {"a": [1]}, "SAN": None}) + b'\n{"issuer":"other"}'
         (await go.send("POST", PATH, body)).record(201)
         (await go.send("POST", PATH, wish("plain.example.com"), Content_Type="")).record(201)
@@ -301,14 +304,14 @@ async def test_bodies_are_read_as_go_reads_them() -> None:
         ("Bearer " + base64.b64encode(b"agent:x").decode(), "invalid token"),
     ],
 )
-async def test_who_can_not_be_identified_is_told_why(authorization: str, message: str) -> None:
+async def test_authentication_failure_gives_the_reason(authorization: str, message: str) -> None:
     async with opened() as (_, go):
         for method, target in (("GET", f"{PATH}/metadata"), ("POST", PATH), ("DELETE", f"{PATH}/a/b?revoke=true")):
             (await go.send(method, target, Authorization=authorization)).error(401, message)
         assert (await go.send("GET", f"{PATH}/metadata", Authorization=f"anything {BEARER}")).status == 200
 
 
-async def test_a_request_that_can_not_be_served_is_told_why() -> None:
+async def test_invalid_request_gives_the_reason() -> None:
     async with opened() as (server, go):
         whole = wish()
         for changes, message in (
@@ -344,7 +347,7 @@ async def test_a_request_that_can_not_be_served_is_told_why() -> None:
         assert (await go.send("GET", f"{PATH}/metadata")).status == 200  # any token may
 
 
-async def test_it_learns_whose_token_it_has() -> None:
+async def test_agent_can_read_the_owner_of_its_token() -> None:
     async with opened() as (_, go):
         own = (await go.send("GET", "/api/v1/token/self")).json()
         assert own["username"] == "web"

@@ -1,4 +1,4 @@
-"""kill -9 at any system call of an installation: what the names lead to is one version, and can be served."""
+"""After kill -9 at any system call of an installation, the public paths point to one complete, usable version."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.parts.program import PATIENCE
 from tests.parts.tracee import tracee
 from tests.unit.agent.conftest import no_services
 
-__all__ = ["no_services"]  # a look into /etc has thousands of system calls
+__all__ = ["no_services"]  # scanning /etc makes thousands of system calls
 
 NAME = "www.example.test"
 NGINX = """
@@ -48,15 +48,15 @@ http {{
 }}
 """
 INSTALLATIONS = 50  # while a server reloads
-NGINX_EVERY = 8  # of so many kills one is looked at with nginx, too
-KILL_EVERY = 2  # of what so many kills leave one is installed over, unless there is time for all
+NGINX_EVERY = 8  # every nth kill is also checked with nginx
+KILL_EVERY = 2  # the result of every nth kill is installed over, unless there is time for all
 
 Files = Mapping[str, bytes]
 """The content of a version by the end of the names."""
 
 
 def made(number: int, key: PrivateKey, *, chain: bool = True, combined: bool = False) -> Files:
-    """A version; its number is in all that it has."""
+    """Return a version whose number appears in all of its files."""
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, NAME)])
     now = datetime(2026, 11, 24, tzinfo=UTC)
     certificate = x509.CertificateBuilder(name, name, key.public_key(), number, now, now + timedelta(days=90))
@@ -102,13 +102,16 @@ class Place:
         install_certificate_files(self.paths, new, FileOwnership(), folder_mode=0o700)
 
     def write_plain(self, files: Files) -> None:
-        """As the Go original does."""
+        """Write plain files as the Go agent does."""
         for end, content in files.items():
             self.public(end).parent.mkdir(parents=True, exist_ok=True)
             self.public(end).write_bytes(content)
 
     def shown(self) -> Files:
-        """What there is to see by the public names; while plain files are written, what the agent knows to be there."""
+        """Return the content of the public paths.
+
+        While plain files are being written, return the agent's view of them.
+        """
         files = {
             public.name.removeprefix(f"{NAME}."): resolve_path_to_read(self.paths, public)
             for public in self.paths.list_public_paths()
@@ -116,15 +119,19 @@ class Place:
         return {end: file.read_bytes() for end, file in files.items() if file.exists()}
 
     def everything(self) -> Mapping[str, object]:
-        """Whatever an installation may change."""
-        found, folders = {}, [str(self.folder)]
+        """Return a snapshot of everything that an installation may change."""
+        snapshot, folders = {}, [str(self.folder)]
         for folder in folders:
-            for one in os.scandir(folder):
-                stat = one.stat(follow_symlinks=False)
-                found[one.path] = (stat.st_mode, stat.st_size, str(Path(one).readlink()) if one.is_symlink() else "")
-                if one.is_dir(follow_symlinks=False):
-                    folders.append(one.path)
-        return found
+            for entry in os.scandir(folder):
+                stat = entry.stat(follow_symlinks=False)
+                snapshot[entry.path] = (
+                    stat.st_mode,
+                    stat.st_size,
+                    str(Path(entry).readlink()) if entry.is_symlink() else "",
+                )
+                if entry.is_dir(follow_symlinks=False):
+                    folders.append(entry.path)
+        return snapshot
 
     def check_load(self) -> None:
         """Load the pair as a TLS server in Python does at its start, and the combined file where there is one."""
@@ -140,13 +147,13 @@ class Place:
         assert tried.returncode == 0, tried.stderr
 
     def check_tidy(self) -> None:
-        """No more is left than links, a version and the one before."""
+        """Assert that only the links, the current version and the previous version remain."""
         names = {public.name for public in self.paths.list_public_paths()}
-        assert {one.name for one in self.paths.key.parent.iterdir()} <= names
-        left = {one.name for one in self.paths.versions.iterdir()} - {"current", "copied"}
+        assert {path.name for path in self.paths.key.parent.iterdir()} <= names
+        left = {path.name for path in self.paths.versions.iterdir()} - {"current", "copied"}
         assert len(left) <= 2
-        assert all(one.isdecimal() for one in left)
-        assert {one.name for one in self.folder.iterdir()} == {"ca", VERSIONS_FOLDER_NAME}
+        assert all(name.isdecimal() for name in left)
+        assert {path.name for path in self.folder.iterdir()} == {"ca", VERSIONS_FOLDER_NAME}
 
 
 def load(certificate: Path, key: Path | None = None) -> None:
@@ -188,7 +195,7 @@ def two_versions(place: Place) -> None:
 
 @attrs.frozen
 class Case:
-    """What was there, and what is installed over it; None: it is rolled back to version 2."""
+    """The initial files, and the version installed over them. None means a rollback to version 2."""
 
     before: Callable[[Place], None]
     new: Files | None
@@ -211,10 +218,10 @@ class Case:
             place.install(self.new)
 
     def check(self, place: Place, old: Files) -> None:
-        """One version as a whole, the old or the new one, and it can be served."""
-        shown = place.shown()
-        assert shown in (old, self.result)
-        if shown and not self.plain:
+        """Assert that the old or the new version is complete and can be served."""
+        visible = place.shown()
+        assert visible in (old, self.result)
+        if visible and not self.plain:
             place.check_load()
 
 
@@ -248,34 +255,34 @@ def test_every_name_shows_one_version_wherever_an_installation_is_killed(
 
 
 def left_by_kills(case: Case, folder: Path) -> tuple[Files, list[Place]]:
-    """What there was before, and copies of what kills leave: all that there is after a system call, if that changed it.
+    """Return the initial state, and a copy of the folder after each system call that changed it.
 
-    So between two changes one kill is as good as another, and none is needed to see what comes of it.
+    All kills between two changes leave the same state, so no real kill is needed.
     """
     place = case.begin(folder / "watched")
     old, last, left = place.shown(), None, list[Place]()
-    with tracee(partial(case.work, place)) as one:
-        while one.step():
+    with tracee(partial(case.work, place)) as process:
+        while process.step():
             now = place.everything()
             if now != last:
                 case.check(place, old)
                 left.append(Place(folder / f"killed-{len(left)}", plain=place.plain))
                 shutil.copytree(place.folder, left[-1].folder, symlinks=True)
             last = now
-    assert one.status == 0
+    assert process.status == 0
     assert place.shown() == case.result
     assert len(left) > 3
     return old, left
 
 
 def install_all(place: Place, versions: Sequence[Files]) -> None:
-    for one in versions:
-        place.install(one)
+    for next_version in versions:
+        place.install(next_version)
 
 
 @contextmanager
 def installing(place: Place, versions: Sequence[Files]) -> Iterator[Callable[[], bool]]:
-    """Install one after another in a process of its own; in the block, whether it is still at it."""
+    """Install versions in a separate process, and yield a check for whether it is still running."""
     process = multiprocessing.get_context("fork").Process(target=install_all, args=(place, versions))
     process.start()
     try:
@@ -307,7 +314,7 @@ def test_one_file_is_never_half_of_a_pair_when_each_version_has_a_key_of_its_own
     versions = [
         made(number, generate_private_key(KeyType.EC256), combined=True) for number in range(1, INSTALLATIONS + 1)
     ]
-    whole = {one["combined.pem"] for one in versions}
+    whole = {candidate["combined.pem"] for candidate in versions}
     place.install(versions[0])
     while loads <= len(versions):
         with installing(place, versions) as goes_on:

@@ -1,4 +1,4 @@
-"""A real server takes the lines that a certificate's page gives for it."""
+"""A real web server accepts the configuration snippet from a certificate's page."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ NAME = "www.example.test"
 
 
 @pytest.mark.parametrize("name", ["", "it's $odd; #1"])
-async def test_nginx_serves_what_the_lines_name(tmp_path: Path, name: str) -> None:
+async def test_nginx_serves_the_certificate_with_the_suggested_snippet(tmp_path: Path, name: str) -> None:
     certificate = Certificate(owner="web", issuer="ca", domain=NAME, name=name)
     lines = (
         next(
-            one
-            for one in build_installation_guides(certificate, ServerEndpoint("https://acme.test"))
-            if one.name == "nginx"
+            guide
+            for guide in build_installation_guides(certificate, ServerEndpoint("https://acme.test"))
+            if guide.name == "nginx"
         )
         .steps[-1]
         .text
     )
     chain, key = re.findall(r"(?m)^ssl_.* (/.*);$", lines)
     leaf, port = authority().issue_cert(NAME), free_port()
-    pem = [one.bytes().decode() for one in leaf.cert_chain_pems]
+    pem = [blob.bytes().decode() for blob in leaf.cert_chain_pems]
     parts = PemBundle(certificate=pem[0], chain="".join(pem[1:]), key=leaf.private_key_pem.bytes().decode())
     for path, content in ((chain, parts.fullchain), (key, parts.key)):
         here = tmp_path / path.lstrip("/")

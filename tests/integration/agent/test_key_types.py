@@ -79,10 +79,10 @@ class WebServer:
             algorithm=algorithm, managed_folder=self.folder / "agent", now=SystemClock().now()
         )
         paths = [str(file)] if self.kind == "haproxy" else [str(file), str(file)]
-        change = self.module.find([NAME], paths, policy)
+        change = self.module.WEB_SERVER.plan_change([NAME], paths, policy)
         for edit in change.edits:
             edit.path.write_text(edit.after)
-        assert not self.module.find([NAME], paths, policy).edits, "a second run changes nothing"
+        assert not self.module.WEB_SERVER.plan_change([NAME], paths, policy).edits, "a second run changes nothing"
         return "\n".join(format_key_algorithm_notes(change.previous, algorithm))
 
     async def served(self):

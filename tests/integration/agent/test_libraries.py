@@ -1,4 +1,4 @@
-"""The agent on a host that has nothing but the packages of its lock file, and the few that it loads there."""
+"""The agent runs with only the packages of its lock file, and imports few of them."""
 
 from __future__ import annotations
 
@@ -62,5 +62,5 @@ def test_an_ordinary_run_loads_few_libraries_and_needs_none_that_is_not_locked(t
         check=False,
     )
     assert done.returncode == UNREACHABLE, done.stderr
-    loaded = {one for one in done.stdout.splitlines()[-1].split() if not one.startswith("_")}
+    loaded = {module for module in done.stdout.splitlines()[-1].split() if not module.startswith("_")}
     assert {"trio"} < loaded <= ORDINARY

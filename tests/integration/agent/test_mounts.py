@@ -57,7 +57,7 @@ def test_a_mounted_file_and_a_mounted_folder_show_what_is_installed(tmp_path: Pa
         assert seen() == {"two .crt"}
 
 
-async def test_a_container_that_keeps_an_old_version_is_told(host: Host) -> None:
+async def test_container_with_an_outdated_version_is_reported(host: Host) -> None:
     file, config = host.folder / "tls.crt", host.folder / "client-config.yml"
     file.touch()
     host.configure({"domain": "example.com", "issuer": "ca"}, look=False)

@@ -139,11 +139,11 @@ async def test_the_server_replaces_a_key_that_it_generated_despite_the_rate_limi
 
 @pytest.mark.long
 async def test_an_agent_generates_a_new_key_after_every_way_of_revoking_at_an_acme_ca(tmp_path):
-    wanted = {"issuer": "pebble", "domain": "www.example.test"}
+    entry = {"issuer": "pebble", "domain": "www.example.test"}
     path = "/api/v1/certificate/pebble/www.example.test"
     async with open_site(tmp_path) as site, site.node.client() as api:
         agent = agent_of(tmp_path, site.node.url, site.node.token)
-        agent.configure(wanted)
+        agent.configure(entry)
 
         async def installed():
             await run(agent)
@@ -153,15 +153,15 @@ async def test_an_agent_generates_a_new_key_after_every_way_of_revoking_at_an_ac
             (await api.delete(f"{path}?revoke=true&reason={reason}")).raise_for_status()
 
         async def bulk(reason):
-            await post(site.node, "operations/revoke", names=[wanted["domain"]], reason=reason)
+            await post(site.node, "operations/revoke", names=[entry["domain"]], reason=reason)
             await wait_for(api, path, 404)
 
         async def replace_key(reason):
-            await post(site.node, "certificate/replace-key", owner="alice", reason=reason, **wanted)
+            await post(site.node, "certificate/replace-key", owner="alice", reason=reason, **entry)
 
         async def earlier_version(reason):
             serial = (await api.get(path)).json()["serial"]
-            (await api.post("/api/v1/certificate/renew", json=wanted)).raise_for_status()
+            (await api.post("/api/v1/certificate/renew", json=entry)).raise_for_status()
             await run(agent)
             await post(site.node, "operations/revoke", serials=[serial], reason=reason)
             await eventually(partial(needs_new_key, api))

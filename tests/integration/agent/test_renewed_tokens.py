@@ -1,6 +1,6 @@
-"""A host's token is renewed year after year, whatever happens to answers, disks, nodes and copies of the host.
+"""A host's token keeps being renewed despite lost responses, disk errors, node failures and cloned hosts.
 
-Time passes for the token alone: its record in storage is moved back.
+Time is simulated for the token only, by backdating its record in storage.
 """
 
 from __future__ import annotations
@@ -67,14 +67,14 @@ class Scene:
 @asynccontextmanager
 async def scene(folder: Path) -> AsyncIterator[Scene]:
     issuers = {"none": {"ca_dir_url": f"http://127.0.0.1:{free_port()}/dir", "http_challenge": "kvring"}}
-    wish = {"username": "web", "scope": ["read"], "duration": "90d", "renewable_for": "9y"}
+    request = {"username": "web", "scope": ["read"], "duration": "90d", "renewable_for": "9y"}
     async with (
         openbao(folder) as bao,
         node(folder, bao=bao, issuers=issuers) as running,
         fault_proxy(running.url) as proxy,
         running.anonymous(**AS_ADMINISTRATOR) as admin,
     ):
-        made = (await admin.post("/api/v1/token", json=wish)).raise_for_status().json()
+        made = (await admin.post("/api/v1/token", json=request)).raise_for_status().json()
         agent = agent_of(folder, proxy.url, "")
         agent.configure(http_client_retry_max=0)
         now = Scene(bao=bao, node=running, proxy=proxy, agent=agent, id=made["id"])
@@ -83,7 +83,7 @@ async def scene(folder: Path) -> AsyncIterator[Scene]:
         yield now
 
 
-async def test_a_host_goes_on_for_years_with_the_token_that_it_was_given_once(tmp_path: Path) -> None:
+async def test_host_keeps_renewing_its_initial_token_for_years(tmp_path: Path) -> None:
     async with scene(tmp_path) as now:
         first = now.token_file.read_text()
         with case("early"):

@@ -85,7 +85,7 @@ case $(dovecot --version) in
 esac
 systemctl start nginx haproxy postfix dovecot postgresql mariadb redis-server
 """
-# Wait until a service shows what is installed, if that is not the one from before, and print its number.
+# Wait until a service serves the newly installed certificate, and print its serial number.
 LOOK = """
 for _ in $(seq 150); do
     shown=$(openssl s_client -servername {name}.example.com -connect {where} </dev/null 2>/dev/null |
@@ -109,8 +109,8 @@ def booted_machine(tmp_path: Path, *programs: str) -> Iterator[System]:
     """Boot the files of this machine, unless it lacks programs: then the test is skipped."""
     for program in programs:
         find_program(program)
-    if why := why_no_hosts():
-        pytest.skip(why)
+    if reason := why_no_hosts():
+        pytest.skip(reason)
     root = tmp_path / "root"
     root.mkdir()
     mounted = ("unshare", "--mount", "sh", "-ec", 'mount --bind / "$0"; exec "$@"', str(root))
@@ -171,7 +171,7 @@ def test_each_service_shows_its_renewed_certificate(machine: System) -> None:
         machine.run(renew % name)
     shown(machine, before)
 
-    # Nobody reloads Dovecot, which has the same certificate as Postfix: the agent sees it, and says what helps.
+    # Dovecot shares Postfix's certificate but is not reloaded: the agent detects this and suggests the command.
     machine.run("sed -i 's/ && doveadm reload//' /etc/acme-manager/client-config.yml")
     machine.run(renew % "mail")
     reports = f"{asking}/certificate/reports?name=mail"

@@ -1,6 +1,6 @@
-"""A host is set up with one line, and as before after one command, whatever its web server.
+"""One install command sets up a host with any web server, and one command reverts the setup.
 
-It has the programs and files of this machine, as in test_services.py.
+The host is a container with this machine's programs and files, as in test_services.py.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ mkdir -p /etc/acme-manager/set-ups
 touch /etc/acme-manager/set-ups/installed # as web/install.sh does
 timeout 60 sh -c "until grep 'Press Ctrl-C' /srv/server; do sleep 0.1; done"
 """
-# Somebody at the pages.
+# An administrator who uses the web UI.
 LINE = """
 import re, sys, httpx
 with httpx.Client(base_url=sys.argv[1], follow_redirects=True, timeout=60) as client:
@@ -56,8 +56,8 @@ def machine(tmp_path: Path) -> Iterator[System]:
     [
         ("apache", "apache2", "apache2/sites-enabled/000-default.conf"),
         *(
-            pytest.param(*one, marks=pytest.mark.long)
-            for one in (
+            pytest.param(*case, marks=pytest.mark.long)
+            for case in (
                 ("nginx", "nginx", "nginx/sites-enabled/default"),
                 ("haproxy", "haproxy", "haproxy/haproxy.cfg"),
                 ("caddy", "caddy", "caddy/Caddyfile"),
@@ -65,9 +65,7 @@ def machine(tmp_path: Path) -> Iterator[System]:
         ),
     ],
 )
-def test_a_web_server_and_the_agent_are_as_before_after_one_command(
-    machine: System, name: str, service: str, file: str
-) -> None:
+def test_undo_restores_the_web_server_and_the_agent(machine: System, name: str, service: str, file: str) -> None:
     machine.run(f"{PREPARE}systemctl start {service}")
     url, key = re.findall(r"(?m)^  (?:Web UI|Admin API key) +(\S+)", machine.run("cat /srv/server"))
     words = shlex.join([f"{sys.prefix}/bin/python", "-c", LINE, url, key, f"dev/dev/{NAME}"])

@@ -1,4 +1,4 @@
-"""The agent as a process, beside a real node with a real CA and a real store."""
+"""The agent as a process, against a real node with a real CA and real storage."""
 
 from __future__ import annotations
 
@@ -21,32 +21,32 @@ WWW: dict[str, Any] = {"domain": "www.example.test", "issuer": "pebble", "san": 
 
 
 def serial(agent: Agent, name: str = "pebble/www.example.test") -> int:
-    """Of what is installed, which must belong together."""
+    """Return the serial number of the installed certificate, and assert that it matches the key."""
     text = [(agent.certificates / f"{name}{ending}").read_text() for ending in (".crt", ".ca.crt", ".key")]
     validate_key_and_chain(*text)
     return x509.load_pem_x509_certificate(text[0].encode()).serial_number
 
 
-async def test_a_host_gets_keeps_changes_and_gives_up_its_certificates(tmp_path: Path) -> None:  # noqa: PLR0915 one life
+async def test_host_creates_keeps_updates_and_deletes_certificates(tmp_path: Path) -> None:  # noqa: PLR0915 one life
     async with open_site(tmp_path) as site, site.node.client() as client:
         agent = agent_of(tmp_path, site.node.url, site.node.token)
-        told = agent.folder / "told"
-        command = f"sh -c 'echo \"$ACME_MANAGER_CHANGED\" >> {told}'"
+        hook_log = agent.folder / "told"
+        command = f"sh -c 'echo \"$ACME_MANAGER_CHANGED\" >> {hook_log}'"
         agent.configure(WWW, cmd_enabled=True, post_cmd_run=command)
         dry = await agent.run("-dry-run", "-json")
-        assert [(one["certificate"], one["action"]) for one in json.loads(dry.stdout)] == [
+        assert [(step["certificate"], step["action"]) for step in json.loads(dry.stdout)] == [
             ("pebble/www.example.test", "create")
         ]
         assert not agent.certificates.exists()
 
         assert (await agent.once()).problems == []
         first = serial(agent)
-        assert told.read_text() == "pebble/www.example.test\n"
+        assert hook_log.read_text() == "pebble/www.example.test\n"
         key = (agent.certificates / "pebble/www.example.test.key").read_text()
         assert key.startswith("-----BEGIN PRIVATE KEY-----")
         assert await agent.plan() == {"pebble/www.example.test": "keep"}
         assert (await agent.once()).problems == []
-        assert told.read_text() == "pebble/www.example.test\n"
+        assert hook_log.read_text() == "pebble/www.example.test\n"
 
         # A renewal by the server keeps the key, facts keep the certificate.
         body = {"issuer": "pebble", "domain": "www.example.test"}
@@ -63,7 +63,7 @@ async def test_a_host_gets_keeps_changes_and_gives_up_its_certificates(tmp_path:
         assert serial(agent) == second
         assert await agent.plan() == {"pebble/www.example.test": "keep"}
 
-        # Another type of key: what is there stays until what comes in its place is installed.
+        # A changed key type: the existing files stay until the replacement is installed.
         stronger = {**labelled, "key_type": "rsa2048", "formats": ["combined", "pkcs12"]}
         agent.configure(stronger)
         assert (await agent.once()).problems == []
@@ -84,7 +84,7 @@ async def test_a_host_gets_keeps_changes_and_gives_up_its_certificates(tmp_path:
         assert serial(agent) == third
         assert await agent.plan() == {"pebble/www.example.test": "keep"}
 
-        # What it replaces is revoked once the command has succeeded: until then, there is a way back.
+        # The replaced certificate is revoked after the command succeeds. Until then, a rollback is possible.
         rolling = {**stronger, "rollback": True}
         agent.configure(rolling, revoke_on_update=True)
         assert (await agent.run("-client.once")).returncode == COMMAND_FAILED
@@ -93,7 +93,7 @@ async def test_a_host_gets_keeps_changes_and_gives_up_its_certificates(tmp_path:
         assert (await agent.once(forced=True)).problems == []
         assert await site.ca.status(third) == "Revoked"
 
-        # There is none once somebody has revoked the version before.
+        # No rollback is possible after the previous version is revoked.
         assert (await client.post("/api/v1/certificate/renew", json=body)).is_success
         (present,) = (await client.get("/api/v1/certificate/metadata")).json()
         same = ("domain", "issuer", "san", "csr", "key_type", "labels", "renewal_days")
@@ -106,18 +106,18 @@ async def test_a_host_gets_keeps_changes_and_gives_up_its_certificates(tmp_path:
         assert f"{third:x}" == present["serial"].lstrip("0")
 
         # People without an agent.
-        shown = await agent.run("list", "-json")
-        assert [one["certificate"] for one in json.loads(shown.stdout)] == ["pebble/www.example.test"]
+        listing = await agent.run("list", "-json")
+        assert [certificate["certificate"] for certificate in json.loads(listing.stdout)] == ["pebble/www.example.test"]
         renewed = await agent.run("renew", "www.example.test")
         assert (renewed.returncode, b"renewed" in renewed.stdout) == (0, True), renewed.stderr
         got = await agent.run("get", "pebble/www.example.test")
         assert x509.load_pem_x509_certificates(got.stdout)
-        asked = await agent.run("revoke", "pebble/www.example.test")
-        assert (asked.returncode, b"-yes" in asked.stderr) == (1, True)
+        unconfirmed = await agent.run("revoke", "pebble/www.example.test")
+        assert (unconfirmed.returncode, b"-yes" in unconfirmed.stderr) == (1, True)
         status = await agent.run("status")
         assert b"outdated" in status.stdout
 
-        # The server away: nothing changes, and it says so.
+        # While the server is down, nothing changes and the run reports the outage.
         away = agent_of(tmp_path, f"http://127.0.0.1:{free_port()}", site.node.token)
         away.content = agent.content
         agent.configure(post_cmd_run="true", http_client_retry_max=1, http_client_retry_wait_min=0.01)
@@ -125,20 +125,22 @@ async def test_a_host_gets_keeps_changes_and_gives_up_its_certificates(tmp_path:
         assert (await away.once()).exit_code == UNREACHABLE
         assert serial(agent) == third
 
-        # No longer listed, nor is anything else: kept, until somebody deletes it.
+        # An empty configuration keeps the certificate until it is deleted manually.
         assert (await agent.once("-client.max-deletions=0")).exit_code == OK
         assert (await agent.once()).exit_code == INCOMPLETE
         assert serial(agent) == third
-        asked = await agent.run("delete", "www.example.test")
-        assert (asked.returncode, b"-yes" in asked.stderr) == (1, True)
+        unconfirmed = await agent.run("delete", "www.example.test")
+        assert (unconfirmed.returncode, b"-yes" in unconfirmed.stderr) == (1, True)
         deleted = await agent.run("delete", "www.example.test", "-yes")
         assert (deleted.returncode, deleted.stdout) == (OK, b"pebble/www.example.test deleted\n"), deleted.stderr
         assert (await agent.once()).problems == []
-        assert [one.name for one in agent.certificates.rglob("*.*") if one.is_file()] == [".acme-manager-client.json"]
+        assert [path.name for path in agent.certificates.rglob("*.*") if path.is_file()] == [
+            ".acme-manager-client.json"
+        ]
         assert (await client.get("/api/v1/certificate/metadata")).json() == []
 
 
-async def test_a_service_follows_its_configuration_and_signals_and_ends_in_order(tmp_path: Path) -> None:
+async def test_service_reacts_to_config_changes_and_signals_and_stops_cleanly(tmp_path: Path) -> None:
     async with open_site(tmp_path) as site, site.node.client() as client:
         agent, port = agent_of(tmp_path, site.node.url, site.node.token), free_port()
         agent.configure()
@@ -167,11 +169,11 @@ async def test_a_service_follows_its_configuration_and_signals_and_ends_in_order
                 return serial(agent) != first
 
             await eventually(another)
-            shown = await metrics()
-            assert "acme_manager_local_certificate_created_total 1.0" in shown
-            assert 'acme_manager_local_certificate_operations_total{issuer="pebble",operation="created"} 1.0' in shown
-            assert "acme_manager_certificate_expiry{" in shown
-            assert "acme_manager_client_build_info{" in shown
+            scraped = await metrics()
+            assert "acme_manager_local_certificate_created_total 1.0" in scraped
+            assert 'acme_manager_local_certificate_operations_total{issuer="pebble",operation="created"} 1.0' in scraped
+            assert "acme_manager_certificate_expiry{" in scraped
+            assert "acme_manager_client_build_info{" in scraped
             status = await agent.run("status")
             assert (status.returncode, b"no further run is scheduled" in status.stdout) == (OK, False), status.stdout
             await service.stop()
@@ -186,14 +188,14 @@ async def test_a_service_follows_its_configuration_and_signals_and_ends_in_order
 async def test_a_command_that_was_killed_with_its_agent_runs_again(tmp_path: Path) -> None:
     async with open_site(tmp_path) as site:
         agent = agent_of(tmp_path, site.node.url, site.node.token)
-        told = agent.folder / "told"
+        hook_log = agent.folder / "told"
         agent.configure(WWW, cmd_enabled=True, post_cmd_run="sh -c 'kill -9 $PPID'")
         assert (await agent.run("-client.once")).returncode == -signal.SIGKILL
         first = serial(agent)
-        agent.configure(WWW, post_cmd_run=f"sh -c 'echo \"$ACME_MANAGER_CHANGED\" >> {told}'")
+        agent.configure(WWW, post_cmd_run=f"sh -c 'echo \"$ACME_MANAGER_CHANGED\" >> {hook_log}'")
         assert (await agent.run("-client.once")).returncode == OK
-        assert not told.exists()  # the command may still run, as another agent's
+        assert not hook_log.exists()  # the command may still run, as another agent's
         for _ in range(2):
             assert (await agent.once(forced=True)).exit_code == OK
-        assert told.read_text() == "pebble/www.example.test\n"
+        assert hook_log.read_text() == "pebble/www.example.test\n"
         assert serial(agent) == first

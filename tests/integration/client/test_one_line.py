@@ -1,4 +1,4 @@
-"""A host gets its certificate with one line from the server's page, as somebody at a keyboard or a script enters it."""
+"""A host gets its certificate with the install command from the web UI, run interactively or by a script."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class WebHost:
     nginx: Program
 
     async def enter(self, line: str, *flags: str) -> subprocess.CompletedProcess[str]:
-        """Enter a line from the page, with flags for `setup`, as a script without a terminal does."""
+        """Run an install command with flags for `setup`, without a terminal."""
         line = line.replace(
             "| sudo sh", f"| sh -s -- -root={shlex.quote(str(self.folder))} -web-server=nginx {shlex.join(flags)}"
         )
@@ -84,7 +84,7 @@ class WebHost:
         )
 
     async def run_agent(self) -> int:
-        """Make a run as the service does, and return its exit code."""
+        """Run the agent once as the service does, and return its exit code."""
         etc = self.folder / "etc"
         variables = dotenv.read_dotenv(etc / "default/acme-manager-client")
         files = {"config-path": "client-config.yml", "token-file": "token"}
@@ -105,7 +105,7 @@ async def web_host(folder: Path) -> AsyncIterator[WebHost]:
     config.write_text(
         f"worker_processes 1;\npid {where}/pid;\nerror_log stderr;\nevents {{}}\nhttp {{\n    access_log off;\n"
         + "".join(
-            f"    {one}_temp_path {where}/{one};\n" for one in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+            f"    {kind}_temp_path {where}/{kind};\n" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
         )
         + f"    include {site};\n}}\n"
     )
@@ -121,52 +121,52 @@ async def web_host(folder: Path) -> AsyncIterator[WebHost]:
 
     await nginx.ready(listens)
     try:
-        with preloaded(folder, CLIENT, IMPORTS) as it:
-            (where / "bin/acme-manager-client").symlink_to(it)
+        with preloaded(folder, CLIENT, IMPORTS) as program:
+            (where / "bin/acme-manager-client").symlink_to(program)
             yield WebHost(folder=where, site=site, nginx=nginx)
     finally:
         nginx.kill()
 
 
 class Administrator:
-    """Somebody at the pages."""
+    """An administrator who uses the web UI."""
 
     def __init__(self, client: httpx.AsyncClient) -> None:
         self.client = client
 
     async def send(self, page: str, **fields: str) -> str:
         """Fill in the form of a page that is sent to the same address."""
-        shown = (await self.client.get(f"/ui/{page}")).text
-        token = re.search(r'name="form_token" value="([^"]+)"', shown)
-        assert token, shown
+        html_page = (await self.client.get(f"/ui/{page}")).text
+        token = re.search(r'name="form_token" value="([^"]+)"', html_page)
+        assert token, html_page
         answer = await self.client.post(f"/ui/{page}", data={"form_token": token[1], **fields})
         return answer.text
 
     async def line(self, certificate: str) -> str:
-        """Return the line for a host."""
-        shown = await self.send("host-add", certificate=certificate)
-        found = re.search(r"<pre[^>]*>(curl .*)</pre>", shown)
-        assert found, shown
-        return unescape(found[1])
+        """Return the install command for a host."""
+        page = await self.send("host-add", certificate=certificate)
+        match = re.search(r"<pre[^>]*>(curl .*)</pre>", page)
+        assert match, page
+        return unescape(match[1])
 
     async def sees(self, certificate: str, text: str) -> bool:
-        """Return whether the page with that line says something by now."""
+        """Return True if the page with the install command now contains the text."""
         return text in unescape((await self.client.get("/ui/host-add", params={"certificate": certificate})).text)
 
 
 def shown(name: str) -> bytes:
-    """Return the certificate that the host shows to who asks for a name, in DER."""
+    """Return the certificate that the host serves for a name, in DER."""
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     with (
         socket.create_connection((ADDRESS, 443), timeout=30) as raw,
-        context.wrap_socket(raw, server_hostname=name) as it,
+        context.wrap_socket(raw, server_hostname=name) as connection,
     ):
-        return it.getpeercert(binary_form=True) or b""
+        return connection.getpeercert(binary_form=True) or b""
 
 
 async def is_plain() -> bool:
-    """Return whether nothing is at the host's port 443."""
+    """Return True if nothing listens on the host's port 443."""
     try:
         shown("example.test")
     except ConnectionRefusedError:
@@ -182,7 +182,7 @@ async def issue(node: Node, domain: str) -> bytes:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can serve port 443")
-async def test_one_line_makes_nginx_serve_a_certificate_and_the_page_says_so(tmp_path: Path) -> None:
+async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confirms_it(tmp_path: Path) -> None:
     async with (
         open_site(tmp_path, sections=TLS) as site,
         web_host(tmp_path) as host,
@@ -195,9 +195,9 @@ async def test_one_line_makes_nginx_serve_a_certificate_and_the_page_says_so(tmp
         assert "--pinnedpubkey" in line
 
         with case("nobody has agreed"):
-            asked = await host.enter(line)
-            assert asked.returncode == 1, asked.stdout
-            assert "-yes" in asked.stdout.splitlines()[-1]
+            unconfirmed = await host.enter(line)
+            assert unconfirmed.returncode == 1, unconfirmed.stdout
+            assert "-yes" in unconfirmed.stdout.splitlines()[-1]
             assert host.site.read_text() == PLAIN
             assert not list((host.folder / "etc/acme-manager").iterdir())
 
@@ -220,8 +220,8 @@ async def test_one_line_makes_nginx_serve_a_certificate_and_the_page_says_so(tmp
             other = await issue(site.node, "shop.example.test")
             done = await host.enter(await admin.line("alice/pebble/shop.example.test"), "-yes")
             assert done.returncode == 0, done.stdout
-            told = done.stdout.partition("shop.example.test is installed")[2]
-            assert "pebble/www.example.test is not served" in told, done.stdout
+            summary = done.stdout.partition("shop.example.test is installed")[2]
+            assert "pebble/www.example.test is not served" in summary, done.stdout
             assert (shown("shop.example.test"), shown("www.example.test")) == (other, issued)
             assert (host.folder / "etc/acme-manager/token").read_bytes() == before[
                 host.folder / "etc/acme-manager/token"
@@ -232,12 +232,14 @@ async def test_one_line_makes_nginx_serve_a_certificate_and_the_page_says_so(tmp
             done = await host.enter(await admin.line("alice/pebble/mail.example.test"), "-web-server=none")
             assert done.returncode == 0, done.stdout
             assert f"its files: {host.folder}/" in done.stdout
-            assert {one.suffix for one in host.folder.rglob("pebble/mail.example.test*")} >= {".pem", ".key"}
+            assert {path.suffix for path in host.folder.rglob("pebble/mail.example.test*")} >= {".pem", ".key"}
 
         with case("a host that was removed comes back"):
             async with site.node.anonymous(**AS_ADMINISTRATOR) as api:
                 (own,) = [
-                    one for one in (await api.get("/api/v1/token")).json() if one.get("purpose", "").startswith("host ")
+                    token
+                    for token in (await api.get("/api/v1/token")).json()
+                    if token.get("purpose", "").startswith("host ")
                 ]
                 (await api.delete(f"/api/v1/token/{own['id']}")).raise_for_status()
             done = await host.enter(await admin.line(key), "-yes")
@@ -245,7 +247,7 @@ async def test_one_line_makes_nginx_serve_a_certificate_and_the_page_says_so(tmp
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can serve port 443")
-async def test_a_host_goes_on_with_another_name_and_without_the_node_that_has_set_it_up(tmp_path: Path) -> None:
+async def test_host_keeps_working_after_a_rename_and_without_the_enrolling_node(tmp_path: Path) -> None:
     name, new = "www.example.test", "new.example.test"
     async with (
         open_cluster(tmp_path, sections=TLS, common={"ring_keys": [SECRET]}) as cluster,

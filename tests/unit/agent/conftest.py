@@ -9,6 +9,6 @@ from acme_manager.agent.verification import services
 
 @pytest.fixture(autouse=True)
 def no_services(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The agent sees none of the services of the machine that runs the tests, and none of their settings."""
+    """Hide the test machine's services and their configuration files from the agent."""
     monkeypatch.setattr(services, "find_tcp_listeners", list)
     monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", Path("/none"))

@@ -1,4 +1,4 @@
-"""A host whose agent was a release with format version 1 until now, with the folder that it wrote."""
+"""A host with the certificate folder written by an agent release with state format version 1."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ FOLDER = json.loads((Path(__file__).parents[2] / "data/agent-folder-1.json").rea
 
 
 def configure(host: Host, **common: Any) -> None:
-    """Write the configuration that the folder was made with, and more."""
+    """Write the configuration that the folder was created with, plus additional settings."""
     host.configure(*FOLDER["certificates"], **{**FOLDER["common"], **common})
 
 
@@ -23,16 +23,16 @@ def move_in(host: Host) -> None:
     configure(host)
     host.certificates.mkdir()
     host.certificates.chmod(int(FOLDER["mode"], 8))
-    for name, one in FOLDER["files"].items():  # folders come before what is in them
+    for name, entry in FOLDER["files"].items():  # folders are listed before their content
         path = host.certificates / name
-        if "link" in one:
-            path.symlink_to(one["link"])
+        if "link" in entry:
+            path.symlink_to(entry["link"])
             continue
-        if "folder" in one:
+        if "folder" in entry:
             path.mkdir()
         else:
-            path.write_bytes(one["text"].encode() if "text" in one else base64.b64decode(one["base64"]))
-        path.chmod(int(one.get("folder") or one["mode"], 8))
+            path.write_bytes(entry["text"].encode() if "text" in entry else base64.b64decode(entry["base64"]))
+        path.chmod(int(entry.get("folder") or entry["mode"], 8))
     for identity, stored in FOLDER["server"].items():
         certificate = certificate_from_json(stored["certificate"])
         host.server.kept[identity] = StoredCertificate(**{**stored, "certificate": certificate})

@@ -1,4 +1,4 @@
-"""What nobody means costs no certificate: a configuration that is damaged, misspelt, another one, or half written."""
+"""A damaged, misspelt, swapped or half-written configuration never causes the loss of a certificate."""
 
 from __future__ import annotations
 
@@ -48,16 +48,16 @@ def write(host: Host, text: str, name: str = "client-config.yml") -> None:
 
 
 async def keeps_everything(host: Host, reason: str, **flags: Any) -> None:
-    """Make runs that must say why they delete nothing, however often, and with any limit."""
-    kept, files = dict(host.server.kept), sorted(host.certificates.rglob("*"))
+    """Assert that repeated runs delete nothing and give the reason, regardless of the deletion limit."""
+    stored, files = dict(host.server.kept), sorted(host.certificates.rglob("*"))
     for limit in ("1", "unlimited"):
         outcome = await host.run(cleanup=True, max_deletions=limit, **flags)
         assert outcome.exit_code == INCOMPLETE
         assert any(reason in problem for problem in outcome.problems), outcome.problems
     assert not {"delete", "revoke"} & set(host.server.calls)
-    assert {one: host.server.kept[one] for one in kept} == kept
-    if host.server.reports:  # people who want to revoke one see where it still is
-        assert len(host.server.reports[-1]["certificates"]) >= len(kept)
+    assert {identity: host.server.kept[identity] for identity in stored} == stored
+    if host.server.reports:  # the report still shows where the certificate is installed
+        assert len(host.server.reports[-1]["certificates"]) >= len(stored)
     assert set(files) <= set(host.certificates.rglob("*"))
 
 
@@ -73,7 +73,7 @@ async def keeps_everything(host: Host, reason: str, **flags: Any) -> None:
         ("certificate:", "x-certificate:", "acme-manager-client delete ca/www.example.com"),
     ],
 )
-async def test_a_section_that_is_misspelt_missing_or_empty(
+async def test_misspelt_missing_or_empty_section_deletes_nothing(
     host: Host, good: str, old: str, new: str, reason: str
 ) -> None:
     write(host, good)
@@ -89,14 +89,14 @@ async def test_a_section_that_is_misspelt_missing_or_empty(
 
 
 @pytest.mark.parametrize("text", ["", "# nothing yet\n", "---\n", "common:\n"])
-async def test_a_file_that_was_emptied(host: Host, text: str) -> None:
+async def test_emptied_config_deletes_nothing(host: Host, text: str) -> None:
     write(host, GOOD)
     await host.run()
     write(host, text)
     await keeps_everything(host, "the configuration file is empty")
 
 
-async def test_a_file_that_was_cut_off_between_two_certificates(host: Host) -> None:
+async def test_config_truncated_between_certificates_deletes_nothing(host: Host) -> None:
     write(host, MORE)
     await host.run()
     cut = GOOD.rstrip("\n")
@@ -115,7 +115,7 @@ async def test_a_file_that_never_had_a_last_line_break_is_complete(host: Host) -
     assert list(host.server.kept) == [WWW]
 
 
-async def test_a_removal_beside_a_misspelt_key_waits_until_that_is_mended(host: Host) -> None:
+async def test_deletion_waits_until_a_misspelt_key_is_fixed(host: Host) -> None:
     write(host, MORE)
     await host.run()
     write(host, GOOD.replace("revoke_on_delete", "delay_before_delet: 7d\n  revoke_on_delete"))
@@ -140,7 +140,7 @@ async def test_a_removal_beside_a_misspelt_key_waits_until_that_is_mended(host: 
         ("domain: api.example.com\n    name: api", "domain: ap.example.com", "ca/ap."),
     ],
 )
-async def test_a_certificate_that_was_renamed_stays_until_somebody_deletes_it(
+async def test_renamed_certificate_stays_until_it_is_deleted_manually(
     host: Host, old: str, new: str, instead: str
 ) -> None:
     write(host, MORE)
@@ -150,14 +150,14 @@ async def test_a_certificate_that_was_renamed_stays_until_somebody_deletes_it(
     assert len(host.server.kept) == 3
     write(host, MORE.replace(old, new.replace("nmae", "x-name")))
     await keeps_everything(host, f"'{instead}")
-    # It is no obstacle to what is meant.
+    # An intended change is not blocked.
     write(host, MORE.replace(old, new.replace("nmae", "x-name")).replace("domain: www", "domain: third"))
     assert (await host.run()).exit_code == INCOMPLETE
     assert WWW not in host.server.kept
     assert API in host.server.kept
 
 
-async def test_a_renaming_is_remembered_though_no_server_answered_then(host: Host) -> None:
+async def test_rename_is_recorded_even_when_no_server_responds(host: Host) -> None:
     write(host, MORE)
     await host.run()
     write(host, MORE.replace("name: api", "name: backend"))
@@ -167,7 +167,7 @@ async def test_a_renaming_is_remembered_though_no_server_answered_then(host: Hos
     await keeps_everything(host, "lists 'backend' in its place")
 
 
-async def test_a_name_that_is_taken_back_leaves_nothing_behind(host: Host) -> None:
+async def test_reverted_rename_leaves_nothing_behind(host: Host) -> None:
     write(host, MORE)
     await host.run()
     write(host, MORE.replace("name: api", "name: backend"))
@@ -177,7 +177,7 @@ async def test_a_name_that_is_taken_back_leaves_nothing_behind(host: Host) -> No
     assert sorted(host.server.kept) == [API, WWW]
 
 
-async def test_two_certificates_for_one_domain_are_no_renaming(host: Host) -> None:
+async def test_two_certificates_for_one_domain_are_not_a_rename(host: Host) -> None:
     write(host, MORE + "  - {issuer: ca, domain: api.example.com, name: rsa, key_type: rsa2048}\n")
     await host.run()
     write(host, MORE)
@@ -185,7 +185,7 @@ async def test_two_certificates_for_one_domain_are_no_renaming(host: Host) -> No
     assert sorted(host.server.kept) == [API, WWW]
 
 
-async def test_a_file_that_has_nothing_in_common_with_the_one_before_may_be_another_hosts(host: Host) -> None:
+async def test_completely_different_config_deletes_nothing(host: Host) -> None:
     write(host, GOOD)
     await host.run()
     write(host, GOOD.replace("www.", "db."))
@@ -208,7 +208,7 @@ async def test_two_configurations_with_one_folder_leave_each_other_alone(host: H
     assert sorted(host.server.kept) == [API, "ca/two.example.com", WWW]
 
 
-async def test_what_is_its_own_each_of_two_configurations_may_still_remove(host: Host) -> None:
+async def test_configs_sharing_a_folder_can_delete_their_own_certificates(host: Host) -> None:
     write(host, MORE)
     write(host, GOOD.replace("www", "two"), "other.yml")
     await host.run()
@@ -218,7 +218,7 @@ async def test_what_is_its_own_each_of_two_configurations_may_still_remove(host:
     assert sorted(host.server.kept) == ["ca/two.example.com", WWW]
 
 
-async def test_what_two_configurations_list_stays_when_one_of_them_drops_it(host: Host) -> None:
+async def test_certificate_in_two_configs_stays_when_one_drops_it(host: Host) -> None:
     other = str(host.folder / "other.yml")
     for name in ("client-config.yml", "other.yml"):
         write(host, MORE, name)
@@ -240,7 +240,7 @@ async def test_two_configurations_do_not_replace_each_others_certificate(host: H
     assert host.server.calls == ["create"]
 
 
-async def test_a_configuration_that_was_moved_keeps_its_rights_and_a_copy_has_none_over_the_original(
+async def test_moved_config_keeps_ownership_and_a_copy_does_not_get_it(
     host: Host,
 ) -> None:
     before, after = host.folder / "client-config.yml", host.folder / "moved.yml"
@@ -258,7 +258,7 @@ async def test_a_configuration_that_was_moved_keeps_its_rights_and_a_copy_has_no
     assert list(json.loads(host.text(RECORD))["configurations"]) == [str(after)]
 
 
-async def test_a_link_to_the_configuration_is_the_same_one(host: Host) -> None:
+async def test_symlink_to_the_config_counts_as_the_same_config(host: Host) -> None:
     write(host, MORE)
     await host.run()
     (host.folder / "link.yml").symlink_to("client-config.yml")
@@ -268,7 +268,7 @@ async def test_a_link_to_the_configuration_is_the_same_one(host: Host) -> None:
     assert list(host.server.kept) == [WWW]
 
 
-async def test_after_a_change_of_the_folder_nothing_is_revoked_that_the_old_one_may_still_show(host: Host) -> None:
+async def test_changing_certificate_dir_revokes_nothing_in_the_old_folder(host: Host) -> None:
     text = GOOD.replace("revoke_on_delete", "revoke_on_update")
     write(host, text)
     await host.run()
@@ -280,14 +280,14 @@ async def test_after_a_change_of_the_folder_nothing_is_revoked_that_the_old_one_
     with capture_logs() as logs:
         assert (await host.run()).exit_code == OK
     assert [
-        "certificate_dir has no earlier version" in one["reason"] for one in logs if one["log_level"] == "warning"
+        "certificate_dir has no earlier version" in entry["reason"] for entry in logs if entry["log_level"] == "warning"
     ] == [True]
     assert host.server.revoked == []
     assert host.text(f"{WWW}.crt") == old
 
 
 @pytest.mark.parametrize("revoke", [True, False])
-async def test_a_misspelt_key_costs_no_name_and_no_certificate(host: Host, revoke: bool) -> None:
+async def test_misspelt_key_removes_no_name_and_no_certificate(host: Host, revoke: bool) -> None:
     text = (
         GOOD.replace("revoke_on_delete: true", f"revoke_on_update: {str(revoke).lower()}") + "    san: a.example.com\n"
     )
@@ -305,7 +305,7 @@ async def test_a_misspelt_key_costs_no_name_and_no_certificate(host: Host, revok
     assert host.server.calls == ["create", "update", *["update"] * revoke]
 
 
-async def test_a_lost_key_is_replaced_whatever_is_misspelt(host: Host) -> None:
+async def test_lost_key_is_replaced_despite_misspelt_settings(host: Host) -> None:
     text = GOOD.replace("revoke_on_delete", "revoke_on_update")
     write(host, text)
     await host.run()
@@ -316,8 +316,8 @@ async def test_a_lost_key_is_replaced_whatever_is_misspelt(host: Host) -> None:
     assert host.server.revoked == []
 
 
-async def test_a_server_that_lists_nothing_costs_no_file(host: Host) -> None:
-    """It is another one, or the token is another owner's."""
+async def test_empty_server_list_deletes_no_files(host: Host) -> None:
+    """The agent may be talking to another server, or using the token of another owner."""
     host.configure({"issuer": "ca", "domain": "www.example.com"}, backup=True)
     await host.run()
     host.configure(certificate_dir=str(host.folder / "puller"), certificate_deploy=False)
@@ -352,7 +352,7 @@ async def test_a_file_that_is_written_in_two_steps_is_read_to_its_end(
     assert host.server.kept == before
 
 
-async def test_half_of_a_name_is_not_ordered(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_truncated_domain_is_not_ordered(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     write(host, GOOD)
     await host.run()
     write(host, MORE[: MORE.rindex(".com")])
@@ -371,7 +371,7 @@ async def test_half_of_a_name_is_not_ordered(host: Host, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize(("age", "wait"), [(11, 0), (4, 6), (0, 10), (-3600, 10)])
-async def test_a_deletion_waits_until_the_file_has_been_left_alone_for_a_while(
+async def test_deletion_waits_until_the_config_has_been_unchanged_for_a_while(
     host: Host, autojump_clock: object, age: float, wait: float
 ) -> None:
     write(host, MORE)
@@ -393,9 +393,7 @@ async def test_a_pipe_is_not_read_twice(host: Host) -> None:
 
 
 @pytest.mark.parametrize("spoilt", ["certificate: [", ""])
-async def test_an_agent_that_an_update_restarts_goes_on_though_somebody_has_spoilt_its_file(
-    host: Host, spoilt: str
-) -> None:
+async def test_agent_restarted_by_an_upgrade_continues_despite_a_broken_config(host: Host, spoilt: str) -> None:
     def restarted() -> AgentRunner:
         return attrs.evolve(host.runner(), last_configuration=LastValidConfigCache(host.folder))
 
@@ -403,7 +401,7 @@ async def test_an_agent_that_an_update_restarts_goes_on_though_somebody_has_spoi
     await restarted().plan_and_apply()
     write(host, spoilt)
     renewed, host.clock.at = host.server.renew_by_itself(WWW), SystemClock().now()
-    with nullcontext() if not spoilt else pytest.raises(ConfigInvalid):  # whoever has just written that sees it
+    with nullcontext() if not spoilt else pytest.raises(ConfigInvalid):  # the error is shown after a manual edit
         assert (await restarted().plan_and_apply()).problems == [EMPTY_CONFIGURATION]
     host.clock.at += timedelta(hours=2)
     assert "the last valid configuration stays in use" in (await restarted().plan_and_apply()).problems[0]

@@ -1,4 +1,4 @@
-"""Certificates of other programs are found by what is in their files, installed, and kept until they are due."""
+"""Import: certificates of other ACME clients are detected by content, installed, and kept until renewal is due."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def made(names: tuple[str, ...], key: str, *, by: tuple[str, str], begins: datet
     public, ends = parse_rsa_or_ecdsa_key(key).public_key(), begins + timedelta(days=90)
     builder = x509.CertificateBuilder(name(issuer), name(names[0]), public, 1, begins, ends)
     if not ca:
-        alternatives = x509.SubjectAlternativeName([x509.DNSName(one) for one in names])
+        alternatives = x509.SubjectAlternativeName([x509.DNSName(name) for name in names])
         builder = builder.add_extension(alternatives, critical=False)
     return builder.sign(parse_rsa_or_ecdsa_key(issuer_key), hashes.SHA256()).public_bytes(Encoding.PEM).decode()
 
@@ -78,7 +78,7 @@ def write(folder: Path, files: dict[str, str]) -> None:
 
 
 def certbot(folder: Path) -> str:
-    """As certbot 2 leaves them: `live` has links to what is in use, `archive` everything."""
+    """Write the layout of certbot 2: `live` links to the current files, and `archive` has all versions."""
     for number, (certificate, key) in enumerate([(OLD, OTHER_KEY), (NEW, KEY)], start=1):
         parts = {"cert": certificate, "chain": CA, "fullchain": certificate + CA, "privkey": key}
         write(folder, {f"archive/example.com/{name}{number}.pem": text for name, text in parts.items()})
@@ -98,7 +98,7 @@ def certbot(folder: Path) -> str:
 
 
 def lego(folder: Path) -> str:
-    """As lego 4 leaves them: the chain behind the leaf, and once more beside it."""
+    """Write the layout of lego 4: the chain follows the leaf, and is also in a separate file."""
     write(
         folder,
         {
@@ -115,7 +115,7 @@ def lego(folder: Path) -> str:
 
 
 def acme_sh(folder: Path) -> str:
-    """As acme.sh 3 leaves them; openssl writes the curve in front of the key."""
+    """Write the layout of acme.sh 3, in which openssl puts the curve parameters before the key."""
     parameters = "-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n"
     write(
         folder,
@@ -134,48 +134,48 @@ def acme_sh(folder: Path) -> str:
 
 
 def traefik(folder: Path) -> str:
-    """As Traefik 3 leaves them: one file, with base64 of PEM for certificates and of DER for the account."""
+    """Write the single file of Traefik 3, with base64 of PEM for certificates and of DER for the account."""
     certificate, key = (base64.b64encode(pem.encode()).decode() for pem in (NEW + CA, KEY))
-    kept = {"domain": {"main": "example.com"}, "certificate": certificate, "key": key, "Store": "default"}
-    content = {"le": {"Account": {"PrivateKey": "MIIJKAIBAAKCAgEA"}, "Certificates": [kept]}}
+    entry = {"domain": {"main": "example.com"}, "certificate": certificate, "key": key, "Store": "default"}
+    content = {"le": {"Account": {"PrivateKey": "MIIJKAIBAAKCAgEA"}, "Certificates": [entry]}}
     write(folder, {"acme.json": json.dumps(content, indent=2)})
     return "acme.json"
 
 
 def exported(folder: Path) -> str:
-    """As `get -json` prints them."""
+    """Write certificates as `get -json` prints them."""
     write(folder, {"example.json": json.dumps([{"ca_issuer": CA, "cert": NEW, "private_key": KEY}], indent=2)})
     return "example.json"
 
 
 @pytest.mark.parametrize("program", [certbot, lego, acme_sh, traefik, exported])
-def test_what_other_programs_have_is_found(tmp_path: Path, program: Callable[[Path], str]) -> None:
+def test_certificates_of_other_acme_clients_are_found(tmp_path: Path, program: Callable[[Path], str]) -> None:
     source = program(tmp_path)
     finding = scan_for_certificates(tmp_path)
     assert finding.errors == []
-    [found] = finding.by_names.values()
-    assert (found.certificate, found.chain) == (NEW, CA)
-    assert key_matches_certificate(found.key, found.certificate)
-    assert found.names == frozenset(NAMES)
-    assert found.source == tmp_path / source
-    assert found.authority == "Some CA"
+    [discovered] = finding.by_names.values()
+    assert (discovered.certificate, discovered.chain) == (NEW, CA)
+    assert key_matches_certificate(discovered.key, discovered.certificate)
+    assert discovered.names == frozenset(NAMES)
+    assert discovered.source == tmp_path / source
+    assert discovered.authority == "Some CA"
 
 
 def test_certbots_folder_of_links_is_enough(tmp_path: Path) -> None:
     certbot(tmp_path)
-    [found] = scan_for_certificates(tmp_path / "live").by_names.values()
-    assert (found.certificate, found.chain) == (NEW, CA)
+    [discovered] = scan_for_certificates(tmp_path / "live").by_names.values()
+    assert (discovered.certificate, discovered.chain) == (NEW, CA)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_files_are_found_as_windows_and_people_save_them(tmp_path: Path, encoding: str) -> None:
+def test_files_saved_on_windows_or_edited_manually_are_found(tmp_path: Path, encoding: str) -> None:
     text = indent(f"# für www\n{NEW}{KEY}", "    ")
     (tmp_path / "both.txt").write_text(text, encoding=encoding, newline="\r\n")
-    [found] = scan_for_certificates(tmp_path).by_names.values()
-    assert (found.certificate, found.key) == (NEW, KEY)
+    [discovered] = scan_for_certificates(tmp_path).by_names.values()
+    assert (discovered.certificate, discovered.key) == (NEW, KEY)
 
 
-def test_what_can_not_be_read_is_said_and_stops_nothing(tmp_path: Path) -> None:
+def test_unreadable_files_are_reported_and_skipped(tmp_path: Path) -> None:
     lego(tmp_path)
     secret = (
         parse_rsa_or_ecdsa_key(OTHER_KEY)
@@ -189,7 +189,7 @@ def test_what_can_not_be_read_is_said_and_stops_nothing(tmp_path: Path) -> None:
     )
     finding = scan_for_certificates(tmp_path)
     assert len(finding.by_names) == 1
-    assert {Path(one.partition(":")[0]).name for one in finding.errors} == {"locked.key", "broken.crt"}
+    assert {Path(error.partition(":")[0]).name for error in finding.errors} == {"locked.key", "broken.crt"}
     with pytest.raises(ImportRefused, match="there is no file or directory"):
         scan_for_certificates(tmp_path / "missing")
 
@@ -214,11 +214,11 @@ def config(tmp_path: Path) -> AgentConfig:
 IDENTITY = "ca/www.example.com"
 
 
-def test_what_is_configured_is_installed_and_not_ordered_until_it_is_due(
+def test_configured_certificate_is_imported_and_not_ordered_until_due(
     finding: CertificateFileScan, config: AgentConfig
 ) -> None:
-    [one] = import_certificates(config, finding, NOW, server_certificates={})
-    entry = one.entry
+    [result] = import_certificates(config, finding, NOW, server_certificates={})
+    entry = result.entry
     assert entry is not None
     assert entry.imported is not None
     assert not entry.ours
@@ -226,9 +226,9 @@ def test_what_is_configured_is_installed_and_not_ordered_until_it_is_due(
     assert import_certificates(config, finding, NOW, server_certificates={})[0].entry == entry
 
     def planned(config: AgentConfig, days: float) -> StepAction:
-        [wanted] = config.certificates
+        [configured] = config.certificates
         disk = inspect_certificate_files(
-            config.common, CertificatePlanInput(identity=IDENTITY, configured=wanted, entry=entry)
+            config.common, CertificatePlanInput(identity=IDENTITY, configured=configured, entry=entry)
         )
         now = (NOW + timedelta(days=days)).timestamp()
         [step] = plan_steps(
@@ -240,8 +240,8 @@ def test_what_is_configured_is_installed_and_not_ordered_until_it_is_due(
 
     assert planned(config, 49) is StepAction.KEEP
     assert planned(config, 61) is StepAction.CREATE
-    [wanted] = config.certificates
-    for other in (attrs.evolve(wanted, san=""), attrs.evolve(wanted, key_type="rsa2048")):
+    [configured] = config.certificates
+    for other in (attrs.evolve(configured, san=""), attrs.evolve(configured, key_type="rsa2048")):
         assert planned(attrs.evolve(config, certificates=(other,)), 0) is StepAction.CREATE
     get_certificate_paths(config.common, IDENTITY).key.unlink()
     assert planned(config, 0) is StepAction.CREATE
@@ -249,58 +249,60 @@ def test_what_is_configured_is_installed_and_not_ordered_until_it_is_due(
 
 def test_a_bundle_has_the_chain_behind_the_leaf(finding: CertificateFileScan, config: AgentConfig) -> None:
     bundle = attrs.evolve(config, certificates=(attrs.evolve(config.certificates[0], bundle=True),))
-    [one] = import_certificates(bundle, finding, NOW, server_certificates={})
+    [result] = import_certificates(bundle, finding, NOW, server_certificates={})
     paths = get_certificate_paths(config.common, IDENTITY)
     assert paths.certificate.read_text() == NEW + CA
     assert not paths.chain.exists()
-    assert one.entry is not None
-    assert one.entry.fingerprint == hash_pem_text(NEW + CA)
+    assert result.entry is not None
+    assert result.entry.fingerprint == hash_pem_text(NEW + CA)
 
 
-def test_a_saved_copy_of_what_the_server_has_is_its_certificate_again(
+def test_exported_copy_is_matched_to_the_certificate_on_the_server(
     finding: CertificateFileScan, config: AgentConfig
 ) -> None:
-    """Nothing is ordered for a host that was installed anew."""
+    """A reinstalled host causes no new order."""
     there = Certificate(
         owner="web", issuer="ca", domain="www.example.com", san="example.com", fingerprint=hash_pem_text(NEW)
     )
-    [one] = import_certificates(config, finding, NOW, server_certificates={IDENTITY: there})
+    [result] = import_certificates(config, finding, NOW, server_certificates={IDENTITY: there})
     disk = inspect_certificate_files(
         config.common,
         CertificatePlanInput(
             identity=IDENTITY, configured=config.certificates_by_identity[IDENTITY], server_certificate=there
         ),
     )
-    assert one.entry is not None
-    record = {IDENTITY: one.entry}
+    assert result.entry is not None
+    record = {IDENTITY: result.entry}
     [step] = plan_steps(
         PlanInput(config=config, server={IDENTITY: there}, disk={IDENTITY: disk}, record=record, now=0.0)
     )
     assert (step.action, step.reason) == (StepAction.KEEP, "up to date")
 
 
-def test_what_is_there_already_stays_as_it_is(finding: CertificateFileScan, config: AgentConfig) -> None:
+def test_installed_certificates_are_not_overwritten(finding: CertificateFileScan, config: AgentConfig) -> None:
     paths = get_certificate_paths(config.common, IDENTITY)
     there = Certificate(owner="web", issuer="ca", domain=NAMES[0], fingerprint=hash_pem_text(OLD))
-    [one] = import_certificates(config, finding, NOW, server_certificates={IDENTITY: there})
-    assert one.entry is None
-    assert one.reason.startswith("the server already has a different certificate")
-    [one] = import_certificates(config, finding, NOW + timedelta(days=61), server_certificates={})
-    assert "due for renewal" in one.reason
+    [result] = import_certificates(config, finding, NOW, server_certificates={IDENTITY: there})
+    assert result.entry is None
+    assert result.reason.startswith("the server already has a different certificate")
+    [result] = import_certificates(config, finding, NOW + timedelta(days=61), server_certificates={})
+    assert "due for renewal" in result.reason
     assert not paths.certificate.exists()
     write(paths.certificate.parent, {paths.certificate.name: OLD})
-    [one] = import_certificates(config, finding, NOW, server_certificates={})
-    assert "a different certificate is already installed" in one.reason
+    [result] = import_certificates(config, finding, NOW, server_certificates={})
+    assert "a different certificate is already installed" in result.reason
     assert paths.certificate.read_text() == OLD
-    Path(one.reason.rpartition(" rm ")[2]).unlink()  # as it advises
-    [one] = import_certificates(config, finding, NOW, server_certificates={})
-    assert one.entry is not None
+    Path(result.reason.rpartition(" rm ")[2]).unlink()  # as it advises
+    [result] = import_certificates(config, finding, NOW, server_certificates={})
+    assert result.entry is not None
     assert paths.certificate.read_text() == NEW
-    [one] = import_certificates(attrs.evolve(config, common=CommonSection()), finding, NOW, server_certificates={})
-    assert "certificate_deploy" in one.reason
+    [result] = import_certificates(attrs.evolve(config, common=CommonSection()), finding, NOW, server_certificates={})
+    assert "certificate_deploy" in result.reason
 
 
-def test_what_is_not_configured_is_suggested(finding: CertificateFileScan, config: AgentConfig) -> None:
+def test_config_entries_are_suggested_for_unconfigured_certificates(
+    finding: CertificateFileScan, config: AgentConfig
+) -> None:
     assert suggest_config_entries(config, finding) == ""
     text = suggest_config_entries(attrs.evolve(config, certificates=()), finding)
     assert yaml.safe_load(text) == [
@@ -309,7 +311,7 @@ def test_what_is_not_configured_is_suggested(finding: CertificateFileScan, confi
     assert "by Some CA, valid until 2027-02-12" in text
 
 
-def test_what_is_suggested_can_be_used_with_one_issuer_for_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_suggested_entries_are_valid_with_a_single_issuer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lineages = [("a.example", "b.example"), ("a.example", "c.example"), ("a.example",), ("*.a.example",)]
     lineages += [("lan",), ("lan.ca",), ("www.example.com", "example.com")]
     for number, names in enumerate(lineages):
@@ -332,29 +334,34 @@ def test_what_is_suggested_can_be_used_with_one_issuer_for_all(tmp_path: Path, m
     assert len(loaded.config.certificates) == 1 + len(lineages) + 1
     assert suggest_config_entries(loaded.config, scan_for_certificates(tmp_path / "le")) == ""
     assert all(
-        one.entry
-        for one in import_certificates(
+        result.entry
+        for result in import_certificates(
             loaded.config, scan_for_certificates(tmp_path / "le"), NOW, server_certificates={}
         )
     )
 
 
-def test_a_certificate_for_each_type_of_key_stays_one(tmp_path: Path) -> None:
+def test_certificates_that_differ_in_key_type_are_both_kept(tmp_path: Path) -> None:
     keys = {kind: generate_private_key_pem(kind) for kind in ("rsa2048", "ec256")}
     for kind, key in keys.items():
         write(tmp_path / kind, {"cert.cer": leaf(key), "cert.key": key})
-    wanted = [ConfiguredCertificate(domain=NAMES[0], san=NAMES[1], issuer="ca", name=one, key_type=one) for one in keys]
+    configured = [
+        ConfiguredCertificate(domain=NAMES[0], san=NAMES[1], issuer="ca", name=name, key_type=name) for name in keys
+    ]
     common = CommonSection(certificate_dir=tmp_path / "certificates", certificate_deploy=True)
     import_certificates(
-        AgentConfig(common=common, certificates=tuple(wanted)),
+        AgentConfig(common=common, certificates=tuple(configured)),
         scan_for_certificates(tmp_path),
         NOW,
         server_certificates={},
     )
-    assert {one.name: get_certificate_paths(common, one.identity).key.read_text() for one in wanted} == keys
+    assert {
+        certificate.name: get_certificate_paths(common, certificate.identity).key.read_text()
+        for certificate in configured
+    } == keys
 
 
-def test_what_is_odd_costs_only_itself(tmp_path: Path) -> None:
+def test_unusual_certificate_does_not_affect_the_others(tmp_path: Path) -> None:
     trusted = subprocess.run(
         ["openssl", "x509", "-trustout", "-addtrust", "serverAuth"],
         input=leaf(),
@@ -383,7 +390,7 @@ def test_protected_files_are_imported_with_their_password(tmp_path: Path) -> Non
 
 @attrs.frozen(kw_only=True)
 class Host:
-    """As much of a Runner as an import needs."""
+    """The subset of `AgentRunner` that an import needs."""
 
     config: AgentConfig
     server: Mapping[str, Any] | FailedServerQuery = attrs.field(factory=dict)
@@ -412,15 +419,15 @@ class Host:
 def host(tmp_path: Path) -> Host:
     certbot(tmp_path / "letsencrypt")
     common = CommonSection(certificate_dir=tmp_path / "certificates", certificate_deploy=True)
-    wanted = ConfiguredCertificate(domain="example.com", san="www.example.com", issuer="ca")
-    return Host(config=AgentConfig(common=common, certificates=(wanted,)))
+    configured = ConfiguredCertificate(domain="example.com", san="www.example.com", issuer="ca")
+    return Host(config=AgentConfig(common=common, certificates=(configured,)))
 
 
 async def asked(host: Host, folder: Path) -> tuple[int, str]:
     return await run_import_command(cast("AgentRunner", host), folder)
 
 
-async def test_what_was_imported_is_told_and_remembered(host: Host, tmp_path: Path) -> None:
+async def test_import_is_printed_and_recorded(host: Host, tmp_path: Path) -> None:
     source = tmp_path / "letsencrypt" / "live" / "example.com" / "cert.pem"
     assert await asked(host, tmp_path / "letsencrypt") == (OK, f"ca/example.com imported from {source}")
     imported = host.state_file.entries["ca/example.com"].imported
@@ -429,24 +436,24 @@ async def test_what_was_imported_is_told_and_remembered(host: Host, tmp_path: Pa
 
 
 async def test_a_key_of_another_type_does_not_change_without_notice(host: Host, tmp_path: Path) -> None:
-    """What talks to the host may be too old for the default."""
+    """The host's clients may be too old for the default key type."""
     key = generate_private_key_pem("ec384")
     write(tmp_path / "other", {"cert.pem": leaf(key), "key.pem": key})
     _, text = await asked(host, tmp_path / "other")
     assert "the next certificate will get a new ec256 key, unless you set 'key_type: ec384'" in text
-    (wanted,) = host.config.certificates
-    config = attrs.evolve(host.config, certificates=(attrs.evolve(wanted, key_type="ec384"),))
+    (configured,) = host.config.certificates
+    config = attrs.evolve(host.config, certificates=(attrs.evolve(configured, key_type="ec384"),))
     _, text = await asked(attrs.evolve(host, config=config), tmp_path / "other")
     assert text.endswith("cert.pem")
 
 
-async def test_an_issuer_that_the_server_lacks_is_told_at_once(host: Host, tmp_path: Path) -> None:
+async def test_unknown_issuer_is_reported_immediately(host: Host, tmp_path: Path) -> None:
     _, text = await asked(attrs.evolve(host, offered=("le", "other")), tmp_path / "letsencrypt")
     assert "ca/example.com not imported" in text
     assert text.endswith("the server has no issuer 'ca' for this token: set 'issuer' to one of le, other")
     _, text = await asked(attrs.evolve(host, config=AgentConfig()), tmp_path / "letsencrypt")
     assert "with an issuer (ca, other), and run -import again:" in text
-    code, text = await asked(attrs.evolve(host, offered=()), tmp_path / "letsencrypt")  # it doesn't tell
+    code, text = await asked(attrs.evolve(host, offered=()), tmp_path / "letsencrypt")  # the server lists no issuers
     assert (code, "ca/example.com imported" in text) == (OK, True)
 
 
@@ -456,13 +463,13 @@ async def test_without_a_server_nothing_is_imported(host: Host, tmp_path: Path) 
     assert not host.state_file.entries
 
 
-async def test_where_nobody_would_renew_it_nothing_is_imported(host: Host, tmp_path: Path) -> None:
+async def test_import_is_refused_in_pull_only_mode(host: Host, tmp_path: Path) -> None:
     code, text = await asked(attrs.evolve(host, flags=AgentFlags(pull_only=True)), tmp_path / "letsencrypt")
     assert (code, "Request the certificates on the server instead" in text) == (INVALID, True)
     assert not host.state_file.entries
 
 
-async def test_what_stays_out_is_told(host: Host, tmp_path: Path) -> None:
+async def test_skipped_certificates_are_reported(host: Host, tmp_path: Path) -> None:
     _, text = await asked(
         attrs.evolve(host, server={"ca/example.com": Certificate(owner="", issuer="ca", domain="example.com")}),
         tmp_path,

@@ -1,4 +1,4 @@
-"""Certificates that the agent can't look after: each run says so until somebody has mended the cause."""
+"""Certificates that the agent can't manage are reported in every run until the cause is fixed."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ NAME = "ca/www.example.com"
 
 
 async def incomplete(host: Host, reason: str, **flags: Any) -> None:
-    """Make two runs that must report the reason and must not count as good ones."""
+    """Assert that two runs report the reason and do not count as successful."""
     good = host.counted("client_last_run_timestamp_seconds")
     host.clock.at = host.clock.at.replace(hour=5)
     for _ in range(2):
@@ -42,7 +42,7 @@ async def incomplete(host: Host, reason: str, **flags: Any) -> None:
     assert host.counted("client_last_run_timestamp_seconds") == good
 
 
-async def test_files_that_can_not_be_read(host: Host) -> None:
+async def test_unreadable_files_are_reported(host: Host) -> None:
     host.configure(WWW)
     await host.run()
     key = host.certificates / f"{NAME}.key"
@@ -52,9 +52,7 @@ async def test_files_that_can_not_be_read(host: Host) -> None:
     await incomplete(host, "the installed files can't be read", pull_only=True)
 
 
-async def test_files_of_one_certificate_that_are_somebody_elses_stop_no_other(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_inaccessible_certificate_does_not_block_the_others(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     def source(paths: CertificatePaths, public: Path) -> Path:
         if public.name.startswith("other"):
             raise PermissionError(errno.EACCES, "Permission denied", str(public))
@@ -70,11 +68,9 @@ async def test_files_of_one_certificate_that_are_somebody_elses_stop_no_other(
     assert host.text(f"{NAME}.crt") == renewed.cert
 
 
-async def test_a_file_on_a_drive_that_does_not_answer_holds_up_nobody(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_file_on_a_hanging_drive_blocks_nothing(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     away = host.folder / "away.pem"
-    os.mkfifo(away)  # whoever opens one waits as well
+    os.mkfifo(away)  # opening a FIFO blocks too
     (host.folder / "etc").mkdir()
     (host.folder / "etc/dovecot.conf").write_text(f"ssl_cert = <{away}\n")
     monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder / "etc")
@@ -96,7 +92,7 @@ async def test_a_backup_that_is_due_does_not_hide_files_that_can_not_be_read(hos
     await incomplete(host, "the installed files can't be read")
 
 
-async def test_a_version_that_was_rolled_back(host: Host) -> None:
+async def test_rolled_back_version_is_reported(host: Host) -> None:
     rolling = {**WWW, "rollback": True}
     host.configure(rolling)
     await host.run()
@@ -107,7 +103,7 @@ async def test_a_version_that_was_rolled_back(host: Host) -> None:
     await incomplete(host, "rolled back because post_cmd_run failed")
 
 
-async def test_more_deletions_than_are_allowed_unless_none_are(host: Host) -> None:
+async def test_exceeded_deletion_limit_is_reported_unless_deletion_is_disabled(host: Host) -> None:
     host.configure(WWW, OTHER, STAYS)
     await host.run()
     host.configure(STAYS)
@@ -116,7 +112,7 @@ async def test_more_deletions_than_are_allowed_unless_none_are(host: Host) -> No
     assert len(host.server.kept) == 3
 
 
-async def test_more_to_clean_up_than_is_allowed(host: Host) -> None:
+async def test_exceeded_cleanup_limit_is_reported(host: Host) -> None:
     host.configure(WWW, OTHER, backup=True)
     await host.run()
     host.configure(certificate_dir=str(host.folder / "puller"))
@@ -135,18 +131,18 @@ async def test_nothing_is_deleted_while_its_replacement_is_blocked(host: Host) -
     assert NAME in host.server.kept
 
 
-async def test_nothing_is_deleted_that_a_service_has_in_its_settings_or_shows(
+async def test_certificate_referenced_or_served_by_a_service_is_not_deleted(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It would not start again, and would get no renewal of its other certificates either."""
+    """The service would fail to restart, and would stop receiving renewals of its other certificates."""
     enabled, available = host.folder / "etc/nginx/sites-enabled/www", host.folder / "etc/nginx/sites-available/www"
     copy = host.folder / "etc/acme-manager/set-ups/1/after/www"  # of `setup`, for the way back
-    for one in (enabled, available, copy):
-        one.parent.mkdir(parents=True)
+    for path in (enabled, available, copy):
+        path.parent.mkdir(parents=True)
     enabled.symlink_to(available)
     line = f"ssl_certificate {host.certificates}/{NAME}.crt;\n"
-    for one in (available, copy, enabled.with_name(".www.swp")):  # the last one is an editor's
-        one.write_text(f"server {{\n    {line}}}\n")
+    for path in (available, copy, enabled.with_name(".www.swp")):  # the last one is an editor's
+        path.write_text(f"server {{\n    {line}}}\n")
     monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder / "etc")
     host.configure(WWW, STAYS)
     await host.run()
@@ -167,10 +163,10 @@ async def test_nothing_is_deleted_that_a_service_has_in_its_settings_or_shows(
     assert (NAME in host.server.kept, (host.certificates / f"{NAME}.crt").exists()) == (False, False)
 
 
-async def test_a_certificate_that_the_server_no_longer_shows_in_pull_mode(
+async def test_certificate_missing_on_the_server_is_reported_in_pull_mode(
     host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Nobody would renew it: that is a problem where the configuration lists it, or a service uses it."""
+    """The certificate is no longer renewed, which matters if it is configured or used by a service."""
     monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder / "etc")
     host.configure(WWW, OTHER, backup=True)
     await host.run()

@@ -1,4 +1,4 @@
-"""Commands: no shell unless asked for, a limit of time for all that they start, and no token of ours."""
+"""Hook commands: no shell by default, a timeout that covers child processes, and no access to the agent's token."""
 
 from __future__ import annotations
 
@@ -26,60 +26,60 @@ async def run(text: str, *, patience: float = 30.0, shell: bool = False) -> str:
     return await run_hook_command(HookCommand(text=text, timeout=patience, shell=shell), ["one", "two"], ENVIRON)
 
 
-async def test_arguments_are_split_as_a_shell_does_but_no_shell_reads_them(tmp_path: Path) -> None:
+async def test_arguments_are_split_without_running_a_shell(tmp_path: Path) -> None:
     target = tmp_path / "a b; touch $HOME"
     assert await run(f"touch {shlex.quote(str(target))}") == ""
     assert target.exists()
 
 
-async def test_a_shell_reads_them_when_asked_to(tmp_path: Path) -> None:
+async def test_shell_runs_the_command_when_enabled(tmp_path: Path) -> None:
     assert await run(f"echo x | cat > {tmp_path}/x", shell=True) == ""
     assert (tmp_path / "x").read_text() == "x\n"
 
 
-async def test_it_learns_what_has_changed_and_not_our_token(tmp_path: Path) -> None:
+async def test_environment_has_the_changed_certificates_but_not_the_token(tmp_path: Path) -> None:
     assert await run(f"env > {tmp_path}/env", shell=True) == ""
     text = (tmp_path / "env").read_text()
     assert f"{CHANGED_ENV_VAR}=one\ntwo\n" in text
     assert "secret" not in text
 
 
-async def test_programs_for_root_and_those_of_people_are_found_although_cron_has_no_path_to_them() -> None:
+async def test_programs_are_found_despite_the_minimal_path_of_cron() -> None:
     assert "/usr/local/bin" in (await run("sh -c 'echo $PATH; exit 1'")).split(":")
     assert await run("nologin") == "'nologin' exited with code 1: This account is currently not available."
 
 
-async def test_what_it_said_is_part_of_the_trouble() -> None:
+async def test_error_includes_the_command_output() -> None:
     assert await run("sh -c 'echo oh no >&2; exit 3'") == "'sh -c echo … ; exit …' exited with code 3: oh no"
     assert "can't be run: there is no program" in await run("/nowhere/program")
     with capture_logs() as logs:
         assert await run("echo password=hunter2") == ""
-    assert "hunter2" not in str(logs)  # nobody looks for secrets in the log of what went well
+    assert "hunter2" not in str(logs)  # the output of a successful command is not logged
 
 
-async def test_it_runs_where_no_folder_can_be_written_to(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_command_runs_without_a_writable_temp_dir(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", "/nowhere")
     assert await run("sh -c 'echo oh no >&2; exit 3'") == "'sh -c echo … ; exit …' exited with code 3: oh no"
 
 
-async def test_on_a_full_disk_it_runs_and_says_why_it_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    full = partial(Path(os.devnull).open, "rb")  # nobody can write there either
+async def test_command_runs_on_a_full_disk_and_its_failure_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    full = partial(Path(os.devnull).open, "rb")  # not writable, like a full disk
     monkeypatch.setattr(tempfile, "TemporaryFile", full)
     assert await run("sh -c 'echo reloading && echo done'") == ""
     assert await run("sh -c 'echo oh no >&2; exit 3'") == "'sh -c echo … ; exit …' exited with code 3: oh no"
 
 
 @MOUNTS
-def test_a_failure_says_what_root_may_not_do_here() -> None:
+def test_failure_explains_the_restrictions_on_root() -> None:
     there = "from tests.unit.agent.test_commands import run; import trio; print(trio.run(run, 'false'))"
     closed = 'mount --bind /etc /etc; mount -o remount,bind,ro /etc; exec setpriv --bounding-set=-setuid "$@"'
     confined = ["unshare", "--mount", "sh", "-ec", closed, "sh", sys.executable, "-c", there]
-    said = subprocess.run(confined, capture_output=True, text=True, timeout=60, check=True).stdout
-    assert "exited with code 1 (the agent's systemd unit or container doesn't allow" in said
-    assert "commands to switch users or write to /etc)" in said
+    output = subprocess.run(confined, capture_output=True, text=True, timeout=60, check=True).stdout
+    assert "exited with code 1 (the agent's systemd unit or container doesn't allow" in output
+    assert "commands to switch users or write to /etc)" in output
 
 
-async def test_all_that_it_has_started_ends_with_its_time(
+async def test_timeout_kills_all_child_processes(
     tmp_path: Path, forward_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "pid"
@@ -95,14 +95,14 @@ async def test_all_that_it_has_started_ends_with_its_time(
             await trio.sleep(0.01)
 
     async with run_in_background(let_time_pass):
-        said = await run(f"sleep 10000 & echo $! > {file}; wait", patience=1000, shell=True)
-    assert said.startswith("'sleep … & echo … ; wait' timed out and was terminated after 1000 s")
+        error = await run(f"sleep 10000 & echo $! > {file}; wait", patience=1000, shell=True)
+    assert error.startswith("'sleep … & echo … ; wait' timed out and was terminated after 1000 s")
     with trio.fail_after(60):
         while _runs(int(file.read_text())):  # noqa: ASYNC110 the same
             await trio.sleep(0.01)
 
 
-async def test_what_it_leaves_running_does_not_hold_us_up(tmp_path: Path) -> None:
+async def test_background_process_does_not_block_the_agent(tmp_path: Path) -> None:
     with trio.fail_after(60):
         assert await run(f"sleep 1000 & echo $! > {tmp_path}/pid", shell=True) == ""
     os.kill(int((tmp_path / "pid").read_text()), 9)
@@ -137,7 +137,7 @@ def _runs(pid: int) -> bool:
         ("a # b", "'#'"),
     ],
 )
-def test_what_only_a_shell_understands_is_found(text: str, found: str) -> None:
+def test_shell_syntax_is_detected(text: str, found: str) -> None:
     assert HookCommand(text=text, timeout=1).first_shell_syntax == found
     assert HookCommand(text=text, timeout=1, shell=True).first_shell_syntax == ""
 
@@ -157,13 +157,13 @@ def test_what_only_a_shell_understands_is_found(text: str, found: str) -> None:
         "a \\\n  b\n",
     ],
 )
-async def test_what_a_program_is_to_get_is_left_to_it(text: str) -> None:
+async def test_literal_arguments_are_not_mistaken_for_shell_syntax(text: str) -> None:
     command = HookCommand(text=text, timeout=1)
     assert command.first_shell_syntax == ""
     assert not command.needs_missing_shell()
 
 
-async def test_a_pattern_is_for_the_program_unless_a_shell_would_find_files(tmp_path: Path) -> None:
+async def test_glob_counts_as_shell_syntax_only_if_it_matches_files(tmp_path: Path) -> None:
     assert await run(f"touch {tmp_path}/one*.pem") == ""
     assert (tmp_path / "one*.pem").exists()
     refused = await run(f"touch {tmp_path}/two {tmp_path}/*.pem")

@@ -1,4 +1,4 @@
-"""The service: what wakes it, how long it waits, how it ends."""
+"""The agent as a service: run triggers, intervals and shutdown."""
 
 from __future__ import annotations
 
@@ -46,11 +46,11 @@ async def signals(*numbers: int) -> AsyncIterator[int]:
 @pytest.mark.parametrize(
     ("failures", "longest"), [(0, 300.0), (1, 5.0), (2, 10.0), (4, 40.0), (9, 300.0), (1000, 300.0)]
 )
-def test_after_failures_it_comes_again_sooner_and_by_chance(host: Host, failures: int, longest: float) -> None:
+def test_failed_run_is_retried_sooner_with_jitter(host: Host, failures: int, longest: float) -> None:
     agent = agent_of(host)
     pauses = {agent.compute_next_run_delay(failures) for _ in range(50)}
     least = 0.5 if failures else 0.9
-    assert all(least * longest <= one <= longest for one in pauses)
+    assert all(least * longest <= pause <= longest for pause in pauses)
     assert len(pauses) > 1
 
 
@@ -60,31 +60,31 @@ async def until_a_run_was_good(host: Host) -> None:
             await trio.sleep(0.01)
 
 
-async def test_systemd_learns_how_the_last_run_went(host: Host, tmp_path: Path) -> None:
+async def test_result_of_the_last_run_is_sent_to_systemd(host: Host, tmp_path: Path) -> None:
     host.configure()
     agent = agent_of(host)
     with closing(Manager(str(tmp_path / "notify"))) as systemd:
         agent.systemd = SystemdNotifier(systemd.environ)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(agent.run_until_stopped)
-            told = systemd.told()
+            messages = systemd.told()
             with trio.fail_after(PATIENCE):
-                while len(told) < 2:
+                while len(messages) < 2:
                     await trio.sleep(0.01)
-                    told += systemd.told()
+                    messages += systemd.told()
             await agent.handle_signals(signals(signal.SIGHUP, signal.SIGTERM))
-        told += systemd.told()
-    assert told[:2] == [
+        messages += systemd.told()
+    assert messages[:2] == [
         {"READY": "1", "STATUS": "the first run is in progress"},
         {"STATUS": "last run: no problems"},
     ]
-    assert [next(iter(one)) for one in told[2:]] == ["RELOADING", "READY", "STOPPING"]
+    assert [next(iter(message)) for message in messages[2:]] == ["RELOADING", "READY", "STOPPING"]
 
 
-async def test_what_a_reload_was_for_is_done_once_a_server_answers(
+async def test_reload_forces_a_retry_once_a_server_responds(
     host: Host, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.abc.Clock
 ) -> None:
-    """Until then, each run leaves alone what failed before, as log-ins that lock an account."""
+    """Until then, runs do not repeat failed actions, such as logins that can lock an account."""
     host.configure(WWW)
     agent, runs, run = agent_of(host), list[bool](), AgentRunner.plan_and_apply
 
@@ -101,12 +101,12 @@ async def test_what_a_reload_was_for_is_done_once_a_server_answers(
     assert runs == [True, False, False, False, True, False]
 
 
-async def test_the_server_hears_why_runs_fail_until_one_succeeds(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_run_failures_are_reported_until_a_run_succeeds(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     host.configure(WWW)
     agent, record = agent_of(host), host.certificates / STATE_FILE_NAME
     await agent._run_and_log_errors(forced=False, cleanup=False)
     (installed,) = host.server.reports[-1]["certificates"]
-    kept = record.rename(host.folder / "kept")
+    saved_record = record.rename(host.folder / "kept")
     record.symlink_to(record)
     await agent._run_and_log_errors(forced=False, cleanup=False)
     last = host.server.reports[-1]
@@ -115,7 +115,7 @@ async def test_the_server_hears_why_runs_fail_until_one_succeeds(host: Host, mon
         [f"run failed: [Errno 40] Too many levels of symbolic links: '{record}'"],
     )
     record.unlink()
-    kept.rename(record)
+    saved_record.rename(record)
     await agent._run_and_log_errors(forced=False, cleanup=False)
     assert "undone" not in host.server.reports[-1]
 
@@ -126,12 +126,12 @@ async def test_the_server_hears_why_runs_fail_until_one_succeeds(host: Host, mon
     assert last["undone"] == ["run failed: RuntimeError: a mistake"]
 
 
-async def test_a_signal_makes_a_run_and_another_ends_it(host: Host) -> None:
+async def test_signals_trigger_a_run_and_stop_the_service(host: Host) -> None:
     host.configure()
     agent = agent_of(host)
     with trio.fail_after(PATIENCE):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(agent.run_until_stopped)  # ends by itself once it is told to
+            nursery.start_soon(agent.run_until_stopped)  # returns after the stop signal
             await until_a_run_was_good(host)
             host.configure(WWW)
             await agent.handle_signals(signals(signal.SIGUSR1))
@@ -141,8 +141,8 @@ async def test_a_signal_makes_a_run_and_another_ends_it(host: Host) -> None:
     assert host.server.calls == ["create"]
 
 
-async def test_what_a_command_leaves_running_does_not_stay_as_a_zombie(host: Host) -> None:
-    """As process 1 of a container, we are the new parent of all orphans."""
+async def test_orphaned_processes_are_reaped(host: Host) -> None:
+    """As process 1 of a container, the agent becomes the parent of all orphans."""
     become_subreaper()
     gate, pid = host.folder / "gate", host.folder / "pid"
     os.mkfifo(gate)
@@ -162,7 +162,7 @@ async def test_what_a_command_leaves_running_does_not_stay_as_a_zombie(host: Hos
             nursery.cancel_scope.cancel()
 
 
-async def test_a_changed_configuration_rings(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_config_change_triggers_a_run(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("acme_manager.agent.daemon._CONFIG_POLL_INTERVAL_SECONDS", 0.01)
     host.configure()
     agent = agent_of(host)
@@ -170,14 +170,14 @@ async def test_a_changed_configuration_rings(host: Host, monkeypatch: pytest.Mon
         async with trio.open_nursery() as nursery:
             nursery.start_soon(agent.watch_config_files)
             number = 0
-            while not agent.wakeup.notify_count:  # the first look may come after a change
+            while not agent.wakeup.notify_count:  # the first poll may come after a change
                 number += 1
                 host.configure({**WWW, "labels": f"n={number}"})
                 await trio.sleep(0.05)
             nursery.cancel_scope.cancel()
 
 
-async def test_another_password_for_a_device_rings(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_device_password_change_triggers_a_run(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("acme_manager.agent.daemon._CONFIG_POLL_INTERVAL_SECONDS", 0.01)
     password = host.folder / "password"
     password.write_text("old")
@@ -188,34 +188,36 @@ async def test_another_password_for_a_device_rings(host: Host, monkeypatch: pyte
     with trio.fail_after(PATIENCE):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(agent.watch_config_files)
-            while not agent.wakeup.notify_count:  # the first look may come after a change
+            while not agent.wakeup.notify_count:  # the first poll may come after a change
                 password.write_text(f"{password.read_text()}!")
                 await trio.sleep(0.05)
             nursery.cancel_scope.cancel()
 
 
 async def test_a_reload_after_a_change_makes_one_run(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What has failed in it would cost another order in the next one."""
-    looks, look = list[Path](), client_agent.get_file_fingerprints
+    """A second run would repeat failed orders."""
+    polled_paths, get_fingerprints = list[Path](), client_agent.get_file_fingerprints
     monkeypatch.setattr(client_agent, "_CONFIG_POLL_INTERVAL_SECONDS", 0.01)
-    monkeypatch.setattr(client_agent, "get_file_fingerprints", lambda path: looks.append(path) or look(path))
+    monkeypatch.setattr(
+        client_agent, "get_file_fingerprints", lambda path: polled_paths.append(path) or get_fingerprints(path)
+    )
     host.configure()
     agent = agent_of(host)
     with trio.fail_after(PATIENCE):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(agent.watch_config_files)
-            while len(looks) < 2:  # noqa: ASYNC110 a look has no event
+            while len(polled_paths) < 2:  # noqa: ASYNC110 a look has no event
                 await trio.sleep(0.01)
             host.configure(WWW)
             await agent.handle_signals(signals(signal.SIGHUP))
-            rings, last = agent.wakeup.notify_count, len(looks)
-            while len(looks) < last + 5:  # noqa: ASYNC110
+            rings, last = agent.wakeup.notify_count, len(polled_paths)
+            while len(polled_paths) < last + 5:  # noqa: ASYNC110
                 await trio.sleep(0.01)
             nursery.cancel_scope.cancel()
     assert agent.wakeup.notify_count == rings
 
 
-async def test_a_wrong_configuration_changes_nothing_but_a_metric(host: Host) -> None:
+async def test_invalid_config_changes_only_a_metric(host: Host) -> None:
     host.configure(WWW)
     assert (await host.run()).exit_code == OK
     (host.folder / "client-config.yml").write_text("common: 1")
@@ -261,7 +263,7 @@ async def test_a_service_opens_vault_once_for_all_runs(host: Host, nursery: trio
     assert host.vault.opened == 1
 
 
-async def test_it_does_not_start_in_pull_mode_without_a_folder_for_the_files(host: Host) -> None:
+async def test_pull_mode_does_not_start_without_certificate_dir(host: Host) -> None:
     host.configure(certificate_deploy=False, certificate_dir=None)
     with trio.fail_after(PATIENCE), pytest.raises(ConfigInvalid):
         await run_agent_service(host.runner(pull_only=True, listen_address=""), host.registry)

@@ -1,4 +1,4 @@
-"""The example knows every key of the agent, and docs/reference/agent-behavior.md every step."""
+"""The example configuration covers every agent key, and docs/reference/agent-behavior.md covers every step."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ EXAMPLE = (ROOT / "config/example-client.yml").read_text(encoding="utf-8")
 
 
 def rows(heading: str) -> dict[str, list[str]]:
-    """The table below a heading: cells by the name in the first."""
+    """Return the rows of the table below a heading, keyed by the first cell."""
     _, _, below = DOCUMENT.partition(f"# {heading}\n")
     lines = re.split(r"\n#", below)[0].splitlines()
     cells = [[cell.strip(" `") for cell in line.strip("|").split("|")] for line in lines if line.startswith("| `")]
@@ -33,19 +33,19 @@ def test_the_steps_of_a_plan_are_documented() -> None:
 
 @pytest.fixture
 def programs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A host that has all programs of the example."""
+    """Pretend that all programs of the example are installed."""
     monkeypatch.setattr(HookCommand, "explain_why_unrunnable", lambda _command: "")
 
 
 @pytest.mark.usefixtures("programs")
-def test_the_example_is_a_configuration_without_a_doubt() -> None:
+def test_example_config_loads_without_warnings() -> None:
     loaded = load_agent_config(ROOT / "config/example-client.yml", {})
     assert loaded.warnings == ()
     assert list(loaded.config.certificates_by_identity) == ["letsencrypt/www.example.com", "wildcard"]
 
 
 @pytest.mark.usefixtures("programs")
-def test_the_example_is_still_one_with_all_its_comments_taken_away_and_says_every_key(tmp_path: Path) -> None:
+def test_uncommented_example_config_loads_and_has_every_key(tmp_path: Path) -> None:
     text = re.sub(r"^( *)# ((?:  )*(?:- )?[a-z_]+:( |$))", r"\1\2", EXAMPLE, flags=re.MULTILINE)
     text = re.sub(r"^( +)# ([a-z_]+:( |$))", r"\1\2", text, flags=re.MULTILINE)
     bundle, path = tmp_path / "ca.pem", tmp_path / "client-config.yml"
@@ -54,6 +54,8 @@ def test_the_example_is_still_one_with_all_its_comments_taken_away_and_says_ever
     loaded = load_agent_config(path, {})
     assert loaded.warnings == ()
     assert loaded.config.vault is not None
-    said = set(re.findall(r"^[ #-]*(\w+):", EXAMPLE, re.MULTILINE))
+    documented_keys = set(re.findall(r"^[ #-]*(\w+):", EXAMPLE, re.MULTILINE))
     for section in (*SECTIONS["docs/reference/agent-configuration.md"].values(), VaultConfig):
-        assert set(list_section_keys(section)) - {"look"} <= said  # the example uses `verify` and `discover` instead
+        assert (
+            set(list_section_keys(section)) - {"look"} <= documented_keys
+        )  # the example uses `verify` and `discover` instead

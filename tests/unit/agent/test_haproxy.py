@@ -17,7 +17,10 @@ IGNORED = (".issuer", ".ocsp", ".sctl", ".key")
 
 
 def read_as_haproxy_does(folder: Path) -> list[str]:
-    """Load each file that is not ignored, with the key in it or in FILE.key; return what they are named."""
+    """Load each file that HAProxy does not ignore, with the key from the file or from FILE.key.
+
+    Return the file names.
+    """
     loaded = []
     for file in sorted(folder.iterdir()):
         if file.name.startswith(".") or file.name.endswith(IGNORED) or file.is_dir():
@@ -30,12 +33,12 @@ def read_as_haproxy_does(folder: Path) -> list[str]:
 
 @pytest.mark.parametrize("plain", [False, True])
 async def test_haproxy_can_load_a_folder(host: Host, plain: bool) -> None:
-    wanted: list[dict[str, Any]] = [
+    certificates: list[dict[str, Any]] = [
         {"domain": "www.example.com", "issuer": "ca", "bundle": True},
         {"domain": "*.example.com", "issuer": "ca", "bundle": True},
         {"domain": "www.example.com", "issuer": "ca", "bundle": True, "name": "shop"},
     ]
-    host.configure(*wanted, certificate_keyfile_ext=".crt.key", certificate_plain_files=plain)
+    host.configure(*certificates, certificate_keyfile_ext=".crt.key", certificate_plain_files=plain)
     assert (await host.run()).exit_code == OK
     host.server.renew_by_itself("shop")
     assert (await host.run()).exit_code == OK

@@ -1,4 +1,4 @@
-"""Commands after a change: whatever interrupts them, they run until they have succeeded."""
+"""Post commands are retried until they succeed, regardless of interruptions."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ RECORD = ".acme-manager-client.json"
 
 
 def noting(file: Path, *, then: str = "true") -> str:
-    """A command that adds the changed certificates to a file."""
+    """Return a command that appends the changed certificates to a file."""
     return f"sh -c 'echo $ACME_MANAGER_CHANGED >> {file}; {then}'"
 
 
@@ -61,22 +61,22 @@ async def test_a_command_that_failed_runs_again_until_it_succeeds(host: Host) ->
 async def test_a_command_that_succeeds_while_the_disk_is_full_is_not_repeated(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told, agent = host.folder / "told", host.runner()
-    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told))
+    hook_log, agent = host.folder / "told", host.runner()
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(hook_log))
     with monkeypatch.context() as disk:
         fill(disk)
         for _ in range(3):
             await agent.plan_and_apply()
             host.clock.at += timedelta(minutes=5)
     assert [(await agent.plan_and_apply()).exit_code, (await host.run()).exit_code] == [OK, OK]
-    assert told.read_text() == f"{NAME}\n"
+    assert hook_log.read_text() == f"{NAME}\n"
     host.server.renew_by_itself(NAME)
     await agent.plan_and_apply()
-    assert told.read_text() == f"{NAME}\n" * 2
+    assert hook_log.read_text() == f"{NAME}\n" * 2
 
 
 async def run_until(host: Host, monkeypatch: pytest.MonkeyPatch, owner: type, method: str) -> None:
-    """Make a run that ends abruptly when it comes to a method."""
+    """Run the agent, and abort the run when it calls the given method."""
     with monkeypatch.context() as dying, trio.CancelScope() as process:
 
         async def killed(*_: object) -> None:
@@ -91,23 +91,23 @@ async def run_until(host: Host, monkeypatch: pytest.MonkeyPatch, owner: type, me
 async def test_a_command_that_was_not_reached_runs_after_the_restart(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told = host.folder / "told"
-    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told))
+    hook_log = host.folder / "told"
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(hook_log))
     await run_until(host, monkeypatch, HookRunner, "run_post_commands")
-    assert not told.exists()
+    assert not hook_log.exists()
     assert (await host.run()).exit_code == OK
-    assert told.read_text() == f"{NAME}\n"
+    assert hook_log.read_text() == f"{NAME}\n"
 
 
-async def test_a_command_that_failed_runs_again_though_the_record_was_lost(host: Host) -> None:
-    told, broken = host.folder / "told", host.folder / "broken"
+async def test_failed_command_is_retried_after_the_state_file_is_lost(host: Host) -> None:
+    hook_log, broken = host.folder / "told", host.folder / "broken"
     broken.touch()
-    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told, then=f"test ! -e {broken}"))
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(hook_log, then=f"test ! -e {broken}"))
     assert (await host.run()).exit_code == COMMAND_FAILED
     (host.certificates / RECORD).unlink()
     broken.unlink()
     assert [(await host.run()).exit_code for _ in range(2)] == [OK, OK]
-    assert told.read_text() == f"{NAME}\n" * 2
+    assert hook_log.read_text() == f"{NAME}\n" * 2
 
 
 async def test_a_command_also_runs_where_folders_can_not_be_flushed(
@@ -118,22 +118,22 @@ async def test_a_command_also_runs_where_folders_can_not_be_flushed(
             raise OSError(errno.EINVAL, "Invalid argument")
 
     monkeypatch.setattr(os, "fsync", fsync)
-    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told := host.folder / "told"))
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(hook_log := host.folder / "told"))
     assert (await host.run()).exit_code == OK
-    assert told.read_text() == f"{NAME}\n"
+    assert hook_log.read_text() == f"{NAME}\n"
 
 
-async def test_a_command_that_was_disabled_is_made_up_for_once(host: Host) -> None:
-    told = host.folder / "told"
-    host.configure(WWW, post_cmd_run=noting(told))
+async def test_skipped_command_runs_once_when_commands_are_enabled(host: Host) -> None:
+    hook_log = host.folder / "told"
+    host.configure(WWW, post_cmd_run=noting(hook_log))
     assert [(await host.run()).exit_code for _ in range(2)] == [OK, OK]
-    assert not told.exists()
-    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told))
+    assert not hook_log.exists()
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(hook_log))
     await host.run()
-    assert told.exists()
-    told.unlink()
+    assert hook_log.exists()
+    hook_log.unlink()
     await host.run()
-    assert not told.exists()
+    assert not hook_log.exists()
 
 
 async def test_a_version_whose_installation_was_interrupted_is_rolled_back_once(
@@ -149,36 +149,36 @@ async def test_a_version_whose_installation_was_interrupted_is_rolled_back_once(
     host.configure(rolling, cmd_enabled=True, post_cmd_run=command)
     assert (await host.run()).exit_code == COMMAND_FAILED
     assert host.text(f"{NAME}.crt") == old
-    assert {one.step.action for one in (await host.run()).step_results} == {StepAction.KEEP}
+    assert {result.step.action for result in (await host.run()).step_results} == {StepAction.KEEP}
 
 
 async def test_the_command_for_a_deleted_certificate_runs_again_too(host: Host) -> None:
-    told = host.folder / "told"
+    hook_log = host.folder / "told"
     host.configure(WWW, OTHER)
     await host.run()
     host.configure(OTHER, cmd_enabled=True, post_cmd_run="false")
     assert (await host.run()).exit_code == COMMAND_FAILED
     assert list(host.server.kept) == [OTHERS_NAME]
-    host.configure(OTHER, cmd_enabled=True, post_cmd_run=noting(told))
+    host.configure(OTHER, cmd_enabled=True, post_cmd_run=noting(hook_log))
     assert [(await host.run()).exit_code for _ in range(2)] == [OK, OK]
-    assert told.read_text() == f"{NAME}\n"
+    assert hook_log.read_text() == f"{NAME}\n"
 
 
 async def test_no_command_runs_if_nothing_could_be_installed(host: Host) -> None:
-    told = host.folder / "told"
-    host.configure({**WWW, "owner": "no-such-user"}, cmd_enabled=True, post_cmd_run=noting(told))
+    hook_log = host.folder / "told"
+    host.configure({**WWW, "owner": "no-such-user"}, cmd_enabled=True, post_cmd_run=noting(hook_log))
     assert [(await host.run()).exit_code for _ in range(2)] == [INCOMPLETE, INCOMPLETE]
-    assert not told.exists()
+    assert not hook_log.exists()
 
 
 async def test_a_rollback_ends_the_retries_only_for_the_certificates_that_were_rolled_back(host: Host) -> None:
-    told = host.folder / "told"
+    hook_log = host.folder / "told"
     rolling = {**WWW, "rollback": True}
     host.configure(rolling, OTHER)
     await host.run()
     host.server.renew_by_itself(NAME)
     host.server.renew_by_itself(OTHERS_NAME)
-    command = noting(told, then='test "$ACME_MANAGER_CHANGED" = ' + NAME)
+    command = noting(hook_log, then='test "$ACME_MANAGER_CHANGED" = ' + NAME)
     host.configure(rolling, OTHER, cmd_enabled=True, post_cmd_run=command)
     assert (await host.run()).exit_code == COMMAND_FAILED
     assert set(json.loads(host.text(RECORD))["commands"]) == {OTHERS_NAME}
@@ -202,7 +202,7 @@ async def test_a_version_that_was_rolled_back_is_tried_again_after_a_day(host: H
     assert host.text(f"{NAME}.crt") == new
 
 
-async def test_a_version_stays_if_the_command_fails_with_the_one_before_as_well(host: Host) -> None:
+async def test_new_version_stays_if_the_command_also_fails_with_the_previous_version(host: Host) -> None:
     rolling, tried = {**WWW, "rollback": True}, host.folder / "tried"
     host.configure(rolling)
     await host.run()
@@ -220,7 +220,7 @@ async def test_a_version_stays_if_the_command_fails_with_the_one_before_as_well(
 
 
 @pytest.mark.parametrize("wrong", ["no clock", "the host's clock"])
-async def test_no_host_goes_back_to_a_certificate_that_expires_before_the_next_try(host: Host, wrong: str) -> None:
+async def test_no_rollback_to_a_certificate_that_expires_before_the_next_attempt(host: Host, wrong: str) -> None:
     rolling = {**WWW, "rollback": True}
     host.configure(rolling)
     await host.run()
@@ -233,27 +233,27 @@ async def test_no_host_goes_back_to_a_certificate_that_expires_before_the_next_t
     assert host.text(f"{NAME}.crt") == new
 
 
-async def test_equal_commands_are_one_call_for_all_certificates(host: Host) -> None:
-    told, own = host.folder / "told", host.folder / "own"
-    reload = noting(told)
+async def test_identical_commands_run_once_for_all_certificates(host: Host) -> None:
+    hook_log, own = host.folder / "told", host.folder / "own"
+    reload = noting(hook_log)
     certificates = [{**WWW, "post_cmd_run": reload}, {**WWW, "name": "shop", "post_cmd_run": noting(own)}, OTHER]
     host.configure(*certificates, cmd_enabled=True, post_cmd_run=reload)
     assert (await host.run()).exit_code == OK
-    assert sorted(told.read_text().split()) == sorted([NAME, OTHERS_NAME, "shop"])
-    assert told.read_text().count("\n") == 1
+    assert sorted(hook_log.read_text().split()) == sorted([NAME, OTHERS_NAME, "shop"])
+    assert hook_log.read_text().count("\n") == 1
     assert own.read_text() == "shop\n"
 
 
-async def test_a_command_that_ends_the_agent_is_not_repeated_at_once_and_later_and_later(host: Host) -> None:
-    told = host.folder / "told"
-    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told, then="sleep 100"))
+async def test_command_that_kills_the_agent_is_retried_with_backoff(host: Host) -> None:
+    hook_log = host.folder / "told"
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(hook_log, then="sleep 100"))
 
     async def run_until_told() -> None:
-        before = told.read_text() if told.exists() else ""
+        before = hook_log.read_text() if hook_log.exists() else ""
         with trio.fail_after(60):
             async with trio.open_nursery() as agent:
                 agent.start_soon(host.run)
-                while not told.exists() or told.read_text() == before:  # noqa: ASYNC110 a file has no event
+                while not hook_log.exists() or hook_log.read_text() == before:  # noqa: ASYNC110 a file has no event
                     await trio.sleep(0.01)
                 agent.cancel_scope.cancel()
 
@@ -268,15 +268,15 @@ async def test_a_command_that_ends_the_agent_is_not_repeated_at_once_and_later_a
             in outcome.problems[0]
         )
         host.clock.at += timedelta(minutes=1)
-    assert told.read_text() == f"{NAME}\n" * 3
-    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told))
+    assert hook_log.read_text() == f"{NAME}\n" * 3
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(hook_log))
     assert [(await host.run()).exit_code for _ in range(2)] == [OK, OK]
-    assert told.read_text() == f"{NAME}\n" * 4
+    assert hook_log.read_text() == f"{NAME}\n" * 4
 
 
 @pytest.mark.parametrize("known", [True, False])
-async def test_no_host_goes_back_to_a_revoked_certificate(host: Host, known: bool) -> None:
-    """If the server can't tell, what the configuration has revoked counts as revoked."""
+async def test_no_rollback_to_a_revoked_certificate(host: Host, known: bool) -> None:
+    """If the server can't report revocations, a version that the configuration revokes counts as revoked."""
     rolling = {**WWW, "rollback": True}
     host.configure(rolling)
     await host.run()
@@ -291,7 +291,7 @@ async def test_no_host_goes_back_to_a_revoked_certificate(host: Host, known: boo
 
 
 @pytest.mark.parametrize("why", ["revoked", "expires"])
-async def test_a_host_that_went_back_goes_forward_once_that_version_is_no_good(host: Host, why: str) -> None:
+async def test_rollback_is_undone_once_the_previous_version_is_unusable(host: Host, why: str) -> None:
     rolling = {**WWW, "rollback": True}
     host.configure(rolling)
     await host.run()
@@ -312,14 +312,14 @@ async def test_a_host_that_went_back_goes_forward_once_that_version_is_no_good(h
     assert host.text(f"{NAME}.crt") == new
 
 
-async def test_what_is_replaced_is_revoked_once_the_commands_have_succeeded(host: Host) -> None:
-    wanted, broken = {**WWW, "rollback": True}, host.folder / "broken"
-    host.configure(wanted)
+async def test_replaced_certificate_is_revoked_after_the_commands_succeed(host: Host) -> None:
+    entry, broken = {**WWW, "rollback": True}, host.folder / "broken"
+    host.configure(entry)
     await host.run()
     old, command = host.text(f"{NAME}.crt"), f"sh -c 'test ! -e {broken} || {host.only_with(NAME)}'"
     common = {"revoke_on_update": True, "cmd_enabled": True, "post_cmd_run": command}
     broken.touch()
-    host.configure({**wanted, "san": "api.example.com"}, **common)
+    host.configure({**entry, "san": "api.example.com"}, **common)
     assert (await host.run()).exit_code == COMMAND_FAILED
     assert (host.text(f"{NAME}.crt"), host.server.revoked) == (old, [])
     broken.unlink()
@@ -350,11 +350,11 @@ async def test_nothing_is_revoked_before_the_service_was_reloaded(host: Host, mo
     assert host.server.revoked == ["www.example.com"]
 
 
-async def test_what_an_earlier_release_forgets_to_revoke_is_revoked_with_the_next_that_is_replaced(host: Host) -> None:
-    wanted, common = {**WWW, "rollback": True}, {"revoke_on_update": True}
-    host.configure(wanted, **common)
+async def test_revocation_missed_by_an_earlier_release_happens_with_the_next_replacement(host: Host) -> None:
+    entry, common = {**WWW, "rollback": True}, {"revoke_on_update": True}
+    host.configure(entry, **common)
     await host.run()
-    host.configure({**wanted, "san": "api.example.com"}, **common)
+    host.configure({**entry, "san": "api.example.com"}, **common)
     host.server.losing_answers = True
     await host.run()
     host.server.losing_answers = False
@@ -364,19 +364,19 @@ async def test_what_an_earlier_release_forgets_to_revoke_is_revoked_with_the_nex
     (host.certificates / RECORD).write_text(json.dumps(record))
     assert (await host.run()).exit_code == OK
     assert host.server.revoked == []  # it may not have been meant to be
-    host.configure({**wanted, "san": "more.example.com"}, **common)
+    host.configure({**entry, "san": "more.example.com"}, **common)
     assert (await host.run()).exit_code == OK
     assert host.server.revoked == ["www.example.com"]
 
 
-async def test_the_key_of_a_version_that_was_given_up_is_not_taken_for_a_new_one(host: Host) -> None:
-    wanted = {**WWW, "rollback": True, "key_renewal": "renew"}
-    host.configure(wanted)
+async def test_key_of_a_rolled_back_version_is_not_mistaken_for_a_new_key(host: Host) -> None:
+    entry = {**WWW, "rollback": True, "key_renewal": "renew"}
+    host.configure(entry)
     await host.run()
     command = host.only_with(NAME)
-    host.configure({**wanted, "san": "api.example.com"}, cmd_enabled=True, post_cmd_run=command)
+    host.configure({**entry, "san": "api.example.com"}, cmd_enabled=True, post_cmd_run=command)
     assert (await host.run()).exit_code == COMMAND_FAILED
     given_up = host.server.kept[NAME].certificate.csr
-    host.configure({**wanted, "san": "shop.example.com"})
+    host.configure({**entry, "san": "shop.example.com"})
     assert (await host.run()).exit_code == OK
     assert not key_matches_csr(host.text(f"{NAME}.key"), given_up)

@@ -31,7 +31,7 @@ LAST_RELEASE = (
         ({"complaints": [{"field": "csr", "detail": "its names differ"}, "text"], "issuer_problem": 7}, False),
     ],
 )
-def test_a_refusal_of_the_key_is_told_apart_from_other_problems(problem, refused):
+def test_key_refusal_is_distinguished_from_other_errors(problem, refused):
     assert is_key_rejection_problem(problem) is refused
 
 

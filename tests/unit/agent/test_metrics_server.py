@@ -1,4 +1,4 @@
-"""The agent's own HTTP server: Prometheus and people get what they ask for, and nobody else disturbs the agent."""
+"""The agent's metrics server responds to scrapes, and misbehaving clients do not disturb the agent."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.parts.tls import client_context, server_files
 
 @asynccontextmanager
 async def serving(registry: CollectorRegistry | None = None, **flags: Any) -> AsyncIterator[int]:
-    """Yield the port."""
+    """Run the metrics server, and yield its port."""
     registry, port = registry or CollectorRegistry(), free_port()
     in_flight = Gauge("in_flight", "Requests", registry=registry)
     given = AgentFlags(listen_address=f"127.0.0.1:{port}", **flags)
@@ -43,14 +43,14 @@ async def until_it_listens(port: int) -> None:
 
 
 async def sent(port: int, *parts: bytes) -> bytes:
-    """Return all that comes until the server closes the connection."""
+    """Return all bytes received until the server closes the connection."""
     async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
         for part in parts:
             await stream.send_all(part)
         return b"".join([bytes(part) async for part in stream])
 
 
-async def test_metrics_are_all_that_it_serves() -> None:
+async def test_only_metrics_are_served() -> None:
     async with (
         serving() as port,
         httpx.AsyncClient(
@@ -67,7 +67,7 @@ async def test_metrics_are_all_that_it_serves() -> None:
         assert (await client.get("/metrics")).text == answer.text
 
 
-async def test_it_serves_with_tls_and_the_certificate_that_is_in_its_files_by_then(tmp_path: Path) -> None:
+async def test_tls_uses_the_current_certificate_files(tmp_path: Path) -> None:
     files = server_files(tmp_path)
     async with serving(tls_cert_file=str(files.chain), tls_key_file=str(files.key)) as port:
         assert not (await sent(port, b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n")).startswith(b"HTTP")
@@ -78,27 +78,27 @@ async def test_it_serves_with_tls_and_the_certificate_that_is_in_its_files_by_th
 
 
 async def test_two_requests_at_once_get_two_answers() -> None:
-    asked = b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n" + b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"
+    requests = b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n" + b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"
     async with serving() as port:
-        answers = await sent(port, asked)
-    assert [answers.count(one) for one in (b"HTTP/1.1 200 OK", b"HTTP/1.1 404 Not Found")] == [1, 1]
+        answers = await sent(port, requests)
+    assert [answers.count(status_line) for status_line in (b"HTTP/1.1 200 OK", b"HTTP/1.1 404 Not Found")] == [1, 1]
 
 
 @pytest.mark.parametrize(
     ("said", "status"), [(b"hello\r\n\r\n", b"400"), (b"GET / HTTP/1.1\r\nx: " + b"x" * 20_000, b"431")]
 )
-async def test_what_is_no_request_is_refused(said: bytes, status: bytes) -> None:
+async def test_malformed_request_is_rejected(said: bytes, status: bytes) -> None:
     async with serving() as port:
         assert (await sent(port, said)).split()[1] == status
 
 
-async def test_who_says_nothing_is_not_waited_for() -> None:
+async def test_silent_client_times_out() -> None:
     async with serving(http_read_header_timeout=1) as port:
         assert await sent(port, b"GET /met") == b""
 
 
 @pytest.mark.parametrize("tls", [False, True])
-async def test_connections_that_nobody_closes_make_room_for_newer_ones(tmp_path: Path, tls: bool) -> None:
+async def test_idle_connections_are_evicted_for_new_connections(tmp_path: Path, tls: bool) -> None:
     files = server_files(tmp_path)
     flags = {"tls_cert_file": str(files.chain), "tls_key_file": str(files.key)} if tls else {}
     async with serving(http_read_header_timeout=10 * PATIENCE, **flags) as port, AsyncExitStack() as left_open:
@@ -113,7 +113,7 @@ async def test_connections_that_nobody_closes_make_room_for_newer_ones(tmp_path:
             assert (await client.get(url)).status_code == 200
 
 
-async def test_a_metric_that_fails_ends_neither_server_nor_agent() -> None:
+async def test_failing_collector_stops_neither_server_nor_agent() -> None:
     class Broken(CollectorRegistry):
         def collect(self) -> Any:
             raise RuntimeError("no value")
@@ -128,7 +128,7 @@ async def test_a_metric_that_fails_ends_neither_server_nor_agent() -> None:
         assert (await client.get("/")).status_code == 404
 
 
-async def test_an_address_that_is_taken_is_told_and_tried_again(
+async def test_address_in_use_is_reported_and_retried(
     forward_clock: MockClock, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (taken,) = await trio.open_tcp_listeners(0, host="127.0.0.1")

@@ -1,4 +1,4 @@
-"""Which certificates an agent may delete: those that it requested itself, and no others."""
+"""An agent deletes only the certificates that it requested itself."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ RECORD = ".acme-manager-client.json"
 
 
 def another(host: Host) -> Host:
-    """A second host with the same server and the same backup."""
+    """Return a second host with the same server and the same backup."""
     made = Host(folder=host.folder / "another", server=host.server)
     made.vault = host.vault
     made.folder.mkdir()
@@ -34,9 +34,9 @@ async def remove_from_configuration(host: Host, **common: Any) -> None:
 
 async def test_a_certificate_shared_through_the_backup_is_deleted_only_by_the_host_that_created_it(host: Host) -> None:
     sharing = another(host)
-    for one in (host, sharing, sharing):
-        one.configure(WWW, STAYS, backup=True)
-        assert (await one.run()).exit_code == OK
+    for agent_host in (host, sharing, sharing):
+        agent_host.configure(WWW, STAYS, backup=True)
+        assert (await agent_host.run()).exit_code == OK
     assert sharing.text(f"{NAME}.key") == host.text(f"{NAME}.key")
     host.server.renew_by_itself(NAME)
     assert (await sharing.run()).exit_code == OK
@@ -48,7 +48,7 @@ async def test_a_certificate_shared_through_the_backup_is_deleted_only_by_the_ho
     assert list(host.server.kept) == [STAYING]
 
 
-async def test_what_a_lost_record_listed_is_never_deleted(host: Host) -> None:
+async def test_certificates_of_a_lost_state_file_are_never_deleted(host: Host) -> None:
     host.configure(WWW, STAYS, backup=True)
     await host.run()
     (host.certificates / RECORD).write_text("{")
@@ -59,7 +59,7 @@ async def test_what_a_lost_record_listed_is_never_deleted(host: Host) -> None:
     assert NAME in host.server.kept
 
 
-async def test_a_certificate_is_ours_even_if_the_answer_to_its_request_was_lost(host: Host) -> None:
+async def test_certificate_is_owned_even_if_the_response_was_lost(host: Host) -> None:
     host.configure(WWW, STAYS, backup=True)
     host.server.losing_answers = True
     assert (await host.run()).exit_code == INCOMPLETE
@@ -69,7 +69,7 @@ async def test_a_certificate_is_ours_even_if_the_answer_to_its_request_was_lost(
     assert list(host.server.kept) == [STAYING]
 
 
-async def test_a_certificate_of_the_go_program_is_ours_even_if_it_was_renewed_in_the_meantime(host: Host) -> None:
+async def test_certificate_of_the_go_agent_is_owned_even_after_a_renewal(host: Host) -> None:
     host.configure(WWW, STAYS, backup=True)
     await host.run()
     texts = {ending: host.text(f"{NAME}{ending}") for ending in (".crt", ".ca.crt", ".key")}
@@ -100,7 +100,7 @@ async def test_a_certificate_of_the_go_program_is_ours_even_if_it_was_renewed_in
         (ServerUnavailable("no server answered"), "not check whether another host uses it: no server"),
     ],
 )
-async def test_what_another_host_may_list_stays_until_none_does(host: Host, others: Any, reason: str) -> None:
+async def test_certificate_stays_while_another_host_may_use_it(host: Host, others: Any, reason: str) -> None:
     host.configure(WWW, STAYS)
     await host.run()
     host.configure(STAYS, revoke_on_delete=True)
@@ -115,7 +115,7 @@ async def test_what_another_host_may_list_stays_until_none_does(host: Host, othe
     assert list(host.server.kept) == [STAYING]
 
 
-async def test_a_host_made_from_an_image_is_told_whose_certificate_it_has(host: Host) -> None:
+async def test_cloned_host_reports_which_host_owns_its_certificate(host: Host) -> None:
     host.configure(WWW)
     await host.run()
     host.configure(STAYS)
@@ -136,7 +136,7 @@ async def test_only_names_that_another_host_has_taken_over_are_not_changed_back(
     theirs = host.server.kept[NAME]
     host.server.others = {"web1": theirs.certificate.fingerprint}
 
-    host.configure(WWW, revoke_on_update=True)  # a change here is one that both are to have
+    host.configure(WWW, revoke_on_update=True)  # this change is intended for both hosts
     host.server.revoked.clear()
     assert (await host.run()).exit_code == OK
     assert host.server.revoked == []  # web1 still has it
@@ -144,44 +144,44 @@ async def test_only_names_that_another_host_has_taken_over_are_not_changed_back(
     assert (await host.run()).exit_code == OK
     assert host.server.revoked == ["www.example.com"]
 
-    host.server.kept[NAME] = theirs  # somebody has changed it on the server
+    host.server.kept[NAME] = theirs  # changed directly on the server
     theirs = host.server.renew_by_itself(NAME)
     assert (await host.run()).exit_code == OK
     assert "web1 lists the same certificate, and san on the server now differs" in (await host.run()).problems[0]
     assert host.server.kept[NAME].cert == theirs.cert == host.text(f"{NAME}.crt")
 
 
-async def test_before_a_host_replaces_what_another_one_has_it_says_what_both_need(host: Host) -> None:
+async def test_conflict_with_another_host_reports_the_names_that_both_need(host: Host) -> None:
     host.configure(WWW)
     await host.run()
     host.server.others = {"web1": host.server.kept[NAME].certificate.fingerprint}
     (host.certificates / f"{NAME}.key").unlink()
-    (step,) = [one.step for one in (await host.run()).step_results]
+    (step,) = [result.step for result in (await host.run()).step_results]
     assert "web1 uses the old certificate, and can only get the new key if certificate_backup" in step.reason
 
 
 @pytest.mark.parametrize("changed", [{"key_type": "ec384"}, {"labels": "host=web1"}, {"san": "api.example.com"}])
-async def test_two_hosts_that_want_something_else_of_one_certificate_do_not_change_it_in_turns(
+async def test_hosts_with_conflicting_configs_do_not_keep_replacing_a_certificate(
     host: Host, changed: dict[str, str]
 ) -> None:
     other = Host(folder=host.folder / "other", server=host.server)
     other.folder.mkdir()
-    for one in (host, other):
-        one.configure(WWW, backup=True)
-        assert (await one.run()).exit_code == OK
-    host.configure({**WWW, **changed}, backup=True)  # and the other one is not reached by that
+    for agent_host in (host, other):
+        agent_host.configure(WWW, backup=True)
+        assert (await agent_host.run()).exit_code == OK
+    host.configure({**WWW, **changed}, backup=True)  # the other host does not get this change
     host.server.others = {"another": "has not reported yet"}
-    ran = [await one.run() for _ in range(3) for one in (host, other)]
+    ran = [await agent_host.run() for _ in range(3) for agent_host in (host, other)]
     assert host.server.calls == ["create", "update"]
     assert host.server.kept[NAME].cert == host.text(f"{NAME}.crt") == other.text(f"{NAME}.crt")
-    assert {one.exit_code for one in ran[::2]} == {OK}
+    assert {result.exit_code for result in ran[::2]} == {OK}
     assert ran[-1].exit_code == (OK if "labels" in changed else INCOMPLETE)
 
 
 async def test_key_mismatch_names_the_host_that_has_replaced_the_key(host: Host) -> None:
-    for one in (host, another(host)):
-        one.configure(WWW)
-        await one.run()
+    for agent_host in (host, another(host)):
+        agent_host.configure(WWW)
+        await agent_host.run()
     host.server.others = {"second": "an earlier one", "third": host.server.kept[NAME].certificate.fingerprint}
     (problem,) = (await host.run()).problems
     assert "because third requests the same certificate" in problem

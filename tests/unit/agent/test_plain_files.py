@@ -1,4 +1,4 @@
-"""`certificate_plain_files`: files that containers can mount, with everything that links can do."""
+"""`certificate_plain_files`: regular files that containers can mount, with the same features as links."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def names(host: Host) -> list[Path]:
 
 
 def inodes(host: Host) -> list[int]:
-    """What a bind mount of each file stays with."""
+    """Return the inode of each file, which is what a bind mount refers to."""
     return [path.lstat().st_ino for path in names(host)]
 
 
 def check(host: Host, *, plain: bool = True) -> None:
-    """All files are of the kind that is asked for, and show what the server has."""
+    """Assert that all files have the configured type and match the server's certificate."""
     assert {path.is_symlink() for path in names(host)} == {not plain}
     certificate, key, chain, combined = (path.read_text() for path in names(host))
     validate_key_and_chain(certificate, chain, key)
@@ -45,10 +45,10 @@ def check(host: Host, *, plain: bool = True) -> None:
 async def actions(host: Host) -> set[str]:
     outcome = await host.run()
     assert outcome.exit_code == OK, outcome
-    return {str(one.step.action) for one in outcome.step_results}
+    return {str(result.step.action) for result in outcome.step_results}
 
 
-async def test_a_renewal_is_written_into_the_files_that_are_there(host: Host) -> None:
+async def test_renewal_rewrites_the_files_in_place(host: Host) -> None:
     host.configure(WWW, certificate_plain_files=True)
     await host.run()
     check(host)
@@ -71,7 +71,7 @@ async def test_links_become_plain_files_and_plain_files_links(host: Host) -> Non
         assert await actions(host) == {"keep"}
 
 
-async def test_a_version_that_a_command_fails_with_is_given_up(host: Host) -> None:
+async def test_version_is_rolled_back_when_the_command_fails(host: Host) -> None:
     host.configure({**WWW, "rollback": True}, certificate_plain_files=True)
     await host.run()
     before, old = inodes(host), host.text(f"{NAME}.crt")
@@ -82,7 +82,7 @@ async def test_a_version_that_a_command_fails_with_is_given_up(host: Host) -> No
     assert (host.text(f"{NAME}.crt"), inodes(host)) == (old, before)
 
 
-async def test_files_from_before_the_agent_stay_the_same_files(host: Host) -> None:
+async def test_preexisting_files_keep_their_inodes(host: Host) -> None:
     host.configure(WWW, certificate_plain_files=True)
     await host.run()
     for left in sorted((host.certificates / ".acme-manager").rglob("*"), reverse=True):
@@ -94,7 +94,7 @@ async def test_files_from_before_the_agent_stay_the_same_files(host: Host) -> No
     assert inodes(host) == before
 
 
-async def test_what_was_edited_by_hand_is_replaced_and_can_be_gone_back_to(host: Host) -> None:
+async def test_manually_edited_file_is_replaced_and_kept_for_rollback(host: Host) -> None:
     common = CommonSection(certificate_dir=host.certificates, certificate_plain_files=True)
     at = get_certificate_paths(common, "ca/example.com")
     put(at, "one")
@@ -106,7 +106,7 @@ async def test_what_was_edited_by_hand_is_replaced_and_can_be_gone_back_to(host:
 
 
 @pytest.mark.parametrize("plain", [True, False])
-async def test_empty_files_hold_a_place_for_mounts(host: Host, plain: bool) -> None:
+async def test_empty_files_are_placeholders_for_mounts(host: Host, plain: bool) -> None:
     (host.certificates / "ca").mkdir(parents=True)
     for path in names(host):
         path.touch()
@@ -119,7 +119,7 @@ async def test_empty_files_hold_a_place_for_mounts(host: Host, plain: bool) -> N
 
 
 def no_links(target: object, link: object, *_: object) -> None:
-    """What SMB, exFAT and FAT answer."""
+    """Fail to create a link, as SMB, exFAT and FAT do."""
     raise OSError(errno.EPERM, "Operation not permitted", target, None, link)
 
 
@@ -142,7 +142,9 @@ async def test_plain_files_need_no_links(host: Host, monkeypatch: pytest.MonkeyP
     assert host.text(f"{NAME}.crt") == old
 
 
-async def test_folders_are_opened_again_unless_their_mount_decides(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_folder_modes_are_restored_unless_the_mount_fixes_them(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
     host.configure(WWW)
     assert await actions(host) == {"create"}
     for path in (host.certificates, *host.certificates.rglob("*")):

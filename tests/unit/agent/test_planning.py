@@ -1,4 +1,4 @@
-"""The agent's decisions, each with what makes it so; tests/laws has what holds in all situations."""
+"""The planner's decisions, case by case. tests/laws has the properties that hold for all inputs."""
 
 from __future__ import annotations
 
@@ -68,10 +68,13 @@ def situation(
     alone: bool = False,
     **more: Any,
 ) -> PlanInput:
-    """One where nothing is to be done, but for some changes; None: there is no such thing. `alone`: nothing stays."""
+    """Return a plan input that needs no action, with the given changes applied.
+
+    None means absent. With `alone`, no other certificate stays configured.
+    """
     stays = {} if alone else {STAYS.identity: STAYS}
     listed = stays if wanted is None else {NAME: attrs.evolve(WANTED, **wanted), **stays}
-    server = {identity: replace(PRESENT, domain=one.domain) for identity, one in stays.items()}
+    server = {identity: replace(PRESENT, domain=certificate.domain) for identity, certificate in stays.items()}
     facts = {
         "config": AgentConfig(
             common=CommonSection(**{"certificate_deploy": True, **common}), certificates=tuple(listed.values())
@@ -86,7 +89,7 @@ def situation(
 
 
 def step_for(identity: str, situation: PlanInput) -> PlannedStep | None:
-    """What is planned for a certificate, which gets one step at most."""
+    """Return the planned step for a certificate, which gets at most one."""
     steps = [step for step in plan_steps(situation) if step.identity == identity]
     assert len(steps) <= 1
     return steps[0] if steps else None
@@ -108,7 +111,7 @@ ONE_MORE = {"san": "x.example.com"}
 OTHER_KEY = {"key_type": "rsa2048"}
 IMPORTED = {"imported": ImportRecord(source="/a.pem", names=("example.com",), not_after=NOW + DAY, order_from=NOW + 1)}
 GIVEN_UP = {"given_up": "f", "given_up_at": NOW}
-# What follows are whole situations.
+# Complete plan inputs.
 GONE = {"wanted": None}
 NOT_THERE = {"present": None}
 LOST = {"disk": {"key": MISSING}}
@@ -126,7 +129,7 @@ BY_HAND = f"if no service on any host uses the certificate any more, run: acme-m
 
 
 def beside(state: OtherConfigStatus) -> Changes:
-    """Another configuration lists it, too."""
+    """Return a state in which another configuration also lists the certificate."""
     return {"neighbours": [OtherAgentConfig(path="/other.yml", state=state, identities=frozenset({NAME}))]}
 
 
@@ -158,7 +161,7 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ("create new_key", "", {**NOT_THERE, "entry": IMPORTED, "wanted": OTHER_KEY}),
         ("create", "", {**NOT_THERE, "entry": IMPORTED, "due": NAME}),
         ("create", "", {**NOT_THERE, "entry": IMPORTED, "now": NOW + 1}),
-        # It is there, but another one.
+        # The certificate exists, but differs from the configuration.
         ("remake", "^san changed$", {"wanted": ONE_MORE}),
         ("remake final", "^san changed$", {"present": ONE_MORE}),
         ("remake final", "^domain changed$", {"present": {"domain": "example.org"}}),
@@ -222,7 +225,7 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ("change", "", {**UNSAVED, "wanted": {"labels": "a=b"}}),
         ("keep blocked", "", {**UNSAVED, "disk": {"key": UNREADABLE}}),
         ("keep", "", {**UNSAVED, **GONE, **PULLED}),
-        # What the server has was rolled back.
+        # The server's version was rolled back on this host.
         ("keep blocked", "rolled back because post_cmd_run", OLD),
         ("keep blocked", "rolled back", {"entry": GIVEN_UP, **LOST, "common": BACKUP}),
         ("fetch", "^the installed version ends$", {**OLD, "unfit": {NAME: "ends"}}),
@@ -231,7 +234,7 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ("fetch", "", {**OLD, "now": NOW + DAY}),
         ("fetch", "", {**OLD, "present": {"fingerprint": "g"}}),
         ("remake", "", {"entry": GIVEN_UP, "wanted": ONE_MORE}),
-        # A new one may be a mistake.
+        # A new entry may be a mistake.
         (
             "keep blocked",
             "^san changed, but .* x.example.com would be removed from the certificate and a typo$",
@@ -257,7 +260,7 @@ ORPHAN = beside(OtherConfigStatus.GONE)
             {"present": ONE_MORE, **beside(OtherConfigStatus.PRESENT)},
         ),
         ("remake final", "", {"present": ONE_MORE, **ORPHAN}),
-        # Other hosts list it.
+        # Other hosts list the certificate.
         ("remake", "^san changed$", {"wanted": ONE_MORE, "elsewhere": {NAME: {}}}),
         ("remake", "^san changed$", {"wanted": ONE_MORE, **UNSURE}),
         ("remake", "^san changed$", {"wanted": ONE_MORE, **SHARED}),
@@ -274,7 +277,7 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ("remake new_key", "key_type changed$", {"wanted": OTHER_KEY, "common": BACKUP, **SHARED}),
         ("remake new_key", "key_type changed$", {"wanted": OTHER_KEY, "elsewhere": {NAME: {"b": "e"}}}),
         ("keep", "^up to date$", {**SHARED, **IN_USE}),
-        # The configuration does not list it.
+        # The configuration does not list the certificate.
         ("delete final", "^the certificate is no longer in the configuration$", GONE),
         ("remove final", "and not on the server either$", {**GONE, **NOT_THERE}),
         ("keep", "because this agent did not create it$", {**GONE, "entry": {"ours": False}}),
@@ -335,7 +338,7 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ("remove final", "", CLEANED),
         ("keep", "but 1 del", {**CLEANED, "max_deletions": 0}),
         ("nothing", "", {**GONE, **NOT_THERE, "entry": {"ours": False}, "cleanup": True, "alone": True}),
-        # Only what the server has is installed.
+        # Pull-only mode: only existing certificates are installed.
         ("keep", "^up to date$", {**PULLED, **GONE}),
         ("keep", "^up to date, but the certificate lacks x.org, y.org: ", {**PULLED, "wanted": {"san": "y.org,x.org"}}),
         (
@@ -403,7 +406,7 @@ MONTH = 30 * DAY
         (NOW + 51 + MONTH, None, (StepAction.SCHEDULE, NOW + 50)),
     ],
 )
-def test_a_deletion_is_due_by_both_clocks_but_waits_for_no_date_of_a_wrong_one(
+def test_deletion_is_due_by_both_clocks_and_ignores_dates_from_a_wrong_clock(
     recorded: float, servers: float | None, expected: tuple[StepAction, float]
 ) -> None:
     entry, common = {"delete_from": recorded}, {"delay_before_delete": 50.0}
@@ -422,18 +425,19 @@ def test_a_deletion_is_due_by_both_clocks_but_waits_for_no_date_of_a_wrong_one(
         ({"domain": "another.net"}, True, True),
     ],
 )
-def test_a_certificate_stays_if_the_configuration_has_got_another_that_may_be_meant(
-    new: dict[str, str], alone: bool, suspected: bool
-) -> None:
-    one = ConfiguredCertificate(**{"issuer": "ca", **new})
+def test_certificate_stays_if_a_new_entry_may_be_a_rename(new: dict[str, str], alone: bool, suspected: bool) -> None:
+    certificate = ConfiguredCertificate(**{"issuer": "ca", **new})
     given = situation(wanted=None, alone=alone)
-    config = attrs.evolve(given.config, certificates=(*given.config.certificates, one))
+    config = attrs.evolve(given.config, certificates=(*given.config.certificates, certificate))
     record = {NAME: ENTRY, STAYS.identity: attrs.evolve(ENTRY, ours=False)}
-    for listed in (given.previously_configured, frozenset()):  # if it is not known what was listed, the record says it
+    for listed in (
+        given.previously_configured,
+        frozenset(),
+    ):  # without the previous configuration, the state file is used
         step = step_for(NAME, replace(given, config=config, previously_configured=listed, record=record))
         assert step is not None
         assert (in_short(step), step.replaced_by) == (
-            ("keep blocked held", one.identity) if suspected else ("delete final", "")
+            ("keep blocked held", certificate.identity) if suspected else ("delete final", "")
         )
     others = step_for(NAME, replace(given, config=config, **ORPHAN))
     assert others is not None
@@ -445,7 +449,7 @@ def test_all_deletions_are_made_or_none_if_there_are_too_many() -> None:
     second, foreign = attrs.evolve(ENTRY, domain="b.org"), replace(PRESENT, domain="c.org")
     given = replace(given, record={NAME: ENTRY, "ca/b.org": second}, server={**given.server, "ca/c.org": foreign})
     held = ["keep", "keep", "keep blocked held", "keep blocked held"]
-    assert [in_short(step) for step in plan_steps(given)] == held  # one at a time, unless told otherwise
+    assert [in_short(step) for step in plan_steps(given)] == held  # one deletion per run by default
     assert "2 deletions are due at once, more than -client.max-deletions=1 allows" in plan_steps(given)[-1].reason
     for enough in (2, None):
         deletions = [in_short(step) for step in plan_steps(replace(given, max_deletions=enough))][2:]
@@ -457,7 +461,7 @@ SINCE = int(ISSUED.timestamp() * 1000)
 
 
 def dated(begins: int, ends: int) -> str:
-    """A certificate that is valid from one day to another, counted from when ours was issued."""
+    """Return a certificate valid between two days, counted from the issuance of the installed certificate."""
     return pem(ends * ONE_DAY, (ends - begins) * ONE_DAY, now=ISSUED)
 
 

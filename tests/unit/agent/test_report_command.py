@@ -1,4 +1,4 @@
-"""`acme-manager-client report`: certificates in files, by hand and as the hook of certspotter."""
+"""`acme-manager-client report`: reporting certificate files manually and from the certspotter hook."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ async def report(host: Host, *names: str, **environ: str) -> int:
 
 
 def told(host: Host) -> list[tuple[str, str]]:
-    return [(one["place"], one["file"].partition(":")[2]) for one in host.server.found["found"]]
+    return [(discovered["place"], discovered["file"].partition(":")[2]) for discovered in host.server.found["found"]]
 
 
-async def test_a_folder_tells_each_certificate_once_with_the_file_in_use(host: Host) -> None:
+async def test_folder_reports_each_certificate_once_with_the_file_in_use(host: Host) -> None:
     live, archive = host.folder / "letsencrypt/live", host.folder / "letsencrypt/archive"
     for folder in (live, archive):
         folder.mkdir(parents=True)
@@ -48,15 +48,15 @@ async def test_a_folder_tells_each_certificate_once_with_the_file_in_use(host: H
     assert told(host) == [("", str(live / "cert.pem"))]
 
 
-async def test_what_can_not_be_read_is_told_and_the_others_are_reported(
+async def test_unreadable_file_is_named_and_the_others_are_reported(
     host: Host, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    found, odd, over = (host.folder / name for name in ("scan.xml", "odd", "over"))
-    found.write_text(scan(pem(made("printer.example.com"))))
+    scan_file, odd, over = (host.folder / name for name in ("scan.xml", "odd", "over"))
+    scan_file.write_text(scan(pem(made("printer.example.com"))))
     odd.write_text("nonsense")
     over.write_text(pem(made("old.example.com", ends=BEGIN + timedelta(days=1))))
     host.clock.at = BEGIN + timedelta(days=2)
-    assert await report(host, str(odd), str(over), str(found)) == INCOMPLETE
+    assert await report(host, str(odd), str(over), str(scan_file)) == INCOMPLETE
     assert told(host) == [("10.0.0.4:443", "")]
     problems = capsys.readouterr().err
     assert f"{odd}: the file contains no certificate in PEM, DER, PKCS#7 or PKCS#12 format" in problems
@@ -65,7 +65,7 @@ async def test_what_can_not_be_read_is_told_and_the_others_are_reported(
         await report(host)
 
 
-async def test_a_folder_that_can_not_be_read_is_not_taken_for_an_empty_one(
+async def test_unreadable_folder_is_not_treated_as_empty(
     host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (host.folder / "live").mkdir()

@@ -1,4 +1,4 @@
-"""What the agent keeps between its runs: one of a kind, and nothing is closed that somebody uses."""
+"""Resources shared between agent runs: one instance at a time, never closed while in use."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from acme_manager.agent.resources import ReusableResource
 
 
 class Doors:
-    """Notes which have been opened and closed."""
+    """Records which resources were opened and closed."""
 
     def __init__(self) -> None:
         self.seen: list[str] = []
@@ -33,21 +33,21 @@ class Doors:
             self.seen.append(f"{name} closed")
 
 
-async def test_without_a_nursery_each_use_opens_it_anew() -> None:
-    doors, kept = Doors(), ReusableResource[str]()
+async def test_resource_is_opened_per_use_without_a_nursery() -> None:
+    doors, resource = Doors(), ReusableResource[str]()
     for _ in range(2):
-        async with kept.open_or_reuse(1, doors.to("a")) as value:
+        async with resource.open_or_reuse(1, doors.to("a")) as value:
             assert value == "a"
     assert doors.seen == ["a opened", "a closed"] * 2
 
 
-async def test_it_stays_open_until_another_is_wanted_and_nobody_uses_it(nursery: trio.Nursery) -> None:
-    doors, kept = Doors(), ReusableResource[str]()
-    kept.nursery = nursery
-    async with kept.open_or_reuse(1, doors.to("a")):
+async def test_resource_stays_open_until_it_is_replaced_and_unused(nursery: trio.Nursery) -> None:
+    doors, resource = Doors(), ReusableResource[str]()
+    resource.nursery = nursery
+    async with resource.open_or_reuse(1, doors.to("a")):
         pass
-    async with kept.open_or_reuse(1, doors.to("a")):
-        async with kept.open_or_reuse(2, doors.to("b")) as value:
+    async with resource.open_or_reuse(1, doors.to("a")):
+        async with resource.open_or_reuse(2, doors.to("b")) as value:
             assert value == "b"
         await trio.testing.wait_all_tasks_blocked()
         assert doors.seen == ["a opened", "b opened"]
@@ -55,21 +55,21 @@ async def test_it_stays_open_until_another_is_wanted_and_nobody_uses_it(nursery:
     assert doors.seen == ["a opened", "b opened", "a closed"]
 
 
-async def test_what_can_not_be_opened_replaces_nothing(nursery: trio.Nursery) -> None:
-    doors, kept = Doors(), ReusableResource[str]()
-    kept.nursery = nursery
-    async with kept.open_or_reuse(1, doors.to("a")):
+async def test_failed_open_keeps_the_current_resource(nursery: trio.Nursery) -> None:
+    doors, resource = Doors(), ReusableResource[str]()
+    resource.nursery = nursery
+    async with resource.open_or_reuse(1, doors.to("a")):
         pass
     with pytest.raises(OSError, match="broken"):
-        async with kept.open_or_reuse(2, doors.to("broken")):
+        async with resource.open_or_reuse(2, doors.to("broken")):
             pass
-    async with kept.open_or_reuse(1, doors.to("c")) as value:
+    async with resource.open_or_reuse(1, doors.to("c")) as value:
         assert value == "a"
 
 
-async def test_one_that_fails_meanwhile_is_opened_again(nursery: trio.Nursery) -> None:
-    doors, kept, fails = Doors(), ReusableResource[str](), trio.Event()
-    kept.nursery = nursery
+async def test_failed_resource_is_reopened(nursery: trio.Nursery) -> None:
+    doors, resource, fails = Doors(), ReusableResource[str](), trio.Event()
+    resource.nursery = nursery
 
     @asynccontextmanager
     async def failing() -> AsyncIterator[str]:
@@ -81,8 +81,8 @@ async def test_one_that_fails_meanwhile_is_opened_again(nursery: trio.Nursery) -
         await fails.wait()
         raise RuntimeError("it has failed")
 
-    async with kept.open_or_reuse(1, failing):
+    async with resource.open_or_reuse(1, failing):
         fails.set()
         await trio.testing.wait_all_tasks_blocked()
-    async with kept.open_or_reuse(1, doors.to("a")) as value:
+    async with resource.open_or_reuse(1, doors.to("a")) as value:
         assert value == "a"

@@ -1,4 +1,4 @@
-"""The server's storage or a host's disk goes back in time: nobody loses what is newer, and renewals go on."""
+"""After a restore of the server's storage or a host's disk, newer certificates are kept and renewals continue."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ["host"]
 
 
 async def _replaced(host: Host, *, new_key: bool) -> tuple[str, str]:
-    """Have a certificate replaced, and then the server's storage restored. Return what the host has."""
+    """Replace a certificate, then restore the server's storage. Return the certificate that the host has."""
     await host.run()
     snapshot = dict(host.server.kept)
     if new_key:
@@ -56,7 +56,7 @@ async def test_a_newer_certificate_is_kept_until_the_server_has_another_for_the_
     assert "renew" not in host.server.calls[calls:]
 
 
-async def test_in_pull_mode_a_newer_certificate_is_kept_until_somebody_renews_the_server_s(host: Host) -> None:
+async def test_pull_mode_keeps_a_newer_certificate_until_the_server_renews(host: Host) -> None:
     host.configure(WWW, backup=True)
     await host.run()
     newer = await _replaced(host, new_key=False)
@@ -70,7 +70,7 @@ async def test_in_pull_mode_a_newer_certificate_is_kept_until_somebody_renews_th
     assert installed(host)[0] == latest
 
 
-async def test_a_certificate_that_has_run_out_replaces_none_that_is_valid(host: Host) -> None:
+async def test_expired_certificate_does_not_replace_a_valid_one(host: Host) -> None:
     host.configure(WWW)
     await host.run()
     old = host.server.kept[NAME]
@@ -102,7 +102,7 @@ async def test_a_server_whose_clock_was_ahead_can_still_replace_a_certificate(ho
     assert host.server.calls == ["create"]
 
 
-async def test_a_host_whose_disk_comes_back_with_an_earlier_key_gets_a_certificate_for_that_in_time(host: Host) -> None:
+async def test_host_restored_with_an_earlier_key_gets_a_matching_certificate_in_time(host: Host) -> None:
     host.configure(WWW, revoke_on_update=True)
     await host.run()
     before = installed(host)
@@ -110,9 +110,12 @@ async def test_a_host_whose_disk_comes_back_with_an_earlier_key_gets_a_certifica
     assert (await host.run()).exit_code == OK  # with a new key, as the disk was not mounted
     shutil.rmtree(host.certificates)
     (host.folder / "disk").rename(host.certificates)
-    for other, why in (({"another": ""}, "because another requests the same"), ({}, "will be ordered on 2026-02-15")):
+    for other, reason in (
+        ({"another": ""}, "because another requests the same"),
+        ({}, "will be ordered on 2026-02-15"),
+    ):
         host.server.others = other
-        assert why in (await host.run()).problems[0]
+        assert reason in (await host.run()).problems[0]
         assert installed(host) == before
     host.clock.at += timedelta(days=45)
     assert (await host.run()).exit_code == OK
@@ -122,12 +125,12 @@ async def test_a_host_whose_disk_comes_back_with_an_earlier_key_gets_a_certifica
     assert (host.server.calls, host.server.revoked) == (["create", "update", "update"], [])
 
 
-async def test_a_file_that_somebody_gets_back_from_a_backup_is_written_again(host: Host) -> None:
+async def test_file_restored_from_a_backup_is_rewritten(host: Host) -> None:
     host.configure({**WWW, "formats": ["fullchain", "combined", "der", "pkcs12", "jks"], "format_password": "secret"})
     await host.run()
     endings = ("fullchain.pem", "combined.pem", "der", "p12", "jks")
-    files = [host.certificates / f"{NAME}.{one}" for one in endings]
-    before = [one.read_bytes() for one in files]
+    files = [host.certificates / f"{NAME}.{extension}" for extension in endings]
+    before = [path.read_bytes() for path in files]
     host.server.renew_by_itself(NAME)
     assert (await host.run()).exit_code == OK
     for file, old in zip(files, before, strict=True):

@@ -1,4 +1,4 @@
-"""Runs of the agent on a real folder, beside a server in memory: whatever fails, nothing that is good is lost."""
+"""Agent runs with a real folder and an in-memory server. No failure loses a valid certificate or key."""
 
 from __future__ import annotations
 
@@ -46,13 +46,13 @@ RECORD = ".acme-manager-client.json"
 
 
 def installed(host: Host, name: str = NAME) -> tuple[str, str]:
-    """The certificate and the key, which must belong together."""
+    """Return the installed certificate and key, and assert that they match."""
     certificate, chain, key = (host.text(f"{name}{ending}") for ending in (".crt", ".ca.crt", ".key"))
     validate_key_and_chain(certificate, chain, key)
     return certificate, key
 
 
-async def test_a_certificate_is_asked_for_once_and_kept(host: Host) -> None:
+async def test_certificate_is_requested_once_and_kept(host: Host) -> None:
     host.configure(WWW, certificate_file_perm=0o644)
     assert (await host.run()).exit_code == OK
     _, key = installed(host)
@@ -68,7 +68,7 @@ async def test_a_certificate_is_asked_for_once_and_kept(host: Host) -> None:
     assert host.counted("local_certificate_operations_total", issuer="ca", operation="created") == 1
 
 
-async def test_runs_at_the_same_time_get_one_certificate(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_runs_get_one_certificate(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     host.configure(WWW)
     requests, both, create = list[Any](), trio.Event(), Server.create_certificate
 
@@ -88,10 +88,10 @@ async def test_runs_at_the_same_time_get_one_certificate(host: Host, monkeypatch
             agents.start_soon(run)
             agents.start_soon(run)
     _, key = installed(host)
-    assert [key_matches_csr(key, one) for one in requests] == [True, True]
+    assert [key_matches_csr(key, request) for request in requests] == [True, True]
 
 
-async def test_the_key_of_a_certificate_whose_answer_was_lost_is_still_there(host: Host) -> None:
+async def test_key_survives_a_lost_create_response(host: Host) -> None:
     host.configure(WWW)
     host.server.losing_answers = True
     assert (await host.run()).exit_code == INCOMPLETE
@@ -104,7 +104,7 @@ async def test_the_key_of_a_certificate_whose_answer_was_lost_is_still_there(hos
     assert host.server.calls == ["create"]
 
 
-async def test_so_it_is_when_a_new_key_replaces_one_that_is_in_use(host: Host) -> None:
+async def test_new_key_survives_a_lost_update_response(host: Host) -> None:
     host.configure(WWW)
     await host.run()
     before = installed(host)
@@ -121,7 +121,7 @@ async def test_so_it_is_when_a_new_key_replaces_one_that_is_in_use(host: Host) -
     assert host.server.calls == ["create", "update", "update"]
 
 
-async def test_a_renewal_keeps_the_key_and_facts_keep_the_certificate(host: Host) -> None:
+async def test_renewal_keeps_the_key_and_metadata_changes_keep_the_certificate(host: Host) -> None:
     host.configure(WWW)
     await host.run()
     first, key = installed(host)
@@ -137,7 +137,7 @@ async def test_a_renewal_keeps_the_key_and_facts_keep_the_certificate(host: Host
     assert host.server.calls == ["create", "update"]
 
 
-async def test_a_ca_that_needs_more_time_is_no_failure(host: Host) -> None:
+async def test_slow_ca_is_not_a_failure(host: Host) -> None:
     host.configure(WWW)
     host.server.slow = True
     outcome = await host.run()
@@ -148,12 +148,12 @@ async def test_a_ca_that_needs_more_time_is_no_failure(host: Host) -> None:
     installed(host)
 
 
-async def test_an_order_that_keeps_failing_is_tried_every_hour_and_at_once_when_somebody_asks(host: Host) -> None:
+async def test_failing_order_is_retried_hourly_and_immediately_when_forced(host: Host) -> None:
     host.configure(WWW, STAYS, cmd_enabled=True, pre_cmd_run=f"sh -c 'echo >> {host.folder}/told'", cmd_shell=True)
     runner, host.server.failing = host.runner(), True
     for _ in range(60):
         outcome = await runner.plan_and_apply()
-        assert [("the CA is away" in one) for one in outcome.problems] == [True, True]
+        assert [("the CA is away" in problem) for problem in outcome.problems] == [True, True]
         host.clock.at += timedelta(minutes=5)
     assert "is retried in" in outcome.problems[0]
     assert host.server.calls == 2 * 8 * ["create"]
@@ -163,7 +163,7 @@ async def test_an_order_that_keeps_failing_is_tried_every_hour_and_at_once_when_
     installed(host)
 
 
-async def test_without_a_server_everything_stays(host: Host) -> None:
+async def test_nothing_changes_while_the_server_is_down(host: Host) -> None:
     host.configure(WWW)
     await host.run()
     before = installed(host)
@@ -174,7 +174,7 @@ async def test_without_a_server_everything_stays(host: Host) -> None:
     assert host.counted("client_server_unreachable") == 1
 
 
-async def test_more_is_deleted_at_once_only_if_that_is_allowed(host: Host) -> None:
+async def test_mass_deletion_requires_a_higher_limit(host: Host) -> None:
     host.configure(WWW, OTHER, STAYS)
     await host.run()
     host.configure(STAYS)
@@ -182,12 +182,12 @@ async def test_more_is_deleted_at_once_only_if_that_is_allowed(host: Host) -> No
     assert len(host.server.kept) == 3
     assert (await host.run(max_deletions="unlimited")).exit_code == OK
     assert list(host.server.kept) == ["ca/stays.example.com"]
-    left = {one.name.partition(".")[0] for one in host.certificates.rglob("*") if not one.is_dir()}
+    left = {path.name.partition(".")[0] for path in host.certificates.rglob("*") if not path.is_dir()}
     assert left == {"", "stays"}
     assert host.counted("local_certificate_deleted_total") == 2
 
 
-async def test_nothing_is_taken_away_while_what_comes_instead_is_not_there(host: Host) -> None:
+async def test_nothing_is_deleted_until_its_replacement_exists(host: Host) -> None:
     host.configure(WWW, STAYS)
     await host.run()
     before = installed(host)
@@ -204,7 +204,7 @@ async def test_nothing_is_taken_away_while_what_comes_instead_is_not_there(host:
     assert host.counted("client_deletions_held_back") == 0
 
 
-async def test_what_others_made_and_what_a_lost_record_spoke_of_is_left_alone(host: Host) -> None:
+async def test_certificates_of_other_hosts_and_of_a_lost_state_file_are_kept(host: Host) -> None:
     host.configure(WWW)
     await host.run()
     (host.certificates / RECORD).write_text("{")
@@ -215,11 +215,11 @@ async def test_what_others_made_and_what_a_lost_record_spoke_of_is_left_alone(ho
     assert (host.certificates / f"{RECORD}.unreadable").read_text() == "{"
 
 
-async def test_a_deletion_waits_and_is_forgotten_when_the_certificate_is_wanted_again(host: Host) -> None:
+async def test_delayed_deletion_is_cancelled_when_the_certificate_is_configured_again(host: Host) -> None:
     host.configure(WWW, STAYS)
     await host.run()
-    for wanted in ((), (WWW,), ()):
-        host.configure(*wanted, STAYS, delay_before_delete="1d")
+    for configured in ((), (WWW,), ()):
+        host.configure(*configured, STAYS, delay_before_delete="1d")
         await host.run()
         host.clock.at += timedelta(hours=13)
     await host.run()
@@ -234,8 +234,8 @@ async def test_a_clock_that_is_wrong_for_a_minute_deletes_nothing_and_delays_not
     host.configure(WWW, STAYS)
     await host.run()
     host.configure(STAYS, delay_before_delete="7d")
-    right, wrong = host.clock.at, host.clock.at + timedelta(days=days)
-    for at in (wrong, right, wrong, right):
+    right, wrong_time = host.clock.at, host.clock.at + timedelta(days=days)
+    for at in (wrong_time, right, wrong_time, right):
         host.clock.at, host.server.server_time = at, right
         await host.run()
         assert host.counted("client_clock_ahead_seconds") == (at - right).total_seconds()
@@ -248,13 +248,13 @@ async def test_a_clock_that_is_wrong_for_a_minute_deletes_nothing_and_delays_not
     assert NAME not in host.server.kept
 
 
-async def test_a_certificate_that_begins_in_minutes_is_installed_then_as_its_ca_s_clock_is_ahead(host: Host) -> None:
+async def test_certificate_from_a_ca_with_a_fast_clock_is_installed_once_valid(host: Host) -> None:
     host.configure(WWW)
     await host.run()
     before, host.server.ahead = installed(host), timedelta(minutes=10)
     host.server.renew_by_itself(NAME)
     outcome = await host.run()
-    assert (outcome.exit_code, [one.order_pending for one in outcome.step_results], installed(host)) == (
+    assert (outcome.exit_code, [result.order_pending for result in outcome.step_results], installed(host)) == (
         OK,
         [True],
         before,
@@ -269,7 +269,7 @@ async def test_a_certificate_that_begins_in_minutes_is_installed_then_as_its_ca_
     assert installed(host) != before
 
 
-async def test_a_version_that_was_given_up_in_the_future_is_tried_again(host: Host) -> None:
+async def test_version_with_a_rollback_time_in_the_future_is_retried(host: Host) -> None:
     host.configure({**WWW, "rollback": True})
     await host.run()
     before = installed(host)
@@ -284,7 +284,7 @@ async def test_a_version_that_was_given_up_in_the_future_is_tried_again(host: Ho
     assert installed(host) != before
 
 
-async def test_files_of_the_go_program_are_known_for_ours_and_stay_as_they_are(host: Host) -> None:
+async def test_files_of_the_go_agent_are_recognized_and_unchanged(host: Host) -> None:
     host.configure(WWW)
     await host.run()
     texts = {ending: host.text(f"{NAME}{ending}") for ending in (".crt", ".ca.crt", ".key")}
@@ -304,7 +304,7 @@ async def test_files_of_the_go_program_are_known_for_ours_and_stay_as_they_are(h
     assert host.server.calls == ["create"]
 
 
-async def test_a_version_that_a_command_fails_with_is_given_up_until_somebody_asks_for_it(host: Host) -> None:
+async def test_version_is_rolled_back_after_a_command_failure_until_a_forced_run(host: Host) -> None:
     tried = host.folder / "tried"
     host.configure({**WWW, "rollback": True})
     await host.run()
@@ -333,7 +333,7 @@ async def test_without_roll_back_the_new_version_stays_and_the_run_says_so(host:
     installed(host)
 
 
-async def test_a_command_before_that_fails_lets_nothing_change_on_the_server_and_renewals_arrive(host: Host) -> None:
+async def test_failed_pre_command_blocks_server_changes_but_not_renewals(host: Host) -> None:
     host.configure(WWW, STAYS)
     await host.run()
     renewed = host.server.renew_by_itself(NAME)
@@ -345,18 +345,18 @@ async def test_a_command_before_that_fails_lets_nothing_change_on_the_server_and
 
 
 async def test_commands_run_for_what_was_installed_though_something_else_failed(host: Host) -> None:
-    told = host.folder / "told"
+    hook_log = host.folder / "told"
     host.configure(WWW)
     await host.run()
     host.server.renew_by_itself(NAME)
     host.server.failing = True
-    command = f"sh -c 'echo $ACME_MANAGER_CHANGED >> {told}'"
+    command = f"sh -c 'echo $ACME_MANAGER_CHANGED >> {hook_log}'"
     host.configure(WWW, OTHER, cmd_enabled=True, post_cmd_run=command)
     assert (await host.run()).exit_code == INCOMPLETE
-    assert told.read_text() == f"{NAME}\n"
+    assert hook_log.read_text() == f"{NAME}\n"
 
 
-async def test_another_host_with_the_same_certificate_is_not_fought(host: Host) -> None:
+async def test_hosts_sharing_a_certificate_do_not_keep_replacing_it(host: Host) -> None:
     host.configure(WWW)
     host.server.others = {"theirs": ""}
     await host.run()
@@ -380,7 +380,7 @@ async def test_another_host_with_the_same_certificate_is_not_fought(host: Host) 
 
 
 @pytest.mark.parametrize("rebuilt", [False, True])
-async def test_a_key_that_was_put_in_place_gets_one_certificate(host: Host, rebuilt: bool) -> None:
+async def test_manually_placed_key_gets_one_certificate(host: Host, rebuilt: bool) -> None:
     host.configure(WWW)
     await host.run()
     given = generate_private_key_pem("ec256")
@@ -417,22 +417,22 @@ async def test_in_pull_mode_nothing_changes_on_the_server_and_names_stay_in_the_
     assert host.server.calls == ["create"]
 
 
-async def test_in_pull_mode_certificates_whose_files_would_collide_are_told_of(host: Host) -> None:
+async def test_file_name_collisions_are_reported_in_pull_mode(host: Host) -> None:
     host.configure(*(OTHER | {"name": name} for name in ("shop", "shop.cer")), backup=True)
     await host.run()
     host.configure(certificate_dir=str(host.folder / "puller"), certificate_ca_file_ext=".cer.crt", backup=True)
     with capture_logs() as logs:
         assert (await host.run(pull_only=True)).exit_code == OK
-    told = [one["reason"] for one in logs if one["event"].startswith("two certificates have the same file name")]
-    assert told == [
+    reasons = [
+        entry["reason"] for entry in logs if entry["event"].startswith("two certificates have the same file name")
+    ]
+    assert reasons == [
         "'shop' and 'shop.cer' would both have a file 'shop.cer.crt': give the newer certificate a different `name`"
     ]
     assert (host.folder / "puller/shop.cer.crt").read_text() == host.server.kept["shop.cer"].cert
 
 
-async def test_clean_up_removes_files_that_it_wrote_and_no_others(
-    host: Host, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_cleanup_removes_only_files_written_by_the_agent(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
     host.configure(WWW, OTHER, backup=True)
     await host.run()
     host.configure(certificate_dir=str(host.folder / "puller"))
@@ -450,23 +450,23 @@ async def test_clean_up_removes_files_that_it_wrote_and_no_others(
     assert foreign.exists()
 
 
-async def test_content_that_is_not_what_the_server_says_is_installed_once_and_told(host: Host) -> None:
-    told = host.folder / "told"
-    host.configure(WWW, cmd_enabled=True, post_cmd_run=f"sh -c 'echo x >> {told}'")
+async def test_fingerprint_mismatch_is_installed_once_and_reported(host: Host) -> None:
+    hook_log = host.folder / "told"
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=f"sh -c 'echo x >> {hook_log}'")
     await host.run()
-    kept = host.server.kept[NAME]
-    host.server.kept[NAME] = attrs.evolve(kept, certificate=replace(kept.certificate, fingerprint="f" * 64))
+    stored = host.server.kept[NAME]
+    host.server.kept[NAME] = attrs.evolve(stored, certificate=replace(stored.certificate, fingerprint="f" * 64))
     await host.run()
     labels = {"issuer": "ca", "name": "", "domain": WWW["domain"]}
     assert host.counted("local_certificate_metadata_mismatch", **labels) == 1
-    assert told.read_text() == "x\n"
+    assert hook_log.read_text() == "x\n"
     del host.server.kept[NAME]
     host.configure(WWW | {"domain": "other.example.com"})
     await host.run()
     assert host.counted("local_certificate_metadata_mismatch", **labels) == 0, "it is told of what is gone"
 
 
-async def test_formats_and_modes_are_put_right_from_what_is_there(host: Host) -> None:
+async def test_formats_and_modes_are_repaired_from_the_installed_files(host: Host) -> None:
     host.configure(WWW)
     await host.run()
     _, key = installed(host)
@@ -478,7 +478,7 @@ async def test_formats_and_modes_are_put_right_from_what_is_there(host: Host) ->
     assert host.server.calls == ["create"]
 
 
-async def test_a_format_that_is_no_longer_configured_goes(host: Host) -> None:
+async def test_unconfigured_format_is_removed(host: Host) -> None:
     host.configure({**WWW, "formats": ["combined", "der"]})
     await host.run()
     host.configure({**WWW, "formats": ["der"]})
@@ -488,7 +488,7 @@ async def test_a_format_that_is_no_longer_configured_goes(host: Host) -> None:
     assert [done.step.action for done in (await host.run()).step_results] == ["keep"]
 
 
-async def test_an_extension_can_be_that_of_a_format(host: Host) -> None:
+async def test_file_extension_may_equal_that_of_a_format(host: Host) -> None:
     for formats in ([], ["fullchain"]):
         host.configure({**WWW, "formats": formats}, certificate_file_ext=".fullchain.pem")
         assert (await host.run()).exit_code == OK
@@ -496,7 +496,7 @@ async def test_an_extension_can_be_that_of_a_format(host: Host) -> None:
         assert host.text(f"{NAME}.fullchain.pem") == host.server.kept[NAME].cert
 
 
-async def test_keystores_are_made_again_when_their_settings_change(host: Host) -> None:
+async def test_keystores_are_rebuilt_when_their_settings_change(host: Host) -> None:
     formats = {"formats": ["pkcs12", "jks"]}
     host.configure({**WWW, **formats})
     await host.run()
@@ -518,28 +518,28 @@ async def test_keystores_are_made_again_when_their_settings_change(host: Host) -
         java = (host.certificates / f"{NAME}.jks").read_bytes()
         assert read_jks(java, password or "changeit", host.clock.at)[0] == alias.lower()
         openssl = ["openssl", "pkcs12", "-info", "-noout", "-passin", f"pass:{password}"]
-        told = await trio.run_process(openssl, stdin=store, capture_stderr=True, check=False)
-        assert (b"pbeWithSHA1And3-KeyTripleDES-CBC" in told.stderr) is ("pkcs12_legacy" in changed)
+        process = await trio.run_process(openssl, stdin=store, capture_stderr=True, check=False)
+        assert (b"pbeWithSHA1And3-KeyTripleDES-CBC" in process.stderr) is ("pkcs12_legacy" in changed)
 
 
-async def test_a_service_gets_its_key_in_the_format_that_it_has_read_before(host: Host) -> None:
+async def test_existing_key_format_is_preserved(host: Host) -> None:
     old, new = "-----BEGIN EC PRIVATE KEY-----", "-----BEGIN PRIVATE KEY-----"
-    wanted = {**WWW, "formats": ["combined"], "key_renewal": "renew"}
-    host.configure({**wanted, "key_format": "traditional"})
+    entry = {**WWW, "formats": ["combined"], "key_renewal": "renew"}
+    host.configure({**entry, "key_format": "traditional"})
     await host.run()
     assert installed(host)[1].startswith(old)
-    host.configure({**wanted, "san": "other.example.com"})
+    host.configure({**entry, "san": "other.example.com"})
     assert [done.step.action for done in (await host.run()).step_results] == ["remake"]
     _, key = installed(host)
     assert key.startswith(old)
     assert host.text(f"{NAME}.combined.pem").startswith(key)
-    host.configure({**wanted, "san": "other.example.com", "key_format": "pkcs8"})
+    host.configure({**entry, "san": "other.example.com", "key_format": "pkcs8"})
     assert [done.step.action for done in (await host.run()).step_results] == ["repair"]
     assert installed(host)[1].startswith(new)
     assert [done.step.action for done in (await host.run()).step_results] == ["keep"]
 
 
-async def test_folders_that_keep_services_out_are_opened_by_the_next_run(host: Host) -> None:
+async def test_next_run_restores_service_access_to_folders(host: Host) -> None:
     host.configure(WWW)
     await host.run()
     store = host.certificates / ".acme-manager"
@@ -550,19 +550,19 @@ async def test_folders_that_keep_services_out_are_opened_by_the_next_run(host: H
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
-async def test_what_root_s_commands_create_belongs_to_an_agent_that_is_not_root(host: Host) -> None:
+async def test_files_created_by_root_belong_to_the_unprivileged_agent(host: Host) -> None:
     host.configure(WWW)
     await host.run()
-    for one in (host.certificates, *host.certificates.rglob("*")):
-        os.chown(one, 4711, 4712, follow_symlinks=False)
+    for path in (host.certificates, *host.certificates.rglob("*")):
+        os.chown(path, 4711, 4712, follow_symlinks=False)
     host.server.renew_by_itself(NAME)
     host.configure(WWW, OTHER)
     assert (await host.run()).exit_code == OK
-    found = [one.stat() for one in host.certificates.rglob("*")]
-    assert {(one.st_uid, one.st_gid) for one in found} == {(4711, 4712)}
+    stats = [path.stat() for path in host.certificates.rglob("*")]
+    assert {(status.st_uid, status.st_gid) for status in stats} == {(4711, 4712)}
 
 
-async def test_no_metric_tells_of_what_is_no_longer_configured(host: Host) -> None:
+async def test_metrics_of_unconfigured_certificates_are_removed(host: Host) -> None:
     nas = {"name": "nas", "program": "/bin/false", "checksum": "0" * 64}
     host.configure(WWW, OTHER)
     await host.run()
@@ -574,7 +574,7 @@ async def test_no_metric_tells_of_what_is_no_longer_configured(host: Host) -> No
         assert ("local_certificate_served{" in text, "destination_served{" in text) == (checked, delivered)
 
 
-async def test_without_files_and_without_backup_nothing_is_asked_for(host: Host) -> None:
+async def test_nothing_is_requested_without_files_or_backup(host: Host) -> None:
     host.configure(WWW, certificate_deploy=False)
     assert (await host.run()).exit_code == INCOMPLETE
     assert host.server.calls == []
@@ -582,11 +582,11 @@ async def test_without_files_and_without_backup_nothing_is_asked_for(host: Host)
 
 async def backed_up(host: Host) -> bool:
     stored = host.server.kept[NAME]
-    kept = await host.vault.get(build_private_key_backup_path("certificates", stored.certificate.id))
-    return key_matches_certificate(str((kept.value or {}).get("key")), stored.cert)
+    backup = await host.vault.get(build_private_key_backup_path("certificates", stored.certificate.id))
+    return key_matches_certificate(str((backup.value or {}).get("key")), stored.cert)
 
 
-async def test_with_a_backup_alone_the_key_goes_there_whatever_comes_between(host: Host) -> None:
+async def test_backup_only_mode_stores_the_key_despite_interruptions(host: Host) -> None:
     host.configure(WWW, backup=True, certificate_deploy=False)
     host.server.losing_answers = True
     assert (await host.run()).exit_code == INCOMPLETE
@@ -594,12 +594,12 @@ async def test_with_a_backup_alone_the_key_goes_there_whatever_comes_between(hos
     assert (await host.run()).exit_code == OK
     assert await backed_up(host)
     assert list(host.certificates.rglob("pending.key")) == []
-    assert {one.step.action for one in (await host.run()).step_results} == {"keep"}
+    assert {result.step.action for result in (await host.run()).step_results} == {"keep"}
     assert host.server.calls == ["create"]
 
 
 @pytest.mark.parametrize("by_an_earlier_release", [False, True])
-async def test_what_was_installed_before_there_were_backups_is_backed_up_as_soon_as_they_are_set(
+async def test_installed_certificates_are_backed_up_when_backups_are_enabled(
     host: Host, *, by_an_earlier_release: bool
 ) -> None:
     host.configure(WWW)
@@ -626,10 +626,10 @@ async def test_a_backup_that_failed_is_made_by_the_next_run(host: Host, monkeypa
     assert not await backed_up(host)
     assert (await host.run()).exit_code == OK
     assert await backed_up(host)
-    assert {one.step.action for one in (await host.run()).step_results} == {"keep"}
+    assert {result.step.action for result in (await host.run()).step_results} == {"keep"}
 
 
-async def test_the_server_is_told_what_each_run_has_installed(host: Host) -> None:
+async def test_each_run_reports_the_installed_certificates(host: Host) -> None:
     changes = ({}, {"san": "api.example.com"}, None)
     for change in changes:
         if change is None:
@@ -638,16 +638,18 @@ async def test_the_server_is_told_what_each_run_has_installed(host: Host) -> Non
             host.configure(WWW | change)
         await host.run()
         leaf, _ = installed(host)
-        (told,) = host.server.reports[-1]["certificates"]
-        assert (told["domain"], told["fingerprint"]) == (WWW["domain"], hash_pem_text(leaf))
+        (reported,) = host.server.reports[-1]["certificates"]
+        assert (reported["domain"], reported["fingerprint"]) == (WWW["domain"], hash_pem_text(leaf))
         assert (
-            told["serial"] == host.metrics.server_list.certificates[NAME].serial == parse_leaf_certificate(leaf).serial
+            reported["serial"]
+            == host.metrics.server_list.certificates[NAME].serial
+            == parse_leaf_certificate(leaf).serial
         )
     assert len(host.server.reports) == len(changes)
 
 
 @pytest.mark.parametrize("flags", [{"max_deletions": "0"}, {}])
-async def test_a_certificate_that_the_server_has_lost_is_asked_for_again(host: Host, flags: dict[str, Any]) -> None:
+async def test_certificate_lost_by_the_server_is_requested_again(host: Host, flags: dict[str, Any]) -> None:
     host.configure(WWW)
     await host.run()
     host.server.kept.clear()
@@ -656,7 +658,7 @@ async def test_a_certificate_that_the_server_has_lost_is_asked_for_again(host: H
     assert host.server.calls == ["create", "create"]
 
 
-async def test_what_was_imported_is_kept_as_configured_until_it_is_ordered(host: Host) -> None:
+async def test_imported_certificate_follows_the_config_until_it_is_ordered(host: Host) -> None:
     certbot(host.folder / "letsencrypt")
     host.clock.at = NOW
     wanted = {"domain": "example.com", "san": "www.example.com", "issuer": "ca"}
@@ -687,7 +689,7 @@ async def test_another_file_extension_renames_the_files_and_costs_no_order(host:
     assert (await host.run()).exit_code == OK
     assert [(host.certificates / f"{NAME}{end}").stat().st_mode & 0o777 for end in (".cer", ".pem")] == [0o644, 0o640]
     assert (host.text(f"{NAME}.cer"), host.text(f"{NAME}.pem")) == (certificate, key)
-    assert [one.name for one in sorted((host.certificates / "ca").iterdir())] == [
+    assert [path.name for path in sorted((host.certificates / "ca").iterdir())] == [
         f"www.example.com{end}" for end in (".ca.crt", ".cer", ".pem")
     ]
     assert [done.step.action for done in (await host.run()).step_results] == ["keep"]
@@ -709,13 +711,13 @@ async def test_renewals_arrive_though_a_change_of_the_certificate_fails(host: Ho
         assert host.text("ca/other.example.com.crt") == host.server.kept["ca/other.example.com"].cert
 
 
-async def test_a_lost_record_is_made_again_from_what_is_installed(host: Host) -> None:
+async def test_lost_state_file_is_rebuilt_from_the_installed_files(host: Host) -> None:
     host.configure(WWW)
     await host.run()
     host.server.kept[NAME] = attrs.evolve(host.server.kept[NAME], ca_issuer="")  # as from a CA that signs with its root
     (host.certificates / f"{NAME}.ca.crt").unlink()
     (host.certificates / RECORD).unlink()
-    steps = [one.step.action for _ in range(3) for one in (await host.run()).step_results]
+    steps = [result.step.action for _ in range(3) for result in (await host.run()).step_results]
     assert steps == ["fetch", "keep", "keep"]
     broken = host.folder / "broken"
     broken.touch()
@@ -729,7 +731,7 @@ async def test_a_lost_record_is_made_again_from_what_is_installed(host: Host) ->
     assert host.server.revoked == ["www.example.com"]
 
 
-async def test_what_was_replaced_is_revoked_though_the_agent_died_before_it_noted_the_new_one(
+async def test_replaced_certificate_is_revoked_after_a_crash_before_the_state_was_saved(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host.configure(WWW, revoke_on_update=True)

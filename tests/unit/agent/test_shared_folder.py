@@ -1,4 +1,4 @@
-"""Hosts with one `certificate_dir`, on a network drive: each looks after its own services."""
+"""Hosts that share a `certificate_dir` on a network drive each reload their own services."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ NAME = "ca/www.example.com"
 
 @pytest.fixture
 def told(host: Host, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
-    """Run the agent of a host; return its exit code, and of which hosts services have been reloaded since the last."""
+    """Run a host's agent. Return its exit code, and the hosts that reloaded services since the previous call."""
 
     async def run_on(name: str, *, trust: tuple[str, ...] = (), then: str = "true", **more: Any) -> tuple[int, str]:
         file = host.folder / "told"
@@ -43,7 +43,7 @@ def told(host: Host, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
     return run_on
 
 
-async def test_each_reloads_its_services_once_when_another_has_changed_their_files(
+async def test_each_host_reloads_once_after_another_host_changed_the_files(
     host: Host, told: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert await told("a") == (OK, "a")
@@ -68,7 +68,7 @@ async def test_each_reloads_its_services_once_when_another_has_changed_their_fil
     ]
 
 
-async def test_what_fails_on_one_is_repeated_there_alone(host: Host, told: Callable[..., Any]) -> None:
+async def test_failed_command_is_retried_only_on_its_host(host: Host, told: Callable[..., Any]) -> None:
     await told("a")
     await told("b")
     host.server.renew_by_itself(NAME)
@@ -77,12 +77,12 @@ async def test_what_fails_on_one_is_repeated_there_alone(host: Host, told: Calla
     assert [await told("b"), await told("b")] == [(OK, "b"), (OK, "")]
 
 
-async def test_a_host_with_a_new_name_goes_on_with_what_was_left(host: Host, told: Callable[..., Any]) -> None:
+async def test_renamed_host_resumes_pending_commands(host: Host, told: Callable[..., Any]) -> None:
     assert await told("container1", then="false") == (COMMAND_FAILED, "container1")
     assert [await told("container2"), await told("container3")] == [(OK, "container2"), (OK, "")]
 
 
-async def test_services_that_have_read_a_version_read_the_earlier_one_once_another_host_has_rolled_back(
+async def test_services_reload_after_another_host_rolls_back(
     host: Host, told: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await told("a", rollback=True)
@@ -102,7 +102,7 @@ async def test_services_that_have_read_a_version_read_the_earlier_one_once_anoth
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["after it", "when both install"])
-async def test_who_comes_second_with_the_same_version_leaves_the_first_alone(
+async def test_second_installation_of_the_same_version_leaves_the_first_intact(
     host: Host, told: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, late: bool
 ) -> None:
     await told("a")
@@ -131,9 +131,7 @@ async def test_who_comes_second_with_the_same_version_leaves_the_first_alone(
     )  # for a rollback
 
 
-async def test_the_old_version_is_revoked_once_the_services_of_all_have_the_new_one(
-    host: Host, told: Callable[..., Any]
-) -> None:
+async def test_old_version_is_revoked_after_all_hosts_have_reloaded(host: Host, told: Callable[..., Any]) -> None:
     await told("a")
     await told("b")
     key = {"key_type": "ec384"}

@@ -1,4 +1,4 @@
-"""`acme-manager-client delete`: how a person deletes what the agent keeps."""
+"""The agent's subcommands, mainly `acme-manager-client delete`."""
 
 from __future__ import annotations
 
@@ -29,34 +29,32 @@ async def delete(host: Host, *names: str, **flags: Any) -> int:
     return await AgentSubcommands(runner=host.runner(**{"yes": True, **flags})).run("delete", names)
 
 
-async def test_the_last_certificate_goes_from_the_server_and_the_host(
+async def test_delete_removes_the_last_certificate_from_server_and_host(
     host: Host, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    told = host.folder / "told"
+    hook_log = host.folder / "told"
     host.configure(WWW)
     await host.run()
-    host.configure(cmd_enabled=True, post_cmd_run=f"sh -c 'echo $ACME_MANAGER_CHANGED >> {told}'")
+    host.configure(cmd_enabled=True, post_cmd_run=f"sh -c 'echo $ACME_MANAGER_CHANGED >> {hook_log}'")
     assert (await host.run()).exit_code == INCOMPLETE
     assert await AgentSubcommands(runner=host.runner()).run("status", ()) == INCOMPLETE
     assert f"run: acme-manager-client delete {NAME}" in capsys.readouterr().out
-    (undone,) = host.server.reports[-1]["undone"]  # so that the server tells people, too
+    (undone,) = host.server.reports[-1]["undone"]  # so that the server can send a notification
     assert undone.startswith(f"{NAME}: not deleted automatically, because the configuration lists no certificates")
     assert await delete(host, NAME) == OK
     assert host.server.calls == ["create", "delete"]
-    assert [one.name for one in host.certificates.rglob("*") if not one.is_dir()] == [RECORD]
-    assert told.read_text() == f"{NAME}\n"
+    assert [path.name for path in host.certificates.rglob("*") if not path.is_dir()] == [RECORD]
+    assert hook_log.read_text() == f"{NAME}\n"
     assert (await host.run()).exit_code == OK
 
 
-async def test_the_status_says_that_two_certificates_can_not_have_one_file(
-    host: Host, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_status_reports_a_file_name_collision(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
     host.configure(*(OTHER | {"name": name} for name in ("shop", "shop.cer")), certificate_ca_file_ext=".cer.crt")
     assert await AgentSubcommands(runner=host.runner()).run("status", ()) == INCOMPLETE
     assert "give the newer certificate a different `name`" in " ".join(capsys.readouterr().out.split())
 
 
-async def test_the_status_says_when_the_last_run_was_and_that_none_is_due_once_a_timer_is_off(
+async def test_status_shows_the_last_run_and_a_stopped_timer(
     host: Host, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host.configure(WWW)
@@ -75,7 +73,7 @@ async def test_the_status_says_when_the_last_run_was_and_that_none_is_due_once_a
     assert f"{ran}, and no further run is scheduled: start the agent" in " ".join(capsys.readouterr().out.split())
 
 
-async def test_what_a_service_needs_to_start_stays_until_its_settings_have_what_took_its_place(
+async def test_files_stay_until_the_service_config_references_the_replacement(
     host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder / "etc")
@@ -96,7 +94,7 @@ async def test_what_a_service_needs_to_start_stays_until_its_settings_have_what_
     assert (host.certificates / "web.crt").exists()
 
 
-async def test_files_that_a_service_needs_to_start_are_renewed_though_nobody_asks_for_them(
+async def test_files_referenced_by_a_service_are_renewed_even_if_unconfigured(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder / "etc")
@@ -117,42 +115,44 @@ async def test_files_that_a_service_needs_to_start_are_renewed_though_nobody_ask
     assert host.server.kept[NAME].cert in combined.read_text()
     settings.write_text("")
     await host.run()
-    assert [one.suffix for one in chain.parent.iterdir()] == [".crt", ".key"]
+    assert [path.suffix for path in chain.parent.iterdir()] == [".crt", ".key"]
 
 
-async def test_several_go_by_name_or_domain_and_are_revoked_if_that_is_configured(
+async def test_delete_accepts_several_names_and_revokes_if_configured(
     host: Host, capsys: pytest.CaptureFixture[str]
 ) -> None:
     host.configure(WWW, OTHER, revoke_on_delete=True)
     await host.run()
     assert await delete(host, "https://WWW.example.com/", "other") == OK
     assert host.server.calls[2:] == ["revoke", "revoke"]
-    said = capsys.readouterr().out
-    assert f"{NAME} revoked and deleted" in said
-    assert f"still lists {NAME}: remove the entry" in said
+    output = capsys.readouterr().out
+    assert f"{NAME} revoked and deleted" in output
+    assert f"still lists {NAME}: remove the entry" in output
 
 
-async def test_programs_get_one_document_and_people_the_rest(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_json_output_is_one_document_separate_from_messages(
+    host: Host, capsys: pytest.CaptureFixture[str]
+) -> None:
     host.configure(WWW, OTHER)
     await host.run()
     capsys.readouterr()
     subcommands = AgentSubcommands(runner=host.runner(yes=True, json=True))
     assert await subcommands.run("renew", (NAME, "other")) == OK
     renewed = json.loads(capsys.readouterr().out)
-    assert [(one["certificate"], one["result"], one["serial"]) for one in renewed] == [
+    assert [(certificate["certificate"], certificate["result"], certificate["serial"]) for certificate in renewed] == [
         (name, "renewed", host.server.kept[name].certificate.serial) for name in (NAME, "other")
     ]
     for command, name, result in (("revoke", "other", "revoked and deleted"), ("delete", NAME, "deleted")):
         assert await subcommands.run(command, (name,)) == OK
-        said = capsys.readouterr()
-        assert json.loads(said.out) == [{"certificate": name, "result": result}]
-    assert f"still lists {NAME}" in said.err
+        output = capsys.readouterr()
+        assert json.loads(output.out) == [{"certificate": name, "result": result}]
+    assert f"still lists {NAME}" in output.err
     assert await AgentSubcommands(runner=host.runner()).run("list", ()) == OK
     out, err = capsys.readouterr()
     assert (out, err.partition(".")[0]) == ("", "no certificates to show")
 
 
-async def test_without_a_confirmation_and_by_a_wrong_name_nothing_goes(
+async def test_nothing_is_deleted_without_confirmation_or_with_a_wrong_name(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host.configure(WWW, OTHER)
@@ -172,7 +172,7 @@ async def test_without_a_confirmation_and_by_a_wrong_name_nothing_goes(
     assert list(host.server.kept) == [NAME]
 
 
-async def test_what_the_server_has_lost_goes_from_the_host_also_in_pull_mode(host: Host) -> None:
+async def test_certificate_missing_on_the_server_is_deleted_locally_in_pull_mode(host: Host) -> None:
     host.configure(WWW, backup=True)
     await host.run()
     host.configure(certificate_dir=str(host.folder / "puller"), certificate_deploy=False)
@@ -185,7 +185,7 @@ async def test_what_the_server_has_lost_goes_from_the_host_also_in_pull_mode(hos
     assert host.server.calls == ["create"]
 
 
-async def test_without_a_configuration_it_goes_from_the_server(host: Host) -> None:
+async def test_delete_without_a_config_removes_from_the_server(host: Host) -> None:
     host.configure(WWW)
     await host.run()
     (host.folder / "client-config.yml").unlink()
@@ -193,7 +193,7 @@ async def test_without_a_configuration_it_goes_from_the_server(host: Host) -> No
     assert host.server.kept == {}
 
 
-async def test_files_that_others_have_put_there_stay(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_delete_keeps_unmanaged_files(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
     host.configure(WWW)
     await host.run()
     certificate = host.certificates / f"{NAME}.crt"
@@ -203,9 +203,9 @@ async def test_files_that_others_have_put_there_stay(host: Host, capsys: pytest.
     host.server.others = {"web1": "f"}
     assert await delete(host, NAME) == OK
     assert certificate.exists()
-    said = capsys.readouterr().out
-    assert f"{NAME} is also configured on these hosts: web1\n" in said
-    assert f"{certificate} was not deleted" in said
+    output = capsys.readouterr().out
+    assert f"{NAME} is also configured on these hosts: web1\n" in output
+    assert f"{certificate} was not deleted" in output
 
 
 async def test_a_command_that_fails_afterwards_shows_in_the_exit_code(host: Host) -> None:
@@ -216,14 +216,12 @@ async def test_a_command_that_fails_afterwards_shows_in_the_exit_code(host: Host
     assert list(host.server.kept) == ["other"]
 
 
-async def test_the_tokens_acme_key_comes_with_lines_for_the_client_that_somebody_names(
-    host: Host, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_eab_prints_commands_for_the_named_acme_client(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
     subcommands = AgentSubcommands(runner=host.runner())
     assert await subcommands.run("eab", ()) == OK
-    said = capsys.readouterr().out
-    assert "HMAC key   secret\n" in said
-    assert "Proxmox VE" in said
+    output = capsys.readouterr().out
+    assert "HMAC key   secret\n" in output
+    assert "Proxmox VE" in output
     assert await subcommands.run("eab", ("Traefik", "uacme")) == OK
     traefik, uacme = capsys.readouterr().out.split("\n\n", 1)
     assert traefik.startswith("# /etc/traefik/traefik.yml\ncertificatesResolvers:")

@@ -1,4 +1,4 @@
-"""An imported certificate is renewed before it is due, when somebody wants to know whether that will work."""
+"""Early renewal of an imported certificate, to verify that renewal works."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ WWW = {"domain": "example.com", "san": "www.example.com", "issuer": "ca"}
 
 @pytest.fixture
 async def moved(host: Host) -> Host:
-    """A host whose certificate of certbot was imported."""
+    """Return a host with a certificate imported from certbot."""
     host.clock.at = NOW
     host.configure(WWW, cmd_enabled=True, post_cmd_run=f"touch {host.folder}/reloaded")
     certbot(host.folder / "letsencrypt")
@@ -29,7 +29,7 @@ async def renew(host: Host, *, yes: bool = False) -> int:
     return await AgentSubcommands(runner=host.runner(yes=yes)).renew(["example.com"])
 
 
-async def test_it_is_ordered_installed_and_from_then_on_as_any_other(
+async def test_imported_certificate_is_ordered_installed_and_then_managed_normally(
     moved: Host, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert await renew(moved) == OK
@@ -40,7 +40,7 @@ async def test_it_is_ordered_installed_and_from_then_on_as_any_other(
     assert moved.server.calls == ["create", "renew"]
 
 
-async def test_what_the_server_objects_to_is_ordered_only_with_yes(moved: Host) -> None:
+async def test_preflight_failure_requires_yes(moved: Host) -> None:
     moved.server.refusing = True
     with pytest.raises(ImportedRenewalFailed, match="preflight check failed: example"):
         await renew(moved)
@@ -49,9 +49,7 @@ async def test_what_the_server_objects_to_is_ordered_only_with_yes(moved: Host) 
 
 
 @pytest.mark.parametrize(("trouble", "words"), [("failing", "the CA is away"), ("slow", "still issuing")])
-async def test_after_a_failure_all_is_as_before_and_no_run_orders_it_again(
-    moved: Host, trouble: str, words: str
-) -> None:
+async def test_failed_trial_changes_nothing_and_is_not_retried(moved: Host, trouble: str, words: str) -> None:
     setattr(moved.server, trouble, True)
     with pytest.raises(ImportedRenewalFailed, match=words):
         await renew(moved)

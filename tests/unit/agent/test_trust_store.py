@@ -170,15 +170,15 @@ async def test_expired_revocations_are_dropped_without_uploading_the_crl(host, c
 @pytest.mark.parametrize("answer", [ServerUnavailable("sealed"), ServerRejectedRequest("denied", 403), frozenset()])
 async def test_crl_is_kept_until_the_server_has_revoked_again_and_other_crls_are_updated(host, ca, monkeypatch, answer):
     other_ca = CrlCa()
-    kept = ca.crl(host.clock.at, [0xABC])
-    host.server.trust_bundle = ca.root, kept + other_ca.crl(host.clock.at)
+    original_crl = ca.crl(host.clock.at, [0xABC])
+    host.server.trust_bundle = ca.root, original_crl + other_ca.crl(host.clock.at)
     await host.run()
     updated = other_ca.crl(host.clock.at, [7])
     host.server.trust_bundle = ca.root, ca.crl(host.clock.at) + updated
     mock_restore(monkeypatch, droppable=frozenset(), restore=[answer])
     [problem] = (await host.run()).problems
     assert "lacks 1 of the revocations in the installed CRL (for example serial abc)" in problem
-    assert host.text(CRL) == kept + updated
+    assert host.text(CRL) == original_crl + updated
 
 
 async def test_with_an_old_server_the_crl_number_tells_a_restore_from_a_clean_up(host, ca, monkeypatch):

@@ -1,4 +1,4 @@
-"""The unit that we ship for the agent, beside what systemd itself says (tests/integration/test_systemd.py)."""
+"""The agent's packaged systemd unit. tests/integration/test_systemd.py checks it with systemd itself."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ UNIT = (ROOT / "config/systemd/acme-manager-client.service").read_text()
 SETTINGS = dict(re.findall(r"(?m)^(\w+)=(.*)$", UNIT.replace("\\\n", "")))
 
 
-def test_its_command_line_is_understood_and_has_no_token() -> None:
+def test_command_line_is_valid_and_has_no_token() -> None:
     program, *arguments, further = SETTINGS["ExecStart"].split()
     assert further == "$FLAGS"
     flags = parse_flags_or_exit(AgentFlags, program, arguments)
@@ -25,10 +25,10 @@ def test_its_command_line_is_understood_and_has_no_token() -> None:
     assert SETTINGS["LoadCredential"] == f"{TOKEN_CREDENTIAL_NAME}:{flags.token_file}"
 
 
-def test_systemd_waits_longer_than_a_run_may_take_to_end() -> None:
+def test_stop_timeout_exceeds_the_shutdown_time_of_a_run() -> None:
     assert int(SETTINGS["TimeoutStopSec"].removesuffix("s")) > STOP_TIMEOUT_SECONDS
 
 
-def test_the_example_s_folder_can_be_written_to() -> None:
+def test_certificate_dir_of_the_example_is_writable() -> None:
     common = yaml.safe_load((ROOT / "config/example-client.yml").read_text())["common"]
     assert common["certificate_dir"].startswith(f"/var/lib/{SETTINGS['StateDirectory']}/")

@@ -1,4 +1,4 @@
-"""A server and a host for the agent, in memory and in a folder: what it asks for is issued at once, by a CA of ours."""
+"""An in-memory server and a temporary host for agent tests. A test CA issues certificates immediately."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ START = datetime(2026, 1, 1, tzinfo=UTC)
 
 @attrs.define
 class Hands:
-    """A clock that tests move."""
+    """A clock that tests advance manually."""
 
     at: datetime = START
 
@@ -51,22 +51,22 @@ class Hands:
 
 @attrs.define(kw_only=True)
 class Server:
-    """The API as `ServerClient` has it. `away`, `failing` and `losing_answers` are what can go wrong."""
+    """An in-memory `ServerClient`. `away`, `failing` and `losing_answers` inject failures."""
 
     kept: dict[str, StoredCertificate] = attrs.field(factory=dict)
     calls: list[str] = attrs.field(factory=list)  # that changed something
-    revoked: list[str] = attrs.field(factory=list)  # what updates have replaced
-    recalled: set[str] = attrs.field(factory=set)  # fingerprints of what has been revoked
+    revoked: list[str] = attrs.field(factory=list)  # domains whose previous certificate an update revoked
+    recalled: set[str] = attrs.field(factory=set)  # fingerprints of revoked certificates
     tells_versions: bool = True  # the Go program does not
     away: bool = False
     failing: bool = False  # to issue
     slow: bool = False  # to issue
-    refusing: bool = False  # when it is asked before an order
-    losing_answers: bool = False  # to what it has done
+    refusing: bool = False  # preflight checks fail
+    losing_answers: bool = False  # requests succeed, but their responses are lost
     _key: ec.EllipticCurvePrivateKey = attrs.field(factory=lambda: ec.generate_private_key(ec.SECP256R1()))
     reports: list[Mapping[str, Any]] = attrs.field(factory=list)
-    others: Mapping[str, str] | Exception = attrs.field(factory=dict)  # hosts that list it, and what they have
-    found: Mapping[str, Any] = attrs.field(factory=dict)  # the last that it was told
+    others: Mapping[str, str] | Exception = attrs.field(factory=dict)  # fingerprints on other hosts, by host name
+    found: Mapping[str, Any] = attrs.field(factory=dict)  # the last discovery report
     trust_bundle: tuple[str, str] = ("", "")  # roots and CRLs, in PEM
     renewal_due: bool = False
     node_urls: None = None
@@ -77,7 +77,7 @@ class Server:
     async def list_certificates(self) -> Sequence[Certificate]:
         if self.away:
             raise ServerUnavailable("no server answered")
-        return [one.certificate for one in self.kept.values()]
+        return [stored.certificate for stored in self.kept.values()]
 
     async def list_issuers(self) -> Sequence[str]:
         return ["ca"]
@@ -141,7 +141,7 @@ class Server:
         return self._answered(self._issue(certificate_to_json(certificate)))
 
     def renew_by_itself(self, identity: str) -> StoredCertificate:
-        """With the request that it has."""
+        """Renew a certificate on the server, with the stored CSR."""
         return self._answered(self._issue(certificate_to_json(self.kept[identity].certificate)), lose=False)
 
     def _answered(self, stored: StoredCertificate, *, lose: bool | None = None) -> StoredCertificate:
@@ -156,7 +156,7 @@ class Server:
         if self.slow:
             raise OrderInProgress("the CA is still working on it")
         self.issued += 1
-        ca, root = (x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, one)]) for one in ("CA", "Root"))
+        ca, root = (x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)]) for common_name in ("CA", "Root"))
         request = x509.load_pem_x509_csr(base64.b64decode(params["csr"]))
         certificate = self._signed(request.subject, request.public_key(), ca, request.extensions)
         return StoredCertificate(
@@ -180,8 +180,8 @@ class Server:
         builder = x509.CertificateBuilder(issuer, subject, key, x509.random_serial_number())
         builder = builder.not_valid_before(START + self.ahead)
         builder = builder.not_valid_after(START + self.ahead + timedelta(days=90))
-        for one in extensions:
-            builder = builder.add_extension(one.value, one.critical)
+        for extension in extensions:
+            builder = builder.add_extension(extension.value, extension.critical)
         signed = builder.sign(self._key, hashes.SHA256())
         return signed.public_bytes(Encoding.PEM).decode()
 
@@ -241,7 +241,7 @@ class Host:
         self.write(yaml.safe_dump(content))
 
     def write(self, text: str, name: str = "client-config.yml") -> None:
-        """Write a configuration file as if that had been a while ago."""
+        """Write a configuration file, with a modification time one hour in the past."""
         (self.folder / name).write_text(text)
         (self.folder / name).chmod(0o600)  # it has secrets, and a test's folder may be open to all
         before = (self.clock.at - timedelta(hours=1)).timestamp()
@@ -274,10 +274,10 @@ class Host:
 
 
 def fill(disk: pytest.MonkeyPatch) -> None:
-    """Leave room for certificates, but none to note what has become of them."""
+    """Simulate a disk that has space for certificates, but not for recording their deployment state."""
 
     def write(notes: AgentState) -> str:
-        if notes.handovers or any(one.tries for one in notes.deliveries.values()):
+        if notes.handovers or any(deployment.tries for deployment in notes.deliveries.values()):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return serialize_state_file(notes)
 

@@ -1,4 +1,4 @@
-"""The client's command line: what it answers without a server, and with which exit codes."""
+"""The agent's command line without a server: output and exit codes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def path(tmp_path: Path) -> Path:
     return file
 
 
-def test_it_tells_its_version(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["-version"]) == 0
     assert capsys.readouterr().out.startswith("acme-manager-client, version ")
 
@@ -52,7 +52,7 @@ def test_config_check_starts_the_programs_of_destinations(
     find_program("ssh")
     check, program = ["-config-check", f"-client.config-path={path}"], path.parent / "shelf"
 
-    def said(destination: str, code: int) -> str:
+    def check_output(destination: str, code: int) -> str:
         path.write_text(
             f"common: {{certificate_deploy: true, certificate_dir: {path.parent}/certificates}}\n"
             "certificate: [{domain: nas.example.com, issuer: ca, destinations: [nas]}]\n"
@@ -61,19 +61,19 @@ def test_config_check_starts_the_programs_of_destinations(
         assert main(check) == code
         return capsys.readouterr().out
 
-    assert said("program: ssh, env: {SSH_HOST: nas}", 0) == "config file is valid\n"
-    assert said("program: ssh, env: {SSH_HOTS: nas}", 1) == "destinations[0]: needs SSH_HOST in 'env'\n"
-    assert "SSH_IDENTIY in 'env'; did you mean SSH_IDENTITY?" in said(
+    assert check_output("program: ssh, env: {SSH_HOST: nas}", 0) == "config file is valid\n"
+    assert check_output("program: ssh, env: {SSH_HOTS: nas}", 1) == "destinations[0]: needs SSH_HOST in 'env'\n"
+    assert "SSH_IDENTIY in 'env'; did you mean SSH_IDENTITY?" in check_output(
         "program: ssh, env: {SSH_HOST: a, SSH_IDENTIY: b}", 1
     )
-    assert "no program 'ssh' in PATH" in said("program: ssh, env: {SSH_HOST: nas, PATH: /nonexistent}", 1)
+    assert "no program 'ssh' in PATH" in check_output("program: ssh, env: {SSH_HOST: nas, PATH: /nonexistent}", 1)
     program.write_text("#!/usr/bin/env no-such-shell\n")
     program.chmod(0o755)
     own = f"program: {program}, checksum: {hashlib.sha256(program.read_bytes()).hexdigest()}"
-    assert f"'{program} describe' exited with code 127" in said(own, 1)
+    assert f"'{program} describe' exited with code 127" in check_output(own, 1)
     program.write_text("#!/bin/sh\nexit 2\n")  # it need not describe itself
     own = f"program: {program}, checksum: {hashlib.sha256(program.read_bytes()).hexdigest()}"
-    warned, valid = said(own, 0).splitlines()
+    warned, valid = check_output(own, 0).splitlines()
     assert ("can't be verified" in warned, valid) == (True, "config file is valid")
 
 
@@ -86,37 +86,35 @@ def test_config_check_starts_the_programs_of_destinations(
         (["list", "-json", "true"], "write -json=true"),
     ],
 )
-def test_a_command_line_that_can_t_be_used_ends_with_2(
-    words: list[str], said: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_invalid_command_line_exits_with_2(words: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         main(words)
     assert caught.value.code == 2
     assert said in capsys.readouterr().err
 
 
-def test_without_a_server_a_plan_says_so_and_the_code_is_3(path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_plan_without_a_server_exits_with_3(path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     flags = [
         f"-client.config-path={path}",
         f"-client.manager-url=http://127.0.0.1:{free_port()}/api/v1",
         "-client.manager-token=the-token",
     ]
     assert main(["-dry-run", *flags]) == 3
-    said = capfd.readouterr()
-    assert "change nothing, because the server's list is unavailable: no server answered" in said.out
-    assert "-client.token-file is safer" in said.err
+    output = capfd.readouterr()
+    assert "change nothing, because the server's list is unavailable: no server answered" in output.out
+    assert "-client.token-file is safer" in output.err
     assert main(["list", *flags]) == 3
     assert main(["-client.once", *flags]) == 3
-    said = capfd.readouterr()
-    assert "the-token" not in said.out + said.err
+    output = capfd.readouterr()
+    assert "the-token" not in output.out + output.err
 
 
-def test_without_a_token_it_says_how_to_give_one(path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_missing_token_error_explains_how_to_set_it(path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     assert main(["list", f"-client.config-path={path}"]) == 1
     assert "set ACME_MANAGER_TOKEN" in capfd.readouterr().err
 
 
-def test_who_may_not_use_a_file_is_named_with_it(
+def test_permission_error_names_the_user_and_the_file(
     path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     refused = PermissionError(errno.EACCES, "Permission denied", "/etc/client-config.yml")
@@ -127,7 +125,7 @@ def test_who_may_not_use_a_file_is_named_with_it(
     )
 
 
-def test_what_is_meant_by_a_name(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
+def test_certificate_argument_is_resolved(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
     host.configure(
         {"domain": "www.example.com", "issuer": "ca"}, {"domain": "www.example.com", "issuer": "ca", "name": "web"}
     )
@@ -136,16 +134,16 @@ def test_what_is_meant_by_a_name(host: Host, capsys: pytest.CaptureFixture[str])
     assert trio.run(subcommands.run, "get", ["web"]) == 0
     assert capsys.readouterr().out.count("BEGIN CERTIFICATE") == 2
     assert trio.run(subcommands.run, "status", []) == 0
-    shown = capsys.readouterr().out.splitlines()
-    assert [line.split()[:3] for line in shown[:1]] == [["CERTIFICATE", "NAMES", "DAYS"]]
-    assert all("yes" in line and "keep: up to date" in line for line in shown[1:])
-    for command, names, said in (
+    lines = capsys.readouterr().out.splitlines()
+    assert [line.split()[:3] for line in lines[:1]] == [["CERTIFICATE", "NAMES", "DAYS"]]
+    assert all("yes" in line and "keep: up to date" in line for line in lines[1:])
+    for command, names, message in (
         ("get", ["www.example.com"], "more than one certificate"),
         ("renew", ["nobody"], "no certificate 'nobody'"),
         ("revoke", [], "specify a certificate"),
         ("revoke", ["web"], "add -yes"),
     ):
-        with pytest.raises(AcmeManagerError, match=said):
+        with pytest.raises(AcmeManagerError, match=message):
             trio.run(subcommands.run, command, names)
     assert trio.run(AgentSubcommands(runner=host.runner(yes=True)).run, "revoke", ["web"]) == 0
     assert list(host.server.kept) == ["ca/www.example.com"]

@@ -35,28 +35,28 @@ def fixture_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.
 
     def run(*words: str) -> tuple[int, str]:
         code = api_key.main([*words, f"-config-path={tmp_path}/config.yml"])
-        said = capsys.readouterr()
-        return code, said.out + said.err
+        output = capsys.readouterr()
+        return code, output.out + output.err
 
     return run
 
 
 def shown(said: str) -> str:
-    found = re.search(r"shown only now:\n\n +(\S{43})\n", said)
-    assert found, said
-    return hash_secret(found[1])
+    match = re.search(r"shown only now:\n\n +(\S{43})\n", said)
+    assert match, said
+    return hash_secret(match[1])
 
 
-def test_the_key_that_is_meant_is_replaced_and_nothing_else(run: Run) -> None:
-    code, said = run("anna", "-offline")
+def test_only_the_selected_key_is_replaced(run: Run) -> None:
+    code, output = run("anna", "-offline")
     assert code == 0
-    assert "The new API key of Anna, laptop" in said
-    assert "accepts the new key instead of the old one once it reloads" in said
-    assert " to the other nodes: 203.0.113.1, 203.0.113.2." in said
-    second = shown(said)
+    assert "The new API key of Anna, laptop" in output
+    assert "accepts the new key instead of the old one once it reloads" in output
+    assert " to the other nodes: 203.0.113.1, 203.0.113.2." in output
+    second = shown(output)
     assert Path("config.yml").read_text() == CONFIG.format(first=FIRST, second=second)
-    _, said = run("common.api_key_hash", "-offline")
-    assert Path("config.yml").read_text() == CONFIG.format(first=shown(said), second=second)
+    _, output = run("common.api_key_hash", "-offline")
+    assert Path("config.yml").read_text() == CONFIG.format(first=shown(output), second=second)
 
 
 @pytest.mark.parametrize(
@@ -71,27 +71,27 @@ def test_the_key_that_is_meant_is_replaced_and_nothing_else(run: Run) -> None:
         (("-end-old",), "Vault is unavailable"),
     ],
 )
-def test_whatever_fails_changes_nothing(run: Run, words: tuple[str, ...], told: str) -> None:
-    code, said = run(*words, "-api-key-file=key")
-    assert (code, told in said, "-offline" in said) == (1, True, words == ("anna",)), said
+def test_failure_changes_nothing(run: Run, words: tuple[str, ...], told: str) -> None:
+    code, output = run(*words, "-api-key-file=key")
+    assert (code, told in output, "-offline" in output) == (1, True, words == ("anna",)), output
     assert Path("config.yml").read_text() == CONFIG.format(first=FIRST, second=SECOND)
     assert [path.name for path in Path().iterdir()] == ["config.yml"]
 
 
-def test_a_colleague_gets_a_key_and_so_does_who_has_lost_the_last_one(run: Run) -> None:
-    _, said = run("Ben, phone", "-new")
+def test_key_is_added_for_a_colleague_or_after_the_last_key_is_lost(run: Run) -> None:
+    _, output = run("Ben, phone", "-new")
     added = yaml.safe_load(Path("config.yml").read_text())["common"]["api_keys"][-1]
-    assert added == {"hash": shown(said), "purpose": "Ben, phone"}
-    known = Path("config.yml").read_text()
+    assert added == {"hash": shown(output), "purpose": "Ben, phone"}
+    previous_config = Path("config.yml").read_text()
     assert "ben, phone already has an API key: omit -new to rotate it" in run("ben, phone", "-new")[1]
-    Path("config.yml").write_text(known.replace("Anna, laptop", "Ben, phone"))
+    Path("config.yml").write_text(previous_config.replace("Anna, laptop", "Ben, phone"))
     assert (
         "has 2 keys with the same 'purpose' field, 'Ben, phone': give each a different purpose" in run("Ben, phone")[1]
     )
     text = CONFIG.format(first=FIRST, second=SECOND).replace("  api_key_hash", "  # ")
     Path("config.yml").write_text(text.replace("laptop", "laptop\n      read_only: true"))
-    _, said = run()
+    _, output = run()
     assert yaml.safe_load(Path("config.yml").read_text())["common"]["api_keys"][-1] == {
-        "hash": shown(said),
+        "hash": shown(output),
         "purpose": "me@example.com",
     }

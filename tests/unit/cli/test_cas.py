@@ -17,7 +17,7 @@ from acme_manager.cli.init_questions import CA_DIRECTORY_URLS, derive_issuer_nam
         ("https://localhost/dir", "ca"),
     ],
 )
-def test_a_ca_gets_a_name_that_people_recognize(url: str, name: str) -> None:
+def test_ca_gets_a_recognizable_name(url: str, name: str) -> None:
     assert derive_issuer_name(parse_ca_directory_url(url)) == name
 
 

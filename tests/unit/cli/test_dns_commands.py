@@ -17,21 +17,21 @@ def test_the_providers_are_listed_with_their_tier_and_the_totals(capsys: pytest.
     assert " verified, " in lines[-2]
 
 
-def test_all_variables_of_one_are_shown(capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_variables_of_a_provider_are_shown(capsys: pytest.CaptureFixture[str]) -> None:
     assert server.main(["-dns.show", "ovh"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == "# OVH. In config.yml: dns_challenge: ovh"
     assert {"OVH_ENDPOINT=", "OVH_APPLICATION_KEY=", "# OVH_TTL="} <= set(lines)
 
 
-def test_what_is_shown_of_each_can_be_pasted_into_env() -> None:
-    for one in dns_commands.build_dns_provider_registry().list_providers():
-        found = parse_dotenv("\n".join(dns_commands.format_provider_env_template(one)))
-        assert found, one.name
-        assert set(found) <= set(one.variables)
-        assert set(found.values()) == {""}
+def test_shown_variables_can_be_pasted_into_an_env_file() -> None:
+    for provider in dns_commands.build_dns_provider_registry().list_providers():
+        variables = parse_dotenv("\n".join(dns_commands.format_provider_env_template(provider)))
+        assert variables, provider.name
+        assert set(variables) <= set(provider.variables)
+        assert set(variables.values()) == {""}
 
 
-def test_one_that_does_not_exist_is_an_error(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_provider_is_an_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert server.main(["-dns.show", "ohv"]) == 1
     assert "DNS provider 'ohv' does not exist; did you mean 'ovh'?" in capsys.readouterr().err

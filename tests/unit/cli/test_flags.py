@@ -53,7 +53,7 @@ def test_no_name_is_used_twice() -> None:
 
 
 def test_the_help_of_each_flag_is_a_sentence() -> None:
-    assert [one.name for one in TABLE.values() if not one.help.endswith(".")] == []
+    assert [flag.name for flag in TABLE.values() if not flag.help.endswith(".")] == []
 
 
 def test_a_field_has_the_type_of_its_flag() -> None:
@@ -90,6 +90,6 @@ def test_the_gossip_flags_of_an_existing_unit_file_are_accepted() -> None:
     assert len(gossip) == 44  # the 43 of the Go original, and delegate-version
 
 
-def test_what_the_go_original_hides_from_the_short_help_is_hidden() -> None:
+def test_flags_hidden_by_the_go_implementation_are_not_in_the_short_help() -> None:
     assert not any(flag.common for name, flag in TABLE.items() if name.startswith("ring.memberlist."))
     assert not TABLE["allow-unverified-plugins"].common

@@ -74,7 +74,7 @@ def test_a_repeatable_flag_collects_its_values() -> None:
     assert read("-g.seed", "a", "-on", "-g.seed=b").group == {"seed": ("a", "b"), "wait": 0.2}
 
 
-def test_what_is_not_given_has_its_default() -> None:
+def test_omitted_flags_have_their_defaults() -> None:
     assert read() == Example()
     assert Example().group == {"seed": (), "wait": 0.2}
 
@@ -105,18 +105,20 @@ LEFT_OVER = "a flag starts with '-' and takes at most one value"
         (["--", "x"], f"unexpected argument 'x': {LEFT_OVER}"),
     ],
 )
-def test_a_wrong_command_line_is_refused_with_what_to_write(arguments: list[str], message: str) -> None:
+def test_invalid_command_line_error_shows_the_correct_usage(arguments: list[str], message: str) -> None:
     with pytest.raises(UsageError, match=f"^{re.escape(message)}$"):
         parse_flags(FLAGS, arguments)
 
 
-def test_no_program_goes_on_to_serve_if_what_was_asked_for_is_empty() -> None:
-    asked = [
-        one for one in (*list_declared_flags(Flags), *list_declared_flags(AgentFlags)) if one.help.count("then exit")
+def test_empty_value_of_an_action_flag_does_not_start_the_service() -> None:
+    action_flags = [
+        declared
+        for declared in (*list_declared_flags(Flags), *list_declared_flags(AgentFlags))
+        if declared.help.count("then exit")
     ]
-    for one in asked:
+    for action_flag in action_flags:
         with pytest.raises(UsageError, match="must"):
-            parse_flags(asked, [f"-{one.name}="])
+            parse_flags(action_flags, [f"-{action_flag.name}="])
 
 
 def test_a_wrong_command_line_exits_with_status_2_and_one_line_on_stderr(capsys: pytest.CaptureFixture[str]) -> None:

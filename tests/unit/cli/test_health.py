@@ -1,4 +1,4 @@
-"""`-health`, against our own server and others that don't answer as it does."""
+"""`-health`, against the real server and against listeners that respond differently."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def probe(flags: Flags, port: int | str, host: str = "127.0.0.1") -> int:
 
 @asynccontextmanager
 async def answering(text: bytes | None) -> AsyncIterator[int]:
-    """A listener that answers with a text, or never."""
+    """Run a listener that responds with a fixed text, or never responds."""
 
     async def answer(stream: trio.SocketStream) -> None:
         await stream.receive_some()
@@ -46,7 +46,9 @@ async def answering(text: bytes | None) -> AsyncIterator[int]:
 
 @pytest.mark.parametrize("kind", ["plain", "tls", "client-ca", "other-client-ca"])
 async def test_a_server_that_answers_is_healthy(kind: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Whatever name its certificate has, and also if that is none for clients."""
+    """The name in the server's certificate is irrelevant, and the certificate need not be valid for client
+    authentication.
+    """
     authority = trustme.CA()
     (authority if kind != "other-client-ca" else trustme.CA()).cert_pem.write_to_path(str(tmp_path / "ca.pem"))
     authority.issue_cert("acme-manager.example.com").private_key_and_cert_chain_pem.write_to_path(str(tmp_path / "tls"))
@@ -60,7 +62,7 @@ async def test_a_server_that_answers_is_healthy(kind: str, tmp_path: Path, capsy
 
 
 @pytest.mark.parametrize("strict", [False, True])
-async def test_one_whose_tls_is_in_its_configuration_is_healthy_too(
+async def test_server_with_tls_from_its_config_file_is_healthy(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], *, strict: bool
 ) -> None:
     """The command doesn't read that file."""
@@ -68,9 +70,9 @@ async def test_one_whose_tls_is_in_its_configuration_is_healthy_too(
     settings = TlsConfig(secret=bytes(32), client_ca_file=tmp_path / "clients.pem" if strict else None)
     async with open_api() as api, serving(api.app, tls=ServerTlsManager(Flags(), settings)) as server:
         assert await probe(Flags(), server.url.rpartition(":")[2]) == 0
-    said = capsys.readouterr().out.splitlines()[-1]
-    assert said.startswith("healthy: 127.0.0.1:")
-    assert ("requires a client certificate" in said) is strict
+    output = capsys.readouterr().out.splitlines()[-1]
+    assert output.startswith("healthy: 127.0.0.1:")
+    assert ("requires a client certificate" in output) is strict
 
 
 @pytest.mark.parametrize(
@@ -81,7 +83,7 @@ async def test_one_whose_tls_is_in_its_configuration_is_healthy_too(
         (None, "no answer at 127.0.0.1:"),
     ],
 )
-async def test_another_answer_or_none_is_not(
+async def test_unexpected_or_missing_response_is_unhealthy(
     answer: bytes | None, said: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("acme_manager.cli.health._HEALTH_CHECK_TIMEOUT_SECONDS", 0.5)
@@ -96,7 +98,7 @@ async def test_another_answer_or_none_is_not(
     ("address", "said"),
     [(f"127.0.0.1:{free_port()}", "refused"), ("127.0.0.1", "is not an address"), (":0", "must include the port")],
 )
-def test_the_program_says_what_is_wrong_without_loading_the_server(address: str, said: str) -> None:
+def test_failure_is_reported_without_importing_the_server(address: str, said: str) -> None:
     run = (
         "import sys; from acme_manager.cli import start; code = start.server();"
         "sys.exit(code if not {'trio', 'httpx', 'yaml', 'structlog'} & set(sys.modules) else 9)"

@@ -1,4 +1,4 @@
-"""`init` without a CA or a DNS server: what it asks, writes and leaves alone."""
+"""`init` without a CA or a DNS server: its prompts, the files it writes, and the settings it preserves."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ def fixture_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.
         monkeypatch.setattr("sys.stdin.isatty", lambda: bool(answers), raising=False)
         code = init.main([f"-config-path={tmp_path}/config.yml", *words])
         assert left == []
-        said = capsys.readouterr()
-        return code, said.out + said.err
+        output = capsys.readouterr()
+        return code, output.out + output.err
 
     return run
 
@@ -56,8 +56,8 @@ def test_the_flags_and_the_environment_can_answer_everything(run: Run, monkeypat
     monkeypatch.setenv("HTTPS_PROXY", "http://proxy.example:3128")
     Path("secrets").write_text("RFC2136_TSIG_SECRET='c2VjcmV0'\nEAB_HMAC=abcd\n")
     flags = ("-contact=me@example.com", "-ca=zerossl", "-eab-kid=12", "-challenge=rfc2136", "-variables=secrets")
-    code, said = run(*flags, *VAULT)
-    assert code == 0, said
+    code, output = run(*flags, *VAULT)
+    assert code == 0, output
     written = content()
     assert written["issuer"]["zerossl"] == {
         "ca_dir_url": "https://acme.zerossl.com/v2/DV90",
@@ -74,44 +74,44 @@ def test_the_flags_and_the_environment_can_answer_everything(run: Run, monkeypat
         "RFC2136_TSIG_KEY": "me",
         "RFC2136_TSIG_SECRET": "c2VjcmV0",
     }
-    key = re.search(r"shown only now:\n\n +(\S{43})\n", said)
+    key = re.search(r"shown only now:\n\n +(\S{43})\n", output)
     assert key
     (first,) = written["common"]["api_keys"]
     assert (first["hash"], "@" in first["purpose"]) == (hashlib.sha256(key[1].encode()).hexdigest(), True)
     assert {path.stat().st_mode & 0o777 for path in (Path("config.yml"), Path(".env"))} == {0o600}
     Path("secrets").write_text("EAB_HMAC=efgh\n")
     assert run("-eab-kid=13", "-variables=secrets", "-check=false")[0] == 0
-    assert [content()["issuer"]["zerossl"][one] for one in ("kid", "hmac")] == ["13", "efgh"]
+    assert [content()["issuer"]["zerossl"][field] for field in ("kid", "hmac")] == ["13", "efgh"]
     assert "-eab-kid: is missing" in run("-issuer=zerossl", "-ca=google", "-check=false")[1]  # which has others
 
 
-def test_people_are_asked_again_until_an_answer_is_right(run: Run) -> None:
-    code, said = run(
+def test_prompt_is_repeated_until_the_answer_is_valid(run: Run) -> None:
+    code, output = run(
         *VAULT,
         answers=("me", "me@example.com", "letsencrytp", "", "clouflare", "cloudflare", "", "token", "none"),
     )
-    assert code == 0, said
-    assert "did you mean 'letsencrypt'?" in said
-    assert "did you mean 'cloudflare'?" in said
+    assert code == 0, output
+    assert "did you mean 'letsencrypt'?" in output
+    assert "did you mean 'cloudflare'?" in output
     assert content()["issuer"]["letsencrypt"]["dns_challenge"] == "cloudflare"
     assert dotenv.read_dotenv(Path(".env")) == {"CLOUDFLARE_DNS_API_TOKEN": "token"}
 
 
-def test_of_many_variables_people_choose_those_to_set(run: Run) -> None:
+def test_user_selects_which_provider_variables_to_set(run: Run) -> None:
     answers = ("me@example.com", "", "azuredns", "AZURE_TENANT", "AZURE_TENANT_ID AZURE_CLIENT_SECRET", "t", "c", "")
-    code, said = run(*VAULT, answers=answers)
-    assert code == 0, said
-    assert "did you mean 'AZURE_TENANT_ID'?" in said
+    code, output = run(*VAULT, answers=answers)
+    assert code == 0, output
+    assert "did you mean 'AZURE_TENANT_ID'?" in output
     assert dotenv.read_dotenv(Path(".env")) == {"AZURE_TENANT_ID": "t", "AZURE_CLIENT_SECRET": "c"}
 
 
 def test_without_a_terminal_a_missing_answer_is_named(run: Run) -> None:
-    code, said = run(*VAULT)
+    code, output = run(*VAULT)
     assert code == 1
-    assert "-contact: is missing" in said
-    code, said = run(*VAULT, "-contact=me@example.com", "-challenge=pdns")
+    assert "-contact: is missing" in output
+    code, output = run(*VAULT, "-contact=me@example.com", "-challenge=pdns")
     assert code == 1
-    assert "PDNS_API_URL: is not set" in said
+    assert "PDNS_API_URL: is not set" in output
     assert not Path("config.yml").exists()
 
 
@@ -137,33 +137,36 @@ def test_a_wrong_flag_gets_the_same_sentence_on_a_new_and_on_a_configured_server
     assert (code, words in on_new, Path("config.yml").exists()) == (1, True, False), on_new
     assert run(*VAULT, "-contact=me@example.com")[0] == 0
     before = Path("config.yml").read_text()
-    code, said = run("-check=false", "-contact=you@example.com", flag)
-    assert (code, said.strip()) == (1, on_new.strip().splitlines()[-1])
+    code, output = run("-check=false", "-contact=you@example.com", flag)
+    assert (code, output.strip()) == (1, on_new.strip().splitlines()[-1])
     assert Path("config.yml").read_text() == before
 
 
-def test_what_helps_with_a_ca_is_a_flag_while_there_is_no_file(run: Run) -> None:
+def test_ca_error_suggests_a_flag_while_no_config_exists(run: Run) -> None:
     with ThreadingHTTPServer(("127.0.0.1", 0), SimpleHTTPRequestHandler) as server:
         Thread(target=server.serve_forever).start()
         try:
             address = f"http://127.0.0.1:{server.server_port}/directory"
-            code, said = run(VAULT[0], "-contact=me@example.com", f"-ca={address}")
+            code, output = run(VAULT[0], "-contact=me@example.com", f"-ca={address}")
         finally:
             server.shutdown()
-    assert (code, f"no ACME directory at {address} (404); enable ACME at the CA, or correct -ca\n" in said) == (1, True)
+    assert (code, f"no ACME directory at {address} (404); enable ACME at the CA, or correct -ca\n" in output) == (
+        1,
+        True,
+    )
 
 
-def test_a_second_run_changes_what_it_is_told_and_no_secret(run: Run) -> None:
+def test_second_run_changes_only_the_given_settings_and_no_secret(run: Run) -> None:
     assert run(*VAULT, "-contact=me@example.com")[0] == 0
     text = Path("config.yml").read_text().replace("contact:", "contact:  # of us all\n     ")
     Path("config.yml").write_text(text)
     Path("config.yml").chmod(0o640)
     Path(".env").write_text("CLOUDFLARE_DNS_API_TOKEN=old")
 
-    code, said = run()
+    code, output = run()
     assert (code, Path("config.yml").read_text()) == (0, text)
-    assert "was not changed" in said
-    assert "acme-manager-server api-key" in said
+    assert "was not changed" in output
+    assert "acme-manager-server api-key" in output
 
     assert run("-contact=you@example.com", "-check=false")[0] == 0
     changed = text.replace("me@example.com", "you@example.com")
@@ -179,21 +182,21 @@ def test_a_second_run_changes_what_it_is_told_and_no_secret(run: Run) -> None:
     second = content()["issuer"]["letsencrypt-staging"]
     assert (second["contact"], second["dns_challenge"]) == ("you@example.com", "cloudflare")
     assert "http_challenge" not in second
-    code, said = run("-contact=x@example.com", "-check=false")
-    assert (code, said) == (
+    code, output = run("-contact=x@example.com", "-check=false")
+    assert (code, output) == (
         1,
         "-issuer: is missing: name the issuer to change, one of: letsencrypt, letsencrypt-staging\n",
     )
     assert run("-storage=embedded")[0] == 1
 
 
-def test_who_gives_an_issuer_another_ca_hears_what_happens_to_its_certificates(run: Run) -> None:
+def test_changing_the_ca_of_an_issuer_explains_the_effect_on_certificates(run: Run) -> None:
     issuer = ("-issuer=public", "-check=false")
     run(*VAULT, "-contact=me@example.com", "-ca=letsencrypt-staging", *issuer)
     assert "until they are renewed" not in run("-ca=letsencrypt-staging", *issuer)[1]
-    code, said = run("-ca=letsencrypt", *issuer)
-    assert code == 0, said
-    assert "certificates of the issuer public stay with the previous CA until they are renewed." in said
+    code, output = run("-ca=letsencrypt", *issuer)
+    assert code == 0, output
+    assert "certificates of the issuer public stay with the previous CA until they are renewed." in output
     assert content()["issuer"]["public"]["ca_dir_url"] == "https://acme-v02.api.letsencrypt.org/directory"
 
 
@@ -201,26 +204,26 @@ def test_who_gives_an_issuer_another_ca_hears_what_happens_to_its_certificates(r
 def test_the_group_of_the_folder_may_read_the_files(run: Run, tmp_path: Path) -> None:
     os.chown(tmp_path, 0, 4321)
     assert run(*VAULT, "-contact=me@example.com")[0] == 0
-    found = Path("config.yml").stat()
-    assert (found.st_gid, found.st_mode & 0o777) == (4321, 0o640)
+    status = Path("config.yml").stat()
+    assert (status.st_gid, status.st_mode & 0o777) == (4321, 0o640)
 
 
-def test_a_new_server_speaks_tls_whatever_was_answered(run: Run) -> None:
-    code, said = run(*VAULT, "-contact=me@example.com")
-    assert code == 0, said
+def test_new_server_always_uses_tls(run: Run) -> None:
+    code, output = run(*VAULT, "-contact=me@example.com")
+    assert code == 0, output
     secret = base64.b64decode(content()["tls"]["secret"])  # type: ignore[arg-type]
-    assert ServerIdentity(secret).pin in said
-    assert re.search(r"^Then open https://[\d.]+:8989 in a browser", said, re.MULTILINE)
+    assert ServerIdentity(secret).pin in output
+    assert re.search(r"^Then open https://[\d.]+:8989 in a browser", output, re.MULTILINE)
     assert "names" not in content()["tls"]
 
 
-def test_it_gets_a_certificate_for_the_name_that_it_has(run: Run) -> None:
+def test_server_gets_a_certificate_for_its_name(run: Run) -> None:
     answers = ("me@example.com", "", "", "-our server-", "https://ACME.example.com/ui")
-    code, said = run(*VAULT, answers=answers)
-    assert code == 0, said
-    assert "must be domains and IP addresses" in said
+    code, output = run(*VAULT, answers=answers)
+    assert code == 0, output
+    assert "must be domains and IP addresses" in output
     assert content()["tls"]["names"] == ["acme.example.com"]
-    assert "Then open https://acme.example.com:8989" in said
+    assert "Then open https://acme.example.com:8989" in output
 
 
 def test_tls_can_be_switched_on_later_without_locking_anybody_out(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -230,9 +233,9 @@ def test_tls_can_be_switched_on_later_without_locking_anybody_out(run: Run, monk
     monkeypatch.setattr(init, "is_node_serving_tls", lambda host: host == "192.0.2.8")  # all nodes need the same key
     assert "other nodes already use TLS" in run("-tls", "-check=false")[1]
     monkeypatch.setattr(init, "is_node_serving_tls", lambda _host: False)
-    code, said = run("-tls", "-check=false")
-    assert code == 0, said
-    assert "The Overview page in the web UI lists the clients that used plain HTTP" in said
+    code, output = run("-tls", "-check=false")
+    assert code == 0, output
+    assert "The Overview page in the web UI lists the clients that used plain HTTP" in output
     first = content()["tls"]
     assert first["allow_plain_http"] is True
     assert run("-names=a.example.com,b.example.com", "-check=false")[0] == 0
@@ -240,7 +243,7 @@ def test_tls_can_be_switched_on_later_without_locking_anybody_out(run: Run, monk
     assert "Nothing had to be changed" in run("-tls", "-check=false")[1]
 
 
-def test_who_names_the_server_learns_first_whether_the_ca_finds_it_and_then_what_comes_next(
+def test_server_name_is_checked_for_reachability_before_the_next_steps(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     records = {f"{name}.example.com A": ["192.0.2.1"] for name in ("acme", "elsewhere")}
@@ -253,22 +256,22 @@ def test_who_names_the_server_learns_first_whether_the_ca_finds_it_and_then_what
         "elsewhere": "it leads to another one. Nothing was changed: configure the web server",
         "missing": "the name has neither an A nor an AAAA record",
     }.items():
-        code, said = run(f"-names={name}.example.com", "-contact=you@example.com")
-        assert (code, words in said, Path("config.yml").read_text()) == (1, True, text), said
+        code, output = run(f"-names={name}.example.com", "-contact=you@example.com")
+        assert (code, words in output, Path("config.yml").read_text()) == (1, True, text), output
 
     monkeypatch.setattr(ServerConfigWriter, "verify_installation", lambda *_: True)
-    code, said = run("-names=acme.example.com")
-    assert code == 0, said
-    assert "the CA connects to 192.0.2.1 on port 80; 192.0.2.1 leads to this server" in said
-    assert "orders a certificate for acme.example.com" in said
-    assert f"Copy the changes in {Path('config.yml').absolute()} (tls) to the other nodes: 192.0.2.8." in said
+    code, output = run("-names=acme.example.com")
+    assert code == 0, output
+    assert "the CA connects to 192.0.2.1 on port 80; 192.0.2.1 leads to this server" in output
+    assert "orders a certificate for acme.example.com" in output
+    assert f"Copy the changes in {Path('config.yml').absolute()} (tls) to the other nodes: 192.0.2.8." in output
     assert "orders a certificate" not in run("-names=acme.example.com")[1]
 
 
-def test_the_algorithm_of_a_key_is_what_bind_makes_unless_another_is_named(run: Run) -> None:
+def test_tsig_algorithm_defaults_to_that_of_bind(run: Run) -> None:
     answers = ("me@example.com", "", "rfc2136", "192.0.2.1", "me", "c2VjcmV0", "", "", "")
-    code, said = run(*VAULT, answers=answers)
-    assert code == 0, said
+    code, output = run(*VAULT, answers=answers)
+    assert code == 0, output
     assert dotenv.read_dotenv(Path(".env"))["RFC2136_TSIG_ALGORITHM"] == "hmac-sha256"
 
 
@@ -276,9 +279,9 @@ def test_a_second_run_adds_the_variables_that_are_missing(run: Run) -> None:
     Path("secrets").write_text("RFC2136_TSIG_ALGORITHM=hmac-sha512\nRFC2136_TSIG_KEY=other\nUNKNOWN=x")
     Path(".env").write_text("RFC2136_NAMESERVER=192.0.2.1\nRFC2136_TSIG_KEY=me\nRFC2136_TSIG_SECRET=c2VjcmV0\n")
     assert run(*VAULT, "-contact=me@example.com", "-challenge=rfc2136")[0] == 0
-    code, said = run("-variables=secrets", "-check=false")
-    assert code == 0, said
-    assert "were not changed: RFC2136_TSIG_KEY\n" in said
+    code, output = run("-variables=secrets", "-check=false")
+    assert code == 0, output
+    assert "were not changed: RFC2136_TSIG_KEY\n" in output
     assert dotenv.read_dotenv(Path(".env")) == {
         "RFC2136_NAMESERVER": "192.0.2.1",
         "RFC2136_TSIG_KEY": "me",
@@ -287,55 +290,57 @@ def test_a_second_run_adds_the_variables_that_are_missing(run: Run) -> None:
     }
 
 
-def test_who_has_removed_the_last_api_key_gets_a_new_one(run: Run) -> None:
+def test_new_api_key_is_created_when_none_is_left(run: Run) -> None:
     run("-contact=me@example.com", *VAULT)
     text = Path("config.yml").read_text()
     for words in ((), ("-contact=me@example.com", "-check=false")):
         Path("config.yml").write_text(re.sub("(?m)^  api_keys:.*\n", "", text))
-        code, said = run(*words, *(() if words else ("-check=false",)))
-        key = re.search(r"shown only now:\n\n +(\S{43})\n", said)
-        assert (code, bool(key), "Nothing had to be changed" in said) == (0, True, False)
+        code, output = run(*words, *(() if words else ("-check=false",)))
+        key = re.search(r"shown only now:\n\n +(\S{43})\n", output)
+        assert (code, bool(key), "Nothing had to be changed" in output) == (0, True, False)
         assert key
         assert content()["common"]["api_keys"] == [
             {"hash": hashlib.sha256(key[1].encode()).hexdigest(), "purpose": "me@example.com"}
         ]
 
 
-def test_the_first_key_can_go_to_a_file_that_nobody_else_reads(run: Run) -> None:
-    code, said = run("-contact=me@example.com", "-api-key-file=key", *VAULT)
+def test_first_api_key_can_be_written_to_a_private_file(run: Run) -> None:
+    code, output = run("-contact=me@example.com", "-api-key-file=key", *VAULT)
     key = Path("key").read_text().strip()
-    assert (code, key in said, Path("key").stat().st_mode & 0o777) == (0, False, 0o600)
+    assert (code, key in output, Path("key").stat().st_mode & 0o777) == (0, False, 0o600)
     assert content()["common"]["api_keys"][0]["hash"] == hashlib.sha256(key.encode()).hexdigest()
 
 
-def test_it_starts_the_service_that_has_the_files_and_says_where_to_log_in(
+def test_service_is_started_and_the_login_url_is_printed(
     run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     started = list[list[str]]()
     monkeypatch.setattr(init, "run_host_command", started.append)
     monkeypatch.setattr(ServerInstallationPaths, "has_systemd_service", True)
     answers = ("me@example.com", "", "", "", "", "", "maybe", "")
-    code, said = run("-check=false", answers=answers)
-    assert code == 0, said
+    code, output = run("-check=false", answers=answers)
+    assert code == 0, output
     assert started == [["systemctl", "enable", "--now", "acme-manager"]]
-    assert re.search(r"^The server is running. Open https://[\d.]+:8989 in a browser", said, re.MULTILINE)
-    assert f"cat {tmp_path}/storage.secret" in said
+    assert re.search(r"^The server is running. Open https://[\d.]+:8989 in a browser", output, re.MULTILINE)
+    assert f"cat {tmp_path}/storage.secret" in output
     Path("config.yml").unlink()
-    _, said = run("-contact=me@example.com", "-check=false")  # in cloud-init
+    _, output = run("-contact=me@example.com", "-check=false")  # in cloud-init
     assert len(started) == 1
-    assert "Next, start the server" in said
+    assert "Next, start the server" in output
 
 
 def test_a_private_ca_takes_one_answer_or_one_command_later(run: Run) -> None:
     assert run("-check=false", answers=("me@example.com", "", "", "", "yes", ""))[0] == 0
-    asked, text = content(), Path("config.yml").read_text()
-    assert asked["issuer"].keys() == {"letsencrypt", "private-server", "private-client"}
+    prompted_config, text = content(), Path("config.yml").read_text()
+    assert prompted_config["issuer"].keys() == {"letsencrypt", "private-server", "private-client"}
     Path("config.yml").write_text(text[: text.index("  private-server:")] + text[text.index("\nstorage:") :])
-    assert [name for name, issuer in asked["issuer"].items() if not issuer.get("restricted")] == ["letsencrypt"]
+    assert [name for name, issuer in prompted_config["issuer"].items() if not issuer.get("restricted")] == [
+        "letsencrypt"
+    ]
     code, output = run("-private-ca")
     assert code == 0
     assert "The private CA is restricted: add private-server or private-client" in output
-    assert content() == asked
+    assert content() == prompted_config
     assert run("-private-ca")[1] == "Nothing had to be changed.\n"
 
 
@@ -353,8 +358,8 @@ def test_house_ca_keeps_its_issuer_names_and_private_ca_adds_no_duplicates(run, 
     assert roles == {"letsencrypt": None, "house-servers": "servers", "house-clients": "clients"}
 
 
-def test_in_a_vault_people_make_that_ca_themselves(run: Run) -> None:
+def test_private_ca_in_external_vault_must_be_created_manually(run: Run) -> None:
     run(*VAULT, "-contact=me@example.com")
-    code, said = run("-house-ca")
+    code, output = run("-house-ca")
     assert code == 1
-    assert "client-certificates" in said
+    assert "client-certificates" in output

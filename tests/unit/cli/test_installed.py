@@ -1,4 +1,4 @@
-"""Commands on a host with a package, for people who type nothing but the command."""
+"""Commands on a host with the package installed use the service's flags and variables by default."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from acme_manager.cli.installed import INSTALLED_CLIENT, INSTALLED_SERVER, Insta
 
 @pytest.fixture(name="package")
 def fixture_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> InstalledPackageDefaults:
-    """One whose service has a flag and a variable; the commands run in an empty folder."""
+    """Provide a package whose service has a flag and a variable. Commands run in an empty folder."""
     for name in ("etc", "here"):
         (tmp_path / name).mkdir()
     monkeypatch.chdir(tmp_path / "here")
@@ -22,11 +22,11 @@ def fixture_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Installe
     return InstalledPackageDefaults(files, tmp_path / "etc/default", INSTALLED_CLIENT.opt_out_settings)
 
 
-def test_a_command_works_as_the_service_does(package: InstalledPackageDefaults) -> None:
+def test_command_uses_the_settings_of_the_service(package: InstalledPackageDefaults) -> None:
     environ = {"PATH": "/bin"}
     config, token = package.files.values()
-    wanted = ["-client.pull-only", f"-client.config-path={config}", f"-client.token-file={token}", "-json"]
-    assert package.add_default_flags(["-json"], environ) == wanted
+    expected = ["-client.pull-only", f"-client.config-path={config}", f"-client.token-file={token}", "-json"]
+    assert package.add_default_flags(["-json"], environ) == expected
     assert environ["ACME_MANAGER_URL"] == "https://acme.test/api/v1"
     named = ["-client.config-path", str(config)]
     assert package.add_default_flags(named, {}) == ["-client.pull-only", f"-client.token-file={token}", *named]
@@ -44,7 +44,7 @@ def test_quotes_and_dollars_are_read_like_systemd_does(package: InstalledPackage
         assert environ["https_proxy"] == "http://u:pa$WORD@proxy"
 
 
-def test_who_says_what_they_want_gets_that(package: InstalledPackageDefaults) -> None:
+def test_explicit_settings_take_precedence(package: InstalledPackageDefaults) -> None:
     for given in (["-client.config-path=/other.yml"], ["--client.token-file", "x"], ["-client.manager-url=https://x"]):
         assert package.add_default_flags(given, {}) == given
     for name in ("ACME_MANAGER_TOKEN", "ACME_MANAGER_URL", "CREDENTIALS_DIRECTORY"):
@@ -58,7 +58,7 @@ def test_without_a_package_nothing_is_added(package: InstalledPackageDefaults) -
     assert package.add_default_flags(["-json"], {}) == ["-json"]
 
 
-def test_who_may_not_look_hears_that_and_not_that_there_is_nothing(
+def test_permission_error_is_not_reported_as_a_missing_file(
     package: InstalledPackageDefaults, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def denied(_path: Path, **_: object) -> None:
@@ -81,7 +81,7 @@ def test_variables_that_can_not_be_read_are_named_unless_systemd_has_passed_them
     assert package.parse_flags_with_defaults(AgentFlags, "acme-manager-client", []).pull_only
 
 
-def test_the_variables_beside_a_configuration_belong_to_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_env_file_beside_the_config_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "here").mkdir()
     monkeypatch.chdir(tmp_path / "here")
     given = [f"-config-path={tmp_path / 'config.yml'}"]

@@ -24,7 +24,7 @@ DATA = Path(__file__).parents[2] / "data"
 
 
 def listed(file: str, program: str) -> list[str]:
-    """The lines of a program in a list of tests/data. Add a line there for whatever is new."""
+    """Return a program's lines from a list in tests/data. Add a line there for each new flag or metric."""
     lines = (DATA / file).read_text().splitlines()
     return [line.removeprefix(f"{program} ") for line in lines if line.startswith(f"{program} ")]
 
@@ -54,5 +54,8 @@ def test_flags_are_those_in_the_list(program: str, flags: type[Any]) -> None:
 def test_metrics_of_the_agent_are_those_in_the_list() -> None:
     registry = CollectorRegistry()
     AgentMetrics(registry, lambda: datetime(2026, 1, 1, tzinfo=UTC))
-    families = [(f"{one.name}_total" if one.type == "counter" else one.name, one.type) for one in registry.collect()]
+    families = [
+        (f"{metric.name}_total" if metric.type == "counter" else metric.name, metric.type)
+        for metric in registry.collect()
+    ]
     assert sorted(f"{name} {type}" for name, type in families) == listed("metrics.txt", "acme-manager-client")

@@ -18,13 +18,13 @@ OTHER = "12" * 32
         "common:\n  api_keys:\n    - &anna {{hash: {old}, purpose: Anna}}\n",
     ],
 )
-def test_a_hash_is_replaced_where_it_is_and_all_else_stays(text: str) -> None:
+def test_hash_is_replaced_in_place(text: str) -> None:
     for spelt in (OLD, OLD.upper()):
         before = text.format(old=spelt, other=OTHER)
         assert replace_key_hash_in_config(before, OLD, NEW) == text.format(old=NEW, other=OTHER)
 
 
-def test_a_hash_that_is_not_there_as_it_is_can_be_removed_by_hand() -> None:
+def test_hash_not_found_verbatim_must_be_removed_manually() -> None:
     with pytest.raises(InvalidRequest, match="remove the key, then create one with -new"):
         replace_key_hash_in_config("common: {}\n", OLD, NEW)
 
@@ -43,7 +43,7 @@ def test_keys_are_long_and_never_the_same() -> None:
     assert len(generate_api_key()[0]) == 43
 
 
-def test_a_key_that_can_not_be_written_is_not_left_to_be_entered_by_hand_unseen() -> None:
+def test_key_that_cannot_be_written_is_not_silently_lost() -> None:
     with pytest.raises(InvalidRequest, match="without a YAML anchor or alias") as refused:
         add_api_key_to_config("keys: &keys [{hash: aa}]\ncommon:\n  api_keys: *keys\n", NEW, "Ben")
     assert NEW not in str(refused.value)

@@ -149,9 +149,9 @@ def test_config_check_warns_of_variables_that_may_be_set_on_another_host(
 ) -> None:
     config.write_text(CONFIG.replace('/dir"', '/dir", dns_challenge: cloudflare'))
     assert server.main(["-config-check"]) == 0
-    said = capsys.readouterr()
-    assert said.out == "config file is valid\n"
-    assert said.err.startswith("warning: CLOUDFLARE_DNS_API_TOKEN: is not set in the server's environment")
+    output = capsys.readouterr()
+    assert output.out == "config file is valid\n"
+    assert output.err.startswith("warning: CLOUDFLARE_DNS_API_TOKEN: is not set in the server's environment")
 
 
 def test_config_check_warns_of_storage_that_this_host_can_not_run(
@@ -161,9 +161,9 @@ def test_config_check_warns_of_storage_that_this_host_can_not_run(
     monkeypatch.setenv("ACME_MANAGER_STORAGE_SECRET", b64encode(bytes(32)).decode())
     monkeypatch.setattr("acme_manager.storage.embedded.program.find_spec", lambda _: None)
     assert server.main(["-config-check"]) == 0
-    said = capsys.readouterr()
-    assert said.out == "config file is valid\n"
-    assert "warning: storage.embedded: OpenBao is not installed" in said.err
+    output = capsys.readouterr()
+    assert output.out == "config file is valid\n"
+    assert "warning: storage.embedded: OpenBao is not installed" in output.err
 
 
 def test_config_check_refuses_members_of_storage_without_this_node(
@@ -186,9 +186,9 @@ def test_config_check_starts_the_program_of_a_provider(
     copy.chmod(0o644)
     capsys.readouterr()
     assert server.main(["-config-check"]) == 1
-    said = capsys.readouterr().out
+    output = capsys.readouterr().out
     refused = f"plugin 'exec' was not run: {copy} is not executable (chmod +x)"
-    assert said == f"issuer.le.dns_challenge: {refused} (line 3)\n"
+    assert output == f"issuer.le.dns_challenge: {refused} (line 3)\n"
 
 
 def test_config_check_names_a_file_that_can_t_be_read(capsys: pytest.CaptureFixture[str]) -> None:
@@ -248,9 +248,7 @@ def test_config_check_tries_the_files_for_tls_and_says_where_it_is_missing(
     assert capsys.readouterr().out.startswith(f"tls.cert_file: '{config}' contains no certificate in PEM, DER")
 
 
-def test_a_reload_fails_for_what_a_server_refuses_and_for_nothing_else(
-    config: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_reload_fails_only_for_errors_that_the_server_rejects(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
     config.write_text(CONFIG.replace("https://vault", "http://vault.example:8200"))
     assert server.main(["-config-check", "-config-check.lenient"]) == 0
     assert "warning: storage.vault.url: must be an https URL: " in capsys.readouterr().err
@@ -272,7 +270,7 @@ def test_a_reload_does_not_fail_for_credentials_that_systemd_shows_only_the_serv
     assert server.main(["-config-check", "-config-check.lenient"]) == 1
 
 
-def test_config_check_prints_every_complaint_on_a_line(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_config_check_prints_one_error_per_line(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
     config.write_text(CONFIG.replace("https://ca", "http://ca").replace("role_id", "rol_id"))
     assert server.main(["-config-check"]) == 1
     assert capsys.readouterr().out.splitlines() == [
@@ -282,7 +280,7 @@ def test_config_check_prints_every_complaint_on_a_line(config: Path, capsys: pyt
     ]
 
 
-def test_a_start_with_a_wrong_file_logs_every_complaint_and_ends_with_1(
+def test_start_with_an_invalid_config_logs_every_error_and_exits_with_1(
     config: Path, served: Served, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config.write_text(CONFIG.replace("https://ca", "http://ca").replace("role_id", "rol_id"))
@@ -307,7 +305,7 @@ def test_a_wrong_env_file_is_an_error_that_names_the_line_and_nothing_of_it_is_s
     assert "FIRST" not in served.config.environ
 
 
-def test_a_missing_env_file_is_no_news(config: Path, served: Served, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_env_file_is_ignored(config: Path, served: Served, capsys: pytest.CaptureFixture[str]) -> None:
     assert server.main([]) == 0
     assert capsys.readouterr().out == ""
     assert server.main(["-log.level=debug", "-log.format=json"]) == 0
@@ -329,7 +327,7 @@ def test_an_accepted_plugin_without_checksum_is_warned_of(
     assert (line["level"], line["plugin"]) == ("warn", "p")
 
 
-def test_an_error_we_foresee_ends_in_one_line_that_names_it_without_a_traceback(
+def test_expected_error_is_logged_without_a_traceback(
     config: Path, served: Served, capsys: pytest.CaptureFixture[str]
 ) -> None:
     served.error = StorageUnavailable("https://vault does not answer")
@@ -339,7 +337,7 @@ def test_an_error_we_foresee_ends_in_one_line_that_names_it_without_a_traceback(
     assert "exception" not in line
 
 
-def test_an_error_nobody_foresaw_ends_in_one_line_with_its_traceback(
+def test_unexpected_error_is_logged_with_a_traceback(
     config: Path, served: Served, capsys: pytest.CaptureFixture[str]
 ) -> None:
     served.error = ExceptionGroup("inner", [ZeroDivisionError("by zero"), OSError("disk")])
@@ -349,7 +347,7 @@ def test_an_error_nobody_foresaw_ends_in_one_line_with_its_traceback(
     assert "Traceback" in line["exception"]
 
 
-def test_a_configuration_that_only_a_part_of_the_server_refuses_is_reported_like_any(
+def test_config_rejected_by_a_component_is_reported_as_a_config_error(
     config: Path, served: Served, capsys: pytest.CaptureFixture[str]
 ) -> None:
     served.error = ConfigInvalid("command line", [ValidationError("-server.listen-address", "is taken")])
@@ -364,7 +362,7 @@ def test_a_configuration_that_only_a_part_of_the_server_refuses_is_reported_like
 def test_systemd_learns_from_the_exit_code_that_a_restart_does_not_help(
     config: Path, served: Served, monkeypatch: pytest.MonkeyPatch, source: str, code: int
 ) -> None:
-    """An address may come with time. A file has to be corrected."""
+    """A missing address may appear later, but an invalid file must be corrected."""
     served.error = ConfigInvalid(source, [ValidationError("", "is wrong")])
     assert server.main([]) == 1
     monkeypatch.setenv("NOTIFY_SOCKET", "/run/systemd/notify")
@@ -413,17 +411,17 @@ def test_an_account_is_rolled_over_instead_of_serving(
     assert served.config is None
 
 
-def test_what_cleanup_would_do_is_shown_instead_of_serving(
+def test_cleanup_preview_is_shown_instead_of_serving(
     config: Path, served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shown: list[str] = []
+    previews: list[str] = []
 
     async def show_cleanup(config: Config, flags: Flags, _wanted: bool) -> None:
-        shown.append(config.vault.certificate_prefix)
+        previews.append(config.vault.certificate_prefix)
 
     monkeypatch.setattr(cleanup, "show_cleanup", show_cleanup)
     assert server.main(["-cleanup.dry-run"]) == 0
-    assert shown == ["c"]
+    assert previews == ["c"]
     assert served.config is None
 
 
@@ -451,7 +449,7 @@ def test_a_command_gets_its_file_and_the_usual_flags(
         (["back-up", "a"], "did you mean 'acme-manager-server backup'?"),
     ],
 )
-def test_a_wrong_command_ends_with_2(words: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_command_exits_with_2(words: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         server.main(words)
     assert (ended.value.code, said in capsys.readouterr().err) == (2, True)
@@ -461,7 +459,7 @@ def test_a_wrong_command_ends_with_2(words: list[str], said: str, capsys: pytest
 def test_a_missing_or_wrong_key_is_named_before_storage_is_asked(
     command: str, config: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    for flag, said in {
+    for flag, message in {
         ("backup", ""): "-backup.recipient",
         ("backup", "-backup.recipient=AGE-SECRET-KEY-1"): "must be a public key",
         ("restore", ""): "-backup.identity-file",
@@ -470,18 +468,18 @@ def test_a_missing_or_wrong_key_is_named_before_storage_is_asked(
     }.items():
         if flag[0] == command:
             assert server.main([command, "b.age", *filter(None, flag[1:])]) == 1
-            shown = capsys.readouterr()
-            assert said in shown.err
-            assert "AGE-SECRET" not in shown.err + shown.out
+            output = capsys.readouterr()
+            assert message in output.err
+            assert "AGE-SECRET" not in output.err + output.out
 
 
-def test_a_leftover_word_ends_with_2() -> None:
+def test_extra_argument_exits_with_2() -> None:
     with pytest.raises(SystemExit) as ended:
         server.main(["-cleanup", "true"])
     assert ended.value.code == 2
 
 
-def test_the_package_is_a_program(config: Path) -> None:
+def test_package_runs_as_a_module(config: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "acme_manager", "-config-check", f"-config-path={config}"],
         capture_output=True, text=True, timeout=120, check=False,
@@ -501,5 +499,5 @@ def test_an_interrupt_while_the_configuration_is_read_ends_with_130(tmp_path: Pa
         fifo.open("wb"),
     ):  # returns when the program has opened it for reading
         process.send_signal(signal.SIGINT)
-        said, complained = process.communicate(timeout=120)
-    assert (process.returncode, said, complained) == (130, b"", b"")
+        stdout, stderr = process.communicate(timeout=120)
+    assert (process.returncode, stdout, stderr) == (130, b"", b"")

@@ -1,4 +1,4 @@
-"""What `acme-manager-client setup` refuses before it has used the code: the host keeps what it had."""
+"""`acme-manager-client setup`. Checks that fail before the enrollment token is redeemed leave the host unchanged."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Setup = Callable[..., tuple[int, str]]
 
 @pytest.fixture(name="setup")
 def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Setup:
-    """Runs the command without a terminal on a host with nginx, and returns its exit code and what it says."""
+    """Runs the command without a terminal on a host with nginx, and returns its exit code and output."""
     entry = {"issuer": "le", "domain": "a.test"}
     monkeypatch.setenv("ACME_MANAGER_CODE", CODE)
     monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: False)
@@ -40,18 +40,18 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
 
     def setup(*flags: str) -> tuple[int, str]:
         code = setup_host.main(["-server=https://acme.test", f"-root={tmp_path}", *flags])
-        said = capsys.readouterr()
-        return code, said.out + said.err
+        output = capsys.readouterr()
+        return code, output.out + output.err
 
     return setup
 
 
-def test_a_host_without_a_web_server_is_told_what_to_do(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_without_a_web_server_gets_instructions(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(setup_host, "detect_web_servers", dict)
-    code, said = setup("-yes")
-    assert (code, len(said.splitlines())) == (1, 1)
-    assert "this host has none of nginx, Apache, HAProxy, Caddy" in said
-    assert "-web-server=none" in said
+    code, output = setup("-yes")
+    assert (code, len(output.splitlines())) == (1, 1)
+    assert "this host has none of nginx, Apache, HAProxy, Caddy" in output
+    assert "-web-server=none" in output
 
 
 @pytest.fixture(name="nginx_site")
@@ -132,9 +132,9 @@ def test_an_agent_whose_commands_are_switched_off_stays_as_it_is(
     monkeypatch.setattr(nginx, "run_host_command", lambda _: f"# configuration file {site}:\n")
     config.parent.mkdir(parents=True)
     config.write_text("common: {certificate_dir: /certs/}\n")
-    code, said = setup("-yes")
+    code, output = setup("-yes")
     assert (code, config.read_text()) == (1, "common: {certificate_dir: /certs/}\n")
-    assert "set 'cmd_enabled: true'" in said.splitlines()[-1]
+    assert "set 'cmd_enabled: true'" in output.splitlines()[-1]
     with pytest.raises(AssertionError, match="the code is used"):  # without a web server, it has no command
         setup("-yes", "-web-server=none")
 
@@ -150,9 +150,9 @@ def test_a_web_server_that_could_not_serve_tls_stays_as_it_is(
     with socket.create_server(("127.0.0.1", 0)) as other:
         site.write_text(f"server {{ listen 127.0.0.1:{other.getsockname()[1]} ssl; server_name a.test; }}\n")
         before = site.read_text()
-        code, said = setup("-yes")
+        code, output = setup("-yes")
     assert (code, site.read_text()) == (1, before)
-    assert "another process uses port" in said.splitlines()[-1]
+    assert "another process uses port" in output.splitlines()[-1]
     with pytest.raises(AssertionError, match="the code is used"):
         setup("-yes")
     monkeypatch.setattr(setup_host, "SYSTEMD_RUNTIME_DIR", tmp_path)
@@ -160,7 +160,7 @@ def test_a_web_server_that_could_not_serve_tls_stays_as_it_is(
     assert "nginx is not running: start it" in setup("-yes")[1]
 
 
-def test_a_web_server_whose_files_somebody_has_put_back_reads_them_when_the_set_up_is_undone(
+def test_undo_reloads_a_web_server_whose_files_were_restored_manually(
     setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site, applied = tmp_path / "site", list[object]()
@@ -179,11 +179,13 @@ def test_a_web_server_whose_files_somebody_has_put_back_reads_them_when_the_set_
     assert (setup("-undo", "-yes")[0], applied) == (0, [[]])
 
 
-def test_who_may_not_write_the_files_keeps_the_code(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_write_permission_does_not_consume_the_enrollment_token(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("acme_manager.setup.agent.os.access", lambda *_: False)
-    code, said = setup("-yes")
+    code, output = setup("-yes")
     assert code == 1
-    assert said.endswith("can't be written to: run this as root, or mount it writable\n")
+    assert output.endswith("can't be written to: run this as root, or mount it writable\n")
 
 
 def test_the_web_server_stays_as_it_is_if_the_certificate_does_not_arrive(
@@ -200,18 +202,16 @@ def test_the_web_server_stays_as_it_is_if_the_certificate_does_not_arrive(
     monkeypatch.setattr(
         setup_host.HostEnroller, "run_agent_once", lambda _: AgentRunResult(problems=["no server answered"])
     )
-    code, said = setup("-yes")
+    code, output = setup("-yes")
     assert (code, site.read_text()) == (1, "server { listen 80; }\n")
-    assert said.splitlines()[-1] == "no server answered"
+    assert output.splitlines()[-1] == "no server answered"
 
 
-def test_the_name_of_a_certificate_says_nothing_to_the_web_server(
-    setup: Setup, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_certificate_name_cannot_inject_web_server_directives(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     entry = {"issuer": "le", "domain": "a.test", "name": "a; } include /tmp/x"}
     monkeypatch.setattr(
         setup_host.HostEnroller, "submit_enrollment_token", lambda *_: HostEnrollment("a", ["a.test"], entry, "")
     )
-    code, said = setup("-yes")
+    code, output = setup("-yes")
     assert code == 1
-    assert "Request a certificate with a simpler name" in said
+    assert "Request a certificate with a simpler name" in output

@@ -1,4 +1,4 @@
-"""What both programs do before they import the rest of themselves."""
+"""Startup behavior of both programs before their main modules are imported."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 
 @pytest.mark.parametrize("name", ["server", "client"])
-def test_the_version_is_told_without_importing_a_package(name: str) -> None:
+def test_version_is_printed_without_importing_dependencies(name: str) -> None:
     body = f"""if True:
         import sys
         from acme_manager.cli.start import {name}
@@ -25,7 +25,7 @@ def test_the_version_is_told_without_importing_a_package(name: str) -> None:
 
 
 @pytest.mark.parametrize(("name", "flag", "shown"), [("server", "-dns.list", "雨云"), ("client", "renew -help", "…")])
-def test_a_locale_without_unicode_is_no_obstacle(name: str, flag: str, shown: str) -> None:
+def test_non_unicode_locale_works(name: str, flag: str, shown: str) -> None:
     body = f"import sys; from acme_manager.cli.start import {name}; sys.exit({name}())"
     ascii_only = {**os.environ, "LC_ALL": "POSIX", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0"}
     done = subprocess.run(
@@ -55,7 +55,7 @@ def test_an_interrupt_while_the_program_is_imported_ends_it_quietly(name: str) -
     ("name", "flag", "buffered"),
     [("server", "-dns.list", True), ("server", "-version", True), ("client", "-help", False)],
 )
-def test_whoever_reads_the_output_may_stop_early(name: str, flag: str, buffered: bool) -> None:
+def test_closed_output_pipe_is_handled(name: str, flag: str, buffered: bool) -> None:
     reader, output = os.pipe()
     os.close(reader)
     body = f"import sys; from acme_manager.cli.start import {name}; sys.exit({name}())"

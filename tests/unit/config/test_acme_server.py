@@ -30,7 +30,7 @@ def test_the_url_is_enough(tmp_path: Path, url: str, address: str) -> None:
     assert (config.host, config.listen_address, config.longest_wait) == ("acme.example", address, 20)
 
 
-def test_without_the_section_it_is_off(tmp_path: Path) -> None:
+def test_acme_server_is_disabled_without_its_section(tmp_path: Path) -> None:
     assert read(tmp_path, None).acme_server.url == ""
 
 
@@ -44,7 +44,7 @@ def test_without_the_section_it_is_off(tmp_path: Path) -> None:
         ({"url": "https://a.example", "listen_address": "8443"}, "acme_server.listen_address", "must be an address"),
     ],
 )
-def test_mistakes_are_named(tmp_path: Path, section: Any, where: str, said: str) -> None:
+def test_invalid_settings_are_reported(tmp_path: Path, section: Any, where: str, said: str) -> None:
     with pytest.raises(ConfigInvalid) as caught:
         read(tmp_path, section)
-    assert {one.where: said in one.message for one in caught.value.validation_errors} == {where: True}
+    assert {error.where: said in error.message for error in caught.value.validation_errors} == {where: True}

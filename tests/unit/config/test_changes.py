@@ -27,11 +27,11 @@ def told(**sections: Any) -> list[str]:
     return [str(change) for change in diff_configs(CONFIG, attrs.evolve(CONFIG, **sections))]
 
 
-def test_nothing_is_told_of_what_is_equal() -> None:
+def test_equal_configs_have_no_changes() -> None:
     assert told(common=CommonConfig(), issuers={"le": attrs.evolve(CA)}) == []
 
 
-def test_values_that_are_no_secrets_are_told() -> None:
+def test_changes_show_non_secret_values() -> None:
     common = CommonConfig(
         cert_timeout=300,
         rootpath_account=Path("/var/lib/am"),
@@ -48,14 +48,14 @@ def test_values_that_are_no_secrets_are_told() -> None:
     ]
 
 
-def test_secrets_are_named_and_not_told() -> None:
-    found = told(
+def test_changed_secrets_are_named_without_values() -> None:
+    changes = told(
         common=CommonConfig(api_key_hash="hash", ring_keys=("key",)),
         issuers={"le": attrs.evolve(CA, hmac="second secret", kid="l")},
         vault=attrs.evolve(VAULT, role_id="other", secret_id="new"),
         environ={"PROXY": "other", "NEW": "n"},
     )
-    assert found == [
+    assert changes == [
         "GONE: removed",
         "NEW: added",
         "PROXY: changed",
@@ -68,7 +68,7 @@ def test_secrets_are_named_and_not_told() -> None:
     ]
 
 
-def test_whole_sections_come_and_go_by_their_names() -> None:
+def test_added_and_removed_sections_are_listed_by_name() -> None:
     plugin = Plugin(name="dns", path=Path("/bin/dns"), env={"TOKEN": "secret"})
     assert told(issuers={"other": CA}, common=CommonConfig(plugins=(plugin,))) == [
         "common.plugins.dns: added",
@@ -78,15 +78,15 @@ def test_whole_sections_come_and_go_by_their_names() -> None:
     before = attrs.evolve(CONFIG, common=CommonConfig(plugins=(plugin,)))
     changed = attrs.evolve(plugin, timeout=60.0, env={"TOKEN": "other"})
     after = attrs.evolve(CONFIG, common=CommonConfig(plugins=(changed,)))
-    assert [str(one) for one in diff_configs(before, after)] == [
+    assert [str(change) for change in diff_configs(before, after)] == [
         "common.plugins.dns.env: changed",
         "common.plugins.dns.timeout: 30 -> 60",
     ]
 
 
 def test_another_secret_of_embedded_storage_needs_a_restart() -> None:
-    one, two = (EmbeddedConfig(secret=StorageSecret(bytes([number]) * 32)) for number in (1, 2))
-    [change] = diff_configs(attrs.evolve(CONFIG, embedded=one), attrs.evolve(CONFIG, embedded=two))
+    first, second = (EmbeddedConfig(secret=StorageSecret(bytes([number]) * 32)) for number in (1, 2))
+    [change] = diff_configs(attrs.evolve(CONFIG, embedded=first), attrs.evolve(CONFIG, embedded=second))
     assert change.needs_restart
     assert str(change).endswith(": changed")
 

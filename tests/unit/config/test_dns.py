@@ -34,7 +34,7 @@ def read(folder: Path, **sections: Any) -> Config:
     return load_config(path, {})
 
 
-def test_a_set_is_read_with_its_sources_and_zones_in_our_spelling(tmp_path: Path) -> None:
+def test_credentials_are_read_with_their_sources_and_normalized_zones(tmp_path: Path) -> None:
     config = read(
         tmp_path,
         dns_credentials={
@@ -111,14 +111,14 @@ def test_a_zone_is_read(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_what_is_wrong_is_named_with_its_place_and_without_any_value(
+def test_errors_give_the_location_and_no_values(
     tmp_path: Path, sections: dict[str, Any], where: str, what: str
 ) -> None:
     with pytest.raises(ConfigInvalid) as caught:
         read(tmp_path, **sections)
-    (complaint,) = caught.value.validation_errors
-    assert complaint.where == where
-    assert what in complaint.message
+    (error,) = caught.value.validation_errors
+    assert error.where == where
+    assert what in error.message
     assert "s3cret" not in str(caught.value)
 
 
@@ -127,7 +127,7 @@ def test_a_change_of_a_secret_is_named_and_not_shown(tmp_path: Path) -> None:
     old = read(tmp_path, dns_credentials={"x": entry}, dns_zones={"a.example": {"wait": 5}})
     credentials = {"x": attrs.evolve(old.dns_credentials["x"], env={"A": "new secret"})}
     new = attrs.evolve(old, dns_credentials=credentials, dns=attrs.evolve(old.dns, zones={}))
-    assert [str(one) for one in diff_configs(old, new)] == [
+    assert [str(change) for change in diff_configs(old, new)] == [
         "dns_credentials.x.env: changed",
         "dns_zones.a.example: removed",
     ]

@@ -1,4 +1,4 @@
-"""The documentation knows every variable and preset, the example every key, with its default."""
+"""The manual covers every variable and preset, and the example configuration covers every key with its default."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ EXAMPLE = (ROOT / "config/example.yml").read_text(encoding="utf-8")
 
 
 def rows(heading: str) -> dict[str, list[str]]:
-    """The table below a heading: cells by the name in the first."""
+    """Return the rows of the table below a heading, keyed by the first cell."""
     _, _, below = DOCUMENT.partition(f"## {heading}\n")
     lines = re.split(r"\n#", below)[0].splitlines()
     cells = [[cell.strip(" `") for cell in line.strip("|").split("|")] for line in lines if line.startswith("| `")]
@@ -49,18 +49,18 @@ def test_every_variable_is_documented() -> None:
     assert names <= set(rows("Environment variables"))
 
 
-def test_the_example_is_a_configuration() -> None:
+def test_example_config_loads() -> None:
     config = load_config(ROOT / "config/example.yml", {})
     assert list(config.issuers) == ["letsencrypt", "sectigo", "internal"]
 
 
-def test_the_example_says_something_about_every_key() -> None:
-    said = set(re.findall(r"^[ #-]*(\w+):", EXAMPLE, re.MULTILINE))
+def test_example_config_mentions_every_key() -> None:
+    documented_keys = set(re.findall(r"^[ #-]*(\w+):", EXAMPLE, re.MULTILINE))
     for section in SECTIONS["docs/reference/server-configuration.md"].values():
-        assert set(list_section_keys(section)) <= said
+        assert set(list_section_keys(section)) <= documented_keys
 
 
-def test_the_example_is_still_one_with_all_its_comments_taken_away(tmp_path: Path) -> None:
+def test_uncommented_example_config_loads(tmp_path: Path) -> None:
     text = re.sub(r"^( *)# ((?:  )*(?:- )?[a-zA-Z_.-]+:( |$))", r"\1\2", EXAMPLE, flags=re.MULTILINE)
     bundle, path = tmp_path / "ca.pem", tmp_path / "config.yml"
     bundle.write_text("-----BEGIN CERTIFICATE-----\n")
@@ -68,18 +68,18 @@ def test_the_example_is_still_one_with_all_its_comments_taken_away(tmp_path: Pat
     path.write_text(text)
     with pytest.raises(ConfigInvalid) as caught:  # the plugin that it shows is not there, and it has two storages
         load_config(path, {}, strict=True)
-    assert {complaint.where for complaint in caught.value.validation_errors} == {
+    assert {error.where for error in caught.value.validation_errors} == {
         "common.plugins[0].path",
         "common.plugins[0].checksum",
         "storage.embedded",
         "storage.embedded.secret_file",
     }
     content = yaml.safe_load(text)
-    shown = content["common"]
+    documented = content["common"]
     for field in attrs.fields(CommonConfig):
         if f"# {field.name}:" in EXAMPLE and type(field.default) in {bool, int, float, str}:
             expected = "1h" if field.name == "rate_limit_window" else field.default
-            assert shown[field.name] == expected, field.name
+            assert documented[field.name] == expected, field.name
 
 
 @pytest.mark.parametrize("heading", ["Single node with embedded storage", "Three nodes with Vault"])

@@ -46,7 +46,7 @@ def test_a_value_is_read_as_written(text: str, value: str) -> None:
 
 
 @pytest.mark.parametrize("form", ["$HOST:53", "${HOST}:53", '"$HOST:53"', '"${HOST}:53"'])
-def test_a_variable_stands_for_what_the_file_has_set_further_up(form: str) -> None:
+def test_variable_expands_to_an_earlier_assignment(form: str) -> None:
     assert dotenv.parse_dotenv(f"HOST=ns1\nA={form}")["A"] == "ns1:53"
 
 
@@ -55,12 +55,12 @@ def test_an_assignment_sets_exactly_its_value(value: str) -> None:
     assert dotenv.parse_dotenv(f"X=1\n{dotenv.format_assignment('A', value)}B=2\n") == {"X": "1", "A": value, "B": "2"}
 
 
-def test_a_variable_set_further_down_or_only_in_the_process_stands_for_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_later_and_process_variables_expand_to_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OUTSIDE", "x")
     assert dotenv.parse_dotenv("A=$LATER$OUTSIDE.\nLATER=1")["A"] == "."
 
 
-def test_several_keys_keep_apart() -> None:
+def test_several_keys_are_parsed_separately() -> None:
     assert dotenv.parse_dotenv("A=1\nB='2'\nC=\"3\"\nexport D: 4\n") == {"A": "1", "B": "2", "C": "3", "D": "4"}
 
 

@@ -1,4 +1,4 @@
-"""`storage.embedded`: where its secret comes from, and what the server makes of it."""
+"""`storage.embedded`: the sources of its secret, and their validation."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def read(folder: Path, storage: str, environ: Mapping[str, str]) -> Config:
 def complaints(folder: Path, storage: str, environ: Mapping[str, str]) -> dict[str, str]:
     with pytest.raises(ConfigInvalid) as caught:
         read(folder, storage, environ)
-    return {one.where: one.message for one in caught.value.validation_errors}
+    return {error.where: error.message for error in caught.value.validation_errors}
 
 
 @pytest.mark.parametrize(
@@ -48,39 +48,39 @@ def test_the_secret_can_be_in_a_file_in_a_variable_or_a_credential(tmp_path: Pat
 
 
 def test_the_check_asks_for_a_secret_that_only_a_service_may_see(tmp_path: Path) -> None:
-    [objection] = read(tmp_path, "{embedded: {}}", {}).warnings
-    assert objection.where == "storage.embedded.secret_file"
-    assert "openssl rand" in objection.message
+    [warning] = read(tmp_path, "{embedded: {}}", {}).warnings
+    assert warning.where == "storage.embedded.secret_file"
+    assert "openssl rand" in warning.message
 
 
-def test_the_file_with_the_secret_before_is_needed_only_while_it_changes(tmp_path: Path) -> None:
-    gone = read(
+def test_previous_secret_file_is_needed_only_during_rotation(tmp_path: Path) -> None:
+    loaded = read(
         tmp_path, f"{{embedded: {{previous_secret_file: {tmp_path}/old}}}}", {"ACME_MANAGER_STORAGE_SECRET": ENCODED}
     )
-    assert [one.where for one in gone.warnings] == ["storage.embedded.previous_secret_file"]
+    assert [warning.where for warning in loaded.warnings] == ["storage.embedded.previous_secret_file"]
 
 
-def test_two_sources_are_named(tmp_path: Path) -> None:
+def test_conflicting_secret_sources_are_named(tmp_path: Path) -> None:
     (tmp_path / "secret").write_text(ENCODED)
-    said = complaints(
+    errors = complaints(
         tmp_path, f"{{embedded: {{secret_file: {tmp_path}/secret}}}}", {"ACME_MANAGER_STORAGE_SECRET": ENCODED}
     )
-    assert "keep only one of" in said["storage.embedded.secret_file"]
-    assert "the variable ACME_MANAGER_STORAGE_SECRET" in said["storage.embedded.secret_file"]
+    assert "keep only one of" in errors["storage.embedded.secret_file"]
+    assert "the variable ACME_MANAGER_STORAGE_SECRET" in errors["storage.embedded.secret_file"]
 
 
-def test_a_secret_that_is_none_is_refused_without_being_quoted(tmp_path: Path) -> None:
-    said = complaints(tmp_path, "{embedded: {}}", {"ACME_MANAGER_STORAGE_SECRET": "password"})
-    assert "must be 32 bytes" in said["storage.embedded.secret_file"]
-    assert "password" not in said["storage.embedded.secret_file"]
+def test_invalid_secret_is_rejected_without_being_quoted(tmp_path: Path) -> None:
+    errors = complaints(tmp_path, "{embedded: {}}", {"ACME_MANAGER_STORAGE_SECRET": "password"})
+    assert "must be 32 bytes" in errors["storage.embedded.secret_file"]
+    assert "password" not in errors["storage.embedded.secret_file"]
 
 
-def test_there_is_one_storage(tmp_path: Path) -> None:
-    said = complaints(tmp_path, f"{{vault: {VAULT}, embedded: {{}}}}", {"ACME_MANAGER_STORAGE_SECRET": ENCODED})
-    assert "keep the section that holds your data, and remove the other" in said["storage.embedded"]
+def test_only_one_storage_may_be_configured(tmp_path: Path) -> None:
+    errors = complaints(tmp_path, f"{{vault: {VAULT}, embedded: {{}}}}", {"ACME_MANAGER_STORAGE_SECRET": ENCODED})
+    assert "keep the section that holds your data, and remove the other" in errors["storage.embedded"]
 
 
 @pytest.mark.parametrize("members", ["10.0.0.1", "[10.0.0.1:8200]", "[a b]"])
 def test_members_are_addresses(tmp_path: Path, members: str) -> None:
-    said = complaints(tmp_path, f"{{embedded: {{members: {members}}}}}", {"ACME_MANAGER_STORAGE_SECRET": ENCODED})
-    assert list(said) == ["storage.embedded.members"]
+    errors = complaints(tmp_path, f"{{embedded: {{members: {members}}}}}", {"ACME_MANAGER_STORAGE_SECRET": ENCODED})
+    assert list(errors) == ["storage.embedded.members"]

@@ -20,23 +20,23 @@ PEM = "-----BEGIN CERTIFICATE-----\n"
 
 
 def dns(environ: dict[str, str]) -> DnsConfig:
-    complaints: list[ValidationError] = []
-    config = read_dns_config(environ, complaints)
-    assert complaints == []
+    errors: list[ValidationError] = []
+    config = read_dns_config(environ, errors)
+    assert errors == []
     return config
 
 
 def wrong(environ: dict[str, str]) -> dict[str, str]:
-    complaints: list[ValidationError] = []
-    read_dns_config(environ, complaints)
-    return {complaint.where: complaint.message for complaint in complaints}
+    errors: list[ValidationError] = []
+    read_dns_config(environ, errors)
+    return {error.where: error.message for error in errors}
 
 
 def test_without_variables_everything_has_its_default() -> None:
     assert dns({}) == DnsConfig()
 
 
-def test_an_empty_variable_is_as_good_as_none() -> None:
+def test_empty_variable_counts_as_unset() -> None:
     assert dns({"ACME_MANAGER_DNS_TIMEOUT": "", "ACME_MANAGER_DNS_RESOLVERS": " "}) == DnsConfig()
 
 
@@ -101,25 +101,25 @@ def test_a_value_may_be_in_a_file_but_the_variable_itself_wins(tmp_path: Path) -
         ("LEGO_DISABLE_CNAME_SUPPORT", "maybe", "true or false"),
     ],
 )
-def test_a_value_that_can_not_be_read_is_a_complaint_not_a_silent_default(name: str, value: str, remedy: str) -> None:
-    said = wrong({name: value})
-    assert list(said) == [name]
-    assert remedy in said[name]
+def test_unparsable_value_is_an_error_and_not_a_silent_default(name: str, value: str, remedy: str) -> None:
+    errors = wrong({name: value})
+    assert list(errors) == [name]
+    assert remedy in errors[name]
 
 
-def test_roots_for_issuers_that_can_not_be_loaded_are_complaints(tmp_path: Path) -> None:
+def test_unloadable_issuer_roots_are_errors(tmp_path: Path) -> None:
     (tmp_path / "empty.pem").touch()
     good = server_files(tmp_path).ca
-    found = list(validate_lego_ca_certificates({"LEGO_CA_CERTIFICATES": f"{good}:{tmp_path}/empty.pem:/nowhere"}))
-    assert [one.where for one in found] == ["LEGO_CA_CERTIFICATES"] * 2
-    assert "empty.pem' is empty" in found[0].message
-    assert "'/nowhere' can't be read: No such file" in found[1].message
+    errors = list(validate_lego_ca_certificates({"LEGO_CA_CERTIFICATES": f"{good}:{tmp_path}/empty.pem:/nowhere"}))
+    assert [error.where for error in errors] == ["LEGO_CA_CERTIFICATES"] * 2
+    assert "empty.pem' is empty" in errors[0].message
+    assert "'/nowhere' can't be read: No such file" in errors[1].message
 
 
 @pytest.mark.parametrize("switch", ["ACME_MANAGER_DNS_PROPAGATIONDISABLEANS", "ACME_MANAGER_DNS_PROPAGATIONRNS"])
 def test_a_fixed_wait_excludes_the_switches_of_the_checks(switch: str) -> None:
-    said = wrong({"ACME_MANAGER_DNS_PROPAGATIONWAIT": "5", switch: "true"})
-    assert "replaces the DNS propagation check" in said["ACME_MANAGER_DNS_PROPAGATIONWAIT"]
+    errors = wrong({"ACME_MANAGER_DNS_PROPAGATIONWAIT": "5", switch: "true"})
+    assert "replaces the DNS propagation check" in errors["ACME_MANAGER_DNS_PROPAGATIONWAIT"]
     assert dns({"ACME_MANAGER_DNS_PROPAGATIONWAIT": "0", switch: "true"}).propagation_wait == 0
 
 
@@ -127,18 +127,18 @@ def test_vault_s_own_variables_are_read_and_the_file_wins(tmp_path: Path) -> Non
     ours, theirs = tmp_path / "ours.pem", tmp_path / "theirs.pem"
     for path in (ours, theirs):
         path.write_text(PEM)
-    complaints: list[ValidationError] = []
+    errors: list[ValidationError] = []
     environ = {"VAULT_NAMESPACE": "/team/", "VAULT_CACERT": str(theirs)}
-    read = with_vault_variables(VAULT, environ, complaints, [])
+    read = with_vault_variables(VAULT, environ, errors, [])
     assert (read.namespace, read.ca_file) == ("team", theirs)
     configured = VaultConfig(
         url="https://v", role_id="r", secret_id="s", secret_engine="e", certificate_prefix="c", ca_file=ours
     )
-    assert with_vault_variables(configured, environ, complaints, []).ca_file == ours
-    assert with_vault_variables(VAULT, {}, complaints, []) == VAULT
+    assert with_vault_variables(configured, environ, errors, []).ca_file == ours
+    assert with_vault_variables(VAULT, {}, errors, []) == VAULT
     environ |= {"BAO_NAMESPACE": "other", "BAO_CACERT": ""}
-    assert with_vault_variables(VAULT, environ, complaints, []) == attrs.evolve(VAULT, namespace="other")
-    assert complaints == []
+    assert with_vault_variables(VAULT, environ, errors, []) == attrs.evolve(VAULT, namespace="other")
+    assert errors == []
 
 
 def test_vault_s_address_is_used_if_the_file_has_none() -> None:
@@ -149,11 +149,11 @@ def test_vault_s_address_is_used_if_the_file_has_none() -> None:
     assert with_vault_address({}, {**environ, "BAO_ADDR": ""}) == {}
 
 
-def test_what_can_not_be_used_of_vault_s_variables_is_a_complaint() -> None:
-    complaints: list[ValidationError] = []
-    wrong = {"CACERT": "/nonexistent", "NAMESPACE": "\u201cteam\u201d"}
-    with_vault_variables(VAULT, {f"VAULT_{name}": value for name, value in wrong.items()}, complaints, [])
-    assert [complaint.where for complaint in complaints] == ["VAULT_CACERT", "VAULT_NAMESPACE"]
-    objections: list[ValidationError] = []
-    with_vault_variables(VAULT, {f"BAO_{name}": value for name, value in wrong.items()}, [], objections)
-    assert [complaint.where for complaint in objections] == ["BAO_CACERT", "BAO_NAMESPACE"]
+def test_invalid_vault_variables_are_errors() -> None:
+    errors: list[ValidationError] = []
+    invalid = {"CACERT": "/nonexistent", "NAMESPACE": "\u201cteam\u201d"}
+    with_vault_variables(VAULT, {f"VAULT_{name}": value for name, value in invalid.items()}, errors, [])
+    assert [error.where for error in errors] == ["VAULT_CACERT", "VAULT_NAMESPACE"]
+    warnings: list[ValidationError] = []
+    with_vault_variables(VAULT, {f"BAO_{name}": value for name, value in invalid.items()}, [], warnings)
+    assert [error.where for error in warnings] == ["BAO_CACERT", "BAO_NAMESPACE"]

@@ -1,4 +1,4 @@
-"""Secrets that every user of the host can read: people are told, and nothing is refused."""
+"""World-readable secrets cause warnings, but never prevent a start."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.unit.config.test_warnings import CLEAN
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """A folder that everybody may pass, unlike those of pytest."""
+    """Provide a folder that all users can traverse, unlike pytest's temporary folders."""
     with TemporaryDirectory() as name:
         folder = Path(name)
         folder.chmod(0o755)
@@ -28,10 +28,10 @@ def folder() -> Iterator[Path]:
 
 
 def told(*files: Path) -> list[str]:
-    return [one.where for one in find_world_readable_secret_files(files)]
+    return [warning.where for warning in find_world_readable_secret_files(files)]
 
 
-def test_a_file_is_open_if_everybody_can_read_it_and_get_there(folder: Path) -> None:
+def test_file_is_exposed_if_it_is_world_readable_and_reachable(folder: Path) -> None:
     inner = folder / "inner"
     inner.mkdir()
     file, link = inner / "a secret", folder / "link"
@@ -48,15 +48,15 @@ def test_after_the_remedy_only_the_server_can_read_the_file(folder: Path, monkey
     file = folder / "a secret"
     file.write_text("x")
     file.chmod(0o644)
-    (complaint,) = find_world_readable_secret_files([file], "no such group")
-    assert complaint.message.endswith(f": chmod o= '{file}'")
+    (error,) = find_world_readable_secret_files([file], "no such group")
+    assert error.message.endswith(f": chmod o= '{file}'")
     daemon = grp.getgrnam("daemon")
-    (complaint,) = find_world_readable_secret_files([file], "daemon") if os.geteuid() == 0 else (complaint,)
-    assert os.geteuid() or complaint.message.endswith(f": chgrp daemon '{file}' && chmod 640 '{file}'")
+    (error,) = find_world_readable_secret_files([file], "daemon") if os.geteuid() == 0 else (error,)
+    assert os.geteuid() or error.message.endswith(f": chgrp daemon '{file}' && chmod 640 '{file}'")
     monkeypatch.setattr(os, "geteuid", lambda: file.stat().st_uid + 1)  # as the service itself
     monkeypatch.setattr(os, "getegid", lambda: daemon.gr_gid)
-    (complaint,) = find_world_readable_secret_files([file])
-    assert complaint.message.endswith(f": chgrp daemon '{file}' && chmod 640 '{file}'")
+    (error,) = find_world_readable_secret_files([file])
+    assert error.message.endswith(f": chgrp daemon '{file}' && chmod 640 '{file}'")
 
 
 @pytest.mark.parametrize(
@@ -92,11 +92,11 @@ def test_a_server_names_each_of_its_files(folder: Path) -> None:
     for mode, open_to_all in ((0o644, files), (0o640, [])):
         for file in files:
             file.chmod(mode)
-        found = ConfigSources.from_flags(
+        sources = ConfigSources.from_flags(
             flags, {"CLOUDFLARE_DNS_API_TOKEN_FILE": str(token), "SSL_CERT_FILE": str(key)}
         ).load_config()
-        assert [one.where for one in found.exposed_files] == list(map(str, open_to_all))
-        assert found.warnings == ()
+        assert [path.where for path in sources.exposed_files] == list(map(str, open_to_all))
+        assert sources.warnings == ()
 
 
 def test_an_agent_warns_of_its_token(folder: Path) -> None:
@@ -106,12 +106,12 @@ def test_an_agent_warns_of_its_token(folder: Path) -> None:
     config.chmod(0o644)
     token.chmod(0o644)
     loaded = load_agent_config(config, {}, secret_files=[token])
-    assert [one.where for one in loaded.warnings] == [str(token)]
+    assert [warning.where for warning in loaded.warnings] == [str(token)]
 
 
-def test_commands_from_a_file_that_everybody_can_change_are_objected_to(folder: Path) -> None:
+def test_commands_in_a_world_writable_config_fail_the_check(folder: Path) -> None:
     config = folder / "client-config.yml"
     config.write_text("common: {cmd_enabled: true}\n")
     for mode, where in ((0o644, []), (0o646, ["common.cmd_enabled"])):
         config.chmod(mode)
-        assert [one.where for one in load_agent_config(config, {}).strict_warnings] == where
+        assert [warning.where for warning in load_agent_config(config, {}).strict_warnings] == where

@@ -1,4 +1,4 @@
-"""`http_challenge_config`: what it may say, alone and beside `http_challenge`."""
+"""Validation of `http_challenge_config`, alone and together with `http_challenge`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def read(config: Any, **issuer: Any) -> tuple[HttpStoreConfig | None, list[str]]
     raw = {"ca_dir_url": "https://ca.test/dir", "http_challenge_config": config, **issuer}
     value, problems = parse_section(raw, IssuerConfig, name="ca")
     return (value.http_challenge_config if value else None), [
-        f"{'.'.join(map(str, steps))} {said}" for steps, said in problems
+        f"{'.'.join(map(str, steps))} {message}" for steps, message in problems
     ]
 
 
@@ -38,14 +38,14 @@ def read(config: Any, **issuer: Any) -> tuple[HttpStoreConfig | None, list[str]]
         # Certificates may choose one that the issuer does not.
         ("", {"servers": ["127.0.0.1"]}, MemcachedConfig(servers=(LOOPBACK,))),
         ("kvring", {"bucket": "answers"}, S3Config(bucket="answers")),
-        # What the Go original was given, and ignored.
+        # Settings that the Go implementation accepted and ignored.
         ("kvring", "whatever", None),
         ("", "whatever", None),
         ("kvring", "", None),
         ("kvring", None, None),
     ],
 )
-def test_what_it_may_say(challenge: str, config: Any, expected: HttpStoreConfig | None) -> None:
+def test_valid_settings_are_accepted(challenge: str, config: Any, expected: HttpStoreConfig | None) -> None:
     assert read(config, http_challenge=challenge) == (expected, [])
 
 
@@ -73,7 +73,7 @@ def test_what_it_may_say(challenge: str, config: Any, expected: HttpStoreConfig 
         ("kvring", {"folder": "/a"}, "http_challenge_config must be a mapping with one of 'roots' (webroot)"),
     ],
 )
-def test_what_is_wrong_is_told_with_its_path_and_a_remedy(challenge: str, config: Any, told: str) -> None:
+def test_errors_give_the_path_and_the_fix(challenge: str, config: Any, told: str) -> None:
     value, problems = read(config, http_challenge=challenge)
     assert value is None
-    assert [one for one in problems if one.startswith(told)], problems
+    assert [problem for problem in problems if problem.startswith(told)], problems

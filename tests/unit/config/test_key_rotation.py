@@ -1,4 +1,4 @@
-"""Which API keys open the API, whatever file a node has."""
+"""Which API keys are valid during rotation, regardless of a node's configuration file."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NOTHING: ApiKeyReplacements = {}
 
 
 def replaced(known: ApiKeyReplacements, *hashes: str, day: float = 0) -> ApiKeyReplacements:
-    """Each key by the one after it, with a day in which both are valid."""
+    """Replace each key with the next, with one day in which both are valid."""
     at = NOW + day * DAY
     for old, new in pairwise(hashes):
         known = add_key_replacement(known, old=old, new=new, until=at + DAY)
@@ -28,29 +28,33 @@ def replaced(known: ApiKeyReplacements, *hashes: str, day: float = 0) -> ApiKeyR
 
 
 def valid(known: ApiKeyReplacements, *hashes: str, day: float = 0) -> dict[str, str]:
-    """Whose keys are valid, where the file has these."""
-    keys = list_valid_api_keys([ApiKey(hash=one, purpose=f"file {one}") for one in hashes], known, NOW + day * DAY)
+    """Return the owners of the valid keys, given the keys in the configuration file."""
+    keys = list_valid_api_keys(
+        [ApiKey(hash=key_hash, purpose=f"file {key_hash}") for key_hash in hashes], known, NOW + day * DAY
+    )
     return {key.hash: key.purpose for key in keys}
 
 
-def test_a_replaced_key_goes_on_for_a_while_and_all_nodes_agree_whatever_their_files_have() -> None:
-    known = replaced(NOTHING, "a0", "a1")
+def test_replaced_key_has_a_grace_period_on_all_nodes() -> None:
+    replacements = replaced(NOTHING, "a0", "a1")
     for file in ("a0", "a1"):
-        assert valid(known, file, day=0.9).keys() == {"a0", "a1"}
-        assert valid(known, file, day=1).keys() == {"a1"}
-    assert list_valid_api_keys([ANNA, BEN], known, NOW + DAY) == (ApiKey(hash="a1", purpose="Anna"), BEN)
+        assert valid(replacements, file, day=0.9).keys() == {"a0", "a1"}
+        assert valid(replacements, file, day=1).keys() == {"a1"}
+    assert list_valid_api_keys([ANNA, BEN], replacements, NOW + DAY) == (ApiKey(hash="a1", purpose="Anna"), BEN)
 
 
-def test_of_a_key_that_is_replaced_again_only_the_last_one_goes_on() -> None:
-    known = replaced(replaced(NOTHING, "a0", "a1"), "a0", "a2", day=0.5)  # a command on a node with the old file
+def test_only_the_latest_replaced_key_has_a_grace_period() -> None:
+    replacements = replaced(replaced(NOTHING, "a0", "a1"), "a0", "a2", day=0.5)  # a command on a node with the old file
     for file in ("a0", "a1", "a2"):
-        assert valid(known, file, day=0.6).keys() == {"a1", "a2"}
-    assert valid(end_grace_periods(known), "a0").keys() == {"a2"}, "whatever the clocks say"
-    assert valid(add_key_replacement(known, old="a2", new="a3", until=None), "a0").keys() == {"a3"}
+        assert valid(replacements, file, day=0.6).keys() == {"a1", "a2"}
+    assert valid(end_grace_periods(replacements), "a0").keys() == {"a2"}, "whatever the clocks say"
+    assert valid(add_key_replacement(replacements, old="a2", new="a3", until=None), "a0").keys() == {"a3"}
 
 
-def test_nothing_opens_the_api_that_no_file_allows() -> None:
-    known = replaced(NOTHING, "a0", "a1", "a2")
-    assert valid(known) == {}
-    assert valid(known, "b0") == {"b0": "file b0"}
-    assert valid({**known, **replaced(NOTHING, "b0", "b1", "b0")}, "b0").keys() >= {"b0"}, "somebody has changed it"
+def test_key_allowed_by_no_config_is_invalid() -> None:
+    replacements = replaced(NOTHING, "a0", "a1", "a2")
+    assert valid(replacements) == {}
+    assert valid(replacements, "b0") == {"b0": "file b0"}
+    assert valid({**replacements, **replaced(NOTHING, "b0", "b1", "b0")}, "b0").keys() >= {"b0"}, (
+        "somebody has changed it"
+    )

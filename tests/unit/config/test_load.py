@@ -105,7 +105,7 @@ class File:
     def complaints(self, text: str | None = None, environ: dict[str, str] | None = None, **how: bool) -> dict[str, str]:
         with pytest.raises(ConfigInvalid) as caught:
             self.load(text, environ, **{"strict": True, **how})
-        return {complaint.where: complaint.message for complaint in caught.value.validation_errors}
+        return {error.where: error.message for error in caught.value.validation_errors}
 
 
 @pytest.fixture
@@ -125,7 +125,7 @@ def sha256(path: Path) -> str:
     return hashlib.sha256(path.read_bytes()).hexdigest()
 
 
-# --- what is right ----------------------------------------------------------------------------------------------
+# --- valid configurations ---------------------------------------------------------------------------------------
 
 
 def test_the_guide_s_example_loads_as_it_stands(file: File, plugin: Path) -> None:
@@ -147,7 +147,7 @@ def test_the_guide_s_example_loads_as_it_stands(file: File, plugin: Path) -> Non
     assert config.vault.token_prefix == "tokens"
 
 
-def test_what_is_not_said_has_the_model_s_default(file: File) -> None:
+def test_omitted_settings_have_the_model_defaults(file: File) -> None:
     config = file.load()
     assert config.common == CommonConfig(rootpath_account=Path("/accounts"))
     assert config.issuers == {"le": IssuerConfig(name="le", ca_dir_url="https://ca.example/dir")}
@@ -160,7 +160,7 @@ def test_what_is_not_said_has_the_model_s_default(file: File) -> None:
     )
 
 
-def test_zero_and_nothing_mean_the_default(file: File) -> None:
+def test_zero_and_null_mean_the_default(file: File) -> None:
     file.common.update(http_client_retry_max=0, cert_timeout=0, cert_days_renewal="", plugins=None, api_key_hash="")
     file.issuer.update(certificate_timeout=0, overall_request_limit=0, kid="", hmac=None)
     file.vault.update(retry_max=0, retry_wait_min=0, token_prefix="", mount_path=None)
@@ -170,7 +170,7 @@ def test_zero_and_nothing_mean_the_default(file: File) -> None:
     assert (config.vault.retry_max, config.vault.token_prefix, config.vault.mount_path) == (3, "token", "approle")
 
 
-def test_false_is_not_the_same_as_nothing(file: File) -> None:
+def test_false_differs_from_null(file: File) -> None:
     file.common["server_managed_keys"] = False
     assert file.load().common.server_managed_keys is False
 
@@ -191,7 +191,7 @@ def test_a_number_in_quotes_is_that_number(file: File, written: object, read: in
 
 
 @pytest.mark.parametrize(("written", "read"), [("false", False), ("No", False), ("0", False), (0, False), ("1", True)])
-def test_a_truth_value_in_quotes_or_figures_is_that_value(file: File, written: object, *, read: bool) -> None:
+def test_quoted_or_numeric_booleans_are_accepted(file: File, written: object, *, read: bool) -> None:
     file.common["server_managed_keys"] = written
     assert file.load().common.server_managed_keys is read
 
@@ -206,7 +206,7 @@ def test_values_in_quotes_are_checked_against_others_like_any(file: File) -> Non
     "path", ["", "/", "/v1", "/v1/secret/data/x", "/ui", "/ui/", "/ui/vault/secrets?namespace=a#top"]
 )
 @pytest.mark.parametrize("prefix", ["", "/behind/a-proxy"])
-def test_vault_is_found_with_whatever_url_of_it_somebody_has_copied(file: File, prefix: str, path: str) -> None:
+def test_pasted_vault_urls_are_normalized(file: File, prefix: str, path: str) -> None:
     file.vault["url"] = f"https://vault.example:8200{prefix}{path}"
     assert file.load().vault.url == f"https://vault.example:8200{prefix}"
 
@@ -252,7 +252,7 @@ def test_external_account_binding_takes_the_ca_s_key_in_either_base64(file: File
     assert file.load().issuers["le"].hmac == "ab-_cd"
 
 
-def test_loading_again_knows_nothing_of_the_first_time(file: File) -> None:
+def test_second_load_is_independent_of_the_first(file: File) -> None:
     first = file.load()
     file.content["issuer"]["other"] = {"ca_dir_url": "https://other.example"}
     assert set(file.load().issuers) == {"le", "other"}
@@ -263,12 +263,12 @@ def test_no_secret_is_in_a_repr(file: File) -> None:
     file.vault.update(role_id="planted-1", secret_id="planted-2")
     file.common["api_key_hash"] = "ab" * 32
     file.issuer.update(eab=True, kid="k", hmac="planted-33")
-    shown = repr(file.load(environ={"KEY": "planted-4"}))
-    assert "planted" not in shown
-    assert "abab" not in shown
+    text = repr(file.load(environ={"KEY": "planted-4"}))
+    assert "planted" not in text
+    assert "abab" not in text
 
 
-# --- what is wrong ----------------------------------------------------------------------------------------------
+# --- invalid configurations -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -333,15 +333,15 @@ def test_no_secret_is_in_a_repr(file: File) -> None:
         ("storage.vault", "retry_wait_max", 0.5, "not be below 'retry_wait_min', which is 1"),
     ],
 )
-def test_a_wrong_value_is_named_with_what_would_be_right(
+def test_invalid_value_error_says_what_is_expected(
     file: File, section: str, key: str, value: object, remedy: str
 ) -> None:
     place = {"common": file.common, "issuer.le": file.issuer, "storage.vault": file.vault}[section]
     place[key] = value
-    said = file.complaints()
-    assert remedy in said[f"{section}.{key}"]
-    assert "hidden" not in str(said)
-    assert len(said) == 1
+    errors = file.complaints()
+    assert remedy in errors[f"{section}.{key}"]
+    assert "hidden" not in str(errors)
+    assert len(errors) == 1
 
 
 def test_each_api_key_has_a_purpose_and_a_hash_of_its_own(file: File) -> None:
@@ -349,10 +349,10 @@ def test_each_api_key_has_a_purpose_and_a_hash_of_its_own(file: File) -> None:
     file.common["api_keys"] = [{"hash": hashed, "purpose": "Anna, laptop"}]
     assert [(key.hash, key.purpose) for key in file.load().common.administrators] == [(hashed, "Anna, laptop")]
     file.common["api_keys"] += [{"hash": "abc", "purpose": "Bob"}, {"hash": hashed.upper()}]
-    said = file.complaints()
-    assert "64 hex digits" in said["common.api_keys[1].hash"]
-    assert "the holder or purpose of the API key" in said["common.api_keys[2].purpose"]
-    assert "is the same as in entry 1" in said["common.api_keys[2].hash"]
+    errors = file.complaints()
+    assert "64 hex digits" in errors["common.api_keys[1].hash"]
+    assert "the holder or purpose of the API key" in errors["common.api_keys[2].purpose"]
+    assert "is the same as in entry 1" in errors["common.api_keys[2].hash"]
 
 
 @pytest.mark.parametrize(
@@ -376,11 +376,11 @@ def test_each_api_key_has_a_purpose_and_a_hash_of_its_own(file: File) -> None:
         ("renewals_exempt", "some", "must be one of none, ari, all"),
     ],
 )
-def test_a_wrong_limit_is_named_with_what_would_be_right(file: File, key: str, value: object, remedy: str) -> None:
+def test_invalid_limit_error_says_what_is_expected(file: File, key: str, value: object, remedy: str) -> None:
     file.issuer["limits"] = {"preset": "none", key: value}
-    said = file.complaints()
-    assert remedy in said[f"issuer.le.limits.{key}"]
-    assert len(said) == 1
+    errors = file.complaints()
+    assert remedy in errors[f"issuer.le.limits.{key}"]
+    assert len(errors) == 1
 
 
 @pytest.mark.parametrize(
@@ -396,7 +396,7 @@ def test_limits_that_are_not_configured_are_those_of_the_ca(file: File, url: str
     assert file.load().issuers["le"].limits == RATE_LIMIT_PRESETS[preset]
 
 
-def test_limits_are_a_preset_with_or_without_figures_of_ones_own(file: File) -> None:
+def test_limits_are_a_preset_with_optional_overrides(file: File) -> None:
     file.issuer["limits"] = "letsencrypt"
     assert file.load().issuers["le"].limits == RATE_LIMIT_PRESETS["letsencrypt"]
     own = {"preset": "letsencrypt", "new_orders": "900/1h30m", "certificates_per_set": "none", "renewals_exempt": "ari"}
@@ -409,8 +409,8 @@ def test_limits_are_a_preset_with_or_without_figures_of_ones_own(file: File) -> 
     )
 
 
-def test_everything_wrong_is_said_at_once_each_with_its_line(file: File) -> None:
-    said = file.complaints(
+def test_all_errors_are_reported_together_with_line_numbers(file: File) -> None:
+    errors = file.complaints(
         "comon: {}\n"
         "common:\n"
         "  cert_timeout: fast\n"
@@ -431,7 +431,7 @@ def test_everything_wrong_is_said_at_once_each_with_its_line(file: File) -> None
         {"ACME_MANAGER_DNS_TIMEOUT": "10s"},
         strict=True,
     )
-    assert {where: message.rpartition("(line ")[2].rstrip(")") for where, message in said.items()} == {
+    assert {where: message.rpartition("(line ")[2].rstrip(")") for where, message in errors.items()} == {
         "comon": "1",
         "common.cert_timeout": "3",
         "common.plugins[0].path": "6",
@@ -454,28 +454,28 @@ def test_everything_wrong_is_said_at_once_each_with_its_line(file: File) -> None
         "storage.vault.secret_id": "17",
         "storage.vault.secret_engine": "17",
         "storage.vault.certificate_prefix": "17",
-        "ACME_MANAGER_DNS_TIMEOUT": said["ACME_MANAGER_DNS_TIMEOUT"],
+        "ACME_MANAGER_DNS_TIMEOUT": errors["ACME_MANAGER_DNS_TIMEOUT"],
     }
 
 
-def test_two_challenges_of_one_issuer_are_refused_in_the_go_original_s_words(file: File) -> None:
+def test_two_challenge_types_are_rejected_with_the_message_of_the_go_implementation(file: File) -> None:
     file.issuer.update(dns_challenge="rfc2136", http_challenge="kvring")
     assert file.complaints()["issuer.le"].startswith(
         "invalid config in 'le' issuer, 'dns_challenge' and 'http_challenge' are mutually exclusive"
     )
 
 
-def test_a_store_for_answers_without_its_settings_is_refused(file: File) -> None:
+def test_challenge_store_without_settings_is_rejected(file: File) -> None:
     file.issuer.pop("dns_challenge", None)
     file.issuer.update(http_challenge="s3")
-    told = file.complaints()["issuer.le.http_challenge_config"]
-    assert told.startswith("is missing: http_challenge 's3' requires 'bucket' in this setting")
+    message = file.complaints()["issuer.le.http_challenge_config"]
+    assert message.startswith("is missing: http_challenge 's3' requires 'bucket' in this setting")
 
 
 def test_a_server_starts_although_files_with_cas_are_gone(file: File) -> None:
     file.issuer["ca_bundle"] = "/gone.pem"
-    found = file.load(environ={"LEGO_CA_CERTIFICATES": "/gone.pem"}).warnings
-    assert {one.where for one in found if "can't be read: No such file" in one.message} == {
+    warnings = file.load(environ={"LEGO_CA_CERTIFICATES": "/gone.pem"}).warnings
+    assert {warning.where for warning in warnings if "can't be read: No such file" in warning.message} == {
         "issuer.le.ca_bundle",
         "LEGO_CA_CERTIFICATES",
     }
@@ -483,9 +483,9 @@ def test_a_server_starts_although_files_with_cas_are_gone(file: File) -> None:
 
 @pytest.mark.parametrize("text", ["", "# nothing\n", "{}", "common:\nissuer:\nstorage:\n"])
 def test_an_empty_file_lacks_every_part(file: File, text: str) -> None:
-    said = file.complaints(text)
-    assert said["issuer"].startswith("is empty: configure at least one CA")
-    assert "storage.vault.url" in said
+    errors = file.complaints(text)
+    assert errors["issuer"].startswith("is empty: configure at least one CA")
+    assert "storage.vault.url" in errors
 
 
 @pytest.mark.parametrize(
@@ -504,19 +504,17 @@ def test_an_empty_file_lacks_every_part(file: File, text: str) -> None:
         ("- a\n", "must be a mapping (lines of 'key: value'), not a list"),
     ],
 )
-def test_a_file_that_is_no_configuration_is_refused_without_showing_what_it_holds(
-    file: File, text: str, remedy: str
-) -> None:
-    said = file.complaints(text)
-    assert remedy in said[str(file.path)]
-    assert "hidden" not in str(said)
+def test_non_config_file_is_rejected_without_showing_its_content(file: File, text: str, remedy: str) -> None:
+    errors = file.complaints(text)
+    assert remedy in errors[str(file.path)]
+    assert "hidden" not in str(errors)
 
 
 def test_a_key_given_twice_is_refused_with_both_lines(file: File) -> None:
     text = yaml.safe_dump(MINIMAL, sort_keys=False) + "common:\n  cert_timeout: fast\n"
-    said = file.complaints(text)
-    assert said["common"] == "is set twice: first on line 1, again on line 13. Remove one of the two"
-    assert "common.cert_timeout" in said  # of the one that YAML has kept
+    errors = file.complaints(text)
+    assert errors["common"] == "is set twice: first on line 1, again on line 13. Remove one of the two"
+    assert "common.cert_timeout" in errors  # of the one that YAML has kept
 
 
 def test_a_merge_key_is_no_key_given_twice(file: File) -> None:
@@ -527,7 +525,7 @@ def test_a_merge_key_is_no_key_given_twice(file: File) -> None:
     assert file.load(text).issuers["b"].max_orders == 2
 
 
-def test_aliases_that_grow_without_end_cost_nothing(file: File) -> None:
+def test_exponential_yaml_aliases_are_cheap(file: File) -> None:
     levels = "".join(f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]\n" for n in range(1, 30))
     assert "a29" in file.complaints(f"a0: &a0 [x]\n{levels}loop: &loop [*loop]\n")
 
@@ -553,10 +551,10 @@ def test_a_fallback_has_to_be_another_issuer_of_the_file(file: File) -> None:
     file.content["issuer"]["le"]["fallback"] = ["othre"]
     assert file.complaints()["issuer.le.fallback[0]"].count("; did you mean 'other'?")
     file.content["issuer"]["le"]["fallback"] = ["other", "le", "nobody"]
-    said = file.complaints()
-    assert sorted(said) == ["issuer.le.fallback[1]", "issuer.le.fallback[2]"]
-    assert said["issuer.le.fallback[1]"].startswith("must be a different issuer")
-    assert said["issuer.le.fallback[2]"].startswith("'nobody' is not an issuer in this file; choose one of: other")
+    errors = file.complaints()
+    assert sorted(errors) == ["issuer.le.fallback[1]", "issuer.le.fallback[2]"]
+    assert errors["issuer.le.fallback[1]"].startswith("must be a different issuer")
+    assert errors["issuer.le.fallback[2]"].startswith("'nobody' is not an issuer in this file; choose one of: other")
     del file.content["issuer"]["other"]
     assert "choose" not in file.complaints()["issuer.le.fallback[2]"]
 
@@ -569,7 +567,7 @@ def test_restricted_issuer_is_a_fallback_only_for_restricted_issuers(file):
     assert file.load().issuers["le"].fallback == ("private",)
 
 
-def test_an_issuer_with_an_error_is_one_of_the_file_all_the_same(file: File) -> None:
+def test_invalid_issuer_still_counts_as_defined(file: File) -> None:
     file.content["issuer"]["other"] = {}
     file.content["tls"] = {"issuer": "other"}
     assert list(file.complaints()) == ["issuer.other.ca_dir_url"]
@@ -589,7 +587,7 @@ def sources(tmp_path: Path) -> ConfigSources:
     return ConfigSources.from_flags(flags, {"FROM_BOTH": "process"})
 
 
-def test_they_are_read_anew_each_time_and_the_process_wins(sources: ConfigSources, tmp_path: Path) -> None:
+def test_env_file_is_reread_and_process_variables_win(sources: ConfigSources, tmp_path: Path) -> None:
     first = sources.load_config()
     assert first.environ == {"FROM_BOTH": "process"}
     (tmp_path / ".env").write_text("FROM_FILE=1\nFROM_BOTH=file\n")
@@ -603,21 +601,19 @@ def test_they_are_read_anew_each_time_and_the_process_wins(sources: ConfigSource
 
 def test_files_that_differ_in_the_secret_id_count_as_the_same(sources: ConfigSources, tmp_path: Path) -> None:
     digests = []
-    for one in ("secret_id: 0f1e-2d3c", "secret_id: 4b5a-6978", "retry_max: 5, secret_id: 4b5a-6978"):
-        (tmp_path / "config.yml").write_text(CONFIG.replace("secret_id: s", one))
+    for setting in ("secret_id: 0f1e-2d3c", "secret_id: 4b5a-6978", "retry_max: 5, secret_id: 4b5a-6978"):
+        (tmp_path / "config.yml").write_text(CONFIG.replace("secret_id: s", setting))
         digests.append(sources.load_config().digest)
     assert digests[0] == digests[1] != digests[2]
 
 
-def test_a_file_with_variables_that_can_not_be_read_is_a_complaint_without_values(
-    sources: ConfigSources, tmp_path: Path
-) -> None:
+def test_unparsable_env_file_is_an_error_without_values(sources: ConfigSources, tmp_path: Path) -> None:
     (tmp_path / ".env").write_text("GOOD=1\nSECRET='open\n")
     with pytest.raises(ConfigInvalid) as caught:
         sources.load_config()
-    (complaint,) = caught.value.validation_errors
-    assert complaint.where == str(tmp_path / ".env")
-    assert complaint.message.startswith("line 2: the value of SECRET is missing its closing '")
+    (error,) = caught.value.validation_errors
+    assert error.where == str(tmp_path / ".env")
+    assert error.message.startswith("line 2: the value of SECRET is missing its closing '")
     assert "open" not in str(caught.value)
     (tmp_path / ".env").unlink()
     (tmp_path / ".env").mkdir()

@@ -9,13 +9,13 @@ from acme_manager.config.model import Flags
 from acme_manager.errors import ConfigInvalid
 
 
-def test_what_has_no_effect_is_named_once_it_is_set() -> None:
+def test_ineffective_flags_are_reported_when_set() -> None:
     given = Flags().ring_memberlist
     assert list_ineffective_flags(given) == []
     changed = {**given, "abort-if-join-fails": True, "gossip-nodes": 5}
     assert list_ineffective_flags(changed) == ["-ring.memberlist.abort-if-join-fails"]
 
 
-def test_a_ring_is_not_thought_to_be_encrypted_when_it_is_not() -> None:
+def test_unencrypted_gossip_is_not_presented_as_encrypted() -> None:
     with pytest.raises(ConfigInvalid, match=r"common\.ring_keys"):
         list_ineffective_flags({**Flags().ring_memberlist, "tls-enabled": True})

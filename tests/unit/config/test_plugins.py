@@ -17,7 +17,7 @@ from acme_manager.sandbox import run
 
 
 class File:
-    """A configuration with one plugin; `plugin` are the keys of it."""
+    """A configuration with one plugin, whose settings are in `plugin`."""
 
     def __init__(self, folder: Path) -> None:
         self.program, self.config = folder / "program", folder / "config.yml"
@@ -40,8 +40,8 @@ class File:
     def complaint(self) -> tuple[str, str]:
         with pytest.raises(ConfigInvalid) as caught:
             self.load()
-        (said,) = caught.value.validation_errors
-        return said.where, said.message
+        (error,) = caught.value.validation_errors
+        return error.where, error.message
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def file(tmp_path: Path) -> File:
     return File(tmp_path)
 
 
-def test_a_plugin_is_a_dns_provider_with_half_a_minute_and_no_limits_unless_told_otherwise(file: File) -> None:
+def test_plugin_defaults_to_a_dns_provider_with_a_30_second_timeout_and_no_limits(file: File) -> None:
     read = file.load()
     assert (read.type, read.timeout, read.user, dict(read.limits)) == ("dns", 30.0, "", {})
 
@@ -76,14 +76,14 @@ def test_type_user_and_limits_are_read(file: File) -> None:
         ("executable", True, "unknown key; "),
     ],
 )
-def test_a_wrong_value_is_named_with_what_would_be_right(file: File, key: str, value: object, remedy: str) -> None:
+def test_invalid_value_error_says_what_is_expected(file: File, key: str, value: object, remedy: str) -> None:
     file.plugin[key] = value
     where, message = file.complaint()
     assert where == f"common.plugins[0].{key}"
     assert remedy in message
 
 
-def test_a_limit_above_our_own_is_for_root_only(file: File, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_root_may_raise_a_resource_limit(file: File, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     file.plugin["limits"] = {"nofile": 2**40}
     _, message = file.complaint()
@@ -100,7 +100,7 @@ def test_a_limit_above_our_own_is_for_root_only(file: File, monkeypatch: pytest.
         (lambda path: path.write_bytes(b"#!/bin/sh\n"), "is not executable (chmod +x)"),
     ],
 )
-def test_what_is_no_program_is_refused_at_once(file: File, make: Any, words: str) -> None:
+def test_non_executable_plugin_is_rejected_immediately(file: File, make: Any, words: str) -> None:
     file.program.unlink()
     make(file.program)
     where, message = file.complaint()

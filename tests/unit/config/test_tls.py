@@ -28,13 +28,13 @@ def test_without_the_section_there_is_no_tls(tmp_path: Path) -> None:
     assert not read(tmp_path, None).is_enabled
 
 
-def test_names_are_read_as_people_paste_them(tmp_path: Path) -> None:
+def test_pasted_names_are_normalized(tmp_path: Path) -> None:
     names = ["https://ACME.example:8989/ui/", " acme.example. ", "b\u00fccher.example", "[2001:DB8::1]"]
-    found = read(tmp_path, {"secret": f"{SECRET}\n", "names": names})
-    assert found.names == ("acme.example", "xn--bcher-kva.example", "2001:db8::1")
-    assert found.secret == b"01234567890123456789012345678901"
-    assert SECRET not in repr(found)
-    assert "0123" not in repr(found)
+    tls = read(tmp_path, {"secret": f"{SECRET}\n", "names": names})
+    assert tls.names == ("acme.example", "xn--bcher-kva.example", "2001:db8::1")
+    assert tls.secret == b"01234567890123456789012345678901"
+    assert SECRET not in repr(tls)
+    assert "0123" not in repr(tls)
 
 
 @pytest.mark.parametrize(
@@ -53,16 +53,16 @@ def test_names_are_read_as_people_paste_them(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_mistakes_are_named(tmp_path: Path, section: Any, where: str, said: str) -> None:
+def test_invalid_settings_are_reported(tmp_path: Path, section: Any, where: str, said: str) -> None:
     with pytest.raises(ConfigInvalid) as caught:
         read(tmp_path, section)
-    assert {one.where: said in one.message for one in caught.value.validation_errors} == {where: True}
+    assert {error.where: said in error.message for error in caught.value.validation_errors} == {where: True}
 
 
-def test_flags_win() -> None:
+def test_flags_override_the_config() -> None:
     given = TlsConfig(cert_file=Path("a"), key_file=Path("b"), client_ca_file=Path("c"), allow_plain_http=True)
     assert given.with_flags(Flags()) == given
-    found = given.with_flags(Flags(tls_cert_file="x", tls_key_file="y"))
-    assert (found.cert_file, found.key_file, found.client_ca_file) == (Path("x"), Path("y"), Path("c"))
-    assert found.allow_plain_http
+    merged = given.with_flags(Flags(tls_cert_file="x", tls_key_file="y"))
+    assert (merged.cert_file, merged.key_file, merged.client_ca_file) == (Path("x"), Path("y"), Path("c"))
+    assert merged.allow_plain_http
     assert given.with_flags(Flags(tls_client_ca_file="z")).client_ca_file == Path("z")

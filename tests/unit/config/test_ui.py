@@ -33,10 +33,10 @@ def read(folder: Path, ui: Any) -> Config:
 def complaints(folder: Path, ui: Any) -> dict[str, str]:
     with pytest.raises(ConfigInvalid) as caught:
         read(folder, ui)
-    return {complaint.where: complaint.message for complaint in caught.value.validation_errors}
+    return {error.where: error.message for error in caught.value.validation_errors}
 
 
-def test_without_the_section_nothing_is_public_and_nobody_logs_in_elsewhere(tmp_path: Path) -> None:
+def test_public_pages_and_sso_are_disabled_by_default(tmp_path: Path) -> None:
     assert read(tmp_path, None).ui == UiConfig(public_read=False, session_duration=43200.0, external_url="", oidc=None)
 
 
@@ -105,10 +105,10 @@ def test_the_slash_at_the_end_of_an_issuer_is_part_of_its_name(tmp_path: Path) -
         ),
     ],
 )
-def test_a_wrong_value_is_named_with_what_would_be_right(tmp_path: Path, key: str, value: object, remedy: str) -> None:
-    said = complaints(tmp_path, {**UI, key: value})
-    assert remedy in said[f"ui.{key}"]
-    assert len(said) == 1
+def test_invalid_value_error_says_what_is_expected(tmp_path: Path, key: str, value: object, remedy: str) -> None:
+    errors = complaints(tmp_path, {**UI, key: value})
+    assert remedy in errors[f"ui.{key}"]
+    assert len(errors) == 1
 
 
 @pytest.mark.parametrize(
@@ -133,18 +133,18 @@ def test_a_wrong_value_is_named_with_what_would_be_right(tmp_path: Path, key: st
         ("owners[0].names", ["a b"], "must be domain patterns"),
     ],
 )
-def test_a_wrong_value_of_the_provider_is_named_with_what_would_be_right(
+def test_invalid_identity_provider_error_says_what_is_expected(
     tmp_path: Path, key: str, value: object, remedy: str
 ) -> None:
     owner: dict[str, object] = {"group": "web-team", "owner": "web", "scope": ["read"]}
     oidc: dict[str, object] = {**OIDC, "owners": [owner]}
     (owner if "." in key else oidc)[key.rpartition(".")[2]] = value
-    said = complaints(tmp_path, {**UI, "oidc": oidc})
-    assert remedy in said[f"ui.oidc.{key}"]
-    assert len(said) == 1
+    errors = complaints(tmp_path, {**UI, "oidc": oidc})
+    assert remedy in errors[f"ui.oidc.{key}"]
+    assert len(errors) == 1
 
 
-def test_changes_are_told_without_the_secret(tmp_path: Path) -> None:
+def test_changes_are_reported_without_the_secret(tmp_path: Path) -> None:
     without, first = read(tmp_path, None), read(tmp_path, {**UI, "oidc": {**OIDC, "client_secret": "planted-1"}})
     owners = [{"group": "web-team", "owner": "web", "scope": ["read"]}]
     second = read(tmp_path, {**UI, "oidc": {**OIDC, "client_secret": "planted-2", "owners": owners}})

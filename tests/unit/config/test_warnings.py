@@ -1,4 +1,4 @@
-"""Values as people type them: they work, or `-config-check` names the cause while a running server goes on."""
+"""Commonly mistyped values either work, or fail `-config-check` with the cause while a running server continues."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def read(folder: Path, old: str = "", new: str = "", env: str | None = "") -> Co
     return ConfigSources.from_flags(flags, {}).load_config()
 
 
-def test_a_clean_file_has_no_objections(tmp_path: Path) -> None:
+def test_clean_config_has_no_warnings(tmp_path: Path) -> None:
     assert read(tmp_path, env="A=1\nB=$A\n").warnings == ()
 
 
@@ -81,32 +81,30 @@ def test_plain_http_is_accepted_on_this_host_and_elsewhere_if_the_file_says_so(t
         ("  server", "  rootpath_account: $HOME/x\n  server", "common.rootpath_account", "variables are not expanded"),
     ],
 )
-def test_what_does_not_do_what_it_says_is_objected_to(
-    tmp_path: Path, old: str, new: str, where: str, said: str
-) -> None:
-    [objection] = read(tmp_path, old, new).warnings
-    assert objection.where == where
-    assert said in objection.message
-    assert "secret" not in objection.message
+def test_misleading_settings_cause_warnings(tmp_path: Path, old: str, new: str, where: str, said: str) -> None:
+    [warning] = read(tmp_path, old, new).warnings
+    assert warning.where == where
+    assert said in warning.message
+    assert "secret" not in warning.message
 
 
-def test_a_group_that_acts_as_the_server_itself_is_objected_to(tmp_path: Path) -> None:
+def test_group_that_acts_as_the_server_causes_a_warning(tmp_path: Path) -> None:
     group = "{group: a, owner: acme-server, scope: [read]}"
     oidc = f"{{issuer_url: https://login.example.com, client_id: a, owners: [{group}]}}"
     ui = f"ui:\n  external_url: https://acme.example.com\n  oidc: {oidc}\nstorage:"
-    assert [one.where for one in read(tmp_path, "storage:", ui).warnings] == ["ui.oidc.owners[0].owner"]
+    assert [warning.where for warning in read(tmp_path, "storage:", ui).warnings] == ["ui.oidc.owners[0].owner"]
 
 
-def test_a_limit_that_a_template_has_left_empty_is_objected_to(tmp_path: Path) -> None:
+def test_limit_left_empty_by_a_template_causes_a_warning(tmp_path: Path) -> None:
     for empty in ("", '""'):
         group = f"{{group: a, owner: a, scope: [read], names: {empty}}}"
         oidc = f"{{issuer_url: https://login.example.com, client_id: a, owners: [{group}]}}"
         ui = f"ui:\n  external_url: https://acme.example.com\n  oidc: {oidc}\n"
         dns = f"dns_credentials:\n  main: {{provider: exec, env: {{A: b}}, owners: {empty or '[]'}}}\n"
-        told = f"  notifications: [{{name: a, to: 'mailtos://a@b.example', owners: {empty}}}]\n"
-        found = read(tmp_path, CLEAN[8:], f"{told}{CLEAN[8:]}{dns}{ui}").warnings
+        notifications = f"  notifications: [{{name: a, to: 'mailtos://a@b.example', owners: {empty}}}]\n"
+        warnings = read(tmp_path, CLEAN[8:], f"{notifications}{CLEAN[8:]}{dns}{ui}").warnings
         limits = ["ui.oidc.owners[0].names", "common.notifications[0].owners", "dns_credentials.main.owners"]
-        assert [one.where for one in found] == limits
+        assert [warning.where for warning in warnings] == limits
 
 
 OIDC = """\
@@ -129,8 +127,8 @@ def test_damaged_ca_file_gets_a_warning(tmp_path: Path, old: str, new: str, wher
     pem = file.read_text()
     for text, readable in ((pem + pem, True), (pem.strip() + pem, True), (indent(pem, "  "), True), (pem[:300], False)):
         file.write_text(text)
-        objections = read(tmp_path, old, new.format(file)).warnings
-        assert [one.where for one in objections] == ([] if readable else [where])
+        warnings = read(tmp_path, old, new.format(file)).warnings
+        assert [warning.where for warning in warnings] == ([] if readable else [where])
 
 
 def test_a_tilde_is_the_home_folder_unless_there_is_a_folder_of_that_name(
@@ -138,11 +136,11 @@ def test_a_tilde_is_the_home_folder_unless_there_is_a_folder_of_that_name(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", "/home/alice")
-    wish = "  server", "  rootpath_certificate: ~/certs\n  server"
-    config = read(tmp_path, *wish)
+    replacement = "  server", "  rootpath_certificate: ~/certs\n  server"
+    config = read(tmp_path, *replacement)
     assert (config.common.rootpath_certificate, config.warnings) == (Path("/home/alice/certs"), ())
     Path("~/certs").mkdir(parents=True)
-    config = read(tmp_path, *wish)
+    config = read(tmp_path, *replacement)
     assert config.common.rootpath_certificate == Path("~/certs")
     assert "write the absolute path" in config.warnings[0].message
 
@@ -159,7 +157,7 @@ def test_a_tilde_is_the_home_folder_unless_there_is_a_folder_of_that_name(
         ("''", ()),
     ],
 )
-def test_contacts_work_as_people_write_them(tmp_path: Path, written: str, contacts: tuple[str, ...]) -> None:
+def test_common_contact_spellings_are_accepted(tmp_path: Path, written: str, contacts: tuple[str, ...]) -> None:
     config = read(tmp_path, "you@example.com", written)
     assert (config.issuers["letsencrypt"].contacts, config.warnings) == (contacts, ())
 
@@ -203,24 +201,24 @@ def test_a_no_break_space_before_a_value_is_named_with_its_line(tmp_path: Path) 
 
 def test_variables_that_lose_a_part_are_named_without_their_value(tmp_path: Path) -> None:
     config = read(tmp_path, env="KEY=abc$DEF123xyz==\nQUOTED=“value”\nFINE='a$B'\n")
-    assert [(one.where, one.message.split(",")[0]) for one in config.warnings] == [
+    assert [(warning.where, warning.message.split(",")[0]) for warning in config.warnings] == [
         ("KEY", "refers to $DEF123"),
         ("QUOTED", "is in typographic quotes"),
     ]
     assert config.environ["KEY"] == "abcxyz=="  # as the Go program reads it
 
 
-def test_a_file_of_an_old_mac_has_its_variables(tmp_path: Path) -> None:
+def test_env_file_with_carriage_returns_is_read(tmp_path: Path) -> None:
     assert {"A": "1", "B": "2"}.items() <= read(tmp_path, env="A=1\rB=2\r").environ.items()
 
 
 def test_a_file_with_variables_must_exist_unless_it_is_the_usual_one(tmp_path: Path) -> None:
     assert read(tmp_path, env=None).warnings == ()  # as `init` leaves it without a DNS provider
     flags = Flags(config_path=str(tmp_path / "config.yml"), env_config_path=str(tmp_path / "variables"))
-    [objection] = ConfigSources.from_flags(flags, {}).load_config().warnings
-    assert "does not exist" in objection.message
+    [warning] = ConfigSources.from_flags(flags, {}).load_config().warnings
+    assert "does not exist" in warning.message
 
 
-def test_the_marks_around_a_text_from_a_chat_are_named(tmp_path: Path) -> None:
+def test_quotation_marks_pasted_from_a_chat_are_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigInvalid, match=r"pasted a code block, remove its ``` lines \(line 1"):
         read(tmp_path, "common:\n", "```yaml\ncommon:\n")

@@ -11,7 +11,7 @@ from acme_manager.dev.folder import DevModeFailed, PersistedDevState, open_dev_d
 from acme_manager.storage.embedded import folder as folders
 
 
-async def test_a_folder_without_a_name_goes_away_with_all_that_is_in_it() -> None:
+async def test_temporary_folder_is_removed_with_its_content() -> None:
     async with open_dev_data_folder("") as folder:
         assert not folder.kept
         assert stat.S_IMODE(folder.path.stat().st_mode) == 0o700
@@ -21,7 +21,7 @@ async def test_a_folder_without_a_name_goes_away_with_all_that_is_in_it() -> Non
     assert not folder.path.exists()
 
 
-async def test_a_named_folder_stays_and_remembers(tmp_path: Path) -> None:
+async def test_named_folder_keeps_its_state(tmp_path: Path) -> None:
     async with open_dev_data_folder(str(tmp_path / "a" / "b")) as folder:
         saved = attrs.evolve(folder.load_state(), bearer="abc", api_port=1234)
         folder.storage.mkdir()
@@ -31,7 +31,7 @@ async def test_a_named_folder_stays_and_remembers(tmp_path: Path) -> None:
         assert folder.load_state() == saved
 
 
-async def test_what_is_written_is_for_the_owners_eyes_only(tmp_path: Path) -> None:
+async def test_files_are_readable_only_by_the_owner(tmp_path: Path) -> None:
     async with open_dev_data_folder(str(tmp_path / "data")) as folder:
         folder.save_state(PersistedDevState())
         folder.save_state(PersistedDevState())
@@ -40,11 +40,11 @@ async def test_what_is_written_is_for_the_owners_eyes_only(tmp_path: Path) -> No
 
 
 async def test_every_new_state_has_secrets_of_its_own_and_shows_none() -> None:
-    one, two = PersistedDevState(), PersistedDevState()
-    secrets = [value for value in attrs.astuple(one) if isinstance(value, str) and value]
+    first, second = PersistedDevState(), PersistedDevState()
+    secrets = [value for value in attrs.astuple(first) if isinstance(value, str) and value]
     assert len(secrets) == 6
-    assert not set(secrets) & set(attrs.astuple(two))
-    assert not any(secret in repr(one) for secret in secrets)
+    assert not set(secrets) & set(attrs.astuple(second))
+    assert not any(secret in repr(first) for secret in secrets)
 
 
 async def test_a_copy_without_the_lock_and_a_new_disk_are_recognized(tmp_path: Path) -> None:
@@ -64,7 +64,7 @@ async def test_a_folder_with_other_files_is_refused(tmp_path: Path) -> None:
     assert not await trio.Path(tmp_path / "lock").exists()
 
 
-async def test_a_file_is_no_folder(tmp_path: Path) -> None:
+async def test_regular_file_is_rejected_as_the_folder(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("x")
     with pytest.raises(DevModeFailed, match="can't be used as a folder"):
         async with open_dev_data_folder(str(tmp_path / "file")):

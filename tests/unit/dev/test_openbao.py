@@ -3,7 +3,7 @@ from __future__ import annotations
 from acme_manager.dev.run import build_ca_config_requests
 
 
-def test_the_ca_learns_where_it_is_before_it_is_switched_on() -> None:
+def test_ca_urls_are_configured_before_it_is_enabled() -> None:
     (first, cluster), (second, acme) = build_ca_config_requests(8200, ("127.0.0.1", 5300))
     assert (first, second) == ("pki/config/cluster", "pki/config/acme")
     assert cluster["path"] == "http://127.0.0.1:8200/v1/pki"

@@ -50,7 +50,7 @@ def test_variables_meant_for_another_server_are_left_out() -> None:
     assert {name: environ[name] for name in theirs if name in environ} == {"PATH": "/bin"}
 
 
-def test_every_dns_question_and_update_goes_to_our_name_server() -> None:
+def test_dns_queries_and_updates_go_to_the_dev_name_server() -> None:
     environ = build_dev_environment({}, STATE, NAMESERVER)
     assert environ["RFC2136_NAMESERVER"] == environ["ACME_MANAGER_DNS_RESOLVERS"] == "127.0.0.1:5300"
     assert environ["ACME_MANAGER_DNS_AUTHORITATIVE_PORT"] == "5300"

@@ -46,14 +46,14 @@ def shown(*, kept: bool) -> str:
 
 
 def issue_two_steps(out: io.StringIO) -> str:
-    with IssuanceProgressPrinter("demo.example.test", out) as shown:
-        shown.report_step(OURS, IssuanceStep.ORDERED)
-        shown.report_step(OTHER, IssuanceStep.ORDERED)
-        shown.report_step(OURS, IssuanceStep.ISSUED)
+    with IssuanceProgressPrinter("demo.example.test", out) as progress:
+        progress.report_step(OURS, IssuanceStep.ORDERED)
+        progress.report_step(OTHER, IssuanceStep.ORDERED)
+        progress.report_step(OURS, IssuanceStep.ISSUED)
     return out.getvalue()
 
 
-def test_elsewhere_than_on_a_terminal_every_step_has_its_line() -> None:
+def test_each_step_has_its_own_line_without_a_terminal() -> None:
     lines = issue_two_steps(io.StringIO()).splitlines()
     assert [line.split(" ")[:2] for line in lines] == [
         ["demo.example.test:", "ordered"],
@@ -77,7 +77,7 @@ def test_the_growing_line_never_wraps(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "> issued, " in line
 
 
-def test_a_trail_without_steps_leaves_no_empty_line() -> None:
+def test_progress_without_steps_leaves_no_empty_line() -> None:
     out = Terminal()
     with IssuanceProgressPrinter("demo.example.test", out):
         pass

@@ -67,7 +67,7 @@ def test_a_zone_is_the_last_two_labels(name: str, zone: str) -> None:
     assert get_zone_name(dns.name.from_text(name)) == dns.name.from_text(zone)
 
 
-def test_the_start_of_authority_is_in_the_answer_at_the_apex_and_beside_it_elsewhere(zones: InMemoryDnsZones) -> None:
+def test_soa_is_in_the_answer_at_the_apex_and_in_the_authority_section_elsewhere(zones: InMemoryDnsZones) -> None:
     apex, below = ask(zones, "example.test.", "SOA"), ask(zones, NAME, "SOA")
     assert [rrset.rdtype for rrset in apex.answer] == [dns.rdatatype.SOA]
     assert not below.answer
@@ -82,7 +82,7 @@ def test_the_zones_name_server_has_our_address(zones: InMemoryDnsZones) -> None:
 
 
 @pytest.mark.parametrize("kind", ["AAAA", "CNAME", "MX", "CAA", "TXT"])
-def test_what_a_name_does_not_have_is_no_error(zones: InMemoryDnsZones, kind: str) -> None:
+def test_missing_record_type_is_not_an_error(zones: InMemoryDnsZones, kind: str) -> None:
     answer = ask(zones, "example.test.", kind)
     assert answer.rcode() == dns.rcode.NOERROR
     assert not answer.answer
@@ -117,13 +117,13 @@ def test_a_name_can_be_emptied(zones: InMemoryDnsZones, kinds: tuple[str, ...]) 
     assert texts(zones) == set()
 
 
-def test_removing_what_is_not_there_is_no_error(zones: InMemoryDnsZones) -> None:
+def test_removing_a_missing_record_is_not_an_error(zones: InMemoryDnsZones) -> None:
     update = change()
     update.delete(NAME, "TXT", "one")
     assert send(zones, update) == dns.rcode.NOERROR
 
 
-def test_names_are_the_same_in_any_case(zones: InMemoryDnsZones) -> None:
+def test_names_are_case_insensitive(zones: InMemoryDnsZones) -> None:
     update = change()
     update.add(NAME.upper(), 60, "TXT", "one")
     send(zones, update)
@@ -147,7 +147,7 @@ def test_an_update_signed_with_another_key_is_not_authorized(zones: InMemoryDnsZ
     assert texts(zones) == set()
 
 
-def test_a_change_of_anything_but_text_refuses_the_whole_update(zones: InMemoryDnsZones) -> None:
+def test_non_txt_change_rejects_the_whole_update(zones: InMemoryDnsZones) -> None:
     update = change()
     update.add(NAME, 60, "TXT", "one")
     update.add("www.example.test.", 60, "A", "127.0.0.2")
@@ -168,13 +168,13 @@ def test_a_name_outside_the_updated_zone_is_refused(zones: InMemoryDnsZones) -> 
     assert send(zones, update) == dns.rcode.NOTZONE
 
 
-def test_a_zone_that_is_none_of_ours_is_refused(zones: InMemoryDnsZones) -> None:
+def test_unknown_zone_is_refused(zones: InMemoryDnsZones) -> None:
     update = change("www.example.test.")
     update.add(NAME, 60, "TXT", "one")
     assert send(zones, update) == dns.rcode.NOTAUTH
 
 
-def test_an_answer_that_does_not_fit_is_cut_and_says_so(zones: InMemoryDnsZones) -> None:
+def test_oversized_response_is_truncated_and_flagged(zones: InMemoryDnsZones) -> None:
     for number in range(20):
         update = change()
         update.add(NAME, 60, "TXT", f"{number:0>60}")
@@ -185,7 +185,7 @@ def test_an_answer_that_does_not_fit_is_cut_and_says_so(zones: InMemoryDnsZones)
         assert len(whole.answer[0]) == 20
 
 
-def test_whole_zones_and_other_operations_are_not_given(zones: InMemoryDnsZones) -> None:
+def test_zone_transfers_and_other_opcodes_are_refused(zones: InMemoryDnsZones) -> None:
     assert ask(zones, "example.test.", "AXFR").rcode() == dns.rcode.REFUSED
     notify = dns.message.make_query("example.test.", "SOA")
     notify.set_opcode(dns.opcode.NOTIFY)
@@ -194,13 +194,13 @@ def test_whole_zones_and_other_operations_are_not_given(zones: InMemoryDnsZones)
     assert dns.message.from_wire(wire).rcode() == dns.rcode.NOTIMP
 
 
-def test_answers_are_not_answered(zones: InMemoryDnsZones) -> None:
+def test_responses_are_ignored(zones: InMemoryDnsZones) -> None:
     response = dns.message.make_response(dns.message.make_query("example.test.", "A"))
     assert zones.respond_to_dns_message(response.to_wire()) is None
 
 
 @given(st.binary(max_size=600))
-def test_no_bytes_make_it_raise(wire: bytes) -> None:
+def test_arbitrary_bytes_raise_no_exception(wire: bytes) -> None:
     answer = InMemoryDnsZones(KEY).respond_to_dns_message(wire, 512)
     assert answer is None or answer[:2] == wire[:2]
 
@@ -210,7 +210,7 @@ def test_no_bytes_make_it_raise(wire: bytes) -> None:
     st.binary(max_size=40),
     st.booleans(),
 )
-def test_no_damage_to_a_good_message_makes_it_raise(at: int, junk: bytes, update: bool) -> None:
+def test_corrupted_messages_raise_no_exception(at: int, junk: bytes, update: bool) -> None:
     message: dns.message.Message = dns.message.make_query(NAME, "TXT", use_edns=0)
     if update:
         message = change()

@@ -10,13 +10,13 @@ from tests.dev_cluster.looks import Look, describe, leader_of
 
 
 def look(name: str, *, members: dict[str, str] | None = None, term: int | None = None, **statistics: Any) -> Look:
-    """A node; without `members` one that has ended."""
+    """Return the status of a node. Without `members`, the node has exited."""
     url, pid = f"http://{name}", 7
     if members is None:
         return Look(name=name, url=url, pid=None, answer=None)
-    told = [{"name": member, "state": state, "status": "alive"} for member, state in members.items()]
+    member_list = [{"name": member, "state": state, "status": "alive"} for member, state in members.items()]
     own = {"term": term, "voters": list(members), "health_score": 0, "map": {"keys": {}}, **statistics}
-    return Look(name=name, url=url, pid=pid, answer={"members": told, "statistics": own})
+    return Look(name=name, url=url, pid=pid, answer={"members": member_list, "statistics": own})
 
 
 def cells(looks: list[Look], name: str) -> list[str]:
@@ -24,7 +24,7 @@ def cells(looks: list[Look], name: str) -> list[str]:
     return row.split()
 
 
-def test_the_leader_is_believed_about_the_others() -> None:
+def test_member_status_comes_from_the_leader() -> None:
     follower = look("n1", members={"n1": "ACTIVE", "n2": "ACTIVE"})
     leader = look("n2", members={"n1": "Unhealthy", "n2": "ACTIVE"}, term=4)
     assert leader_of([follower, leader]) is leader
@@ -32,16 +32,16 @@ def test_the_leader_is_believed_about_the_others() -> None:
     assert cells([follower, leader], "n2") == ["n2", "http://n2", "7", "ACTIVE", "(alive)", "yes", "yes", "0", "4", "0"]
 
 
-def test_a_node_that_has_ended_has_no_figures_and_still_votes() -> None:
-    looks = [look("n1", members={"n1": "ACTIVE", "n2": "Unhealthy"}), look("n2")]
-    assert cells(looks, "n2") == ["n2", "http://n2", "ended", "Unhealthy", "(alive)", "yes", "-", "-", "-"]
+def test_exited_node_has_no_metrics_and_is_still_a_voter() -> None:
+    statuses = [look("n1", members={"n1": "ACTIVE", "n2": "Unhealthy"}), look("n2")]
+    assert cells(statuses, "n2") == ["n2", "http://n2", "ended", "Unhealthy", "(alive)", "yes", "-", "-", "-"]
 
 
 @pytest.mark.parametrize("ended", [True, False])
-def test_nothing_is_told_where_nobody_answers(ended: bool) -> None:
-    looks = [Look(name="n1", url="http://n1", pid=None if ended else 7, answer=None)]
-    assert leader_of(looks) is None
-    assert cells(looks, "n1") == ["n1", "http://n1", "ended" if ended else "7", "-", "-", "-", "-"]
+def test_nothing_is_shown_when_no_node_responds(ended: bool) -> None:
+    statuses = [Look(name="n1", url="http://n1", pid=None if ended else 7, answer=None)]
+    assert leader_of(statuses) is None
+    assert cells(statuses, "n1") == ["n1", "http://n1", "ended" if ended else "7", "-", "-", "-", "-"]
 
 
 def test_certificates_are_counted_in_each_nodes_own_copy() -> None:

@@ -1,4 +1,4 @@
-"""What is sent to people, and what errors say about it."""
+"""Notification payloads, and the error messages of failed notifications."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_the_signature_is_that_of_standard_webhooks() -> None:
     assert compute_webhook_signature(secret, "msg_p5jXN8AQM9LWM0D4loKWxJek", 1614265330, body) == expected
 
 
-def test_a_secret_that_is_not_one_is_refused_with_what_makes_one() -> None:
+def test_invalid_secret_error_explains_how_to_generate_one() -> None:
     with pytest.raises(NotificationFailed, match="openssl rand"):
         compute_webhook_signature("whsec_no base64", "id", 0, b"")
 
@@ -53,24 +53,24 @@ NAMES = (
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_name_is_text_where_a_service_reads_markdown(name: str) -> None:
+def test_names_are_escaped_for_markdown(name: str) -> None:
     blocks = (
         MarkdownIt("commonmark", {"html": False})
         .enable("strikethrough")
         .parse(escape_markdown(neutralize_mentions_and_links(name)))
     )
-    assert [one.type for one in blocks] == ["paragraph_open", "inline", "paragraph_close"]
+    assert [token.type for token in blocks] == ["paragraph_open", "inline", "paragraph_close"]
     parts = blocks[1].children or []
-    assert {one.type for one in parts} <= {"text", "text_special"}
-    assert "".join(one.content for one in parts).replace("\u200b", "") == name
+    assert {token.type for token in parts} <= {"text", "text_special"}
+    assert "".join(token.content for token in parts).replace("\u200b", "") == name
 
 
 @pytest.mark.parametrize("name", ["@everyone", "(@here)", "<!channel>", "<@U123>", "<users/all>", "[a](https://b)"])
-def test_nothing_that_services_look_for_is_left_in_a_name(name: str) -> None:
+def test_mentions_and_markup_are_neutralized_in_names(name: str) -> None:
     assert name.strip("()") not in neutralize_mentions_and_links(name)
 
 
-def test_mattermost_makes_no_link_of_what_slack_would_take_for_one() -> None:
+def test_slack_link_syntax_is_not_rendered_by_mattermost() -> None:
     assert (
         escape_markdown(neutralize_mentions_and_links("<https://x.example|log in>"))
         == "<\u200bhttps://x.example\\|log in>"
@@ -78,5 +78,7 @@ def test_mattermost_makes_no_link_of_what_slack_would_take_for_one() -> None:
 
 
 def test_addresses_stay_as_they_are() -> None:
-    said = "Details: https://acme.example.com/ui/certificate?owner=a_b&name=*.example.com, ask joe@example.com, 1 < 2"
-    assert escape_markdown(neutralize_mentions_and_links(said)) == said
+    message = (
+        "Details: https://acme.example.com/ui/certificate?owner=a_b&name=*.example.com, ask joe@example.com, 1 < 2"
+    )
+    assert escape_markdown(neutralize_mentions_and_links(message)) == message

@@ -1,4 +1,4 @@
-"""`scripts/lock --audit` names what is weak or abandoned, and says so when it can't know."""
+"""`scripts/lock --audit` lists vulnerable and abandoned libraries, and reports failed lookups."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ PROJECTS = {
 def answer(request: httpx.Request) -> httpx.Response:
     if request.method == "POST":
         queries = httpx.Response(200, content=request.content).json()["queries"]
-        assert {one["package"]["ecosystem"] for one in queries} == {"PyPI"}
-        weak = [(one["package"]["name"], one["version"]) == ("jinja2", "2.4.1") for one in queries]
-        return httpx.Response(200, json={"results": [WEAK if one else {} for one in weak]})
+        assert {query["package"]["ecosystem"] for query in queries} == {"PyPI"}
+        weak = [(query["package"]["name"], query["version"]) == ("jinja2", "2.4.1") for query in queries]
+        return httpx.Response(200, json={"results": [WEAK if vulnerabilities else {} for vulnerabilities in weak]})
     project = PROJECTS.get(request.url.path.removeprefix("/simple/").rstrip("/"))
     return httpx.Response(200, json=project) if project else httpx.Response(404)
 
@@ -39,7 +39,7 @@ async def audited(monkeypatch: pytest.MonkeyPatch, libraries: dict[str, set[str]
         return await audit.audit(client, INDEX, NOW)
 
 
-async def test_weak_versions_and_abandoned_libraries_are_named(
+async def test_vulnerable_versions_and_abandoned_libraries_are_listed(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     libraries = {name: {"1.0"} for name in (*PROJECTS, "private")} | {"jinja2": {"2.4.1", "3.1.6"}}
@@ -55,7 +55,7 @@ async def test_weak_versions_and_abandoned_libraries_are_named(
     ]
 
 
-async def test_nothing_found_is_said_and_is_a_success(
+async def test_no_findings_is_reported_as_success(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert await audited(monkeypatch, {"alive": {"1.0"}}) == 0
@@ -69,7 +69,7 @@ async def test_a_library_that_the_index_lacks_is_named_even_if_nothing_else_is_f
     assert capsys.readouterr().out.endswith("abandoned libraries:\n  no time of a release in the index: private\n")
 
 
-async def test_who_can_not_be_asked_is_named_and_the_other_is_still_asked(
+async def test_unreachable_source_is_named_and_the_other_is_still_queried(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def without_osv(request: httpx.Request) -> httpx.Response:
@@ -92,7 +92,7 @@ async def test_who_can_not_be_asked_is_named_and_the_other_is_still_asked(
         (httpx.Response(200, html="<a href='x'>x</a>"), "the answer is not JSON"),
     ],
 )
-async def test_an_answer_of_another_kind_is_not_taken_for_nothing_found(
+async def test_unexpected_response_is_not_treated_as_no_findings(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], response: httpx.Response, why: str
 ) -> None:
     assert await audited(monkeypatch, {"alive": {"1.0"}}, lambda _: response) == 2
@@ -100,7 +100,7 @@ async def test_an_answer_of_another_kind_is_not_taken_for_nothing_found(
 
 
 def test_libraries_are_asked_for_by_their_normalized_names() -> None:
-    """OSV finds nothing for `Jinja2` or `requests_oauthlib`, and says so like for a library without weaknesses."""
+    """OSV returns an empty result for `Jinja2` or `requests_oauthlib` as for a library without vulnerabilities."""
     names = audit.shipped().keys()
     assert {"jinja2", "requests-oauthlib", "pyyaml"} <= names
     assert [name for name in names if canonicalize_name(name) != name] == []

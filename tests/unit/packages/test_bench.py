@@ -20,7 +20,7 @@ from tests.bench import __main__ as bench
         (("--rounds", "1"), {package for package, _ in bench._PROGRAMS.values()}),
     ],
 )
-def test_a_bench_lacks_what_it_runs(
+def test_benchmark_lists_only_its_own_missing_programs(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     tmp_path: Path,

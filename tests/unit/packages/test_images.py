@@ -19,7 +19,7 @@ CONFIG = Path(__file__).parents[3] / "config"
 LABELS = {"org.opencontainers.image.version": "0.1.0+17.g1a2b3c4d"}
 
 
-def test_an_image_is_the_same_whenever_it_is_written(tmp_path: Path) -> None:
+def test_image_is_reproducible(tmp_path: Path) -> None:
     for day in (1, 2):
         root = tmp_path / f"root{day}"
         for name in ("b", "a")[:: day * 2 - 3]:
@@ -33,7 +33,7 @@ def test_an_image_is_the_same_whenever_it_is_written(tmp_path: Path) -> None:
     assert images.identity(tmp_path / "1True.tar") == images.identity(tmp_path / "2False.tar")
 
 
-def test_an_image_has_what_its_manifest_says(tmp_path: Path) -> None:
+def test_image_matches_its_manifest(tmp_path: Path) -> None:
     (tmp_path / "root").mkdir()
     (tmp_path / "root/file").write_text("content")
     layer = images.Layer.of(tmp_path / "root", 1_700_000_000)
@@ -43,10 +43,10 @@ def test_an_image_has_what_its_manifest_says(tmp_path: Path) -> None:
         content = {name: file.read() for name, file in files.items() if file}
 
     def blob(described: dict) -> bytes:
-        found = content["blobs/sha256/" + described["digest"].removeprefix("sha256:")]
-        assert described["digest"] == f"sha256:{hashlib.sha256(found).hexdigest()}"
-        assert described["size"] == len(found)
-        return found
+        blob = content["blobs/sha256/" + described["digest"].removeprefix("sha256:")]
+        assert described["digest"] == f"sha256:{hashlib.sha256(blob).hexdigest()}"
+        assert described["size"] == len(blob)
+        return blob
 
     (manifest,) = json.loads(content["index.json"])["manifests"]
     assert manifest["annotations"] == {"org.opencontainers.image.ref.name": "0.1.0-17.g1a2b3c4d"}
@@ -66,7 +66,7 @@ def test_three_containers_find_each_other() -> None:
 
 def test_the_pods_command_line_is_understood() -> None:
     documents = yaml.safe_load_all((CONFIG / "kubernetes/acme-manager.yaml").read_text())
-    (pod,) = [one["spec"]["template"]["spec"] for one in documents if one["kind"] == "StatefulSet"]
+    (pod,) = [document["spec"]["template"]["spec"] for document in documents if document["kind"] == "StatefulSet"]
     flags = parse_flags_or_exit(Flags, "acme-manager-server", pod["containers"][0]["args"])
     assert flags.ring_join_members == "acme-manager-ring:7946"
     serves_on = pod["containers"][0]["lifecycle"]["preStop"]["sleep"]["seconds"]

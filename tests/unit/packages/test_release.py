@@ -20,16 +20,16 @@ ROOT = Path(__file__).parents[3]
         ("1a2b3c4d", "0.1.0+940.g1a2b3c4d"),
     ],
 )
-def test_the_version_is_the_tag_s(described: str, version: str) -> None:
+def test_version_comes_from_the_tag(described: str, version: str) -> None:
     assert release.version(described, "0.1.0", "940") == version
 
 
 def test_the_code_of_a_release_knows_version_and_revision() -> None:
     code = (ROOT / "acme_manager/__init__.py").read_text()
-    known: dict[str, str] = {}
-    exec(release.stamped(code, "1.2.3", "1a2b3c4d"), known)
-    assert (known["__version__"], known["__revision__"]) == ("1.2.3", "1a2b3c4d")
-    assert known["__doc__"] in code
+    seen_files: dict[str, str] = {}
+    exec(release.stamped(code, "1.2.3", "1a2b3c4d"), seen_files)
+    assert (seen_files["__version__"], seen_files["__revision__"]) == ("1.2.3", "1a2b3c4d")
+    assert seen_files["__doc__"] in code
 
 
 def test_wheels_for_several_pythons_share_a_folder_unless_they_contradict_each_other(tmp_path: Path) -> None:
@@ -65,7 +65,7 @@ def test_packages_have_the_files_of_our_wheel_with_their_modes(tmp_path: Path) -
     assert {str(path.relative_to(site)): stat.S_IMODE(path.stat().st_mode) for path in files} == modes
 
 
-def test_packages_have_no_library_that_only_builds() -> None:
+def test_packages_exclude_build_dependencies() -> None:
     lock = (ROOT / "config/lexicon.lock").read_text()
     assert "".join(wheels.libraries(lock).values()) == lock
     names = set(wheels.libraries(wheels.to_run(lock)))
@@ -73,7 +73,7 @@ def test_packages_have_no_library_that_only_builds() -> None:
     assert "hatchling" not in names
 
 
-def test_a_template_s_words_are_replaced_in_names_and_texts(tmp_path: Path) -> None:
+def test_template_placeholders_are_replaced_in_names_and_content(tmp_path: Path) -> None:
     for program in builder.PROGRAMS:
         root = tmp_path / program.package
         for template in ("program", program.package):
@@ -97,5 +97,5 @@ def test_a_library_s_licence_is_the_declared_one_or_that_of_its_file() -> None:
         {"name": "pyrage", "version": "3"},
         {"name": "c", "version": "4"},
     ]
-    found = release.licences_of({"components": libraries})
-    assert found == {"a 1": "BSD License", "b 2": "MIT OR Apache-2.0", "pyrage 3": "MIT", "c 4": ""}
+    licences = release.licences_of({"components": libraries})
+    assert licences == {"a 1": "BSD License", "b 2": "MIT OR Apache-2.0", "pyrage 3": "MIT", "c 4": ""}

@@ -1,4 +1,4 @@
-"""What the scripts of our packages do to a host, whose folders and programs are stand-ins here."""
+"""The package maintainer scripts, run against fake folders and programs."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def of_rpm(section: str) -> str:
 
 
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda one: one.role)
-def test_a_new_installation_says_what_comes_next_and_lets_nobody_look_into_the_configuration(
+def test_new_installation_prints_the_next_steps_and_protects_the_config(
     program: Program, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     script, folder = (PACKAGES / HOME / "set-up").read_text(), tmp_path / "etc/acme-manager"

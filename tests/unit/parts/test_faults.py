@@ -1,4 +1,4 @@
-"""The proxy that other tests believe: it must break exactly what it was told to break."""
+"""The fault injection proxy that other tests rely on injects exactly the configured faults."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.parts.program import PATIENCE
 
 
 class Upstream:
-    """A server that answers every request with its line, a nonce, and how many it has had."""
+    """A server that responds with the request line, a nonce, and the number of requests so far."""
 
     def __init__(self) -> None:
         self.requests: list[str] = []
@@ -90,7 +90,7 @@ async def test_it_speaks_tls_with_a_certificate_of_the_test_ca(upstream: Upstrea
         assert (await client.get(f"{proxy.url}/a")).text == "GET /a"
 
 
-async def test_an_answer_takes_as_many_requests_as_planned_and_only_those_that_match(
+async def test_fault_applies_only_to_the_planned_number_of_matching_requests(
     proxy: FaultProxy, upstream: Upstream, client: httpx.AsyncClient
 ) -> None:
     proxy.plan(busy(retry_after="7"), on="POST /order", times=2)
@@ -102,7 +102,7 @@ async def test_an_answer_takes_as_many_requests_as_planned_and_only_those_that_m
     assert proxy.count("POST /order") == 3
 
 
-async def test_busy_says_when_to_come_back(proxy: FaultProxy, client: httpx.AsyncClient) -> None:
+async def test_busy_fault_sends_retry_after(proxy: FaultProxy, client: httpx.AsyncClient) -> None:
     proxy.plan(busy(retry_after="7"))
     assert (await client.get("/")).headers["Retry-After"] == "7"
 
@@ -167,7 +167,7 @@ async def test_a_cut_body_is_noticed_by_the_client(proxy: FaultProxy, client: ht
         await client.get("/a")
 
 
-async def test_a_spoiled_nonce_is_not_the_servers(proxy: FaultProxy, client: httpx.AsyncClient) -> None:
+async def test_spoiled_nonce_differs_from_the_upstream_nonce(proxy: FaultProxy, client: httpx.AsyncClient) -> None:
     proxy.plan(SpoilNonce())
     assert (await client.get("/a")).headers.get_list("Replay-Nonce") == ["c3BvaWxlZA"]
     assert (await client.get("/a")).headers["Replay-Nonce"] == "real"
@@ -179,7 +179,7 @@ async def test_healing_drops_every_plan(proxy: FaultProxy, client: httpx.AsyncCl
     assert (await client.get("/a")).status_code == 200
 
 
-async def test_a_fault_of_the_tests_own_fits_in(proxy: FaultProxy, client: httpx.AsyncClient) -> None:
+async def test_custom_fault_is_applied(proxy: FaultProxy, client: httpx.AsyncClient) -> None:
     class Teapot:
         async def apply(self, forward: object) -> Reply:
             return Reply(status=418)

@@ -1,4 +1,4 @@
-"""Programs are found, seen ready and ended, or say why not."""
+"""Finding, starting and stopping test programs, and the errors when that fails."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ async def test_a_program_that_runs_is_not_started_twice_and_one_that_does_not_ge
     assert program.returncode == -signal.SIGKILL
 
 
-async def test_a_program_dies_with_whoever_started_it(tmp_path: Path) -> None:
+async def test_program_dies_with_its_parent(tmp_path: Path) -> None:
     body = """if True:
         import os, pathlib
         from tests.parts.program import Program

@@ -1,4 +1,4 @@
-"""Each module is about one plugin, and runs it often."""
+"""Fixtures for the plugin tests. Each module tests one plugin, and runs it many times."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.unit.plugins import helpers
 
 @pytest.fixture(scope="module", autouse=True)
 def quick_starts(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Load what it needs once; tests/contracts starts it as the server does."""
+    """Load the plugin's dependencies only once. tests/contracts starts plugins as the server does."""
     name = request.module.__name__.rpartition("test_")[2]
     if name in {"exec", "shared"}:  # a program that becomes another one, and none
         yield

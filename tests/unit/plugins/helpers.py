@@ -1,4 +1,4 @@
-"""The shipped plugins as processes, and name servers in memory."""
+"""Helpers that run the shipped plugins as processes, and in-memory name servers."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Outcome:
 async def run(
     plugin: str, action: str, *arguments: str, env: Mapping[str, str], stdin: Mapping[str, str] | None = None
 ) -> Outcome:
-    """Run a plugin with this environment and no other. Whatever it does, it shows no secret."""
+    """Run a plugin with only this environment, and assert that its output contains no secret."""
     done = await trio.run_process(
         [sys.executable, "-I", str(locate_shipped_plugin(plugin)), action, *arguments],
         env=dict(env),
@@ -55,7 +55,7 @@ async def run(
 
 
 async def good(plugin: str, action: str, *arguments: str, env: Mapping[str, str]) -> None:
-    """A run that does what it was asked for."""
+    """Run a plugin, and assert that it succeeds."""
     outcome = await run(plugin, action, *arguments, env=env)
     assert (outcome.code, outcome.said, outcome.stderr) == (0, {}, "")
 
@@ -72,6 +72,6 @@ class Zones:
         self.records.setdefault(name, []).append(value)
 
     async def remove(self, zone: str, name: str, rdtype: str, *values: str) -> None:
-        left = [one for one in self.records.pop(name, []) if values and one not in values]
+        left = [value for value in self.records.pop(name, []) if values and value not in values]
         if left:
             self.records[name] = left

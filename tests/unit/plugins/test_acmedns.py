@@ -52,7 +52,7 @@ async def test_the_account_that_the_alias_points_to_is_used(server: Server, spel
     await good("acmedns", "cleanup", f"{target}.", VALUE, "auth.test.", env=server.env())
 
 
-async def test_a_new_domain_gets_an_account_and_its_administrator_a_line_for_the_zone(server: Server) -> None:
+async def test_new_domain_registers_an_account_and_prints_the_cname_record(server: Server) -> None:
     first = await run("acmedns", "present", NAME, VALUE, env=server.env(ACME_DNS_ALLOWLIST="192.0.2.0/24, ::1/128"))
     (account,) = server.api.accounts.values()
     assert account["allowfrom"] == ["192.0.2.0/24", "::1/128"]
@@ -72,19 +72,19 @@ async def test_domains_that_register_at_once_all_stay_in_the_file(server: Server
     assert sorted(json.loads(server.file.read_text())) == domains
 
 
-async def test_where_aliases_are_not_followed_the_domain_tells_the_account(server: Server) -> None:
+async def test_domain_selects_the_account_when_cnames_are_not_followed(server: Server) -> None:
     target = server.known("www.example.test")
     await good("acmedns", "present", NAME, VALUE, env=server.env(LEGO_DISABLE_CNAME_SUPPORT="true"))
     assert server.dns.records == {target: [f'"{VALUE}"']}
 
 
-async def test_an_alias_to_somewhere_else_is_told_so(server: Server) -> None:
+async def test_cname_to_another_target_is_reported(server: Server) -> None:
     outcome = await run("acmedns", "present", "www.elsewhere.test.", VALUE, env=server.env())
     assert (outcome.code, outcome.cause) == (1, "zone")
     assert "points to www.elsewhere.test., but no account in ACME_DNS_STORAGE_PATH" in outcome.error
 
 
-async def test_a_server_that_registers_nobody_is_told_so(server: Server) -> None:
+async def test_disabled_registration_is_reported(server: Server) -> None:
     server.api.registration = False
     outcome = await run("acmedns", "present", NAME, VALUE, env=server.env())
     assert (outcome.code, outcome.cause) == (1, "credentials")
@@ -92,7 +92,7 @@ async def test_a_server_that_registers_nobody_is_told_so(server: Server) -> None
     assert not server.file.exists()
 
 
-async def test_a_password_that_is_not_accepted_is_told_so_and_not_shown(server: Server) -> None:
+async def test_rejected_password_is_reported_but_not_shown(server: Server) -> None:
     target = server.known("www.example.test")
     accounts = json.loads(server.file.read_text())
     accounts["www.example.test"]["password"] = "another-secret-word"
@@ -112,7 +112,7 @@ async def test_a_failing_server_is_unavailable(server: Server) -> None:
 
 
 @pytest.mark.parametrize("content", ["", "[]", '{"www.example.test": 7}'])
-async def test_a_file_that_is_not_one_of_accounts_is_left_alone(server: Server, content: str) -> None:
+async def test_invalid_accounts_file_is_left_unchanged(server: Server, content: str) -> None:
     server.file.write_text(content)
     outcome = await run("acmedns", "present", NAME, VALUE, env=server.env())
     assert (outcome.code, outcome.cause) == (1, "input")
@@ -121,7 +121,7 @@ async def test_a_file_that_is_not_one_of_accounts_is_left_alone(server: Server, 
 
 
 @pytest.mark.parametrize("path", ["accounts.json", "/nowhere/accounts.json"])
-async def test_a_file_that_can_not_be_written_is_an_error_before_anybody_registers(server: Server, path: str) -> None:
+async def test_unwritable_accounts_file_fails_before_registration(server: Server, path: str) -> None:
     outcome = await run("acmedns", "present", NAME, VALUE, env=server.env(ACME_DNS_STORAGE_PATH=path))
     assert (outcome.code, outcome.cause) == (1, "input")
     assert outcome.error.startswith("ACME_DNS_STORAGE_PATH: '")

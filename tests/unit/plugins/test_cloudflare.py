@@ -50,7 +50,7 @@ async def test_a_value_is_added_beside_others_and_removed_alone(server: Server) 
     assert server.shown == [f'"{VALUE}"', f'"{"w" * 43}"']
     for ttl in ("1", "2"):  # Cloudflare takes no others below 60
         await good("cloudflare", "present", f"{ttl}.{NAME}", VALUE, "example.test.", env=server.env(CLOUDFLARE_TTL=ttl))
-    ttls = [one["ttl"] for records in server.api.records.values() for one in records.values()]
+    ttls = [record["ttl"] for records in server.api.records.values() for record in records.values()]
     assert ttls == [300, 120, 1, 60]
     await good("cloudflare", "cleanup", NAME, VALUE, "example.test.", env=server.env())
     assert server.shown == [f'"{"w" * 43}"']
@@ -65,7 +65,7 @@ async def test_a_zone_is_found_although_cloudflare_has_its_name_in_unicode(serve
         assert server.dns.records == {}
 
 
-async def test_both_may_be_repeated(server: Server) -> None:
+async def test_present_and_cleanup_are_idempotent(server: Server) -> None:
     for action, left in (("present", [f'"{VALUE}"']), ("cleanup", [])):
         for _ in range(2):
             await good("cloudflare", action, NAME, VALUE, "example.test.", env=server.env())
@@ -78,13 +78,13 @@ async def test_a_record_costs_two_requests_and_its_zone_one_more(server: Server)
         for action in ("present", "cleanup"):
             await good("cloudflare", action, NAME, value, "example.test.", env=env)
     assert server.shown == []
-    assert [one.line.split()[0] for one in server.at.seen] == ["GET", "POST", "DELETE", "POST", "DELETE"]
+    assert [request.line.split()[0] for request in server.at.seen] == ["GET", "POST", "DELETE", "POST", "DELETE"]
 
 
-async def test_what_was_remembered_and_is_wrong_by_now_is_looked_up_again(server: Server) -> None:
+async def test_stale_cache_entry_is_looked_up_again(server: Server) -> None:
     env = server.env()
     await good("cloudflare", "present", NAME, VALUE, "example.test.", env=env)
-    (old,) = (one for one, zone in server.api.zones.items() if zone["name"] == "example.test")
+    (old,) = (zone_id for zone_id, zone in server.api.zones.items() if zone["name"] == "example.test")
     server.api.zones = {"new": {**server.api.zones.pop(old), "id": "new"}, **server.api.zones}
     (record,) = server.api.records.pop(old).values()
     server.api.records["new"] = {"other": {**record, "id": "other"}}
@@ -92,7 +92,7 @@ async def test_what_was_remembered_and_is_wrong_by_now_is_looked_up_again(server
     assert server.shown == []
 
 
-async def test_a_hint_that_is_no_zone_leads_no_other_name_astray(server: Server) -> None:
+async def test_invalid_zone_hint_does_not_affect_other_names(server: Server) -> None:
     env = server.env("zone dns some")
     await good("cloudflare", "present", NAME, VALUE, "test.", env=env)
     await good("cloudflare", "present", "_acme-challenge.other.test.", VALUE, "test.", env=env)
@@ -117,13 +117,13 @@ async def test_requests_are_spread_when_little_of_the_quota_is_left(server: Serv
     assert len(server.at.seen) == before
 
 
-async def test_without_a_folder_of_its_own_nothing_is_remembered(server: Server) -> None:
+async def test_nothing_is_cached_without_a_private_folder(server: Server) -> None:
     (server.memory / f"acme-manager-cloudflare-{os.getuid()}").symlink_to(server.memory)
     env = server.env()
     for action, left in (("present", [f'"{VALUE}"']), ("cleanup", [])):
         await good("cloudflare", action, NAME, VALUE, "example.test.", env=env)
         assert server.shown == left
-    assert [one.name for one in server.memory.iterdir()] == [f"acme-manager-cloudflare-{os.getuid()}"]
+    assert [path.name for path in server.memory.iterdir()] == [f"acme-manager-cloudflare-{os.getuid()}"]
 
 
 async def test_a_value_on_a_later_page_is_found(server: Server) -> None:
@@ -136,11 +136,11 @@ async def test_a_value_on_a_later_page_is_found(server: Server) -> None:
     assert server.shown == [f'"{value}"' for value in values[:-1]]
 
 
-async def test_somebody_who_was_quicker_is_no_error(server: Server) -> None:
+async def test_concurrent_identical_change_is_not_an_error(server: Server) -> None:
     await good("cloudflare", "present", NAME, VALUE, "example.test.", env=server.env())
     await good("cloudflare", "present", NAME, VALUE, "example.test.", env=server.env())
-    gone = b'{"success": false, "errors": [{"code": 81044, "message": "Record does not exist."}]}'
-    server.at.plan(Answer(404, (), gone), on="^DELETE")
+    not_found = b'{"success": false, "errors": [{"code": 81044, "message": "Record does not exist."}]}'
+    server.at.plan(Answer(404, (), not_found), on="^DELETE")
     await good("cloudflare", "cleanup", NAME, VALUE, "example.test.", env=server.env())
 
 
@@ -162,7 +162,7 @@ async def test_zones_may_be_looked_up_with_another_token(server: Server) -> None
 
 
 @pytest.mark.parametrize("names", [("CLOUDFLARE_EMAIL", "CLOUDFLARE_API_KEY"), ("CF_API_EMAIL", "CF_API_KEY")])
-async def test_an_address_and_the_accounts_key_do_as_well(server: Server, names: tuple[str, str]) -> None:
+async def test_email_and_global_api_key_are_accepted(server: Server, names: tuple[str, str]) -> None:
     env = server.bare() | dict(zip(names, (server.api.email, server.api.key), strict=True))
     await good("cloudflare", "present", NAME, VALUE, "example.test.", env=env)
     outcome = await run("cloudflare", "present", NAME, VALUE, env=env | {names[1]: "0" * 37})
@@ -170,7 +170,7 @@ async def test_an_address_and_the_accounts_key_do_as_well(server: Server, names:
     assert "Unknown X-Auth-Key or X-Auth-Email (9103)" in outcome.error
 
 
-async def test_a_token_that_sees_no_zone_is_told_what_it_lacks(server: Server) -> None:
+async def test_token_without_zone_access_error_names_the_permission(server: Server) -> None:
     outcome = await run("cloudflare", "present", NAME, VALUE, "example.test.", env=server.env("dns"))
     assert (outcome.code, outcome.cause) == (1, "zone")
     assert "needs Zone:Read" in outcome.error
@@ -183,26 +183,26 @@ async def test_a_token_that_sees_no_zone_is_told_what_it_lacks(server: Server) -
         ("short", "Invalid request headers (6003); Invalid format for Authorization header (6111)"),
     ],
 )
-async def test_a_token_that_is_not_accepted_is_told_so(server: Server, token: str, words: str) -> None:
+async def test_rejected_token_is_reported(server: Server, token: str, words: str) -> None:
     outcome = await run("cloudflare", "present", NAME, VALUE, env=server.bare() | {"CLOUDFLARE_DNS_API_TOKEN": token})
     assert (outcome.code, outcome.cause) == (1, "credentials")
     assert words in outcome.error
 
 
-async def test_a_token_that_may_not_write_is_told_so(server: Server) -> None:
+async def test_token_without_write_permission_is_reported(server: Server) -> None:
     outcome = await run("cloudflare", "present", NAME, VALUE, "example.test.", env=server.env("zone"))
     assert (outcome.code, outcome.cause) == (1, "credentials")
     assert "Authentication error (10000); check that the token is active" in outcome.error
 
 
-async def test_a_limit_of_requests_says_when_to_come_again(server: Server) -> None:
+async def test_rate_limit_error_has_retry_after(server: Server) -> None:
     body = b'{"success": false, "errors": [{"code": 971, "message": "Please wait."}]}'
     server.at.plan(Answer(429, ((b"Retry-After", b"42"),), body))
     outcome = await run("cloudflare", "present", NAME, VALUE, env=server.env())
     assert (outcome.cause, outcome.said["retry_after"]) == ("unavailable", 42)
 
 
-async def test_without_credentials_it_says_which_to_set(server: Server) -> None:
+async def test_missing_credentials_error_names_the_variables(server: Server) -> None:
     outcome = await run("cloudflare", "present", NAME, VALUE, env=server.bare())
     assert (outcome.code, outcome.cause) == (1, "input")
     assert outcome.error.startswith("CLOUDFLARE_DNS_API_TOKEN is not set; it must be an API token")

@@ -31,18 +31,18 @@ async def test_the_program_gets_legos_arguments_and_its_output_is_for_the_log(sc
         assert outcome.stderr == f"{action}|{NAME}|{VALUE}|word"
 
 
-async def test_in_raw_mode_it_gets_what_the_record_is_made_from(script: Path) -> None:
+async def test_raw_mode_passes_domain_token_and_key_authorization(script: Path) -> None:
     env = {"EXEC_PATH": str(script), "EXEC_MODE": "RAW", "PATH": "/usr/bin:/bin"}
     outcome = await run("exec", "present", NAME, VALUE, env=env, stdin=MADE_FROM)
     assert outcome.stderr == "present|--|www.example.test|the-token|the-token.the-thumbprint|"
 
 
-async def test_its_exit_code_is_ours(script: Path) -> None:
+async def test_exit_code_is_passed_through(script: Path) -> None:
     outcome = await run("exec", "present", NAME, VALUE, env={"EXEC_PATH": str(script), "CODE": "7"})
     assert (outcome.code, outcome.said) == (7, {})
 
 
-async def test_a_name_without_a_folder_is_looked_for(script: Path) -> None:
+async def test_bare_program_name_is_searched_in_path(script: Path) -> None:
     env = {"EXEC_PATH": script.name, "PATH": f"{script.parent}:/usr/bin:/bin"}
     assert (await run("exec", "present", NAME, VALUE, env=env)).code == 0
 
@@ -64,5 +64,5 @@ async def test_a_variable_that_is_wrong_is_named(env: dict[str, str], words: str
     assert words in outcome.error
 
 
-async def test_a_misuse_is_answered_with_how_to_use_it() -> None:
+async def test_invalid_arguments_print_the_usage() -> None:
     assert (await run("exec", "present", NAME, env={})).code == 2

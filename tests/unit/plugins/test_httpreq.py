@@ -31,30 +31,30 @@ async def server() -> AsyncIterator[Server]:
 async def test_the_server_gets_what_lego_would_send(server: Server) -> None:
     await good("httpreq", "present", NAME, VALUE, env=server.env(HTTPREQ_ENDPOINT=f"{server.at.url}/"))
     await good("httpreq", "cleanup", NAME, VALUE, env=server.env())
-    assert [one.line for one in server.at.seen] == ["POST /present", "POST /cleanup"]
+    assert [request.line for request in server.at.seen] == ["POST /present", "POST /cleanup"]
     assert server.api.bodies == [{"fqdn": NAME, "value": VALUE}] * 2
 
 
-async def test_in_raw_mode_it_gets_what_the_record_is_made_from(server: Server) -> None:
+async def test_raw_mode_sends_domain_token_and_key_authorization(server: Server) -> None:
     outcome = await run("httpreq", "present", NAME, VALUE, env=server.env(HTTPREQ_MODE="RAW"), stdin=MADE_FROM)
     assert outcome.code == 0
     raw = {"domain": "www.example.test", "token": "the-token", "keyAuth": "the-token.the-thumbprint"}
     assert server.api.bodies == [raw]
 
 
-async def test_raw_mode_without_that_is_refused(server: Server) -> None:
+async def test_raw_mode_without_challenge_data_is_rejected(server: Server) -> None:
     outcome = await run("httpreq", "present", NAME, VALUE, env=server.env(HTTPREQ_MODE="RAW"))
     assert (outcome.code, outcome.cause) == (1, "input")
     assert "HTTPREQ_MODE=RAW requires domain and key_authorization" in outcome.error
 
 
-async def test_a_password_of_any_letters_does(server: Server) -> None:
+async def test_non_ascii_password_works(server: Server) -> None:
     server.api.password = "pässwörter 'n' more"
     await good("httpreq", "present", NAME, VALUE, env=server.env())
 
 
 @pytest.mark.parametrize(("status", "cause"), [(401, "credentials"), (400, "input"), (500, "unavailable")])
-async def test_a_refusal_is_told_by_its_status_alone(server: Server, status: int, cause: str) -> None:
+async def test_rejection_is_reported_with_only_its_status(server: Server, status: int, cause: str) -> None:
     server.at.plan(Answer(status, (), b"<html>long story</html>"))
     outcome = await run("httpreq", "present", NAME, VALUE, env=server.env())
     assert (outcome.code, outcome.cause) == (1, cause)

@@ -23,14 +23,14 @@ KEY = "the-secret-key"
 
 @attrs.define
 class Api:
-    """As much of PowerDNS as the plugin asks for."""
+    """The subset of the PowerDNS API that the plugin uses."""
 
     zones: tuple[str, ...] = ("example.test.", "deep.www.example.test.")
     kind: str = "Native"
     version: str = "4.7.3"
     records: list[dict[str, Any]] = attrs.field(factory=list)  # of NAME
-    meanwhile: Callable[[Api], None] = attrs.field(default=lambda _: None)  # what somebody else does right before it
-    patched: Callable[[Api], None] = attrs.field(default=lambda _: None)  # what somebody else does right after a PATCH
+    meanwhile: Callable[[Api], None] = attrs.field(default=lambda _: None)  # a concurrent change right before a PATCH
+    patched: Callable[[Api], None] = attrs.field(default=lambda _: None)  # a concurrent change right after a PATCH
     ttl: int = 7
 
     async def answer(self, request: Request) -> Reply:
@@ -60,7 +60,11 @@ class Api:
         """Add or remove a single record."""
         assert self.version not in {"4.7.3", "4.9.11", "5.0.1"}
         (record,) = rrset["records"]
-        others = [one for one in self.records if one["content"] != record["content"] and not one["disabled"]]
+        others = [
+            existing
+            for existing in self.records
+            if existing["content"] != record["content"] and not existing["disabled"]
+        ]
         assert not others or rrset["ttl"] == self.ttl
         self.records, self.ttl = others + [record] * (rrset["changetype"] == "EXTEND"), rrset["ttl"]
 
@@ -75,7 +79,7 @@ class Server:
 
     @property
     def lines(self) -> list[str]:
-        return [one.line.replace("/api/v1/servers/localhost", "") for one in self.at.seen]
+        return [request.line.replace("/api/v1/servers/localhost", "") for request in self.at.seen]
 
 
 @pytest.fixture
@@ -89,7 +93,7 @@ def record(value: str, *, disabled: bool = False) -> dict[str, Any]:
     return {"content": f'"{value}"', "disabled": disabled}
 
 
-async def test_what_others_have_there_stays_as_it_is(server: Server) -> None:
+async def test_existing_values_are_preserved(server: Server) -> None:
     server.api.records = [record("theirs"), record("asleep", disabled=True)]
     await good("pdns", "present", NAME, "ours", "example.test.", env=server.env(PDNS_TTL="60"))
     assert server.api.records == [record("theirs"), record("asleep", disabled=True), record("ours")]
@@ -113,7 +117,7 @@ async def test_a_server_that_changes_single_records_keeps_what_another_host_writ
         server.api.records = [record("theirs"), *ours]
 
 
-async def test_what_is_done_already_is_not_done_again(server: Server) -> None:
+async def test_repeated_change_is_skipped(server: Server) -> None:
     server.api.records = [record("ours")]
     await good("pdns", "present", NAME, "ours", "example.test.", env=server.env())
     await good("pdns", "cleanup", NAME, "other", "example.test.", env=server.env())
@@ -132,19 +136,19 @@ async def test_without_a_good_hint_the_nearest_of_the_servers_zones_is_taken(ser
     assert [line for line in server.lines if line.startswith("PATCH")] == ["PATCH /zones/example.test."]
 
 
-async def test_a_name_in_none_of_its_zones_is_told_so(server: Server) -> None:
+async def test_name_outside_all_zones_is_reported(server: Server) -> None:
     outcome = await run("pdns", "present", "_acme-challenge.other.invalid.", "ours", env=server.env())
     assert (outcome.code, outcome.cause) == (1, "zone")
     assert "has no zone that contains _acme-challenge.other.invalid." in outcome.error
 
 
-async def test_a_wrong_key_is_told_with_what_to_compare(server: Server) -> None:
+async def test_wrong_api_key_error_names_the_setting_to_compare(server: Server) -> None:
     outcome = await run("pdns", "present", NAME, "ours", env=server.env(PDNS_API_KEY="another-secret"))
     assert (outcome.code, outcome.cause) == (1, "credentials")
     assert "PDNS_API_KEY must be the api-key of pdns.conf" in outcome.error
 
 
-async def test_an_unknown_server_name_is_told_from_a_missing_zone() -> None:
+async def test_unknown_server_name_is_distinguished_from_a_missing_zone() -> None:
     async def nothing(request: Request) -> Reply:
         return reply(404, {"error": "Not Found"})
 
@@ -156,7 +160,7 @@ async def test_an_unknown_server_name_is_told_from_a_missing_zone() -> None:
         assert "/servers/elsewhere/" in at.seen[0].target
 
 
-async def test_a_change_that_somebody_else_undid_is_made_again(server: Server) -> None:
+async def test_overwritten_change_is_retried(server: Server) -> None:
     def undo(api: Api) -> None:
         api.records, api.patched = [record("theirs")], lambda _: None
 
@@ -165,20 +169,20 @@ async def test_a_change_that_somebody_else_undid_is_made_again(server: Server) -
     assert server.api.records == [record("theirs"), record("ours")]
 
 
-async def test_somebody_who_undoes_every_change_is_not_fought_for_ever(server: Server) -> None:
+async def test_retries_of_overwritten_changes_are_limited(server: Server) -> None:
     server.api.patched = lambda api: api.records.clear()
     outcome = await run("pdns", "present", NAME, "ours", "example.test.", env=server.env())
     assert (outcome.code, outcome.cause) == (1, "unavailable")
     assert "repeatedly overwritten" in outcome.error
 
 
-async def test_secondaries_are_told_of_a_change(server: Server) -> None:
+async def test_secondaries_are_notified(server: Server) -> None:
     server.api.kind = "Master"
     await good("pdns", "present", NAME, "ours", "example.test.", env=server.env())
     assert server.lines[-1] == "PUT /zones/example.test./notify"
 
 
-async def test_a_busy_server_says_when_to_come_again(server: Server) -> None:
+async def test_busy_server_error_has_retry_after(server: Server) -> None:
     server.at.plan(Answer(503, ((b"Retry-After", b"17"),)))
     outcome = await run("pdns", "present", NAME, "ours", env=server.env())
     assert outcome.said == {
@@ -188,7 +192,7 @@ async def test_a_busy_server_says_when_to_come_again(server: Server) -> None:
     }
 
 
-async def test_a_server_that_repeats_the_key_does_not_get_it_shown(server: Server) -> None:
+async def test_api_key_echoed_by_the_server_is_masked(server: Server) -> None:
     server.at.plan(Answer(422, (), json.dumps({"error": f"what is {KEY}?"}).encode()), on="PATCH")
     outcome = await run("pdns", "present", NAME, "ours", "example.test.", env=server.env())
     assert (outcome.code, outcome.cause) == (1, "input")
@@ -203,7 +207,7 @@ async def test_an_answer_of_another_shape_is_an_error_and_no_crash(server: Serve
     assert "unexpected format" in outcome.error
 
 
-async def test_a_silent_server_is_given_up(server: Server) -> None:
+async def test_silent_server_times_out(server: Server) -> None:
     server.at.plan(Delay())
     with trio.fail_after(30):
         outcome = await run("pdns", "present", NAME, "ours", env=server.env(PDNS_HTTP_TIMEOUT="0.2"))
@@ -221,7 +225,7 @@ async def test_the_key_goes_to_the_address_of_the_configuration_only(server: Ser
         assert elsewhere.seen == []
 
 
-async def test_only_a_certificate_of_a_trusted_ca_will_do(server: Server, tmp_path: Path) -> None:
+async def test_server_certificate_must_be_trusted(server: Server, tmp_path: Path) -> None:
     (tmp_path / "ca.pem").write_bytes(tls.authority().cert_pem.bytes())
     async with faulty_server(server.api.answer, secure=True) as secure:
         outcome = await run("pdns", "present", NAME, "ours", env=server.env(PDNS_API_URL=secure.url))
@@ -284,13 +288,13 @@ async def test_a_variable_that_is_wrong_is_named(variable: str, value: str) -> N
 @pytest.mark.parametrize(
     "arguments", [("",), ("present",), ("present", NAME), ("describe", "me"), ("remove", NAME, "x")]
 )
-async def test_a_misuse_is_answered_with_how_to_use_it(arguments: tuple[str, ...]) -> None:
+async def test_invalid_arguments_print_the_usage(arguments: tuple[str, ...]) -> None:
     outcome = await run("pdns", *arguments, env={})
     assert outcome.code == 2
     assert outcome.stderr == "usage: pdns describe | present NAME VALUE [ZONE] | cleanup NAME VALUE [ZONE]\n"
 
 
-async def test_a_folder_of_somebody_else_in_the_place_of_its_own_is_not_used(server: Server, tmp_path: Path) -> None:
+async def test_state_folder_owned_by_another_user_is_not_used(server: Server, tmp_path: Path) -> None:
     (tmp_path / f"acme-manager-pdns-{os.getuid()}").symlink_to(tmp_path)
     outcome = await run("pdns", "present", NAME, "ours", env=server.env(TMPDIR=str(tmp_path)))
     assert (outcome.code, outcome.cause) == (1, "unavailable")

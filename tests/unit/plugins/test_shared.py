@@ -1,4 +1,4 @@
-"""What is the same in every shipped plugin that calls an HTTP API: which way requests take."""
+"""Proxy and connection handling common to all shipped plugins that call an HTTP API."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PROXY = "http://127.0.0.1:1"
         ("10.0.0.0/99", [], ["10.1.2.3", "ns.corp.test"]),
     ],
 )
-def test_no_proxy_means_what_it_does_to_the_server(
+def test_no_proxy_is_interpreted_as_in_the_server(
     monkeypatch: pytest.MonkeyPatch, no_proxy: str, direct: list[str], by_proxy: list[str]
 ) -> None:
     for name, value in {"http_proxy": PROXY, "https_proxy": PROXY, "no_proxy": no_proxy}.items():
@@ -32,7 +32,7 @@ def test_no_proxy_means_what_it_does_to_the_server(
         assert bool(proxy_handlers(urlsplit(f"https://{host}/x"))) == (host in direct), host
 
 
-def test_a_proxy_that_can_not_be_used_is_told_with_its_variable_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_proxy_error_names_only_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     for value in ("socks5://hush@127.0.0.1:1", "http://user:hu/sh@127.0.0.1:1", "http://hush:port", "http://"):
         monkeypatch.setenv("https_proxy", value)
         assert proxy_handlers(urlsplit("https://127.0.0.1/x"))
@@ -42,15 +42,15 @@ def test_a_proxy_that_can_not_be_used_is_told_with_its_variable_alone(monkeypatc
 
 
 @pytest.mark.parametrize(("slowest", "given"), [(0.2, [1]), (5.0, [1, 30])])
-def test_an_address_that_says_nothing_keeps_nobody_from_the_next(slowest: float, given: list[float]) -> None:
+def test_unresponsive_address_does_not_block_the_next(slowest: float, given: list[float]) -> None:
     def connect(_: tuple[str, int], timeout: float) -> socket.socket:
         tried.append(timeout)  # for each address
         if timeout < slowest:
             raise TimeoutError
-        found = socket.socket()
-        found.settimeout(timeout)
-        return found
+        connection = socket.socket()
+        connection.settimeout(timeout)
+        return connection
 
     tried = list[float]()
-    with hurried(connect)(("api.test", 443), 30) as found:
-        assert (tried, found.gettimeout()) == (given, 30)
+    with hurried(connect)(("api.test", 443), 30) as connection:
+        assert (tried, connection.gettimeout()) == (given, 30)

@@ -11,7 +11,7 @@ from acme_manager.sandbox import run
 
 @pytest.fixture(autouse=True)
 def temporary(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Path]:  # pytest's own folder comes first
-    """A folder for runs that no other process has runs in, and that every user can pass through."""
+    """Provide a temporary folder that no other process uses, and that all users can traverse."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder).chmod(0o711)
         monkeypatch.setattr(tempfile, "tempdir", folder)
@@ -20,5 +20,5 @@ def temporary(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Path]
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give up what does not end by itself only after longer than any test waits."""
+    """Raise the cleanup timeout above the timeout of any test."""
     monkeypatch.setattr(run, "_CLEANUP_TIMEOUT_SECONDS", 1000.0)

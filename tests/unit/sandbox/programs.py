@@ -1,4 +1,4 @@
-"""Programs to run, and looks at what is left of them."""
+"""Test programs, and checks for leaked resources."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PYTHON = "#!/usr/bin/python3"
 
 
 def script(path: Path, body: str, first: str = "#!/bin/sh") -> ExternalProgram:
-    """An executable with this body, as a program that is checked."""
+    """Write an executable with this body, and return it as a verified program."""
     path.write_text(f"{first}\n{body}\n")
     path.chmod(0o755)
     return ExternalProgram(path=path, checksum=hashlib.sha256(path.read_bytes()).hexdigest())
@@ -25,7 +25,7 @@ def script(path: Path, body: str, first: str = "#!/bin/sh") -> ExternalProgram:
 
 @attrs.frozen
 class Left:
-    """What belongs to this process and could be left behind."""
+    """The resources of this process that a run could leak."""
 
     descriptors: frozenset[str]
     folders: frozenset[str]
@@ -36,7 +36,7 @@ class Left:
         children = [word for task in Path("/proc/self/task").iterdir() for word in _words(task / "children")]
         return cls(
             frozenset(os.listdir("/proc/self/fd")),  # noqa: PTH208 names are wanted
-            frozenset(str(one) for one in Path(tempfile.gettempdir()).glob("acme-manager-run-*")),
+            frozenset(str(path) for path in Path(tempfile.gettempdir()).glob("acme-manager-run-*")),
             frozenset(children),
         )
 
@@ -50,7 +50,7 @@ def _words(path: Path) -> list[str]:
 
 @contextmanager
 def nothing_left() -> Iterator[None]:
-    """No descriptor, no folder, no process that was not there before."""
+    """Assert that no descriptor, folder or process is leaked."""
     before = Left.now()
     yield
     after = Left.now()
@@ -61,12 +61,12 @@ def nothing_left() -> Iterator[None]:
 
 def runs(mark: str) -> list[int]:
     """The processes that have a word in their command line or their environment."""
-    found = []
+    processes = []
     for folder in Path("/proc").iterdir():
         if folder.name.isdigit() and int(folder.name) != os.getpid():
             try:
                 if mark.encode() in (folder / "cmdline").read_bytes() + (folder / "environ").read_bytes():
-                    found.append(int(folder.name))
+                    processes.append(int(folder.name))
             except OSError:
                 continue
-    return found
+    return processes

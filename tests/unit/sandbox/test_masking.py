@@ -1,4 +1,4 @@
-"""What programs say never has a secret that they were given, however they spell it."""
+"""Secrets given to a program are masked in its output, in any encoding."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ ODD = 'pä"ss/w&rd+1'
 def test_a_secret_is_masked_as_it_is_in_json_and_in_a_url() -> None:
     mask = SecretMasker({"TOKEN": ODD})
     for spelling in (ODD, json.dumps(ODD), json.dumps(ODD, ensure_ascii=False), quote(ODD), quote(ODD, safe="")):
-        said = mask.mask_text(f"refused: {spelling}, twice: {spelling}")
-        assert "ss" not in said.replace("refused", ""), spelling
+        masked = mask.mask_text(f"refused: {spelling}, twice: {spelling}")
+        assert "ss" not in masked.replace("refused", ""), spelling
 
 
 def test_a_secret_inside_of_another_is_masked_with_it() -> None:
@@ -27,8 +27,8 @@ def test_a_secret_inside_of_another_is_masked_with_it() -> None:
 
 
 def test_each_line_of_a_key_is_masked() -> None:
-    said = SecretMasker({"KEY": "-----BEGIN-----\nMIIB\r\n  indented\n"}).mask_text("MIIB, indented, -----BEGIN-----")
-    assert said == "****, ****, ****"
+    masked = SecretMasker({"KEY": "-----BEGIN-----\nMIIB\r\n  indented\n"}).mask_text("MIIB, indented, -----BEGIN-----")
+    assert masked == "****, ****, ****"
 
 
 def test_a_secret_in_a_file_is_masked_too(tmp_path: Path) -> None:
@@ -37,7 +37,7 @@ def test_a_secret_in_a_file_is_masked_too(tmp_path: Path) -> None:
     assert mask.mask_text(f"{tmp_path}/token has planted-secret") == f"{tmp_path}/token has ****"
 
 
-def test_it_is_shown_where_a_secret_is() -> None:
+def test_mask_marks_the_position_of_a_secret() -> None:
     mask = SecretMasker({"KEY_PATH": "/etc/ssl/nas 1.key", "TOKEN_PATH": "hunter22", "SECRET_NAME": "www-tls"})
     assert mask.mask_text("/etc/ssl/nas 1.key, www-tls: hunter22") == "/etc/ssl/nas 1.key, www-tls: ****"
 
@@ -47,26 +47,26 @@ SECRET = "hunter22 Alice https://u:pass@api.example.com https://api.example.com/
 
 
 @pytest.mark.parametrize("value", PLAIN.split())
-def test_what_an_error_needs_to_be_understood_is_shown_unless_its_name_is_that_of_a_secret(value: str) -> None:
+def test_diagnostic_values_are_shown_unless_the_name_indicates_a_secret(value: str) -> None:
     assert SecretMasker({"SERVER": value}).mask_text(f"no answer from {value}") == f"no answer from {value}"
     if len(value) >= 4:
         assert value not in SecretMasker({"API_KEY": value}).mask_text(f"no answer from {value}")
 
 
 @pytest.mark.parametrize("value", SECRET.split())
-def test_what_may_be_a_secret_is_masked_whatever_its_name(value: str) -> None:
+def test_value_that_may_be_a_secret_is_masked_regardless_of_its_name(value: str) -> None:
     assert SecretMasker({"SETTING": value}).mask_text(f"it says {value}") == "it says ****"
 
 
 def test_texts_in_a_document_are_masked_at_any_depth() -> None:
-    said = {"error": "bad secret", "more": [{"x": ["secret"]}, 5, None]}
-    assert SecretMasker({"TOKEN": "secret"}).mask_json(said) == {
+    document = {"error": "bad secret", "more": [{"x": ["secret"]}, 5, None]}
+    assert SecretMasker({"TOKEN": "secret"}).mask_json(document) == {
         "error": "bad ****",
         "more": [{"x": ["****"]}, 5, None],
     }
 
 
-def test_a_value_that_is_no_text_in_utf_8_is_masked() -> None:
+def test_non_utf_8_value_is_masked() -> None:
     value = b"caf\xe9-secret".decode(errors="surrogateescape")
     assert SecretMasker({"TOKEN": value}).mask_text(f"it is {value}") == "it is ****"
 

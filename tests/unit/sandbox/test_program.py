@@ -35,14 +35,14 @@ async def refusal(program: ExternalProgram) -> str:
         (b"", "is empty"),
     ],
 )
-async def test_what_the_kernel_would_not_start_is_told_apart(tmp_path: Path, content: bytes, words: str) -> None:
+async def test_files_that_the_kernel_cannot_execute_are_detected(tmp_path: Path, content: bytes, words: str) -> None:
     path = tmp_path / "plugin"
     path.write_bytes(content)
     path.chmod(0o755)
     assert words in await refusal(ExternalProgram(path=path))
 
 
-async def test_what_is_no_file_is_refused_without_waiting_for_it(tmp_path: Path) -> None:
+async def test_non_regular_file_is_rejected_without_blocking(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "fifo", 0o777)
     (tmp_path / "link").symlink_to("nowhere")
     (tmp_path / "plain").write_text("#!/bin/sh\n")
@@ -67,14 +67,12 @@ async def test_a_huge_file_is_refused_unread(tmp_path: Path, monkeypatch: pytest
 async def test_a_file_that_was_swapped_since_the_check_is_refused(tmp_path: Path) -> None:
     program = script(tmp_path / "plugin", "echo good")
     script(tmp_path / "plugin", "echo bad")
-    said = await refusal(program)
-    assert "does not match its checksum" in said
-    assert str(program.checksum) in said
+    message = await refusal(program)
+    assert "does not match its checksum" in message
+    assert str(program.checksum) in message
 
 
-async def test_what_runs_is_what_was_hashed_when_the_file_is_swapped_meanwhile(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_hashed_content_runs_even_if_the_file_is_swapped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = script(tmp_path / "plugin", "echo good")
     copy = programs._copy_and_hash_program
 
@@ -137,6 +135,6 @@ async def test_a_folder_for_programs_that_is_full_or_missing_is_named(
     assert f"No such file or directory: '{tmp_path}/missing/" in await refusal(program)
 
 
-async def test_an_unknown_user_is_told(tmp_path: Path) -> None:
+async def test_unknown_user_is_reported(tmp_path: Path) -> None:
     program = replace(script(tmp_path / "plugin", "true"), user="no-such-user-here")
     assert "can't be run as user 'no-such-user-here': there is no such user" in await refusal(program)

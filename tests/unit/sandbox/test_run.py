@@ -28,7 +28,7 @@ async def test_arguments_and_input_arrive_and_output_and_exit_code_come_back(tmp
     assert (done.returncode, done.stdout, done.stderr) == (3, b"a b  *\ninput", b"oops\n")
 
 
-async def test_it_sees_path_lang_and_its_own_variables_and_nothing_else(
+async def test_environment_has_only_path_lang_and_configured_variables(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("VAULT_TOKEN", "planted")
@@ -41,7 +41,7 @@ async def test_it_sees_path_lang_and_its_own_variables_and_nothing_else(
     ]  # fmt: skip
 
 
-async def test_it_inherits_no_descriptor(tmp_path: Path) -> None:
+async def test_program_inherits_no_descriptor(tmp_path: Path) -> None:
     ours = [socket.socketpair() for _ in range(20)]
     for pair in ours:
         for end in pair:
@@ -56,7 +56,7 @@ async def test_it_inherits_no_descriptor(tmp_path: Path) -> None:
     assert set(descriptors) - {b"10"} == {b"0", b"1", b"2"}  # dash reads its script from 10
 
 
-async def test_it_works_in_an_empty_folder_of_its_own_that_goes_with_it(tmp_path: Path) -> None:
+async def test_program_runs_in_an_empty_temporary_folder(tmp_path: Path) -> None:
     body = 'pwd; ls -A | wc -l; umask; mkdir -p deep/er; echo x > deep/er/file; chmod 0 deep; echo "$0"'
     with nothing_left():
         done = await run_sandboxed_program(script(tmp_path / "work", body), [], env={})
@@ -66,19 +66,19 @@ async def test_it_works_in_an_empty_folder_of_its_own_that_goes_with_it(tmp_path
     assert not await trio.Path(folder).exists()
 
 
-async def test_nobody_else_can_read_the_copy_that_runs(tmp_path: Path) -> None:
+async def test_program_copy_is_unreadable_for_other_users(tmp_path: Path) -> None:
     body = 'stat -c %a "$0" "$(dirname "$0")"'
     assert (await run_sandboxed_program(script(tmp_path / "p", body), [], env={})).stdout.split() == [b"500", b"700"]
 
 
-async def test_limits_count_and_no_core_is_written(tmp_path: Path) -> None:
+async def test_resource_limits_apply_and_no_core_is_dumped(tmp_path: Path) -> None:
     program = script(tmp_path / "p", "ulimit -n; ulimit -c; ulimit -H -f")
     done = await run_sandboxed_program(replace(program, limits={"nofile": 37, "fsize": 512}), [], env={})
     assert done.stdout.split() == [b"37", b"0", b"1"]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may become somebody else")
-async def test_it_runs_as_another_user_with_that_user_s_groups_and_none_of_ours(tmp_path: Path) -> None:
+async def test_program_runs_as_another_user_with_only_that_users_groups(tmp_path: Path) -> None:
     program = replace(
         script(tmp_path / "p", 'id -u; id -g; id -G; touch file && echo wrote; cat "$0" >/dev/null && stat -c %a "$0"'),
         user="nobody",
@@ -90,7 +90,7 @@ async def test_it_runs_as_another_user_with_that_user_s_groups_and_none_of_ours(
     assert done.stdout.decode().splitlines() == [str(account.pw_uid), str(account.pw_gid), groups, "wrote", "550"]
 
 
-async def test_becoming_another_user_without_the_right_to_is_refused_in_words(
+async def test_switching_user_without_permission_gives_a_clear_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def denied(*_: object) -> None:
@@ -106,19 +106,19 @@ async def test_becoming_another_user_without_the_right_to_is_refused_in_words(
         await run_sandboxed_program(program, [], env={})
 
 
-async def test_ten_thousand_lines_are_no_trouble(tmp_path: Path) -> None:
+async def test_ten_thousand_output_lines_are_handled(tmp_path: Path) -> None:
     done = await run_sandboxed_program(script(tmp_path / "p", "seq 10000; seq 10000 >&2"), [], env={})
     assert done.stdout.count(b"\n") == 10_000
     assert len(done.stderr) == 8192
     assert done.stderr.endswith(b"10000\n")
 
 
-async def test_output_without_end_is_ended(tmp_path: Path) -> None:
+async def test_endless_stdout_terminates_the_program(tmp_path: Path) -> None:
     with nothing_left(), trio.fail_after(PATIENCE), pytest.raises(ProgramOutputTooLarge, match="more than 4096 bytes"):
         await run_sandboxed_program(script(tmp_path / "p", "exec yes"), [], env={}, output_limit=4096)
 
 
-async def test_errors_without_end_are_kept_in_bounds_until_the_time_is_over(tmp_path: Path) -> None:
+async def test_endless_stderr_is_bounded_until_the_timeout(tmp_path: Path) -> None:
     with nothing_left(), trio.move_on_after(0.3) as scope:
         await run_sandboxed_program(script(tmp_path / "p", "exec yes >&2"), [], env={})
     assert scope.cancelled_caught
@@ -135,7 +135,7 @@ async def test_errors_without_end_are_kept_in_bounds_until_the_time_is_over(tmp_
         "sleep 100 & sleep 100 & wait",
     ],
 )
-async def test_one_that_hangs_is_ended_with_all_its_children(tmp_path: Path, body: str) -> None:
+async def test_hanging_program_is_killed_with_its_children(tmp_path: Path, body: str) -> None:
     program, mark = script(tmp_path / "p", body), f"MARK={tmp_path}"
     began = perf_counter()
     with nothing_left(), trio.move_on_after(0.2) as scope:
@@ -180,7 +180,7 @@ while True:
         (FORK_CHAIN.replace("LEAVE", "True"), PYTHON),
     ],
 )
-async def test_what_it_leaves_behind_is_killed_and_delays_nothing(tmp_path: Path, body: str, first: str) -> None:
+async def test_leftover_processes_are_killed_without_delay(tmp_path: Path, body: str, first: str) -> None:
     program = script(tmp_path / "p", body, first)
     began = perf_counter()
     with nothing_left():
@@ -190,7 +190,7 @@ async def test_what_it_leaves_behind_is_killed_and_delays_nothing(tmp_path: Path
     assert runs(f"MARK={tmp_path}") == []
 
 
-async def test_input_that_nobody_reads_is_no_trouble(tmp_path: Path) -> None:
+async def test_unread_input_is_harmless(tmp_path: Path) -> None:
     with nothing_left():
         done = await run_sandboxed_program(script(tmp_path / "p", "exit 0"), [], env={}, stdin=b"x" * 1_000_000)
     assert done.returncode == 0
@@ -212,7 +212,7 @@ async def test_a_run_that_is_cancelled_at_any_moment_leaves_nothing(tmp_path: Pa
 async def test_hundreds_of_runs_leave_no_descriptor_no_process_and_no_folder() -> None:
     program = ExternalProgram(path=Path("/bin/true"))
     await run_sandboxed_program(program, [], env={})
-    gc.disable()  # what only the collector would close counts as left
+    gc.disable()  # descriptors that only the garbage collector would close count as leaked
     try:
         with nothing_left():
             for _ in range(10):
@@ -223,7 +223,7 @@ async def test_hundreds_of_runs_leave_no_descriptor_no_process_and_no_folder() -
         gc.enable()
 
 
-async def test_programs_are_run_side_by_side(tmp_path: Path) -> None:
+async def test_programs_run_concurrently(tmp_path: Path) -> None:
     (tmp_path / "here").mkdir()
     program = script(tmp_path / "p", 'touch "$HERE/$$"; until set -- "$HERE"/*; [ $# = 20 ]; do sleep 0.1; done')
     with trio.fail_after(60):  # each waits for all the others
@@ -232,7 +232,7 @@ async def test_programs_are_run_side_by_side(tmp_path: Path) -> None:
                 nursery.start_soon(lambda: run_sandboxed_program(program, [], env={"HERE": str(tmp_path / "here")}))
 
 
-async def test_an_interpreter_can_be_given_to_what_has_none(tmp_path: Path) -> None:
+async def test_interpreter_can_be_set_for_a_script_without_a_shebang(tmp_path: Path) -> None:
     path = tmp_path / "plugin"
     path.write_text('echo "$1"')
     path.chmod(0o755)

@@ -21,7 +21,7 @@ PROXY, SECRET = "http://proxy.test:3128", "http://user:secret@proxy.test:3128"
         ({"HTTPS_PROXY": PROXY, "no_proxy": "manager.test"}, "", 0o644),
     ],
 )
-def test_the_service_takes_the_way_to_its_server_that_its_setup_took(
+def test_service_uses_the_connection_settings_of_the_setup(
     environ: dict[str, str], written: str, mode: int, tmp_path: Path
 ) -> None:
     places = AgentInstallation(tmp_path)
@@ -41,7 +41,7 @@ def test_the_service_takes_the_way_to_its_server_that_its_setup_took(
         ("{certificate_dir: /certs/, cmd_enabled: true, certificate_dir_perm: '0750'}", "'0750'"),
     ],
 )
-def test_an_agent_that_is_there_opens_its_folders_for_a_web_server_that_is_not_root(
+def test_existing_agent_grants_folder_access_to_an_unprivileged_web_server(
     common: str, mode: str, tmp_path: Path
 ) -> None:
     places = AgentInstallation(tmp_path)
@@ -55,7 +55,7 @@ def test_an_agent_that_is_there_opens_its_folders_for_a_web_server_that_is_not_r
 
 
 @pytest.mark.parametrize("units", ["usr/lib/systemd/system", "etc/systemd/system"])
-def test_its_service_is_found_wherever_somebody_has_installed_it(tmp_path: Path, units: str) -> None:
+def test_agent_service_is_found_in_any_location(tmp_path: Path, units: str) -> None:
     (tmp_path / "run/systemd/system").mkdir(parents=True)
     assert not AgentInstallation(tmp_path).has_systemd_service
     (tmp_path / units).mkdir(parents=True)
@@ -63,12 +63,12 @@ def test_its_service_is_found_wherever_somebody_has_installed_it(tmp_path: Path,
     assert AgentInstallation(tmp_path).has_systemd_service
 
 
-def test_an_entry_that_is_there_gets_what_another_web_server_or_a_repeated_setup_needs(tmp_path: Path) -> None:
+def test_existing_entry_is_extended_for_another_web_server_or_a_repeated_setup(tmp_path: Path) -> None:
     places = AgentInstallation(tmp_path)
     places.config.parent.mkdir(parents=True)
     entry = {"domain": "a.test", "issuer": "ca"}
     first = places.render_config_with_certificate({**entry, **NGINX.more}, {})
-    places.config.write_text(first)  # then it was cut off, or somebody had wanted only the files
+    places.config.write_text(first)  # the first setup was interrupted, or only installed files
     reload = {"check": "127.0.0.1:443", "post_cmd_run": "systemctl reload nginx"}
     for more, formats in (NGINX.more, ["fullchain"]), (HAPROXY.more, ["fullchain", "combined"]):
         places.config.write_text(places.render_config_with_certificate({**entry, **more, **reload}, {}))

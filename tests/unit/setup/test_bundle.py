@@ -1,4 +1,4 @@
-"""What a node gives to a further one."""
+"""The bundle that an existing node sends to a joining node."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def places(folder: Path) -> ServerInstallationPaths:
     return ServerInstallationPaths.from_flags(str(folder / "config.yml"), ".env")
 
 
-def test_a_code_opens_only_what_it_has_sealed_and_may_be_typed_in_any_way() -> None:
+def test_join_code_decrypts_only_its_own_bundle_and_tolerates_formatting() -> None:
     code, other = InvitationCode.generate(), InvitationCode.generate()
     sealed = code.encrypt(b"secret")
     typed = InvitationCode.parse(f"  {code.text.upper().replace('-', ' ').replace('O', '0')}\n")
@@ -25,15 +25,15 @@ def test_a_code_opens_only_what_it_has_sealed_and_may_be_typed_in_any_way() -> N
     assert typed.id == code.id != other.id
     assert typed.decrypt(sealed) == b"secret"
     assert "secret" not in sealed
-    for wrong in (other.encrypt(b"secret"), sealed[:-8], "ä", ""):
+    for invalid in (other.encrypt(b"secret"), sealed[:-8], "ä", ""):
         with pytest.raises(InvalidRequest, match="can't be decrypted with this code"):
-            code.decrypt(wrong)
-    for wrong in ("", "abcd", code.text + "a", code.text[:-1] + "9"):
+            code.decrypt(invalid)
+    for invalid in ("", "abcd", code.text + "a", code.text[:-1] + "9"):
         with pytest.raises(InvalidRequest, match="24 letters and digits"):
-            InvitationCode.parse(wrong)
+            InvitationCode.parse(invalid)
 
 
-def test_the_files_that_the_configuration_names_come_along(tmp_path: Path) -> None:
+def test_files_referenced_by_the_config_are_included(tmp_path: Path) -> None:
     old, new = places(tmp_path / "old"), places(tmp_path / "new")
     for name in ("storage.secret", "tsig.key", "server.key"):
         (old.config_dir / name).write_text(name)
@@ -52,16 +52,16 @@ def test_the_files_that_the_configuration_names_come_along(tmp_path: Path) -> No
     }
     assert new.config.read_text() == old.config.read_text().replace("/old/", "/new/")
     assert new.env.read_text() == f"RFC2136_TSIG_FILE='{new.config_dir}/tsig.key'\n"
-    assert {one.stat().st_mode & 0o777 for one in new.config_dir.iterdir()} <= {0o600, 0o640}
+    assert {path.stat().st_mode & 0o777 for path in new.config_dir.iterdir()} <= {0o600, 0o640}
 
 
-def test_a_file_that_is_there_is_never_overwritten(tmp_path: Path) -> None:
+def test_existing_file_is_never_overwritten(tmp_path: Path) -> None:
     old, new = places(tmp_path / "old"), places(tmp_path / "new")
     old.config.write_text(f"a: {old.config_dir}/storage.secret")
     (old.config_dir / "storage.secret").write_text("theirs")
     (new.config_dir / "storage.secret").write_text("ours")
     with pytest.raises(Conflict, match=r"new/storage\.secret would be overwritten"):
         NodeConfigBundle.from_installation(old).write_files(new)
-    assert [one.name for one in new.config_dir.iterdir()] == ["storage.secret"]
+    assert [path.name for path in new.config_dir.iterdir()] == ["storage.secret"]
     with pytest.raises(InvalidRequest, match="outside the configuration directory"):
         NodeConfigBundle(folder="/", config=b"", env=b"", others={"../x": b""}).write_files(new)

@@ -1,4 +1,4 @@
-"""What makes nginx serve a certificate, judged by nginx itself."""
+"""Configuration changes that make nginx serve a certificate, validated by nginx itself."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def fixture_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         site = tmp_path / "site"
         site.write_text(text)
         monkeypatch.setattr(nginx, "run_host_command", lambda _: f"# configuration file {site}:\n{text}")
-        found = nginx.plan_nginx_certificate_change(names, PATHS)
-        return "".join(edit.after for edit in found.edits), found.check
+        planned = nginx.plan_nginx_certificate_change(names, PATHS)
+        return "".join(edit.after for edit in planned.edits), planned.check
 
     return change
 
@@ -66,7 +66,7 @@ http { upstream a { server 10.0.0.1; }
     assert check == "127.0.0.5:8443"
 
 
-def test_nothing_changes_twice_and_nothing_is_guessed(change) -> None:
+def test_changes_are_idempotent_and_nothing_is_guessed(change) -> None:
     after, _ = change(DEBIAN, "www.example.com")
     assert change(after, "www.example.com")[0] == ""
     two = "server { listen 80; server_name a.test; } server { listen 80; server_name b.test; }"
@@ -75,7 +75,7 @@ def test_nothing_changes_twice_and_nothing_is_guessed(change) -> None:
     assert "ssl" in change(two, "b.test")[0].partition("b.test")[0].rpartition("server {")[2]
 
 
-def test_what_is_behind_a_load_balancer_stays_there_and_is_not_checked_from_here(change) -> None:
+def test_site_behind_a_load_balancer_keeps_its_listener_and_is_not_checked_locally(change) -> None:
     after, check = change("server { listen 80 proxy_protocol; server_name a.test; }", "a.test")
     assert "listen 443 proxy_protocol ssl;" in after
     assert check == ""
@@ -91,7 +91,7 @@ def test_the_right_site_is_found_behind_lua_and_a_file_that_is_not_understood_is
         change("server { listen 80 default_server; perl 'sub { '; }\nserver { server_name a.test; ", "a.test")
 
 
-def test_a_second_certificate_leaves_the_first_to_its_visitors(change, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_second_certificate_does_not_displace_the_first(change, monkeypatch: pytest.MonkeyPatch) -> None:
     first, _ = change(DEBIAN, "www.example.com")
     monkeypatch.setattr("tests.unit.setup.test_nginx.PATHS", ["/certs/shop.pem", "/certs/shop.key"])
     both, check = change(first, "shop.example.com")

@@ -22,7 +22,7 @@ def test_a_node_is_a_host_with_or_without_a_port_or_a_url(where: str, url: str) 
     assert UnauthenticatedNodeClient(where).url.rstrip("/") == url
 
 
-def test_anything_else_is_refused() -> None:
+def test_invalid_node_address_is_rejected() -> None:
     with pytest.raises(InvalidRequest, match="is not a host"):
         UnauthenticatedNodeClient("node 1:x")
 
@@ -31,4 +31,4 @@ def test_a_dead_node_can_be_replaced_under_its_name(monkeypatch: pytest.MonkeyPa
     shards = [{"id": "a", "state": "ACTIVE"}, {"id": "b", "state": "Unhealthy"}, {"id": "c", "state": "LEAVING"}]
     ring = json.dumps({"shards": shards}).encode()
     monkeypatch.setattr(UnauthenticatedNodeClient, "_fetch_response_body", lambda *_: ring)
-    assert [one.id for one in UnauthenticatedNodeClient("10.0.0.1").fetch_live_members()] == ["a"]
+    assert [member.id for member in UnauthenticatedNodeClient("10.0.0.1").fetch_live_members()] == ["a"]

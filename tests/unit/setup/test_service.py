@@ -1,4 +1,4 @@
-"""The flags of the service, as further nodes get them."""
+"""Service flags that are passed on to joining nodes."""
 
 from __future__ import annotations
 
@@ -30,20 +30,22 @@ def installed(folder: Path, flags: str) -> ServerInstallationPaths:
         ("-server.listen-address 10.0.0.1:8989 -cleanup=true", "-cleanup=true"),
     ],
 )
-def test_what_is_true_of_one_host_stays_there(flags: str, others: str) -> None:
+def test_host_specific_flags_are_not_passed_on(flags: str, others: str) -> None:
     assert " ".join(select_cluster_wide_flags(flags.split())) == others
 
 
-def test_a_further_node_gets_the_flags_of_the_service_and_their_files(tmp_path: Path) -> None:
-    one = installed(tmp_path / "one", "")
-    secret = one.config_dir / "a server.key"
-    (one.config_dir.parent / "default/acme-manager").write_text(f"FLAGS='-server.tls-key-file=\"{secret}\" -cleanup'\n")
-    one.config.write_text(f"a: {tmp_path}/elsewhere.pem\nb: {tmp_path}/nowhere\n")
+def test_joining_node_gets_the_service_flags_and_their_files(tmp_path: Path) -> None:
+    first = installed(tmp_path / "one", "")
+    secret = first.config_dir / "a server.key"
+    (first.config_dir.parent / "default/acme-manager").write_text(
+        f"FLAGS='-server.tls-key-file=\"{secret}\" -cleanup'\n"
+    )
+    first.config.write_text(f"a: {tmp_path}/elsewhere.pem\nb: {tmp_path}/nowhere\n")
     for file in (secret, tmp_path / "elsewhere.pem"):
         file.write_text("content")
     two = installed(tmp_path / "two", "")
 
-    bundle = NodeConfigBundle.from_installation(one)
+    bundle = NodeConfigBundle.from_installation(first)
     assert bundle.elsewhere == [f"{tmp_path}/elsewhere.pem"]
     assert two.config_dir / "a server.key" in bundle.write_files(two)
     assert two.write_service_flags_if_unset(bundle.relocate_flags(two))
@@ -51,12 +53,12 @@ def test_a_further_node_gets_the_flags_of_the_service_and_their_files(tmp_path: 
     assert (two.config_dir.parent / "default/acme-manager").read_text().startswith("# Further flags\nFLAGS=")
 
 
-def test_flags_that_a_host_has_already_stay(tmp_path: Path) -> None:
+def test_existing_flags_are_kept(tmp_path: Path) -> None:
     places = installed(tmp_path, "-log.level=debug")
     assert not places.write_service_flags_if_unset(["-cleanup"])
     assert places.read_service_flags() == ["-log.level=debug"]
 
 
-def test_without_the_package_there_is_no_file_for_them(tmp_path: Path) -> None:
+def test_no_flags_file_is_written_without_the_package(tmp_path: Path) -> None:
     places = ServerInstallationPaths.from_flags(f"{tmp_path}/config.yml", ".env")
     assert (places.read_service_flags(), places.write_service_flags_if_unset(["-cleanup"])) == ([], False)

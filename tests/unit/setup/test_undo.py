@@ -1,4 +1,4 @@
-"""What a set-up has changed is taken back, and nothing that somebody has changed since."""
+"""Undo reverts the changes of a setup, and preserves later changes."""
 
 from __future__ import annotations
 
@@ -30,17 +30,17 @@ AFTER = "server {\n    listen 443 ssl;\n    ssl_certificate /ours.pem;\n    list
         ("", None),
     ],
 )
-def test_only_the_lines_of_the_set_up_go(now: str, left: str | None) -> None:
+def test_only_lines_added_by_the_setup_are_removed(now: str, left: str | None) -> None:
     assert revert_text_change(BEFORE, AFTER, now) == left
 
 
-def test_lines_that_were_replaced_come_back() -> None:
+def test_replaced_lines_are_restored() -> None:
     old = "a\nssl_certificate /old.pem;\nb\n"
     assert revert_text_change(old, old.replace("old", "ours"), "a\nssl_certificate /ours.pem;\nb\nc\n") == f"{old}c\n"
     assert revert_text_change("", "x\n", "x\n") == ""
 
 
-def test_copies_are_kept_for_root_and_lines_that_others_have_changed_are_left_to_them(tmp_path: Path) -> None:
+def test_backups_are_private_to_root_and_later_edits_are_preserved(tmp_path: Path) -> None:
     place, site, config, token = (tmp_path / name for name in ("kept", "site", "config", "token"))
     site.write_text(BEFORE)
     facts = HostSetupMetadata(
@@ -59,19 +59,19 @@ def test_copies_are_kept_for_root_and_lines_that_others_have_changed_are_left_to
         config.write_text("one: 1\n")
         token.write_text("t")
     assert place.stat().st_mode & 0o777 == 0o700
-    (found,) = list_undoable_setups(place)
-    assert found.compute_reverted_agent_files() == {config: None, token: None}
-    (edit,) = found.compute_web_server_undo_edits()
+    (setup,) = list_undoable_setups(place)
+    assert setup.compute_reverted_agent_files() == {config: None, token: None}
+    (edit,) = setup.compute_web_server_undo_edits()
     assert (edit.before, edit.after) == (AFTER, BEFORE)
 
     config.write_text("one: 1\ntwo: 2\n")
-    assert found.compute_reverted_agent_files() is None
+    assert setup.compute_reverted_agent_files() is None
     site.write_text(AFTER.replace("ours.pem;", "ours.pem; # mine"))
-    with pytest.raises(Conflict, match="Revert them manually") as told:
-        found.compute_web_server_undo_edits()
-    _, copy, now = shlex.split(str(told.value).split("`")[1])
+    with pytest.raises(Conflict, match="Revert them manually") as caught:
+        setup.compute_web_server_undo_edits()
+    _, copy, now = shlex.split(str(caught.value).split("`")[1])
     assert (Path(copy).read_text(), now) == (BEFORE, str(site))
     site.write_text("server { }\n")
-    assert found.compute_web_server_undo_edits() == []
-    found.delete_undo_record()
+    assert setup.compute_web_server_undo_edits() == []
+    setup.delete_undo_record()
     assert list_undoable_setups(place) == []

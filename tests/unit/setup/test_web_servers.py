@@ -1,4 +1,4 @@
-"""What makes web servers serve a certificate: the programs themselves accept it."""
+"""Configuration changes that make web servers serve a certificate, validated by the web servers themselves."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def accepts(*command: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_haproxy_serves_it_beside_port_80_and_later_in_the_place_of_the_old_one(
+def test_haproxy_adds_tls_beside_port_80_and_later_replaces_the_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = tmp_path / "haproxy.cfg"
@@ -63,8 +63,8 @@ def test_haproxy_serves_it_beside_port_80_and_later_in_the_place_of_the_old_one(
         haproxy.plan_haproxy_certificate_change(["www.example.com"], [f"{new}.2"])
     )
     (tmp_path / "both").mkdir()
-    for one in (old, new):
-        one.rename(tmp_path / "both" / one.name)
+    for certificate in (old, new):
+        certificate.rename(tmp_path / "both" / certificate.name)
     config.write_text(f"frontend web\n  bind *:443 ssl crt {tmp_path}/both\n")
     # The first that has a name is shown, and the other site goes on having its own.
     assert f"+  bind *:443 ssl crt {new}.2 crt {tmp_path}/both" in applied(
@@ -108,7 +108,7 @@ def test_caddy_serves_the_plain_site_under_the_name_and_an_own_site_gets_the_fil
 
 
 @pytest.mark.parametrize("asked", ["apachectl", "httpd"])
-def test_apache_gets_a_twin_of_the_site_and_later_new_files_in_it(
+def test_apache_gets_a_tls_copy_of_the_site_and_later_new_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, asked: str
 ) -> None:
     site, config = tmp_path / "site.conf", tmp_path / "apache2.conf"

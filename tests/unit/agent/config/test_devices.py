@@ -1,4 +1,4 @@
-"""What is known about devices before the first delivery to one."""
+"""Validation of device settings before the first deployment."""
 
 from __future__ import annotations
 
@@ -19,10 +19,8 @@ KEY = "DEPLOY_PROXMOXBS_API_TOKEN_KEY"
         ({KEY: "file:/x", "HTTPS_INSECURE": "1"}, ""),
     ],
 )
-def test_a_script_of_acme_sh_has_the_variables_that_it_needs_by_their_right_names(
-    variables: dict[str, str], why: str
-) -> None:
-    found = describe_missing_variables(
+def test_acme_sh_hook_requires_its_variables_under_the_correct_names(variables: dict[str, str], why: str) -> None:
+    missing = describe_missing_variables(
         Destination(name="backup", program="acmesh", env={"ACMESH_HOOK": "proxmoxbs", **variables})
     )
-    assert (why in found, bool(found)) == (True, bool(why))
+    assert (why in missing, bool(missing)) == (True, bool(why))

@@ -1,4 +1,4 @@
-"""`client-config.yml`: files of the Go original as they are, and every mistake with its place and remedy."""
+"""Loading `client-config.yml`: files of the Go agent load unchanged, and errors name the location and the fix."""
 
 from __future__ import annotations
 
@@ -78,10 +78,10 @@ def read(tmp_path: Path, text: str | dict[str, Any]) -> AgentConfig:
 def complaints(tmp_path: Path, content: dict[str, Any]) -> dict[str, str]:
     with pytest.raises(ConfigInvalid) as caught:
         read(tmp_path, content)
-    return {one.where: one.message for one in caught.value.validation_errors}
+    return {error.where: error.message for error in caught.value.validation_errors}
 
 
-def test_a_file_of_the_go_original_means_what_it_meant(tmp_path: Path) -> None:
+def test_config_of_the_go_implementation_keeps_its_meaning(tmp_path: Path) -> None:
     config = read(tmp_path, GOS)
     common = config.common
     assert (common.certificate_dir, common.certificate_file_perm) == (Path("/etc/ssl/certificates"), 0o640)
@@ -99,13 +99,13 @@ def test_an_empty_file_has_the_defaults(tmp_path: Path) -> None:
     assert read(tmp_path, "") == AgentConfig(common=CommonSection())
 
 
-def test_a_file_that_is_missing_is_told_with_the_flag_that_names_it(tmp_path: Path) -> None:
+def test_missing_file_error_names_the_flag(tmp_path: Path) -> None:
     with pytest.raises(ConfigInvalid, match=r"No such file or directory; set the path with -client\.config-path"):
         load_agent_config(tmp_path / "nope.yml", {})
 
 
-def test_further_keys_of_ours(tmp_path: Path) -> None:
-    (wanted,) = read(
+def test_keys_added_since_the_go_implementation_are_read(tmp_path: Path) -> None:
+    (certificate,) = read(
         tmp_path,
         {
             "certificate": [
@@ -113,58 +113,58 @@ def test_further_keys_of_ours(tmp_path: Path) -> None:
             ]
         },
     ).certificates
-    assert (wanted.domain, wanted.formats, wanted.key_renewal) == (
+    assert (certificate.domain, certificate.formats, certificate.key_renewal) == (
         "example.com",
         (CertificateFileFormat.JKS, CertificateFileFormat.DER),
         KeyRenewal.RENEW,
     )
 
 
-def test_names_are_read_as_people_paste_them(tmp_path: Path) -> None:
+def test_pasted_domain_names_are_normalized(tmp_path: Path) -> None:
     san = "“www.example.com.; shop.example.com\nhttps://example.org/”"
     path = tmp_path / "client-config.yml"
     path.write_text(yaml.safe_dump({"certificate": [{"domain": "“https://Example.com/“", "issuer": "ca", "san": san}]}))
     loaded = load_agent_config(path, {})
-    (wanted,) = loaded.config.certificates
-    assert (wanted.domain, wanted.san) == ("example.com", "www.example.com,shop.example.com,example.org")
+    (certificate,) = loaded.config.certificates
+    assert (certificate.domain, certificate.san) == ("example.com", "www.example.com,shop.example.com,example.org")
     assert loaded.strict_warnings == ()
 
 
-def test_an_unknown_key_is_a_warning_with_a_guess(tmp_path: Path) -> None:
+def test_unknown_key_warns_with_a_suggestion(tmp_path: Path) -> None:
     path = tmp_path / "client-config.yml"
     path.write_text(
         "common:\n  certificate_dirr: /x\ncertificate:\n- {domain: a.example, issuer: ca, sann: b}\nmore: 1\n"
     )
-    warnings = {one.where: one.message for one in load_agent_config(path, {}).warnings}
+    warnings = {warning.where: warning.message for warning in load_agent_config(path, {}).warnings}
     assert set(warnings) == {"common.certificate_dirr", "certificate[0].sann", "more"}
     assert "did you mean 'certificate_dir'? (line 2)" in warnings["common.certificate_dirr"]
 
 
-def test_what_is_missing_may_be_there_with_another_name(tmp_path: Path) -> None:
+def test_missing_key_error_points_to_a_similar_key(tmp_path: Path) -> None:
     path = tmp_path / "client-config.yml"
     path.write_text("common: {more: 1}\ncertificate: [{domain: a.example, isuer: ca}]\n")
     with pytest.raises(ConfigInvalid) as refused:
         load_agent_config(path, {})
-    told = {one.where: one.message for one in refused.value.validation_errors}
-    assert set(told) == {"certificate[0].issuer", "certificate[0].isuer"}
-    assert "did you mean 'issuer'?" in told["certificate[0].isuer"]
+    messages = {error.where: error.message for error in refused.value.validation_errors}
+    assert set(messages) == {"certificate[0].issuer", "certificate[0].isuer"}
+    assert "did you mean 'issuer'?" in messages["certificate[0].isuer"]
 
 
-def test_a_key_in_the_wrong_section_is_told_with_the_right_one(tmp_path: Path) -> None:
+def test_misplaced_key_warning_names_the_correct_section(tmp_path: Path) -> None:
     path = tmp_path / "client-config.yml"
     path.write_text(
         "cmd_enabled: true\ncommon: {group: www-data}\n"
         "certificate: [{domain: a.example.com, issuer: le, certificate_keyfile_perm: 0640}]\n"
     )
 
-    assert {one.where: one.message for one in load_agent_config(path, {}).unknown_keys} == {
+    assert {warning.where: warning.message for warning in load_agent_config(path, {}).unknown_keys} == {
         "cmd_enabled": "unknown key here; it belongs in 'common' (line 1)",
         "common.group": "unknown key here; it belongs in 'certificate' (line 2)",
         "certificate[0].certificate_keyfile_perm": "unknown key here; it belongs in 'common' (line 3)",
     }
 
 
-def test_unknown_keys_are_told_from_other_warnings_and_those_of_users_cause_none(tmp_path: Path) -> None:
+def test_unknown_keys_are_tracked_separately_and_user_defined_keys_do_not_warn(tmp_path: Path) -> None:
     path = tmp_path / "client-config.yml"
     path.write_text(
         "x-web: &web {issuer: ca, x-owner: the web team}\n"
@@ -173,20 +173,20 @@ def test_unknown_keys_are_told_from_other_warnings_and_those_of_users_cause_none
         "certificates: []\n"
     )
     loaded = load_agent_config(path, {})
-    assert [one.issuer for one in loaded.config.certificates] == ["ca"]
-    assert [one.where for one in loaded.unknown_keys] == ["certificates"]
-    assert [one.where for one in loaded.warnings] == ["certificates", "common.post_cmd_run"]
+    assert [certificate.issuer for certificate in loaded.config.certificates] == ["ca"]
+    assert [warning.where for warning in loaded.unknown_keys] == ["certificates"]
+    assert [warning.where for warning in loaded.warnings] == ["certificates", "common.post_cmd_run"]
 
 
 @pytest.mark.parametrize(("text", "ended"), [("common:\n", True), ("common:", False), ("", False)])
-def test_a_file_that_lacks_its_last_line_break_can_be_told(tmp_path: Path, text: str, ended: bool) -> None:
+def test_missing_final_newline_is_detected(tmp_path: Path, text: str, ended: bool) -> None:
     path = tmp_path / "client-config.yml"
     path.write_text(text)
     assert load_agent_config(path, {}).ended is ended
 
 
-def test_every_mistake_is_found_at_once(tmp_path: Path) -> None:
-    found = complaints(
+def test_all_errors_are_reported_together(tmp_path: Path) -> None:
+    errors = complaints(
         tmp_path,
         {
             "common": {
@@ -203,7 +203,7 @@ def test_every_mistake_is_found_at_once(tmp_path: Path) -> None:
             ],
         },
     )
-    assert set(found) == {
+    assert set(errors) == {
         "common.certificate_dir_perm",
         "common.cmd_enabled",
         "common.delay_before_delete",
@@ -228,14 +228,14 @@ def test_every_mistake_is_found_at_once(tmp_path: Path) -> None:
         ({}, [{"post_cmd_run": "'"}], "certificate[0].post_cmd_run"),
     ],
 )
-def test_values_that_do_not_go_together(
+def test_conflicting_values_are_rejected(
     tmp_path: Path, common: dict[str, Any], certificates: list[dict[str, Any]], where: str
 ) -> None:
-    listed = [{"domain": "a.example", "issuer": "ca", **one} for one in certificates]
+    listed = [{"domain": "a.example", "issuer": "ca", **certificate} for certificate in certificates]
     assert set(complaints(tmp_path, {"common": common, "certificate": listed})) == {where}
 
 
-def test_the_folder_of_certificates_is_not_that_of_the_configuration(tmp_path: Path) -> None:
+def test_certificate_dir_must_differ_from_the_config_dir(tmp_path: Path) -> None:
     assert set(complaints(tmp_path, {"common": {"certificate_dir": f"{tmp_path}/"}})) == {"common.certificate_dir"}
 
 
@@ -245,9 +245,9 @@ def test_pull_mode_needs_a_folder_for_the_files(tmp_path: Path) -> None:
     assert load_agent_config(path, {}).config.common.certificate_dir is None
     with pytest.raises(ConfigInvalid) as caught:
         load_agent_config(path, {}, pull=True)
-    (complaint,) = caught.value.validation_errors
-    assert complaint.where == "common.certificate_dir"
-    assert "-client.pull-only" in complaint.message
+    (error,) = caught.value.validation_errors
+    assert error.where == "common.certificate_dir"
+    assert "-client.pull-only" in error.message
 
 
 @pytest.mark.parametrize("enabled", [True, False])
@@ -257,14 +257,14 @@ def test_commands_that_never_run_cause_warnings(tmp_path: Path, enabled: bool) -
     plain = {"domain": "a.example", "issuer": "ca"}
     certificates = [plain, {**plain, "domain": "b.example", "post_cmd_run": "true", "rollback": True}]
     path.write_text(yaml.safe_dump({"common": common, "certificate": certificates}))
-    warnings = {one.where: one.message for one in load_agent_config(path, {}).warnings}
+    warnings = {warning.where: warning.message for warning in load_agent_config(path, {}).warnings}
     ignored = {"common.pre_cmd_run", "common.post_cmd_run", "certificate[1].post_cmd_run", "certificate[1].rollback"}
     assert set(warnings) == (set() if enabled else ignored)
     assert all("cmd_enabled" in message for message in warnings.values())
 
 
 @pytest.mark.parametrize(("quote", "warned"), [("", True), ("'", False), ('"', False)])
-def test_a_wildcard_s_file_in_a_shell_s_command_needs_quotes(tmp_path: Path, quote: str, warned: bool) -> None:
+def test_wildcard_file_name_in_a_shell_command_needs_quotes(tmp_path: Path, quote: str, warned: bool) -> None:
     path, files = tmp_path / "client-config.yml", tmp_path / "certs/ca/*.a.example"
     command = f"cat {quote}{files}.crt{quote} {quote}{files}.key{quote} >/etc/ssl/all.pem"
     common = {
@@ -275,14 +275,14 @@ def test_a_wildcard_s_file_in_a_shell_s_command_needs_quotes(tmp_path: Path, quo
     }
     path.write_text(yaml.safe_dump({"common": common, "certificate": [{"domain": "*.a.example", "issuer": "ca"}]}))
     loaded = load_agent_config(path, {})
-    assert [one.where for one in loaded.warnings] == (["common.post_cmd_run"] if warned else [])
+    assert [warning.where for warning in loaded.warnings] == (["common.post_cmd_run"] if warned else [])
 
 
 def test_a_program_that_can_not_run_on_this_host_causes_a_warning(tmp_path: Path) -> None:
     path, script = tmp_path / "client-config.yml", tmp_path / "deploy.sh"
     script.write_bytes(b"#!/bin/sh\r\ntrue\r\n")
     script.chmod(0o700)
-    troubles = {
+    reasons = {
         "nxgin -s reload": "there is no program 'nxgin'",
         "/none/x y": "there is no program '/none/x'",
         "/bin/sh /none/x": "there is no script '/none/x'",
@@ -292,14 +292,16 @@ def test_a_program_that_can_not_run_on_this_host_causes_a_warning(tmp_path: Path
         "'true' a": "",
         "php* x": "",
     }
-    for command, trouble in troubles.items():
-        wanted = {"domain": "a.example", "issuer": "ca", "post_cmd_run": command}
-        path.write_text(yaml.safe_dump({"common": {"cmd_enabled": True}, "certificate": [wanted]}))
-        warnings = [one.message for one in load_agent_config(path, {}).warnings]
-        assert [trouble in message for message in warnings] == ([True] if trouble else []), command
+    for command, reason in reasons.items():
+        certificate = {"domain": "a.example", "issuer": "ca", "post_cmd_run": command}
+        path.write_text(yaml.safe_dump({"common": {"cmd_enabled": True}, "certificate": [certificate]}))
+        warnings = [warning.message for warning in load_agent_config(path, {}).warnings]
+        assert [reason in message for message in warnings] == ([True] if reason else []), command
 
 
 @pytest.mark.parametrize("check", ["[localhost:443, 'localhost:25/smtp']", "localhost:443, localhost:25/smtp"])
-def test_several_places_can_be_checked(tmp_path: Path, check: str) -> None:
-    (one,) = read(tmp_path, f"certificate:\n  - domain: a.example\n    issuer: le\n    check: {check}\n").certificates
-    assert one.check == "localhost:443 localhost:25/smtp"
+def test_several_endpoints_can_be_checked(tmp_path: Path, check: str) -> None:
+    (certificate,) = read(
+        tmp_path, f"certificate:\n  - domain: a.example\n    issuer: le\n    check: {check}\n"
+    ).certificates
+    assert certificate.check == "localhost:443 localhost:25/smtp"

@@ -1,4 +1,4 @@
-"""What `-config-check` refuses, and what the agent makes of it: earlier versions accepted it, so it runs."""
+"""Settings that `-config-check` rejects. The agent still runs with them, because earlier releases accepted them."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PASTED = generate_private_key_pem("ec256")
 
 @pytest.fixture
 def written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Where a test writes its configuration, below the working folder."""
+    """Return the path of the test's configuration file, below the working directory."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "etc").mkdir()
     for name in ("aws", "kubectl", "ssh"):  # that destinations want, where they are not installed
@@ -41,11 +41,11 @@ def written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def checked(path: Path) -> tuple[AgentConfig, dict[str, str]]:
-    """The configuration that the agent runs with, and what the check refuses."""
+    """Return the configuration that the agent runs with, and the warnings that fail the check."""
     loaded = load_agent_config(path, {})
-    found = {one.where: one.message for one in loaded.strict_warnings}
-    assert main(["-config-check", f"-client.config-path={path}"]) == (1 if found else 0)
-    return loaded.config, found
+    messages = {warning.where: warning.message for warning in loaded.strict_warnings}
+    assert main(["-config-check", f"-client.config-path={path}"]) == (1 if messages else 0)
+    return loaded.config, messages
 
 
 def read(path: Path, common: dict[str, Any], *certificates: dict[str, Any]) -> tuple[AgentConfig, dict[str, str]]:
@@ -66,13 +66,13 @@ def read(path: Path, common: dict[str, Any], *certificates: dict[str, Any]) -> t
         ('"511"', 0o511),
     ],
 )
-def test_a_mode_is_what_people_mean(written: Path, text: str, mode: int) -> None:
+def test_file_mode_is_parsed_as_intended(written: Path, text: str, mode: int) -> None:
     written.write_text(f"common: {{certificate_keyfile_perm: {text}}}\n")
     config, refused = checked(written)
     assert (config.common.certificate_keyfile_perm, refused) == (mode, {})
 
 
-def test_keys_travel_without_tls_only_if_the_file_says_so(written: Path) -> None:
+def test_plain_http_for_keys_requires_explicit_permission(written: Path) -> None:
     vault = {"url": "http://vault.example.com", "role_id": "r", "secret_id": "s", "secret_engine": "e"}
     content = {"storage": {"vault": vault | {"certificate_prefix": "c"}}}
     written.write_text(yaml.safe_dump(content))
@@ -82,23 +82,23 @@ def test_keys_travel_without_tls_only_if_the_file_says_so(written: Path) -> None
     assert checked(written)[1] == {}
 
 
-def test_an_agent_starts_although_the_file_with_the_ca_of_its_backups_is_gone(written: Path) -> None:
+def test_agent_starts_when_the_backup_ca_file_is_missing(written: Path) -> None:
     vault = {"url": "https://vault.example.com", "role_id": "r", "secret_id": "s", "secret_engine": "e"}
     content = {"storage": {"vault": vault | {"certificate_prefix": "c", "ca_file": "/nonexistent"}}}
     written.write_text(yaml.safe_dump(content))
     assert list(checked(written)[1]) == ["storage.vault.ca_file"]
 
 
-def test_a_variable_is_for_the_shell_of_a_command_and_replaced_nowhere_else(written: Path) -> None:
+def test_variables_are_expanded_only_by_the_shell_of_a_command(written: Path) -> None:
     shell = {"cmd_shell": True, "pre_cmd_run": "${HOME}/stop", "post_cmd_run": "systemctl reload ${SERVICE}"}
     assert read(written, shell, A)[1] == {}
     assert list(read(written, shell, A | {"labels": "team=${TEAM}"})[1]) == ["certificate[0].labels"]
 
 
-def test_who_keeps_no_keys_hears_that_nothing_will_be_requested(
+def test_config_without_key_storage_warns_that_nothing_is_requested(
     written: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Only on the command line may it say that the agent requests nothing by itself."""
+    """Pull-only mode is a command-line flag, so the file alone can't show whether it is intended."""
     for common, flags in (({}, ("-client.pull-only",)), ({"certificate_deploy": True}, ()), ({}, ())):
         assert "no certificates will be ordered" not in capsys.readouterr().out
         written.write_text(yaml.safe_dump({"common": {"certificate_dir": "certs", **common}, "certificate": [A]}))
@@ -117,18 +117,18 @@ def test_a_mode_is_the_same_through_an_anchor(written: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "mode"), [("62", 0o76), ("298", 0o452), ("402", 0o622), ("0x180", 0o600), ("07", 0o7)]
 )
-def test_other_numbers_are_refused_and_mean_what_they_did(written: Path, text: str, mode: int) -> None:
+def test_invalid_modes_fail_the_check_and_keep_their_old_meaning(written: Path, text: str, mode: int) -> None:
     written.write_text(f"common: {{certificate_keyfile_perm: {text}}}\n")
     config, refused = checked(written)
     assert config.common.certificate_keyfile_perm == mode
     assert "octal mode with three digits" in refused["common.certificate_keyfile_perm"]
 
 
-def test_zero_is_a_user_but_no_password(written: Path) -> None:
+def test_zero_is_a_valid_user_but_not_a_valid_password(written: Path) -> None:
     written.write_text("certificate: [{domain: a.example, issuer: ca, owner: 0, group: 1000, format_password: 0000}]\n")
     config, refused = checked(written)
-    (wanted,) = config.certificates
-    assert (wanted.owner, wanted.group, wanted.format_password) == ("0", "1000", "")
+    (certificate,) = config.certificates
+    assert (certificate.owner, certificate.group, certificate.format_password) == ("0", "1000", "")
     assert set(refused) == {"certificate[0].format_password"}
     assert "as the number 0, not as text" in refused["certificate[0].format_password"]
 
@@ -151,7 +151,7 @@ def test_zero_is_a_user_but_no_password(written: Path) -> None:
         ({}, [{**A, "group": "no-such-group"}], "certificate[0].group", "no group 'no-such-group'"),
     ],
 )
-def test_what_would_not_do_what_it_says_is_refused_but_runs(
+def test_misleading_settings_fail_the_check_but_still_load(
     written: Path, common: dict[str, Any], certificates: list[dict[str, Any]], where: str, why: str
 ) -> None:
     _, refused = read(written, common, *certificates)
@@ -175,29 +175,29 @@ def test_what_would_not_do_what_it_says_is_refused_but_runs(
         ("acmesh", NAS, NAS, True),
     ],
 )
-def test_two_certificates_with_the_same_place_at_a_destination_are_refused(
+def test_two_certificates_in_the_same_destination_slot_are_rejected(
     written: Path, program: str, first: dict[str, str], second: dict[str, str], refused: bool
 ) -> None:
     places = [{"name": name, "program": program, "env": env} for name, env in (("one", first), ("two", second))]
     certificates = [{**A, "destinations": ["one"]}, {**B, "destinations": ["two"]}]
     content = {"common": {"certificate_dir": "certs"}, "certificate": certificates, "destinations": places}
     written.write_text(yaml.safe_dump(content))
-    found = checked(written)[1]
-    assert set(found) == ({"certificate[1].destinations"} if refused else set())
-    assert all(f"{NAME} and ca/{B['domain']} overwrite each other" in message for message in found.values())
+    messages = checked(written)[1]
+    assert set(messages) == ({"certificate[1].destinations"} if refused else set())
+    assert all(f"{NAME} and ca/{B['domain']} overwrite each other" in message for message in messages.values())
 
 
-def test_a_device_gets_no_key_of_a_type_that_it_does_not_take(written: Path) -> None:
+def test_key_type_unsupported_by_the_device_is_rejected(written: Path) -> None:
     switch = {"name": "switch", "program": "acmesh", "env": {"ACMESH_HOOK": "zyxel_gs1900"}}
     certificates = [{**A, "destinations": ["switch"]}, {**B, "key_type": "rsa2048", "destinations": ["switch"]}]
     content = {"common": {"certificate_dir": "certs"}, "certificate": certificates, "destinations": [switch]}
     written.write_text(yaml.safe_dump(content))
-    why = "Zyxel GS1900 does not support ec256 keys: set 'key_type: rsa2048' on the certificate (line 2)"
-    assert checked(written)[1] == {"certificate[0].key_type": why}
+    reason = "Zyxel GS1900 does not support ec256 keys: set 'key_type: rsa2048' on the certificate (line 2)"
+    assert checked(written)[1] == {"certificate[0].key_type": reason}
     assert not load_agent_config(written, {}, pull=True).strict_warnings  # the server may have another
 
 
-def test_extensions_may_begin_with_any_sign(written: Path) -> None:
+def test_file_extensions_may_begin_with_any_character(written: Path) -> None:
     assert read(written, {"certificate_file_ext": "-cert.pem"}, A, {**B, "owner": "1000", "group": "root"})[1] == {}
 
 
@@ -217,12 +217,12 @@ def test_a_tilde_is_the_home_folder_unless_there_is_a_folder_of_that_name(
 def test_a_private_key_is_refused_and_never_quoted(written: Path, capsys: pytest.CaptureFixture[str], key: str) -> None:
     written.write_text(yaml.safe_dump({"certificate": [{**A, key: PASTED}]}))
     assert main(["-config-check", f"-client.config-path={written}"]) == 1
-    said = "".join(capsys.readouterr())
-    assert f"certificate[0].{key}: contains a private key" in said
-    assert not any(line in said for line in PASTED.splitlines())
+    output = "".join(capsys.readouterr())
+    assert f"certificate[0].{key}: contains a private key" in output
+    assert not any(line in output for line in PASTED.splitlines())
 
 
-async def test_a_private_key_is_sent_to_no_server(host: Host) -> None:
+async def test_private_key_is_never_sent_to_the_server(host: Host) -> None:
     host.configure({**A, "labels": PASTED})
     with capture_logs() as logs:
         outcome = await host.run()
@@ -231,7 +231,7 @@ async def test_a_private_key_is_sent_to_no_server(host: Host) -> None:
     assert not any(line in f"{outcome.problems}{logs}" for line in PASTED.splitlines())
 
 
-async def test_a_host_is_told_of_objections_and_goes_on(host: Host) -> None:
+async def test_agent_reports_strict_warnings_and_continues(host: Host) -> None:
     host.configure({**A, "name": "shop"}, certificate_file_ext="pem")
     assert (await host.run()).exit_code == OK
     assert host.text("shoppem") == host.server.kept["shop"].cert
@@ -250,7 +250,9 @@ async def test_a_host_is_told_of_objections_and_goes_on(host: Host) -> None:
         ({**A, "formats": ["pkcs12"], "format_password": 0}, "'format_password' is ignored"),
     ],
 )
-async def test_what_could_not_be_installed_is_not_ordered(host: Host, wanted: dict[str, Any], why: str) -> None:
+async def test_certificate_that_cannot_be_installed_is_not_ordered(
+    host: Host, wanted: dict[str, Any], why: str
+) -> None:
     host.configure({**B, "name": "other"})
     await host.run()
     host.configure({**B, "name": "other"}, wanted)
@@ -261,13 +263,13 @@ async def test_what_could_not_be_installed_is_not_ordered(host: Host, wanted: di
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root can give files away")
-async def test_without_root_files_for_others_are_not_ordered(host: Host) -> None:
+async def test_certificate_for_another_owner_is_not_ordered_without_root(host: Host) -> None:
     host.configure({**A, "owner": "root"})
     assert "can't change the owner of the files to root" in (await host.run()).problems[0]
     assert host.server.calls == []
 
 
-async def test_an_owner_that_the_host_no_longer_knows_does_not_stop_renewals(host: Host) -> None:
+async def test_unknown_file_owner_does_not_stop_renewals(host: Host) -> None:
     host.configure(A)
     await host.run()
     host.configure({**A, "owner": "no-such-user"})
@@ -278,7 +280,7 @@ async def test_an_owner_that_the_host_no_longer_knows_does_not_stop_renewals(hos
 
 
 @pytest.mark.parametrize("plain", [False, True])
-async def test_hosts_with_names_that_clash_keep_their_files(host: Host, plain: bool) -> None:
+async def test_hosts_with_colliding_file_names_keep_their_files(host: Host, plain: bool) -> None:
     names = ("shop", "shop.ca")
     for name in names:  # one after the other, as earlier versions allowed it
         host.configure({**A, "name": name}, certificate_plain_files=plain)
@@ -290,11 +292,11 @@ async def test_hosts_with_names_that_clash_keep_their_files(host: Host, plain: b
         assert (await host.run()).exit_code == OK
         for name in names:
             assert host.text(f"{name}.crt") == host.server.kept[name].cert
-        assert {one.step.action for one in (await host.run()).step_results} == {"keep"}
+        assert {result.step.action for result in (await host.run()).step_results} == {"keep"}
 
 
 @pytest.mark.parametrize("command", ["touch ran && touch ran", "touch ran; true", "touch ran $HOME", "X=1 touch ran"])
-async def test_half_of_a_command_is_never_run(host: Host, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
+async def test_truncated_command_is_never_run(host: Host, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
     monkeypatch.chdir(host.folder)
     host.configure({**A, "rollback": True})
     await host.run()

@@ -1,4 +1,4 @@
-"""Devices without an agent: each serves what its program has put into its folder, unless the folder says otherwise."""
+"""Fake agentless devices. By default, each serves the certificate that its destination program wrote to its folder."""
 
 from __future__ import annotations
 
@@ -56,7 +56,10 @@ elif action == "verify" and said["certificate"] not in (folder / "served.pem").r
 
 @attrs.frozen
 class Device:
-    """One device. Its state is `well`, `lies` (says that all went well), `does half`, `refuses`, `hangs` or `waits`."""
+    """A fake device.
+
+    Its state is `well`, `lies` (falsely reports success), `does half`, `refuses`, `hangs` or `waits`.
+    """
 
     name: str
     folder: Path
@@ -64,21 +67,21 @@ class Device:
 
     @property
     def runs(self) -> list[str]:
-        """What its program was asked for."""
+        """Return the actions that the destination program was called with."""
         return (self.folder / "runs").read_text().split() if (self.folder / "runs").exists() else []
 
     def become(self, state: str) -> None:
         (self.folder / "state").write_text(state)
 
     def entry(self, program: Path, **more: Any) -> Mapping[str, Any]:
-        """Its entry in the configuration."""
+        """Return the device's entry in the agent configuration."""
         env = {"FOLDER": str(self.folder), "PASSWORD": f"file:{self.folder / 'password'}", **more.pop("env", {})}
         checksum = hashlib.sha256(program.read_bytes()).hexdigest()
         return {"name": self.name, "program": str(program), "checksum": checksum, "env": env, "check": self.at, **more}
 
 
 def program_in(folder: Path) -> Path:
-    """Write the program."""
+    """Write the destination program."""
     path = folder / "to-a-device"
     path.write_text(_PROGRAM)
     path.chmod(0o755)
@@ -87,7 +90,7 @@ def program_in(folder: Path) -> Path:
 
 @asynccontextmanager
 async def device(folder: Path, name: str) -> AsyncIterator[Device]:
-    """Switch one on, with the certificate of its maker; in the same folder, it is the same as before."""
+    """Start a device with its factory certificate. A device started in the same folder keeps its state."""
     home = folder / name
     if not home.exists():
         home.mkdir()
@@ -115,6 +118,6 @@ async def device(folder: Path, name: str) -> AsyncIterator[Device]:
 
 
 def noted(folder: Path) -> Mapping[str, Any]:
-    """What the agent's record says about handovers."""
-    found: Mapping[str, Any] = json.loads((folder / ".acme-manager-client.json").read_text())["handovers"]
-    return found
+    """Return the deployments to destinations that the agent's state file records."""
+    state: Mapping[str, Any] = json.loads((folder / ".acme-manager-client.json").read_text())["handovers"]
+    return state

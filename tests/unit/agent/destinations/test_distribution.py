@@ -1,4 +1,4 @@
-"""Certificates for things without an agent: they are done when they are served."""
+"""Deployment to agentless destinations, which is complete once the destination serves the certificate."""
 
 from __future__ import annotations
 
@@ -33,25 +33,25 @@ NAME = "ca/fw.example.com"
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a device shows at once is what it shows."""
+    """Verify devices immediately, without waiting for a reload."""
     monkeypatch.setattr(destinations, "RELOAD_WAIT_SECONDS", 0.0)
 
 
 def configure(host: Host, *devices: Device, **more: Any) -> None:
     program = program_in(host.folder)
-    names = [one.name for one in devices]
-    host.configure({**FW, "destinations": names}, destinations=[one.entry(program, **more) for one in devices])
+    names = [target.name for target in devices]
+    host.configure({**FW, "destinations": names}, destinations=[target.entry(program, **more) for target in devices])
 
 
 def reported(host: Host, name: str) -> dict[str, Any]:
-    """The last report about a destination: it is like one of a host."""
-    report = [one for one in host.server.reports if one["host"] == name][-1]
-    found: dict[str, Any] = report["certificates"][0]
-    return found
+    """Return the last report about a destination, which has the format of a host report."""
+    report = [report for report in host.server.reports if report["host"] == name][-1]
+    reported_certificate: dict[str, Any] = report["certificates"][0]
+    return reported_certificate
 
 
 def metric(host: Host, name: str) -> float | None:
-    """What a metric says about the only destination."""
+    """Return the value of a metric for the only destination."""
     labels = {"destination": "cloud", "issuer": "ca", "name": "", "domain": "fw.example.com"}
     return host.registry.get_sample_value(f"acme_manager_destination_{name}", labels)
 
@@ -60,7 +60,7 @@ def later(host: Host, **time: float) -> None:
     host.clock.at += timedelta(**time)
 
 
-async def test_a_device_that_says_success_and_serves_the_old_one_turns_green_by_itself(host: Host) -> None:
+async def test_deployment_is_retried_when_the_device_reports_success_but_serves_the_old_certificate(host: Host) -> None:
     async with device(host.folder, "fw") as fw:
         fw.become("lies")
         configure(host, fw)
@@ -80,7 +80,7 @@ async def test_a_device_that_says_success_and_serves_the_old_one_turns_green_by_
         assert (fw.runs, host.server.calls) == (["deploy"] * 2, ["create"])
 
 
-async def test_a_device_that_was_off_for_two_days_has_its_certificate_with_the_next_run(host: Host) -> None:
+async def test_device_that_was_offline_for_two_days_is_deployed_to_in_the_next_run(host: Host) -> None:
     async with device(host.folder, "fw") as fw:
         configure(host, fw)
         await host.run()
@@ -97,7 +97,7 @@ async def test_a_device_that_was_off_for_two_days_has_its_certificate_with_the_n
         assert (len(fw.runs), host.server.calls) == (tries + 1, ["create"])
 
 
-async def test_the_first_failure_stops_the_rest_for_a_day_and_says_so_once(host: Host) -> None:
+async def test_first_failure_pauses_the_rollout_for_a_day_and_is_reported_once(host: Host) -> None:
     async with device(host.folder, "one") as one, device(host.folder, "two") as two, device(host.folder, "six") as six:
         one.become("refuses")
         configure(host, one, two, six)
@@ -111,12 +111,12 @@ async def test_the_first_failure_stops_the_rest_for_a_day_and_says_so_once(host:
         later(host, hours=20)
         await host.run(forced=True)
         assert (len(one.runs), two.runs, six.runs) == (2, [], [])
-        later(host, hours=5)  # by then, people know; the others must not run out of time
+        later(host, hours=5)  # the failure has been reported by now, and the other certificates must not expire
         await host.run()
         assert (two.runs, six.runs) == (["deploy"], ["deploy"])
 
 
-async def test_what_people_want_delivered_again_waits_for_nothing_once(host: Host) -> None:
+async def test_requested_redeployment_skips_the_backoff_once(host: Host) -> None:
     async with device(host.folder, "one") as one, device(host.folder, "two") as two, device(host.folder, "six") as six:
         one.become("refuses")
         two.become("refuses")
@@ -133,18 +133,18 @@ async def test_a_wrong_password_affects_only_its_own_device_and_is_never_shown(h
     async with device(host.folder, "one") as one, device(host.folder, "two") as two:
         configure(host, one, two)
         program = program_in(host.folder)
-        wrong = {**one.entry(program), "env": {"FOLDER": str(one.folder), "PASSWORD": "not it"}}
-        host.configure({**FW, "destinations": ["one", "two"]}, destinations=[wrong, two.entry(program)])
+        wrong_entry = {**one.entry(program), "env": {"FOLDER": str(one.folder), "PASSWORD": "not it"}}
+        host.configure({**FW, "destinations": ["one", "two"]}, destinations=[wrong_entry, two.entry(program)])
         with capture_logs() as logs:
             (problem,) = (await host.run()).problems
         assert "not served by one: no access with ****" in problem
         assert reported(host, "two")["served"]["ok"]
         assert "not it" not in str([logs, host.server.reports, noted(host.certificates)])
         await host.run()
-        assert one.runs == ["deploy"]  # devices lock out who tries too often
+        assert one.runs == ["deploy"]  # devices lock accounts after repeated failed logins
 
 
-async def test_a_program_that_hangs_is_ended_with_its_children_and_a_changed_one_is_not_run(
+async def test_hanging_program_is_killed_with_its_children_and_a_modified_program_is_not_run(
     host: Host, forward_clock: MockClock
 ) -> None:
     async with device(host.folder, "fw") as fw:
@@ -167,7 +167,7 @@ async def test_a_program_that_hangs_is_ended_with_its_children_and_a_changed_one
         assert fw.runs == ["deploy"]
 
 
-async def test_what_has_no_port_is_asked_through_its_program(host: Host) -> None:
+async def test_destination_without_a_port_is_verified_through_its_program(host: Host) -> None:
     async with device(host.folder, "cloud") as cloud:
         cloud.become("lies")
         configure(host, cloud, check="", env={"ACTIONS": "verify"})
@@ -178,7 +178,7 @@ async def test_what_has_no_port_is_asked_through_its_program(host: Host) -> None
         runs = len(cloud.runs)
         await host.run()
         assert len(cloud.runs) == runs  # that may cost money
-        (cloud.folder / "served.pem").write_text("")  # somebody has removed it
+        (cloud.folder / "served.pem").write_text("")  # the certificate was removed manually
         later(host, minutes=61)
         assert (await host.run()).exit_code == OK
         assert cloud.runs[runs:] == ["describe", "verify", "deploy", "describe", "verify"]
@@ -193,7 +193,7 @@ async def test_what_has_no_port_is_asked_through_its_program(host: Host) -> None
         runs = len(cloud.runs)
         configure(host, cloud, check="")
         host.server.renew_by_itself(NAME)
-        for _ in range(2):  # the program says that it has it, and nobody can look
+        for _ in range(2):  # the program reports success, which can't be verified
             ran = await host.run()
             assert (ran.exit_code, ran.problems) == (OK, [])  # so that a timer of before does not fail for ever
             assert "not verified: add 'check: host:port'" in ran.unverified[0]
@@ -238,7 +238,7 @@ async def test_a_service_that_was_not_reloaded_is_not_served_although_its_files_
         assert reported(host, "cloud")["served"]["ok"]
 
 
-async def test_what_nobody_has_seen_is_delivered_again_when_people_ask_and_revokes_nothing(host: Host) -> None:
+async def test_unverified_deployment_is_repeated_on_request_and_revokes_nothing(host: Host) -> None:
     async with device(host.folder, "cloud") as cloud:
         destinations = [{**cloud.entry(program_in(host.folder)), "check": ""}]
         for names in ("", "more.example.com"):
@@ -256,7 +256,7 @@ async def test_what_nobody_has_seen_is_delivered_again_when_people_ask_and_revok
         assert cloud.runs.count("deploy") == 4
 
 
-async def test_a_person_delivers_to_one_destination_after_a_look_at_what_that_would_do(
+async def test_manual_deployment_to_one_destination_after_a_dry_run(
     host: Host, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def deliver(*names: str, **flags: bool) -> tuple[int, str]:
@@ -267,25 +267,25 @@ async def test_a_person_delivers_to_one_destination_after_a_look_at_what_that_wo
         one.become("refuses")
         configure(host, one, two, env={"ACTIONS": "preview"})
         await host.run()
-        code, said = await deliver("two", dry_run=True)
+        code, output = await deliver("two", dry_run=True)
         assert (code, two.runs) == (OK, ["describe", "preview"])
-        assert "the login works; a delivery would replace the certificate; 127.0.0.1" in said
+        assert "the login works; a delivery would replace the certificate; 127.0.0.1" in output
         (two.folder / "password").write_text("another one")
-        code, said = await deliver("two", dry_run=True)
-        assert (code, "no access with ****" in said) == (INCOMPLETE, True)
+        code, output = await deliver("two", dry_run=True)
+        assert (code, "no access with ****" in output) == (INCOMPLETE, True)
         (two.folder / "password").write_text("secret of two")
-        code, said = await deliver("two", json=True)
-        shown = json.dumps([{"destination": "two", "certificate": NAME, "result": "served"}], indent=2)
-        assert (code, said.endswith(f"{shown}\n")) == (OK, True)
+        code, output = await deliver("two", json=True)
+        expected = json.dumps([{"destination": "two", "certificate": NAME, "result": "served"}], indent=2)
+        assert (code, output.endswith(f"{expected}\n")) == (OK, True)
         assert one.runs == ["deploy"]
         (host.folder / "to-a-device").chmod(0o644)
-        code, said = await deliver("two", dry_run=True)
-        assert (code, "is not executable" in said) == (INCOMPLETE, True)
+        code, output = await deliver("two", dry_run=True)
+        assert (code, "is not executable" in output) == (INCOMPLETE, True)
         with pytest.raises(NotFound, match="no destination 'three'"):
             await deliver("three")
 
 
-async def test_a_device_makes_its_own_key_and_nobody_else_ever_has_it(host: Host) -> None:
+async def test_key_generated_by_the_device_never_leaves_it(host: Host) -> None:
     async with device(host.folder, "bmc") as bmc:
         own = {**FW, "destinations": ["bmc"], "device_key": True}
         host.configure(own, destinations=[bmc.entry(program_in(host.folder))])
@@ -301,7 +301,9 @@ async def test_a_device_makes_its_own_key_and_nobody_else_ever_has_it(host: Host
         files = [path.read_text() for path in host.certificates.rglob("*") if path.is_file()]
         assert "PRIVATE KEY" not in str([files, logs, host.server.reports, host.server.kept])
         assert [
-            one["certificates"] for one in host.server.reports if one["host"] != "bmc" and "certificates" in one
+            report["certificates"]
+            for report in host.server.reports
+            if report["host"] != "bmc" and "certificates" in report
         ] == []
         host.configure()
         assert "run: acme-manager-client delete" in (await host.run()).problems[0]
@@ -319,7 +321,7 @@ async def test_a_device_is_asked_for_one_key_however_long_the_ca_takes(host: Hos
         assert bmc.runs == ["request", "deploy"]
 
 
-async def test_a_device_that_was_replaced_gets_a_certificate_for_a_key_of_its_own_again(host: Host) -> None:
+async def test_replaced_device_gets_a_certificate_for_its_new_key(host: Host) -> None:
     async with device(host.folder, "bmc") as bmc:
         maker = (bmc.folder / "served.pem").read_text()
         host.configure(
@@ -328,7 +330,7 @@ async def test_a_device_that_was_replaced_gets_a_certificate_for_a_key_of_its_ow
         assert (await host.run()).exit_code == OK
         (bmc.folder / "served.pem").write_text(maker)
         (bmc.folder / "own.key").unlink()
-        host.server.renew_by_itself(NAME)  # with the request that it has, before anybody comes to the device
+        host.server.renew_by_itself(NAME)  # with the stored CSR, before the agent contacts the device
         later(host, days=1)
         assert (await host.run()).exit_code == INCOMPLETE
         assert host.server.calls == ["create"]  # it may have refused that for another reason
@@ -339,7 +341,7 @@ async def test_a_device_that_was_replaced_gets_a_certificate_for_a_key_of_its_ow
         assert host.server.calls == ["create", "update"]
 
 
-async def test_a_device_keeps_a_newer_certificate_until_a_restored_server_has_another_for_it(host: Host) -> None:
+async def test_device_keeps_a_newer_certificate_until_the_restored_server_reissues(host: Host) -> None:
     async with device(host.folder, "bmc") as bmc:
         host.configure(
             {**FW, "destinations": ["bmc"], "device_key": True}, destinations=[bmc.entry(program_in(host.folder))]
@@ -361,7 +363,7 @@ async def test_a_device_keeps_a_newer_certificate_until_a_restored_server_has_an
         assert len(host.server.calls) == calls
 
 
-async def test_a_certificate_that_is_no_longer_listed_stays_while_a_destination_shows_it(host: Host) -> None:
+async def test_unconfigured_certificate_stays_while_a_destination_serves_it(host: Host) -> None:
     async with device(host.folder, "fw") as fw:
         stays, maker = {**FW, "domain": "stays.example.com"}, (fw.folder / "served.pem").read_text()
         for listed, code in ([{**FW, "destinations": ["fw"]}], OK), ([], INCOMPLETE):
@@ -391,7 +393,7 @@ async def test_the_old_certificate_is_revoked_only_when_no_destination_has_it(ho
         assert host.server.revoked == ["fw.example.com"]
 
 
-async def test_a_corrected_password_is_tried_at_once_also_by_an_agent_that_was_restarted(host: Host) -> None:
+async def test_corrected_password_is_tried_immediately_even_after_a_restart(host: Host) -> None:
     async with device(host.folder, "fw") as fw:
         password = fw.folder / "password"
         password.write_text("the old one")
@@ -405,7 +407,7 @@ async def test_a_corrected_password_is_tried_at_once_also_by_an_agent_that_was_r
         assert (await host.run()).exit_code == OK
 
 
-async def test_a_wrong_password_is_tried_no_more_often_by_a_program_that_can_look(host: Host) -> None:
+async def test_program_based_verification_adds_no_logins_with_a_wrong_password(host: Host) -> None:
     async with device(host.folder, "fw") as fw:
         configure(host, fw, check="", env={"ACTIONS": "verify", "PASSWORD": "the old one"})
         for _ in range(3):
@@ -413,9 +415,7 @@ async def test_a_wrong_password_is_tried_no_more_often_by_a_program_that_can_loo
         assert fw.runs == ["describe", "verify", "deploy"]
 
 
-async def test_a_device_that_never_answers_holds_up_nothing_but_its_own_delivery(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_unresponsive_device_blocks_only_its_own_deployment(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(destinations, "_FOREGROUND_WAIT_SECONDS", 0.0)
     async with device(host.folder, "fw") as fw, trio.open_nursery() as nursery:
         fw.become("waits")
@@ -434,7 +434,7 @@ async def test_a_device_that_never_answers_holds_up_nothing_but_its_own_delivery
         nursery.cancel_scope.cancel()
 
 
-async def test_status_says_what_has_become_of_deliveries(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_status_shows_deployment_results(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
     async def status() -> str:
         capsys.readouterr()
         await AgentSubcommands(runner=host.runner(json=True)).run("status", ())
@@ -451,7 +451,7 @@ async def test_status_says_what_has_become_of_deliveries(host: Host, capsys: pyt
 
 
 @pytest.mark.parametrize("looks", ["itself", "by its program"])
-async def test_two_certificates_do_not_replace_each_other_for_ever(
+async def test_two_certificates_do_not_replace_each_other_endlessly(
     host: Host, capsys: pytest.CaptureFixture[str], looks: str
 ) -> None:
     mail = {"domain": "mail.example.com", "issuer": "ca"}
@@ -487,7 +487,7 @@ async def test_two_certificates_do_not_replace_each_other_for_ever(
         assert [(await runner.plan_and_apply()).exit_code for _ in range(2)] == [OK, OK]
 
 
-async def test_a_device_is_not_given_a_key_that_it_does_not_take(host: Host) -> None:
+async def test_unsupported_key_type_is_not_deployed(host: Host) -> None:
     (host.folder / "acme.sh").write_text("")  # which nobody starts
     env = {"ACMESH_HOME": str(host.folder), "ACMESH_HOOK": "zyxel_gs1900"}
     host.configure(
@@ -497,7 +497,7 @@ async def test_a_device_is_not_given_a_key_that_it_does_not_take(host: Host) -> 
     assert "Zyxel GS1900 does not support ec256 keys: set 'key_type: rsa2048' on the certificate" in problem
 
 
-async def test_what_nobody_can_see_is_delivered_once_also_after_the_record_was_lost(host: Host) -> None:
+async def test_unverifiable_destination_is_deployed_to_once_after_the_state_file_is_lost(host: Host) -> None:
     async with device(host.folder, "one") as one, device(host.folder, "two") as two:
         configure(host, one, two, check="")
         await host.run()
@@ -508,7 +508,7 @@ async def test_what_nobody_can_see_is_delivered_once_also_after_the_record_was_l
         assert (one.runs.count("deploy"), two.runs.count("deploy")) == (2, 2)
 
 
-async def test_what_nobody_can_see_is_delivered_once_also_on_a_full_disk(
+async def test_unverifiable_destination_is_deployed_to_once_on_a_full_disk(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with device(host.folder, "one") as one:
@@ -523,7 +523,7 @@ async def test_what_nobody_can_see_is_delivered_once_also_on_a_full_disk(
         assert one.runs.count("deploy") == 1
 
 
-async def test_a_run_that_begins_during_a_delivery_does_not_take_it_for_one_that_was_cut_off(
+async def test_running_deployment_is_not_mistaken_for_an_interrupted_one(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(destinations, "_FOREGROUND_WAIT_SECONDS", 0.0)
@@ -545,7 +545,7 @@ async def test_a_run_that_begins_during_a_delivery_does_not_take_it_for_one_that
 
 
 @pytest.mark.parametrize("meanwhile", ["the agent runs", "the agent is off"])
-async def test_a_device_with_another_address_gets_what_nobody_can_see(host: Host, meanwhile: str) -> None:
+async def test_unverifiable_destination_is_redeployed_when_its_address_changes(host: Host, meanwhile: str) -> None:
     def started() -> AgentRunner:
         return attrs.evolve(host.runner(), last_configuration=LastValidConfigCache(host.folder))
 

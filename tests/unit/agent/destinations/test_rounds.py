@@ -1,4 +1,4 @@
-"""Deliveries beside the runs of a service."""
+"""Background deployments to destinations while the agent runs as a service."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import trio
 from acme_manager.agent.destinations import DeliveryPassResult, DeliveryPassScheduler
 
 
-async def test_a_round_that_fails_altogether_is_a_problem_and_the_next_one_begins() -> None:
+async def test_failed_round_is_reported_and_the_next_round_starts() -> None:
     rounds, made = DeliveryPassScheduler(), DeliveryPassResult(unverified=("nas",))
 
     async def fail() -> DeliveryPassResult:

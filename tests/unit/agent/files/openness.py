@@ -1,4 +1,4 @@
-"""A folder for tests in which other users than ours read files."""
+"""A folder for tests in which other system users read files."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ import pytest
 
 @pytest.fixture
 def open_folder() -> Iterator[Path]:
-    """A folder that everybody can pass through, unlike those of pytest."""
+    """Provide a folder that all users can traverse, unlike pytest's temporary folders."""
     with TemporaryDirectory() as name:
         folder = Path(name).resolve()
         folder.chmod(0o755)
-        if not all(one.stat().st_mode & 1 for one in folder.parents):
+        if not all(parent.stat().st_mode & 1 for parent in folder.parents):
             pytest.skip("only the owner of the folder for temporary files can pass through it")
         yield folder

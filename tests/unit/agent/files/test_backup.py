@@ -1,4 +1,4 @@
-"""Keys in Vault: kept beside what the server and the Go original keep, and never lost to either."""
+"""Key backups in Vault coexist with the secrets of the server and the Go implementation, and are never lost."""
 
 from __future__ import annotations
 
@@ -51,14 +51,14 @@ def issued(key: str, *, day: int = 0, name: str = "") -> StoredCertificate:
         subject, subject, parse_rsa_or_ecdsa_key(key).public_key(), day + 1, begins, begins + timedelta(days=90)
     )
     pem = builder.sign(parse_rsa_or_ecdsa_key(FIRST), hashes.SHA256()).public_bytes(Encoding.PEM).decode()
-    told = Certificate(
+    metadata = Certificate(
         owner="web",
         issuer="ca",
         domain="example.com",
         name=name,
         quoted_csr=encode_quoted_text(build_base64_csr(key, "example.com", "")),
     )
-    return StoredCertificate(certificate=told, cert=pem, ca_issuer=pem, url="https://ca/1")
+    return StoredCertificate(certificate=metadata, cert=pem, ca_issuer=pem, url="https://ca/1")
 
 
 async def value(storage: Storage, place: str) -> Any:
@@ -66,7 +66,7 @@ async def value(storage: Storage, place: str) -> Any:
 
 
 @pytest.mark.parametrize("name", ["", "shop"])
-async def test_a_key_comes_back_from_the_backup(backup: VaultKeyBackup, name: str) -> None:
+async def test_key_is_restored_from_the_backup(backup: VaultKeyBackup, name: str) -> None:
     stored = issued(FIRST, name=name)
     assert await backup.load(stored.certificate) is None
     await backup.save(stored, FIRST)
@@ -86,7 +86,7 @@ async def test_the_servers_own_secret_is_never_written(backup: VaultKeyBackup, s
     assert await storage.list("certificates") == [OURS, SERVERS]
 
 
-async def test_a_servers_renewal_does_not_take_the_key_away(backup: VaultKeyBackup, storage: MemoryStorage) -> None:
+async def test_renewal_by_the_server_keeps_the_backed_up_key(backup: VaultKeyBackup, storage: MemoryStorage) -> None:
     await storage.put(SERVERS, stored_certificate_to_json(issued(FIRST)), expected=0)
     await backup.save(issued(FIRST), FIRST)
     renewed = issued(FIRST, day=60)
@@ -95,7 +95,7 @@ async def test_a_servers_renewal_does_not_take_the_key_away(backup: VaultKeyBack
 
 
 @pytest.mark.parametrize(("name", "place"), [("", SERVERS), ("shop", GOS_NAMED)])
-async def test_a_backup_of_the_go_original_is_read_and_kept_up_to_date(
+async def test_backup_of_the_go_implementation_is_read_and_updated(
     backup: VaultKeyBackup, storage: MemoryStorage, name: str, place: str
 ) -> None:
     old, new = issued(FIRST, name=name), issued(SECOND, day=1, name=name)
@@ -111,7 +111,7 @@ async def test_a_backup_of_the_go_original_is_read_and_kept_up_to_date(
     assert await backup.load(new.certificate) == SECOND
 
 
-async def test_a_key_that_the_server_has_written_over_is_found_in_the_history(
+async def test_key_overwritten_by_the_server_is_found_in_the_version_history(
     backup: VaultKeyBackup, storage: MemoryStorage
 ) -> None:
     stored = issued(FIRST)
@@ -121,7 +121,7 @@ async def test_a_key_that_the_server_has_written_over_is_found_in_the_history(
     assert await backup.load(stored.certificate) == FIRST
 
 
-async def test_the_key_of_the_request_is_found_among_newer_ones(backup: VaultKeyBackup) -> None:
+async def test_key_matching_the_csr_is_found_among_newer_keys(backup: VaultKeyBackup) -> None:
     old, new = issued(FIRST), issued(SECOND, day=1)
     await backup.save(old, FIRST)
     await backup.save(new, SECOND)
@@ -130,7 +130,7 @@ async def test_the_key_of_the_request_is_found_among_newer_ones(backup: VaultKey
     assert await backup.load(unknown) == SECOND
 
 
-async def test_no_key_takes_the_place_of_a_key(backup: VaultKeyBackup, storage: MemoryStorage) -> None:
+async def test_backup_without_a_key_does_not_overwrite_a_key(backup: VaultKeyBackup, storage: MemoryStorage) -> None:
     await backup.save(issued(FIRST), FIRST)
     renewed = issued(FIRST, day=60)
     await backup.save(renewed, "")
@@ -148,9 +148,7 @@ async def test_the_key_of_another_certificate_is_refused(backup: VaultKeyBackup,
     assert await storage.list("certificates") == []
 
 
-async def test_an_older_certificate_replaces_nothing_and_the_same_is_not_written_twice(
-    backup: VaultKeyBackup, storage: MemoryStorage
-) -> None:
+async def test_older_or_identical_certificate_is_not_written(backup: VaultKeyBackup, storage: MemoryStorage) -> None:
     newest = issued(SECOND, day=1)
     await backup.save(newest, SECOND)
     for stored, key in ((newest, SECOND), (issued(FIRST), FIRST)):
@@ -159,7 +157,7 @@ async def test_an_older_certificate_replaces_nothing_and_the_same_is_not_written
     assert (await storage.get(OURS)).version == 1
 
 
-async def test_hosts_that_write_at_once_come_to_terms(backup: VaultKeyBackup, storage: MemoryStorage) -> None:
+async def test_concurrent_backups_from_several_hosts_converge(backup: VaultKeyBackup, storage: MemoryStorage) -> None:
     first = issued(FIRST)
     put, calls = storage.put, 0
 
@@ -184,7 +182,9 @@ async def test_hosts_that_write_at_once_come_to_terms(backup: VaultKeyBackup, st
         await backup.save(issued(FIRST, day=1), FIRST)
 
 
-async def test_a_vault_that_is_away_is_no_missing_key(backup: VaultKeyBackup, storage: MemoryStorage) -> None:
+async def test_unavailable_vault_is_not_treated_as_a_missing_key(
+    backup: VaultKeyBackup, storage: MemoryStorage
+) -> None:
     storage.down = StorageUnavailable("sealed")
     with pytest.raises(StorageUnavailable):
         await backup.load(issued(FIRST).certificate)

@@ -1,4 +1,4 @@
-"""Modes of folders: what is configured holds for those that the agent created, and who is kept out is told."""
+"""Folder modes: the configured mode applies to folders that the agent created, and blocked access is reported."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WWW: dict[str, Any] = {"domain": "www.example.com", "issuer": "ca"}
 
 
 def modes(host: Host) -> set[int]:
-    return {one.stat().st_mode & 0o777 for one in (host.certificates, host.certificates / "ca")}
+    return {folder.stat().st_mode & 0o777 for folder in (host.certificates, host.certificates / "ca")}
 
 
 def warnings(host: Host) -> str:
@@ -31,10 +31,10 @@ def warnings(host: Host) -> str:
 async def actions(host: Host) -> set[str]:
     outcome = await host.run()
     assert outcome.exit_code == OK
-    return {str(one.step.action) for one in outcome.step_results}
+    return {str(result.step.action) for result in outcome.step_results}
 
 
-async def test_folders_of_the_agent_get_the_mode_that_is_configured_later(host: Host) -> None:
+async def test_changed_folder_mode_applies_to_folders_created_by_the_agent(host: Host) -> None:
     host.configure(WWW)
     await host.run()
     assert modes(host) == {0o700}
@@ -45,17 +45,17 @@ async def test_folders_of_the_agent_get_the_mode_that_is_configured_later(host: 
         assert await actions(host) == {"keep"}
 
 
-async def test_folders_of_format_version_1_are_opened_but_not_closed(host: Host) -> None:
+async def test_permissions_of_format_version_1_folders_are_widened_but_never_narrowed(host: Host) -> None:
     move_in(host)
     configure(host, certificate_dir_perm=0o711)
     assert "repair" in await actions(host)
     assert modes(host) == {0o711}
-    configure(host, certificate_dir_perm=0o700)  # now it is known that the agent looks after them
+    configure(host, certificate_dir_perm=0o700)  # the folders are now recorded as managed
     assert "repair" in await actions(host)
     assert modes(host) == {0o700}
 
 
-async def test_a_folder_that_was_opened_by_hand_for_a_service_stays_open(host: Host) -> None:
+async def test_manually_widened_folder_permissions_are_kept(host: Host) -> None:
     move_in(host)
     for folder in (host.certificates, host.certificates / "ca"):
         folder.chmod(0o755)
@@ -65,7 +65,7 @@ async def test_a_folder_that_was_opened_by_hand_for_a_service_stays_open(host: H
     assert f"the mode of {host.certificates} is 0755 instead of 0700. The agent did not create" in warnings(host)
 
 
-async def test_a_folder_with_the_files_of_others_is_theirs(host: Host) -> None:
+async def test_folder_with_unmanaged_files_is_left_unchanged(host: Host) -> None:
     host.certificates.mkdir(mode=0o700)
     (host.certificates / "dhparam.pem").touch()
     host.configure(WWW, certificate_dir_perm=0o755)
@@ -75,14 +75,14 @@ async def test_a_folder_with_the_files_of_others_is_theirs(host: Host) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
-async def test_a_service_that_can_not_pass_through_the_folders_is_told_of(host: Host, open_folder: Path) -> None:
+async def test_service_that_cannot_traverse_the_folders_is_reported(host: Host, open_folder: Path) -> None:
     host.folder = open_folder
     host.configure({**WWW, "owner": "4711"})
-    said = "certificate[0].owner: can't read the certificate's files without access to the directory "
-    said += f"{host.certificates}: set 'certificate_dir_perm: 0711'"
-    assert said in warnings(host)  # before there is a folder, too
+    message = "certificate[0].owner: can't read the certificate's files without access to the directory "
+    message += f"{host.certificates}: set 'certificate_dir_perm: 0711'"
+    assert message in warnings(host)  # before there is a folder, too
     await host.run()
-    assert said in warnings(host)
+    assert message in warnings(host)
     host.configure({**WWW, "owner": "4711"}, certificate_dir_perm=0o711)
     assert warnings(host) == ""  # the next run opens them
     await host.run()

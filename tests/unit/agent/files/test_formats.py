@@ -1,4 +1,4 @@
-"""What the agent makes of PEM parts, read back by other code than that which wrote it."""
+"""Output formats built from PEM parts, verified with independent parsers."""
 
 from __future__ import annotations
 
@@ -34,42 +34,44 @@ def made(wanted: CertificateFileFormat, of: PemBundle, password: str = "secret")
     return encode_certificate_file(wanted, of, certificate, NOW)
 
 
-def test_a_full_chain_has_each_certificate_once_be_the_certificate_a_bundle_or_not() -> None:
-    one = parts()
-    bundle = PemBundle(certificate=one.certificate + one.chain, chain=one.chain, key=one.key)
-    assert made(CertificateFileFormat.FULLCHAIN, bundle) == made(CertificateFileFormat.FULLCHAIN, one)
-    assert len(x509.load_pem_x509_certificates(made(CertificateFileFormat.FULLCHAIN, one))) == 2
+def test_full_chain_has_each_certificate_once_with_or_without_bundle() -> None:
+    pem_parts = parts()
+    bundle = PemBundle(certificate=pem_parts.certificate + pem_parts.chain, chain=pem_parts.chain, key=pem_parts.key)
+    assert made(CertificateFileFormat.FULLCHAIN, bundle) == made(CertificateFileFormat.FULLCHAIN, pem_parts)
+    assert len(x509.load_pem_x509_certificates(made(CertificateFileFormat.FULLCHAIN, pem_parts))) == 2
 
 
 def test_a_combined_file_begins_with_the_key() -> None:
-    one = parts()
-    assert made(CertificateFileFormat.COMBINED, one).decode() == one.key.strip() + "\n" + one.fullchain
+    pem_parts = parts()
+    assert (
+        made(CertificateFileFormat.COMBINED, pem_parts).decode() == pem_parts.key.strip() + "\n" + pem_parts.fullchain
+    )
 
 
 def test_der_is_the_leaf() -> None:
-    one = parts()
-    leaf = x509.load_pem_x509_certificate(one.certificate.encode())
-    assert made(CertificateFileFormat.DER, one) == leaf.public_bytes(Encoding.DER)
+    pem_parts = parts()
+    leaf = x509.load_pem_x509_certificate(pem_parts.certificate.encode())
+    assert made(CertificateFileFormat.DER, pem_parts) == leaf.public_bytes(Encoding.DER)
 
 
 @pytest.mark.parametrize("password", ["secret", ""])
 @pytest.mark.parametrize("kind", [KeyType.EC256, KeyType.RSA2048])
 def test_pkcs12_holds_key_and_chain(kind: KeyType, password: str) -> None:
-    one = parts(kind)
-    found = pkcs12.load_pkcs12(made(CertificateFileFormat.PKCS12, one, password), password.encode() or None)
-    assert found.key is not None
-    assert key_to_pem(found.key) == one.key  # type: ignore[arg-type]
-    assert found.cert is not None
-    assert found.cert.friendly_name == b"Example.com"
-    assert [more.certificate.subject.rfc4514_string() for more in found.additional_certs] == ["CN=ca"]
+    pem_parts = parts(kind)
+    keystore = pkcs12.load_pkcs12(made(CertificateFileFormat.PKCS12, pem_parts, password), password.encode() or None)
+    assert keystore.key is not None
+    assert key_to_pem(keystore.key) == pem_parts.key  # type: ignore[arg-type]
+    assert keystore.cert is not None
+    assert keystore.cert.friendly_name == b"Example.com"
+    assert [more.certificate.subject.rfc4514_string() for more in keystore.additional_certs] == ["CN=ca"]
 
 
 @pytest.mark.parametrize(("kind", "password"), [(KeyType.EC256, "secret"), (KeyType.RSA2048, "")])
 def test_a_java_keystore_holds_key_and_chain(kind: KeyType, password: str) -> None:
-    one = parts(kind)
-    alias, key, chain = read_jks(made(CertificateFileFormat.JKS, one, password), password or DEFAULT_JKS_PASSWORD)
+    pem_parts = parts(kind)
+    alias, key, chain = read_jks(made(CertificateFileFormat.JKS, pem_parts, password), password or DEFAULT_JKS_PASSWORD)
     assert alias == "example.com"
-    assert key_to_pem(load_der_private_key(key, None)) == one.key  # type: ignore[arg-type]
+    assert key_to_pem(load_der_private_key(key, None)) == pem_parts.key  # type: ignore[arg-type]
     assert [each.subject.rfc4514_string() for each in chain] == ["CN=leaf", "CN=ca"]
 
 
@@ -79,7 +81,7 @@ def test_a_key_that_can_not_be_read_is_refused() -> None:
 
 
 def read_jks(store: bytes, password: str, made_at: datetime = NOW) -> tuple[str, bytes, list[x509.Certificate]]:
-    """As Java reads it: the digest over everything, then the one entry, then the key behind the protector's digests."""
+    """Parse a JKS file as Java does: check the file digest, read the only entry, then decrypt the key."""
     secret, (body, digest) = password.encode("utf-16-be"), (store[:-20], store[-20:])
     assert hashlib.sha1(secret + b"Mighty Aphrodite" + body).digest() == digest
     assert struct.unpack_from(">IIII", body) == (0xFEEDFEED, 2, 1, 1)

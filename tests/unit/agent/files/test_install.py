@@ -1,4 +1,4 @@
-"""Installing a version: all files at once, over whatever was there before."""
+"""Atomic installation of a certificate version over existing files."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def put(at: CertificatePaths, text: str, *, chain: bool = True) -> None:
     install_certificate_files(at, files(at, text, chain=chain), FileOwnership(), folder_mode=0o700)
 
 
-def test_the_public_names_show_the_newest_version_with_its_modes(tmp_path: Path) -> None:
+def test_public_paths_point_to_the_newest_version_with_its_modes(tmp_path: Path) -> None:
     at = paths(tmp_path)
     for text in ("one", "two", "three"):
         put(at, text)
@@ -55,12 +55,10 @@ def test_the_public_names_show_the_newest_version_with_its_modes(tmp_path: Path)
         assert at.key.read_text() == f"{text} .key"
     assert at.key.stat().st_mode & 0o777 == 0o640
     assert at.certificate.is_symlink()
-    assert sorted(one.name for one in at.versions.iterdir()) == ["2", "3", "current"]
+    assert sorted(path.name for path in at.versions.iterdir()) == ["2", "3", "current"]
 
 
-def test_a_service_whose_settings_lead_to_an_old_version_can_still_start(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_old_version_referenced_by_a_service_config_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", tmp_path / "etc")
     at, settings = paths(tmp_path), tmp_path / "etc/nginx.conf"
     put(at, "one")
@@ -75,7 +73,7 @@ def test_a_service_whose_settings_lead_to_an_old_version_can_still_start(
     assert not key.exists()
 
 
-def test_going_back_shows_all_files_of_the_version_before(tmp_path: Path) -> None:
+def test_rollback_restores_all_files_of_the_previous_version(tmp_path: Path) -> None:
     at = paths(tmp_path)
     put(at, "one")
     assert not roll_back_to_previous_version(at)
@@ -88,7 +86,7 @@ def test_going_back_shows_all_files_of_the_version_before(tmp_path: Path) -> Non
     assert at.key.read_text() == "one .key"  # not the version that was given up
 
 
-def test_plain_files_become_a_version_to_go_back_to(tmp_path: Path) -> None:
+def test_existing_plain_files_become_a_rollback_version(tmp_path: Path) -> None:
     at = paths(tmp_path)
     at.certificate.parent.mkdir()
     at.certificate.write_text("by the Go original")
@@ -101,7 +99,7 @@ def test_plain_files_become_a_version_to_go_back_to(tmp_path: Path) -> None:
     assert at.key.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_file_that_somebody_put_over_a_link_is_replaced_and_can_be_gone_back_to(tmp_path: Path) -> None:
+def test_file_that_replaced_a_link_is_overwritten_and_kept_for_rollback(tmp_path: Path) -> None:
     at = paths(tmp_path)
     put(at, "one")
     at.certificate.unlink()
@@ -135,7 +133,7 @@ def test_a_copy_without_its_links_is_renewed_like_the_original(
     assert (at.certificate.read_text(), at.key.read_text()) == ("two .crt", "two .key")
 
 
-def test_a_name_that_is_no_longer_needed_goes(tmp_path: Path) -> None:
+def test_obsolete_file_name_is_removed(tmp_path: Path) -> None:
     at = paths(tmp_path)
     put(at, "one")
     put(at, "two", chain=False)
@@ -153,7 +151,7 @@ def test_a_certificate_named_like_an_issuer_has_versions_of_its_own(tmp_path: Pa
     assert other.key.read_text() == "other .key"
 
 
-def test_only_links_of_ours_are_removed(tmp_path: Path) -> None:
+def test_only_links_created_by_the_agent_are_removed(tmp_path: Path) -> None:
     at = paths(tmp_path)
     put(at, "one")
     at.key.unlink()
@@ -173,7 +171,7 @@ def test_a_version_that_can_not_be_written_changes_nothing_and_says_why(tmp_path
     assert at.certificate.read_text() == "three .crt"
 
 
-def test_a_name_that_can_not_be_had_changes_nothing_that_is_shown(tmp_path: Path) -> None:
+def test_unusable_file_name_leaves_the_installed_files_unchanged(tmp_path: Path) -> None:
     at = paths(tmp_path)
     put(at, "one", chain=False)
     at.chain.mkdir()
@@ -185,7 +183,7 @@ def test_a_name_that_can_not_be_had_changes_nothing_that_is_shown(tmp_path: Path
     assert at.chain.read_text() == "three .crt"
 
 
-def test_a_file_that_is_a_mount_says_which_setting_helps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_for_a_mounted_file_names_the_setting_to_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(link: Path, _target: str) -> None:
         raise OSError(errno.EBUSY, os.strerror(errno.EBUSY), str(link))
 
@@ -194,7 +192,7 @@ def test_a_file_that_is_a_mount_says_which_setting_helps(tmp_path: Path, monkeyp
         put(paths(tmp_path), "one")
 
 
-def test_folders_have_the_mode_that_is_asked_for(tmp_path: Path) -> None:
+def test_folders_get_the_configured_mode(tmp_path: Path) -> None:
     at = paths(tmp_path / "certificates")
     before = os.umask(0o077)
     try:
@@ -202,7 +200,7 @@ def test_folders_have_the_mode_that_is_asked_for(tmp_path: Path) -> None:
     finally:
         os.umask(before)
     folders = [at.certificate.parent.parent, at.certificate.parent, at.current.resolve()]
-    assert {one.stat().st_mode & 0o777 for one in folders} == {0o755}
+    assert {folder.stat().st_mode & 0o777 for folder in folders} == {0o755}
 
 
 def test_files_stay_readable_for_services_that_do_not_run_as_root(tmp_path: Path) -> None:
@@ -211,21 +209,21 @@ def test_files_stay_readable_for_services_that_do_not_run_as_root(tmp_path: Path
         pass
     put(at, "one")
     below = [at.store, at.versions.parent, at.versions]
-    assert {one.stat().st_mode & 0o777 for one in below} == {0o711}
-    for one in below:
-        one.chmod(0o700)  # as an earlier version of the agent left them
+    assert {path.stat().st_mode & 0o777 for path in below} == {0o711}
+    for path in below:
+        path.chmod(0o700)  # as an earlier version of the agent left them
     put(at, "two")
-    assert {one.stat().st_mode & 0o777 for one in below} == {0o711}
+    assert {path.stat().st_mode & 0o777 for path in below} == {0o711}
 
 
-def test_a_key_that_is_stored_first_creates_the_folder_with_the_mode_that_is_asked_for(tmp_path: Path) -> None:
+def test_storing_the_key_first_creates_the_folder_with_the_configured_mode(tmp_path: Path) -> None:
     at = paths(tmp_path / "certificates")
     with lock_certificate_folder(at, folder_mode=0o750):
         pass
     assert at.store.parent.stat().st_mode & 0o777 == 0o750
 
 
-def test_what_was_cut_short_is_cleared_away(tmp_path: Path) -> None:
+def test_leftovers_of_an_interrupted_installation_are_removed(tmp_path: Path) -> None:
     at = paths(tmp_path)
     put(at, "one")
     (at.versions / ".new-2").mkdir()
@@ -266,16 +264,16 @@ def test_key_certificate_and_chain_must_belong_together() -> None:
 
 
 @pytest.mark.parametrize("plain", [False, True])
-def test_agents_that_install_at_the_same_time_take_turns(tmp_path: Path, plain: bool) -> None:
+def test_concurrent_installations_are_serialized(tmp_path: Path, plain: bool) -> None:
     at = get_certificate_paths(CommonSection(certificate_dir=tmp_path, certificate_plain_files=plain), "ca/example.com")
     with ThreadPoolExecutor(4) as agents:
         list(agents.map(partial(put, at), "abcdefgh"))
     assert at.certificate.read_text()[0] == at.key.read_text()[0] == at.chain.read_text()[0]
-    assert len([one for one in at.versions.iterdir() if one.name.isdecimal()]) == 2
+    assert len([path for path in at.versions.iterdir() if path.name.isdecimal()]) == 2
 
 
 @pytest.mark.parametrize("plain", [False, True])
-def test_other_formats_that_somebody_made_stay(tmp_path: Path, plain: bool) -> None:
+def test_manually_created_formats_are_kept(tmp_path: Path, plain: bool) -> None:
     at = get_certificate_paths(CommonSection(certificate_dir=tmp_path, certificate_plain_files=plain), "ca/example.com")
     by_hand = [at.formats[CertificateFileFormat.PKCS12], at.formats[CertificateFileFormat.COMBINED]]
     at.certificate.parent.mkdir()

@@ -1,4 +1,4 @@
-"""Owner, group, mode and ACL: what people set by hand stays, what the configuration asks for is put right."""
+"""Owner, group, mode and ACL: manual changes are preserved, and configured values are enforced."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files aw
 
 def public(host: Host, name: str = NAME) -> dict[str, Path]:
     folder, stem = (host.certificates / name).parent, name.rpartition("/")[2]
-    return {one.name.removeprefix(stem): one for one in sorted(folder.iterdir()) if one.name.startswith(stem)}
+    return {path.name.removeprefix(stem): path for path in sorted(folder.iterdir()) if path.name.startswith(stem)}
 
 
 def rights(host: Host) -> dict[str, Any]:
-    return {end: read_file_permissions(one) for end, one in public(host).items()}
+    return {end: read_file_permissions(path) for end, path in public(host).items()}
 
 
 def let_in(path: Path, *, user: int = GUEST, may: int = 4, kind: str = "access") -> None:
-    """As `setfacl -m u:USER:…` does, or with `-d` if the kind is `default`."""
+    """Add an ACL entry like `setfacl -m u:USER:…`, or like `setfacl -d` if the kind is `default`."""
     mode, nobody = path.stat().st_mode, 2**32 - 1
     owner, group, others = (mode >> shift & 7 for shift in (6, 3, 0))
     entries = [(1, owner, nobody), (2, may, user), (4, group, nobody), (16, may | group, nobody), (32, others, nobody)]
-    packed = b"".join(struct.pack("<HHI", *one) for one in entries)
+    packed = b"".join(struct.pack("<HHI", *entry) for entry in entries)
     try:
         os.setxattr(path, f"system.posix_acl_{kind}", struct.pack("<I", 2) + packed)
     except OSError:
@@ -48,12 +48,12 @@ def let_in(path: Path, *, user: int = GUEST, may: int = 4, kind: str = "access")
 
 
 def changed_at(folder: Path) -> dict[Path, int]:
-    """When the files of certificates and their folders have changed; the agent may add to its record."""
+    """Return the change times of the certificate files and folders, ignoring the agent's state file."""
     return {path: path.lstat().st_ctime_ns for path in folder.rglob("*") if path.name != STATE_FILE_NAME}
 
 
 def write_plain(host: Host) -> None:
-    """As another program does it: files where the agent has links."""
+    """Write regular files in place of the agent's links, as another program would."""
     for path in public(host).values():
         content = path.read_bytes()
         path.unlink()
@@ -63,7 +63,7 @@ def write_plain(host: Host) -> None:
 
 
 @pytest.mark.parametrize("before", ["links", "plain files"])
-async def test_what_was_set_by_hand_survives_renewals(host: Host, before: str) -> None:
+async def test_manual_permissions_survive_renewals(host: Host, before: str) -> None:
     host.configure(WWW)
     await host.run()
     if before == "plain files":
@@ -80,14 +80,14 @@ async def test_what_was_set_by_hand_survives_renewals(host: Host, before: str) -
     assert len(seen) == 6
     for _ in range(2):
         host.server.renew_by_itself(NAME)
-        assert [one.step.action for one in (await host.run()).step_results] == ["fetch"]
-        assert [one.step.action for one in (await host.run()).step_results] == ["keep"]
+        assert [result.step.action for result in (await host.run()).step_results] == ["fetch"]
+        assert [result.step.action for result in (await host.run()).step_results] == ["keep"]
         assert rights(host) == seen
     assert {folder.stat().st_mode & 0o7777 for folder in folders} == {0o2751}
 
 
 @as_root
-async def test_only_what_the_configuration_asks_for_is_put_right(host: Host) -> None:
+async def test_only_configured_permissions_are_enforced(host: Host) -> None:
     host.configure(WWW)
     await host.run()
     key, certificate = public(host)[".key"], public(host)[".crt"]
@@ -96,26 +96,26 @@ async def test_only_what_the_configuration_asks_for_is_put_right(host: Host) -> 
         path.chmod(0o660)
         let_in(path)
     host.configure({**WWW, "group": "1234"}, certificate_keyfile_perm=0o400)
-    assert [one.step.action for one in (await host.run()).step_results] == ["repair"]
-    assert [one.step.action for one in (await host.run()).step_results] == ["keep"]
-    found = read_file_permissions(key)
-    assert (found.uid, found.gid, found.mode) == (GUEST, 1234, 0o400)
-    assert found.can_user_traverse(GUEST, ()) is False
-    assert len(found.acl) == len(read_file_permissions(certificate).acl) > 0
+    assert [result.step.action for result in (await host.run()).step_results] == ["repair"]
+    assert [result.step.action for result in (await host.run()).step_results] == ["keep"]
+    permissions = read_file_permissions(key)
+    assert (permissions.uid, permissions.gid, permissions.mode) == (GUEST, 1234, 0o400)
+    assert permissions.can_user_traverse(GUEST, ()) is False
+    assert len(permissions.acl) == len(read_file_permissions(certificate).acl) > 0
     assert read_file_permissions(certificate).mode == 0o660
 
 
-async def test_a_mode_holds_for_owner_group_and_others_not_for_whom_an_acl_lets_in(host: Host) -> None:
+async def test_mode_does_not_restrict_users_named_in_an_acl(host: Host) -> None:
     host.configure(WWW, certificate_keyfile_perm=0o600)
     await host.run()
     key = public(host)[".key"]
     let_in(key)
     assert key.stat().st_mode & 0o777 == 0o640  # as `ls` shows it
-    assert [one.step.action for one in (await host.run()).step_results] == ["keep"]
+    assert [result.step.action for result in (await host.run()).step_results] == ["keep"]
 
 
 @as_root
-async def test_a_new_file_has_the_group_of_a_folder_that_hands_it_on(host: Host) -> None:
+async def test_new_file_inherits_the_group_of_a_setgid_folder(host: Host) -> None:
     host.configure()
     await host.run()
     (host.certificates / "ca").mkdir(parents=True)
@@ -123,21 +123,21 @@ async def test_a_new_file_has_the_group_of_a_folder_that_hands_it_on(host: Host)
     (host.certificates / "ca").chmod(0o2750)
     host.configure(WWW)
     await host.run()
-    assert {one.gid for one in rights(host).values()} == {GUEST}
+    assert {permissions.gid for permissions in rights(host).values()} == {GUEST}
 
 
-async def test_a_folder_of_format_version_1_stays_as_it_is_and_goes_on_working(host: Host) -> None:
+async def test_format_version_1_folder_is_unchanged_and_keeps_working(host: Host) -> None:
     move_in(host)
     before = changed_at(host.certificates)
     outcome = await host.run()
-    assert (outcome.exit_code, {one.step.action for one in outcome.step_results}) == (OK, {"keep"})
+    assert (outcome.exit_code, {result.step.action for result in outcome.step_results}) == (OK, {"keep"})
     assert changed_at(host.certificates) == before
     old = host.text(f"{NAME}.crt")
     host.server.renew_by_itself(NAME)
     assert (await host.run()).exit_code == OK
     assert host.text(f"{NAME}.crt") == host.server.kept[NAME].cert != old
     assert host.text(f"{NAME}.key") == FOLDER["files"][f".acme-manager/{NAME}.d/2/www.example.com.key"]["text"]
-    assert {end: one.mode for end, one in rights(host).items()} == {
+    assert {end: permissions.mode for end, permissions in rights(host).items()} == {
         ".ca.crt": 0o644, ".crt": 0o644, ".key": 0o600, ".combined.pem": 0o600, ".jks": 0o600, ".p12": 0o600
     }  # fmt: skip
 
@@ -149,12 +149,12 @@ async def test_a_configured_mode_holds_where_files_inherit_an_acl(host: Host, mo
     host.configure(WWW, certificate_keyfile_perm=mode)
     assert (await host.run()).exit_code == OK
     assert read_file_permissions(public(host)[".key"]).mode == mode
-    assert [one.step.action for one in (await host.run()).step_results] == ["keep"]
+    assert [result.step.action for result in (await host.run()).step_results] == ["keep"]
 
 
 @pytest.fixture
 def as_anybody(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kernel lets only root give files away."""
+    """Simulate an unprivileged user: only root can change the owner of a file."""
 
     def fchown(file: int, uid: int, gid: int) -> None:
         there = os.fstat(file)
@@ -173,7 +173,7 @@ def can_read(path: Path, *, user: int = 1, group: int = 1) -> bool:
 @pytest.mark.usefixtures("as_anybody")
 @pytest.mark.parametrize("plain", [False, True])
 @pytest.mark.parametrize("mode", [None, 0o640])
-async def test_without_root_services_still_read_what_they_were_given(
+async def test_services_keep_read_access_when_the_agent_is_not_root(
     host: Host, open_folder: Path, mode: int | None, plain: bool
 ) -> None:
     host.folder = open_folder
@@ -186,8 +186,8 @@ async def test_without_root_services_still_read_what_they_were_given(
         path.chmod(0o640)
     for _ in range(2):
         host.server.renew_by_itself(NAME)
-        assert [one.step.action for one in (await host.run()).step_results] == ["fetch"]
-        assert [one.step.action for one in (await host.run()).step_results] == ["keep"]
+        assert [result.step.action for result in (await host.run()).step_results] == ["fetch"]
+        assert [result.step.action for result in (await host.run()).step_results] == ["keep"]
         for path in files:
             assert can_read(path, user=GUEST)
             assert can_read(path, group=GUEST)
@@ -197,7 +197,7 @@ async def test_without_root_services_still_read_what_they_were_given(
 @as_root
 @pytest.mark.usefixtures("as_anybody")
 @pytest.mark.parametrize("plain", [False, True])
-async def test_a_renewal_that_would_shut_a_service_out_is_reported_instead(
+async def test_renewal_that_would_remove_read_access_is_reported_instead(
     host: Host, monkeypatch: pytest.MonkeyPatch, plain: bool
 ) -> None:
     host.configure(WWW, certificate_plain_files=plain)

@@ -1,4 +1,4 @@
-"""Which requests the agent makes again, and where."""
+"""Retries and server failover of the agent's API client."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ QUICK = CommonSection(http_client_retry_max=3, http_client_retry_wait_min=0.0, h
 
 
 class Servers:
-    """Answers by turns, and remembers what was asked."""
+    """Fake servers that return scripted responses in order and record the requests."""
 
     def __init__(self, *answers: httpx.Response | type[httpx.TransportError]) -> None:
         self.answers, self.asked = list(answers), list[httpx.Request]()
@@ -53,18 +53,18 @@ async def manager(
         yield ServerClient(ServerConnectionSettings(urls=(ONE, TWO), token="the-token"), retries, client, preference)
 
 
-async def test_a_question_goes_to_the_next_server_until_one_answers_and_stays_with_that() -> None:
+async def test_read_fails_over_and_sticks_to_the_responding_server() -> None:
     listed = httpx.Response(200, json=[])
     servers = Servers(httpx.ReadTimeout, httpx.Response(503), httpx.ConnectError, listed, listed)
     async with manager(servers) as api:
         assert await api.list_certificates() == []
         assert await api.list_certificates() == []
     assert servers.hosts == ["one.test", "two.test", "one.test", "two.test", "two.test"]
-    # One that accepts connections and never answers holds nobody up for long while there are others.
+    # A server that accepts connections but never responds causes only a short delay if other servers exist.
     assert [request.extensions["timeout"]["read"] for request in servers.asked[:4]] == [10, 60, 60, 60]
 
 
-async def test_a_server_that_is_away_costs_no_pause_and_is_not_asked_first_the_next_time(
+async def test_unreachable_server_causes_no_delay_and_is_not_tried_first_again(
     autojump_clock: MockClock,
 ) -> None:
     listed, changed = httpx.Response(200, json=[]), httpx.Response(200, json={"digest": "d", "changed": True})
@@ -81,7 +81,7 @@ async def test_a_server_that_is_away_costs_no_pause_and_is_not_asked_first_the_n
     assert trio.current_time() == began
 
 
-async def test_the_servers_are_left_in_peace_once_each_of_them_has_failed(autojump_clock: MockClock) -> None:
+async def test_client_backs_off_after_all_servers_have_failed(autojump_clock: MockClock) -> None:
     servers, began = Servers(*[httpx.Response(503)] * 2, httpx.Response(200, json=[])), trio.current_time()
     async with manager(servers, CommonSection()) as api:
         assert await api.list_certificates() == []
@@ -92,7 +92,7 @@ async def test_the_servers_are_left_in_peace_once_each_of_them_has_failed(autoju
     ("answer", "said"),
     [(httpx.Response(502, json={"detail": "no leader"}), "no leader"), (httpx.ConnectTimeout, "set https?_proxy")],
 )
-async def test_a_question_that_nobody_answers_says_so_and_what_may_help(answer: Any, said: str) -> None:
+async def test_error_gives_advice_when_no_server_responds(answer: Any, said: str) -> None:
     servers = Servers(*[answer] * 4)
     async with manager(servers) as api:
         with pytest.raises(ServerUnavailable, match=said):
@@ -100,7 +100,7 @@ async def test_a_question_that_nobody_answers_says_so_and_what_may_help(answer: 
     assert len(servers.asked) == 4
 
 
-async def test_a_refusal_is_final_and_told_in_the_servers_words() -> None:
+async def test_rejection_is_not_retried_and_quotes_the_server() -> None:
     servers = Servers(httpx.Response(403, json={"error": "invalid scope"}))
     async with manager(servers) as api:
         with pytest.raises(ServerRejectedRequest, match="invalid scope") as caught:
@@ -108,7 +108,7 @@ async def test_a_refusal_is_final_and_told_in_the_servers_words() -> None:
     assert caught.value.status == 403
 
 
-async def test_a_change_goes_on_to_another_server_only_if_it_reached_none() -> None:
+async def test_write_fails_over_only_if_it_reached_no_server() -> None:
     servers = Servers(httpx.ConnectError, httpx.Response(201, json={"domain": "a", "cert": "c"}))
     async with manager(servers) as api:
         assert (await api.create_certificate({"domain": "a"})).cert == "c"
@@ -116,7 +116,7 @@ async def test_a_change_goes_on_to_another_server_only_if_it_reached_none() -> N
 
 
 @pytest.mark.parametrize("answer", [httpx.ReadTimeout, httpx.ReadError, httpx.Response(503), httpx.Response(500)])
-async def test_a_change_that_may_have_arrived_is_not_made_again(
+async def test_write_with_unknown_outcome_is_not_retried(
     answer: httpx.Response | type[httpx.TransportError],
 ) -> None:
     servers = Servers(answer)
@@ -127,14 +127,14 @@ async def test_a_change_that_may_have_arrived_is_not_made_again(
 
 
 @pytest.mark.parametrize(("status", "kind"), [(503, "order-under-way"), (429, "operation-in-progress")])
-async def test_an_order_under_way_is_told_from_a_failure(status: int, kind: str) -> None:
+async def test_order_in_progress_is_distinguished_from_a_failure(status: int, kind: str) -> None:
     servers = Servers(httpx.Response(status, json={"type": f"/problems/{kind}", "detail": "still working"}))
     async with manager(servers) as api:
         with pytest.raises(OrderInProgress, match="still working"):
             await api.create_certificate({"domain": "a"})
 
 
-async def test_what_is_gone_counts_as_deleted_and_names_are_escaped() -> None:
+async def test_missing_certificate_counts_as_deleted_and_names_are_escaped() -> None:
     servers = Servers(httpx.Response(404, json={}), httpx.Response(204))
     async with manager(servers) as api:
         await api.delete_certificate(Certificate(issuer="c a", domain="*.a"), revoke=True)
@@ -145,22 +145,22 @@ async def test_what_is_gone_counts_as_deleted_and_names_are_escaped() -> None:
     ]
 
 
-async def test_a_list_tells_which_keys_are_to_be_replaced() -> None:
+async def test_list_marks_keys_that_must_be_replaced() -> None:
     listed = [{"domain": "a", "renewal": {"new_key_wanted": True}}, {"domain": "b", "renewal": {}}, {"domain": "c"}]
     async with manager(Servers(httpx.Response(200, json=listed))) as api:
-        assert [one.new_key_wanted for one in await api.list_certificates()] == [True, False, False]
+        assert [certificate.new_key_wanted for certificate in await api.list_certificates()] == [True, False, False]
 
 
 @pytest.mark.parametrize("body", ["{}", "[1]", "false", '"no list"', '[{"days": []}]'])
-async def test_a_list_that_can_not_be_read_is_none(body: str) -> None:
+async def test_unparsable_list_is_an_error(body: str) -> None:
     async with manager(Servers(httpx.Response(200, text=body))) as api:
         with pytest.raises(ServerUnavailable, match=r"the answer of http://one\.test/api/v1 can't be read"):
             await api.list_certificates()
 
 
-async def test_what_speaks_against_a_request_comes_with_its_remedy_and_the_go_program_knows_nothing() -> None:
-    found = [{"ok": ok, "detail": f"detail {ok}", "remedy": "do this"} for ok in (True, None, False)]
-    servers = Servers(httpx.Response(200, json={"findings": found}), httpx.Response(404), httpx.Response(403))
+async def test_preflight_failures_include_advice_and_are_empty_for_the_go_server() -> None:
+    checks = [{"ok": ok, "detail": f"detail {ok}", "remedy": "do this"} for ok in (True, None, False)]
+    servers = Servers(httpx.Response(200, json={"findings": checks}), httpx.Response(404), httpx.Response(403))
     async with manager(servers) as api:
         assert await api.list_preflight_failures({}) == ["detail False: do this"]
         assert await api.list_preflight_failures({}) == []
@@ -168,7 +168,7 @@ async def test_what_speaks_against_a_request_comes_with_its_remedy_and_the_go_pr
             await api.list_preflight_failures({})
 
 
-async def test_null_is_the_go_programs_empty_list() -> None:
+async def test_null_from_the_go_server_is_an_empty_list() -> None:
     async with manager(Servers(httpx.Response(200, text="null"))) as api:
         assert await api.list_certificates() == []
 
@@ -199,14 +199,14 @@ RIGHT = "check that -client.manager-url is the URL of the server's API"
         ),
     ],
 )
-async def test_what_something_else_has_answered_is_told_with_its_address(answer: httpx.Response, told: str) -> None:
+async def test_response_from_another_service_is_reported_with_its_url(answer: httpx.Response, told: str) -> None:
     async with manager(Servers(answer)) as api:
         with pytest.raises((ServerUnavailable, ServerRejectedRequest)) as caught:
             await api.list_certificates()
     assert str(caught.value) == told
 
 
-async def test_a_gateways_page_is_told_when_no_server_has_answered() -> None:
+async def test_gateway_error_page_is_reported_when_no_server_responds() -> None:
     page = httpx.Response(502, html="<title>502 Bad Gateway</title>")
     async with manager(Servers(httpx.ConnectError, page, httpx.ReadTimeout, page)) as api:
         with pytest.raises(ServerUnavailable) as caught:
@@ -218,7 +218,7 @@ async def test_a_gateways_page_is_told_when_no_server_has_answered() -> None:
     )
 
 
-async def test_our_token_is_in_no_message_though_a_server_repeats_it() -> None:
+async def test_token_echoed_by_the_server_is_masked_in_errors() -> None:
     async with manager(Servers(httpx.Response(400, json={"error": "what is 'Bearer the-token'?"}))) as api:
         with pytest.raises(ServerRejectedRequest, match=r"^what is 'Bearer \*\*\*'\?$"):
             await api.list_certificates()
@@ -237,14 +237,14 @@ async def test_our_token_is_in_no_message_though_a_server_repeats_it() -> None:
 )
 async def test_a_version_is_revoked_if_the_server_says_so_or_has_destroyed_it(versions: Any, revoked: Any) -> None:
     whole = {"fingerprint": "", "valid": True, "unrevoked": "", "destroyed": False}
-    told = {} if versions is None else {"versions": [whole | one for one in versions]}
-    async with manager(Servers(httpx.Response(200, json=[told]))) as api:
+    document = {} if versions is None else {"versions": [whole | version for version in versions]}
+    async with manager(Servers(httpx.Response(200, json=[document]))) as api:
         assert (
             await api.is_version_revoked(CertificateStateEntry(issuer="ca", domain="www.example.com"), "old") is revoked
         )
 
 
-async def test_hosts_count_that_have_listed_a_certificate_within_a_day_of_the_servers_clock() -> None:
+async def test_hosts_use_a_certificate_if_they_reported_it_within_a_day_of_server_time() -> None:
     def host(name: str, at: str, **facts: Any) -> dict[str, Any]:
         return {"host": name, "reported_at": at, "fingerprint": "f", **facts}
 
@@ -265,7 +265,7 @@ async def test_hosts_count_that_have_listed_a_certificate_within_a_day_of_the_se
     assert dict(servers.asked[0].url.params) == {"issuer": "ca", "domain": "*.example.com", "name": ""}
 
 
-async def test_hosts_with_an_earlier_version_count_until_they_have_been_silent_for_a_week() -> None:
+async def test_outdated_hosts_count_until_they_are_offline_for_a_week() -> None:
     def host(name: str, use: str, *, current: bool = True, day: int = 18) -> dict[str, Any]:
         at = f"2026-11-{day}T12:00:00Z"
         return {"host": name, "reported_at": at, "fingerprint": name, "current": current, "use": use}
@@ -280,11 +280,11 @@ async def test_hosts_with_an_earlier_version_count_until_they_have_been_silent_f
     ]
     date = {"Date": "Tue, 24 Nov 2026 12:00:01 GMT"}
     async with manager(Servers(httpx.Response(200, json=reports, headers=date))) as api:
-        found = await api.list_hosts_using_certificate(Certificate(issuer="ca", domain="*.example.com"), outdated=True)
-        assert list(found) == ["not-reloaded", "new-to-it", "without-it"]
+        hosts = await api.list_hosts_using_certificate(Certificate(issuer="ca", domain="*.example.com"), outdated=True)
+        assert list(hosts) == ["not-reloaded", "new-to-it", "without-it"]
 
 
-async def test_who_is_refused_hears_where_the_token_is_from() -> None:
+async def test_authentication_error_names_the_token_source() -> None:
     servers = Servers(httpx.Response(401, json={"detail": "token expired"}))
     async with httpx.AsyncClient(transport=httpx.MockTransport(servers)) as client:
         way = ServerConnectionSettings(
@@ -299,16 +299,14 @@ def leaderless(kind: str) -> httpx.Response:
 
 
 @pytest.mark.parametrize("kind", ["not-leader", "outcome-unknown"])
-async def test_an_order_that_came_while_the_leader_changed_is_sent_again_at_once(
-    autojump_clock: MockClock, kind: str
-) -> None:
+async def test_order_is_retried_immediately_after_a_leader_change(autojump_clock: MockClock, kind: str) -> None:
     done, began = httpx.Response(201, json={"domain": "a", "cert": "c"}), trio.current_time()
     async with manager(Servers(leaderless(kind), leaderless(kind), done), CommonSection()) as api:
         assert (await api.create_certificate({"domain": "a"})).cert == "c"
     assert trio.current_time() - began == 4
 
 
-async def test_an_order_that_was_carried_out_although_the_leader_was_lost_is_left_to_the_next_run(
+async def test_order_completed_despite_leader_loss_is_left_to_the_next_run(
     autojump_clock: MockClock,
 ) -> None:
     servers = Servers(leaderless("outcome-unknown"), httpx.Response(409, json={"detail": "it exists"}))

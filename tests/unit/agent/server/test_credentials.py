@@ -1,4 +1,4 @@
-"""How servers are reached: which token, which URLs, which TLS."""
+"""The agent's connection settings: token, server URLs and TLS."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def read(environ: dict[str, str] | None = None, **flags: Any) -> ServerConnectio
     return build_connection_settings(AgentFlags(**flags), environ or {})
 
 
-def test_the_first_token_that_is_there_counts(tmp_path: Path) -> None:
+def test_first_available_token_source_wins(tmp_path: Path) -> None:
     variable, systemd, file, flag = (
         encode_bearer_token("id", source) for source in ("variable", "systemd", "file", "flag")
     )
@@ -54,7 +54,7 @@ def test_the_first_token_that_is_there_counts(tmp_path: Path) -> None:
 
 
 def from_everywhere(folder: Path, content: bytes) -> list[tuple[dict[str, str], dict[str, str]]]:
-    """Variables and flags with the same token: in a file, as systemd's credential, in a variable, in a flag."""
+    """Return variables and flags that supply one token through a file, a systemd credential, a variable and a flag."""
     (folder / TOKEN_CREDENTIAL_NAME).write_bytes(content)
     ways: list[tuple[dict[str, str], dict[str, str]]] = [
         ({}, {"token_file": str(folder / TOKEN_CREDENTIAL_NAME)}),
@@ -87,27 +87,27 @@ def test_a_damaged_token_works_like_a_clean_one(tmp_path: Path, content: bytes) 
         (b"\0secret", r"the character U\+0000"),
     ],
 )
-def test_what_is_no_token_is_described_and_never_quoted(tmp_path: Path, content: bytes, what: str) -> None:
+def test_invalid_token_is_described_but_never_quoted(tmp_path: Path, content: bytes, what: str) -> None:
     for environ, flags in from_everywhere(tmp_path, content):
         with pytest.raises(ConfigInvalid, match=what) as caught:
             read(environ, **flags)
-        told = "".join(traceback.format_exception(caught.value))
-        assert "secret" not in told
-        assert SECRET[:8] not in told
+        trace = "".join(traceback.format_exception(caught.value))
+        assert "secret" not in trace
+        assert SECRET[:8] not in trace
 
 
-def test_whether_another_text_is_a_token_is_up_to_the_server() -> None:
+def test_other_token_formats_are_left_to_the_server_to_validate() -> None:
     assert read({"ACME_MANAGER_TOKEN": " the-token "}).token == "the-token"
 
 
-def test_a_proxy_that_can_not_be_used_is_told_if_no_server_is_reached_without_it() -> None:
+def test_invalid_proxy_is_reported_if_all_servers_need_it() -> None:
     environ = {"ALL_PROXY": "socks5://127.0.0.1:1080"}
     behind, here = "https://acme.test/api/v1", "http://localhost:8989/api/v1"
     for url in (here, f"{behind},{here}"):
         assert here in read(environ, manager_token=TOKEN, manager_url=url).urls
     with pytest.raises(ConfigInvalid, match="ALL_PROXY") as caught:
         read(environ, manager_token=TOKEN, manager_url=behind)
-    assert [one.where for one in caught.value.validation_errors] == ["ALL_PROXY"]
+    assert [error.where for error in caught.value.validation_errors] == ["ALL_PROXY"]
 
 
 def test_the_variable_counts_only_while_the_flag_has_its_default() -> None:
@@ -117,14 +117,14 @@ def test_the_variable_counts_only_while_the_flag_has_its_default() -> None:
     assert given.urls == ("https://c/api/v1", "http://d:1/api/v1")
 
 
-def test_only_who_asks_for_it_talks_to_any_server() -> None:
+def test_tls_verification_is_skipped_only_on_request() -> None:
     for skip, mode in ((False, ssl.CERT_REQUIRED), (True, ssl.CERT_NONE)):
         tls = read(manager_token=TOKEN, tls_skip_verify=skip, client_cert_file="/nowhere" if skip else "").tls
         assert tls is not None
         assert tls.verify_mode == mode
 
 
-def test_a_tls_context_serves_until_one_of_its_files_has_changed(tmp_path: Path) -> None:
+def test_tls_context_is_cached_until_a_file_changes(tmp_path: Path) -> None:
     files = server_files(tmp_path)
     given = {"tls_ca_file": files.ca, "client_cert_file": files.chain, "client_key_file": files.key}
     flags = {"manager_token": TOKEN, **{name: str(file) for name, file in given.items()}}
@@ -135,7 +135,7 @@ def test_a_tls_context_serves_until_one_of_its_files_has_changed(tmp_path: Path)
         new.replace(file)
         seen.append(read(**flags).tls)
     assert seen[0] is seen[1]
-    assert len({id(one) for one in seen}) == 4
+    assert len({id(context) for context in seen}) == 4
 
 
 @pytest.mark.parametrize(
@@ -152,41 +152,41 @@ def test_a_tls_context_serves_until_one_of_its_files_has_changed(tmp_path: Path)
         ({"client_cert_file": "/nowhere", "client_key_file": "/nowhere"}, "-client.tls-cert-file"),
     ],
 )
-def test_what_can_t_be_used_is_said_with_the_flag(flags: dict[str, Any], where: str) -> None:
+def test_invalid_setting_error_names_the_flag(flags: dict[str, Any], where: str) -> None:
     given = flags if "token_file" in flags else {"manager_token": TOKEN, **flags}
     with pytest.raises(ConfigInvalid) as caught:
         read(**given)
-    assert [one.where for one in caught.value.validation_errors] == [where]
+    assert [error.where for error in caught.value.validation_errors] == [where]
     assert "hush" not in str(caught.value)
 
 
-def test_a_variable_that_can_t_be_used_is_named() -> None:
+def test_invalid_setting_error_names_the_variable() -> None:
     with pytest.raises(ConfigInvalid, match="ACME_MANAGER_URL: must end with /api/v1"):
         read({"ACME_MANAGER_URL": "https://x"}, manager_token=TOKEN)
 
 
 async def ask(url: str, pins: str) -> int:
-    """The status of an answer, for an agent that knows the server by its key."""
-    found = read(manager_token=TOKEN, manager_url=f"{url}/api/v1", tls_pinned_key=pins)
-    assert found.tls is not None
-    wire = ProxyAwareHttpTransport(found.tls, {}, max_connections=1, idle_timeout=1)
+    """Return the response status that an agent with a pinned server key gets."""
+    settings = read(manager_token=TOKEN, manager_url=f"{url}/api/v1", tls_pinned_key=pins)
+    assert settings.tls is not None
+    wire = ProxyAwareHttpTransport(settings.tls, {}, max_connections=1, idle_timeout=1)
     async with httpx.AsyncClient(transport=wire) as client:
         return (await client.get(f"{url}/health")).status_code
 
 
-async def test_a_server_is_known_by_its_key_whatever_its_certificate_says() -> None:
+async def test_pinned_key_identifies_the_server_regardless_of_its_certificate() -> None:
     settings = TlsConfig(secret=bytes(32))
     pin, other = ServerIdentity(bytes(32)).pin, ServerIdentity(bytes(31)).pin
     recorder = Recorder()
     async with serving(recorder.app, tls=ServerTlsManager(Flags(), settings, ["elsewhere"])) as server:
         for right in (pin, f'"{pin}"', pin.removeprefix("sha256//"), f"{other};{pin}", f"{pin}, {other}"):
             assert await ask(server.url, right) == 200
-        asked = len(recorder.scopes)
+        request_count = len(recorder.scopes)
         with pytest.raises(httpx.ConnectError) as caught:
             await ask(server.url, other)
         assert f"the server's key is {pin}, which is not the pinned key" in str(caught.value)
         assert "-client.tls-pinned-key" in describe_connection_error(server.url, caught.value)
-        assert len(recorder.scopes) == asked
+        assert len(recorder.scopes) == request_count
 
 
 @pytest.mark.parametrize(
@@ -208,7 +208,7 @@ async def test_a_server_is_known_by_its_key_whatever_its_certificate_says() -> N
         (trustme.CA(), LOOPBACK, (2001, 2101), "otherwise set -client.tls-ca-file to a file with"),
     ],
 )
-async def test_a_certificate_that_is_not_trusted_comes_with_what_helps(
+async def test_untrusted_certificate_error_gives_advice(
     ca: trustme.CA, names: str, valid: tuple[int, int], said: str
 ) -> None:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
@@ -244,10 +244,10 @@ async def test_a_certificate_that_is_not_trusted_comes_with_what_helps(
 def test_a_pinned_key_that_would_not_protect_is_refused(flags: dict[str, str], said: str) -> None:
     with pytest.raises(ConfigInvalid, match=said) as caught:
         read(**{"manager_token": TOKEN, "manager_url": "https://x/api/v1", **flags})
-    assert [one.where for one in caught.value.validation_errors] == ["-client.tls-pinned-key"]
+    assert [error.where for error in caught.value.validation_errors] == ["-client.tls-pinned-key"]
 
 
-def test_the_unit_s_file_is_read_each_time_and_an_agent_that_may_not_read_it_has_a_copy(tmp_path: Path) -> None:
+def test_unit_token_file_is_reread_with_the_credential_copy_as_fallback(tmp_path: Path) -> None:
     copied, file = encode_bearer_token("id", "copied"), tmp_path / "token"
     (tmp_path / TOKEN_CREDENTIAL_NAME).write_text(copied)
     environ = {"CREDENTIALS_DIRECTORY": str(tmp_path)}

@@ -13,15 +13,18 @@ from acme_manager.agent.run import ServerListTracker
 from acme_manager.agent.server.client import CertificateChangeEvent, ServerRejectedRequest, ServerUnavailable
 from acme_manager.domain.certificate import Certificate, compute_certificates_digest
 
-OLD, NEW = ([Certificate(owner="alice", issuer="le", domain="a.example", fingerprint=one)] for one in ("old", "new"))
+OLD, NEW = (
+    [Certificate(owner="alice", issuer="le", domain="a.example", fingerprint=fingerprint)]
+    for fingerprint in ("old", "new")
+)
 
 
 @attrs.define
 class Scene:
-    """A server that answers as it is told, and an agent that looks when it is woken."""
+    """A server with scripted responses, and an agent that reads the certificate list when it is woken."""
 
     answers: list[Any]  # events, or errors to raise
-    seen: list[list[Certificate]]  # what the agent sees at each look; the last is seen for ever
+    seen: list[list[Certificate]]  # the result of each list read; the last result repeats
     asked: list[tuple[float, str]] = attrs.field(factory=list)
     woken: list[float] = attrs.field(factory=list)
     sight: ServerListTracker = attrs.field(factory=ServerListTracker)
@@ -52,13 +55,13 @@ def told(certificates: list[Certificate], *, changed: bool = True) -> Certificat
     return CertificateChangeEvent(compute_certificates_digest(certificates), changed)
 
 
-async def test_a_change_wakes_the_agent_at_once_and_what_it_saw_is_known_from_then_on(
+async def test_change_wakes_the_agent_immediately_and_updates_the_digest(
     autojump_clock: MockClock,
 ) -> None:
     scene = Scene([told(OLD, changed=False), told(NEW)], [NEW])
     scene.sight.record_list_read(OLD)
     await scene.play(100)
-    assert [known for _, known in scene.asked] == [
+    assert [digest for _, digest in scene.asked] == [
         compute_certificates_digest(OLD),
         compute_certificates_digest(OLD),
         compute_certificates_digest(NEW),
@@ -67,14 +70,14 @@ async def test_a_change_wakes_the_agent_at_once_and_what_it_saw_is_known_from_th
     assert 50 <= at <= 50.5  # after one wait in vain
 
 
-async def test_a_wish_for_another_delivery_wakes_the_agent(autojump_clock: MockClock) -> None:
+async def test_redeployment_request_wakes_the_agent(autojump_clock: MockClock) -> None:
     scene = Scene([CertificateChangeEvent(compute_certificates_digest(OLD), changed=False, redeliver={"fw": 1})], [OLD])
     scene.sight.record_list_read(OLD)
     await scene.play(100)
     assert len(scene.woken) == 1
 
 
-async def test_a_node_that_lags_is_looked_at_again_until_it_has_the_change(autojump_clock: MockClock) -> None:
+async def test_lagging_node_is_polled_until_it_has_the_change(autojump_clock: MockClock) -> None:
     scene = Scene([told(NEW), told(NEW), told(NEW)], [OLD, OLD, NEW])
     scene.sight.record_list_read(OLD)
     await scene.play(60)
@@ -83,7 +86,7 @@ async def test_a_node_that_lags_is_looked_at_again_until_it_has_the_change(autoj
     assert scene.asked[-1][1] == compute_certificates_digest(NEW)
 
 
-async def test_renewals_that_come_one_after_the_other_wake_the_agent_only_now_and_then(
+async def test_consecutive_renewals_wake_the_agent_at_a_limited_rate(
     autojump_clock: MockClock,
 ) -> None:
     kept, woken, sight = [0], list[float](), ServerListTracker()
@@ -115,27 +118,27 @@ async def test_renewals_that_come_one_after_the_other_wake_the_agent_only_now_an
     assert sight.digest == compute_certificates_digest(now())
 
 
-async def test_a_server_that_reckons_otherwise_wakes_the_agent_less_and_less_often(autojump_clock: MockClock) -> None:
+async def test_persistent_digest_mismatch_backs_off(autojump_clock: MockClock) -> None:
     scene = Scene([CertificateChangeEvent("of another version", True)] * 10_000, [OLD])
     await scene.play(3600)
     assert len(scene.woken) < 150
     assert scene.woken[-1] - scene.woken[-2] >= 30
 
 
-async def test_an_agent_that_looked_by_itself_is_not_woken(autojump_clock: MockClock) -> None:
+async def test_agent_that_already_read_the_change_is_not_woken(autojump_clock: MockClock) -> None:
     scene = Scene([told(NEW)], [NEW])
 
-    async def looks() -> None:
+    async def read_list() -> None:
         scene.sight.record_list_read(NEW)
 
     scene.sight.record_list_read(OLD)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(looks)
+        nursery.start_soon(read_list)
         await scene.play(30)
     assert scene.woken == []
 
 
-async def test_an_agent_that_waits_for_a_ca_is_left_alone_meanwhile(autojump_clock: MockClock) -> None:
+async def test_agent_is_not_woken_while_it_waits_for_the_ca(autojump_clock: MockClock) -> None:
     scene = Scene([told(NEW)] * 5, [NEW])
     scene.sight.record_list_read(OLD)
     woken: list[float] = []
@@ -143,7 +146,7 @@ async def test_an_agent_that_waits_for_a_ca_is_left_alone_meanwhile(autojump_clo
     assert len(woken) == 1
 
 
-async def test_a_server_without_events_is_asked_again_after_an_hour_and_nothing_is_said(
+async def test_server_without_events_is_silently_retried_after_an_hour(
     autojump_clock: MockClock, capsys: pytest.CaptureFixture[str]
 ) -> None:
     scene = Scene([ServerRejectedRequest("404 page not found", 404)] * 2, [OLD])
@@ -152,11 +155,11 @@ async def test_a_server_without_events_is_asked_again_after_an_hour_and_nothing_
     assert scene.woken == []
 
 
-async def test_a_server_that_is_away_is_asked_less_and_less_often_and_then_followed_again(
+async def test_unreachable_server_is_retried_with_backoff_until_it_recovers(
     autojump_clock: MockClock,
 ) -> None:
-    trouble = [ServerUnavailable("away"), ServerRejectedRequest("revoked", 401), OSError("no such file")] * 4
-    scene = Scene([*trouble, told(NEW)], [NEW])
+    errors = [ServerUnavailable("away"), ServerRejectedRequest("revoked", 401), OSError("no such file")] * 4
+    scene = Scene([*errors, told(NEW)], [NEW])
     scene.sight.record_list_read(OLD)
     await scene.play(1000)
     pauses = [later - earlier for (earlier, _), (later, _) in zip(scene.asked, scene.asked[1:], strict=False)]
@@ -164,19 +167,19 @@ async def test_a_server_that_is_away_is_asked_less_and_less_often_and_then_follo
     assert len(scene.woken) == 1
 
 
-async def test_a_node_that_ends_the_wait_early_is_not_asked_in_a_hurry(autojump_clock: MockClock) -> None:
-    asked: list[float] = []
+async def test_long_poll_that_returns_early_causes_no_busy_loop(autojump_clock: MockClock) -> None:
+    request_times: list[float] = []
 
     async def ask(_known: str, _wait: float) -> CertificateChangeEvent:
-        asked.append(trio.current_time())
+        request_times.append(trio.current_time())
         return CertificateChangeEvent("d", changed=False)
 
     with trio.move_on_after(10.5):
         await watch_server_for_changes(ask, ServerListTracker(), lambda: None, LongPollTimings(min_poll_interval=1))
-    assert len(asked) == 11
+    assert len(request_times) == 11
 
 
-async def test_an_agent_asks_about_its_own_certificates_and_an_older_server_about_all(
+async def test_agent_watches_its_own_certificates_or_all_on_an_older_server(
     autojump_clock: MockClock,
 ) -> None:
     other = Certificate(owner="alice", issuer="le", domain="b.example", fingerprint="x")
@@ -184,7 +187,7 @@ async def test_an_agent_asks_about_its_own_certificates_and_an_older_server_abou
     scene.sight.record_list_read([*OLD, other], {"le/a.example"})
     assert scene.sight.followed == ("le/a.example",)
     await scene.play(70)
-    assert [known for _, known in scene.asked] == [
+    assert [digest for _, digest in scene.asked] == [
         compute_certificates_digest(OLD),
         compute_certificates_digest(OLD),
         compute_certificates_digest([*OLD, other]),
@@ -192,13 +195,13 @@ async def test_an_agent_asks_about_its_own_certificates_and_an_older_server_abou
     assert (scene.woken, scene.sight.followed) == ([], ())
 
 
-async def test_an_answer_from_before_the_first_look_says_nothing_about_the_server(autojump_clock: MockClock) -> None:
+async def test_response_from_before_the_first_list_read_is_ignored(autojump_clock: MockClock) -> None:
     other = Certificate(owner="alice", issuer="le", domain="b.example", fingerprint="x")
-    sight, asked, woken = ServerListTracker(), [], []
+    sight, requests, woken = ServerListTracker(), [], []
 
     async def ask(known: str, _wait: float) -> CertificateChangeEvent:
-        asked.append((known, sight.followed))
-        if len(asked) > 1:
+        requests.append((known, sight.followed))
+        if len(requests) > 1:
             await trio.sleep_forever()
         sight.record_list_read(
             [*OLD, other], {"le/a.example"}
@@ -207,5 +210,5 @@ async def test_an_answer_from_before_the_first_look_says_nothing_about_the_serve
 
     with trio.move_on_after(60):
         await watch_server_for_changes(ask, sight, lambda: woken.append(trio.current_time()))
-    assert asked == [("", ()), (compute_certificates_digest(OLD), ("le/a.example",))]
+    assert requests == [("", ()), (compute_certificates_digest(OLD), ("le/a.example",))]
     assert woken == []

@@ -1,4 +1,4 @@
-"""The addresses that a server tells of its nodes: whom an agent believes, and for how long."""
+"""Node URLs announced by the server: when the agent trusts them, and for how long."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ A, B, C = (f"https://{name}.test:8989/api/v1" for name in "abc")
 
 
 async def visit(folder: Path, url: str = A, told: str | None = "", *, verified: bool = True) -> tuple[str, ...]:
-    """Return what an agent with this address knows after a run; `told` is what the server says."""
+    """Return the URLs that an agent knows after a run in which the server announced the given nodes."""
     headers = {} if told is None else {"Cluster-Nodes": told}
     server = httpx.MockTransport(lambda _: httpx.Response(200, json=[], headers=headers))
     async with httpx.AsyncClient(transport=server) as client:
@@ -30,7 +30,7 @@ async def visit(folder: Path, url: str = A, told: str | None = "", *, verified: 
     return add_saved_node_urls(folder, (url,))
 
 
-async def test_an_agent_knows_all_nodes_from_its_first_run_on_and_forgets_those_that_are_gone(tmp_path: Path) -> None:
+async def test_agent_learns_all_nodes_in_the_first_run_and_forgets_removed_nodes(tmp_path: Path) -> None:
     folder = tmp_path / "certificates"
     assert await visit(folder, told="https://a.test:8989,https://b.test:8989") == (A, B)
     assert await visit(folder, told=None) == (A, B), "an older server says nothing"
@@ -47,7 +47,7 @@ async def test_an_agent_knows_all_nodes_from_its_first_run_on_and_forgets_those_
         (A, "http://b.test:8989", True),
     ],
 )
-async def test_who_is_not_known_by_tls_sends_an_agent_nowhere(
+async def test_announcements_without_verified_tls_are_ignored(
     url: str, told: str, verified: bool, tmp_path: Path
 ) -> None:
     assert await visit(tmp_path, url, told, verified=verified) == (url,)
@@ -67,6 +67,6 @@ async def test_every_server_is_asked_even_if_there_are_more_than_attempts(tmp_pa
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", '{"of": 1, "nodes": [1]}', f'{{"of": "{A}", "nodes": ["x"]}}'])
-def test_what_can_not_be_read_counts_as_nothing(text: str, tmp_path: Path) -> None:
+def test_unreadable_node_list_is_ignored(text: str, tmp_path: Path) -> None:
     (tmp_path / ".acme-manager-client.nodes").write_text(text)
     assert add_saved_node_urls(tmp_path, (A,)) == (A,)

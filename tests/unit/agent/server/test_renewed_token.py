@@ -1,4 +1,4 @@
-"""The renewed token of a host: kept beside its certificates, useless to who copies them, and given up for a new one."""
+"""The renewed host token: stored with the certificates, useless in a copy, and replaced by a new token."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ URL = "http://acme.test/api/v1"
 
 @attrs.define
 class Server:
-    """Knows some tokens, and has those with a successor renewed."""
+    """A fake server that accepts some tokens, and requests renewal of the tokens that have a successor."""
 
     following: dict[str, str]
     known: set[str]
@@ -38,7 +38,7 @@ class Server:
 
 
 async def visit(server: Server, kept: RenewedTokenStore, folder: Path | None, given: str = FIRST) -> str:
-    """What a run does with its token; return what is wrong."""
+    """Perform the token handling of one run, and return the error message."""
     token, *earlier = kept.list_tokens(folder, given)
     async with httpx.AsyncClient(transport=httpx.MockTransport(server)) as client:
         manager = ServerClient(
@@ -49,7 +49,7 @@ async def visit(server: Server, kept: RenewedTokenStore, folder: Path | None, gi
     return kept.save(folder)
 
 
-async def test_it_survives_the_agent_and_is_used_from_then_on(tmp_path: Path) -> None:
+async def test_renewed_token_is_used_after_a_restart(tmp_path: Path) -> None:
     server, folder = Server({FIRST: SECOND}, {FIRST}), tmp_path / "certificates"
     assert await visit(server, RenewedTokenStore(), folder) == ""
     assert RenewedTokenStore().list_tokens(folder, FIRST) == (SECOND, FIRST)
@@ -60,7 +60,7 @@ async def test_it_survives_the_agent_and_is_used_from_then_on(tmp_path: Path) ->
     assert server.asked[-1] == ("GET", THIRD)
 
 
-async def test_a_copy_of_the_folder_lets_nobody_in_and_a_new_token_takes_its_place(tmp_path: Path) -> None:
+async def test_copied_folder_grants_no_access_and_a_new_token_takes_precedence(tmp_path: Path) -> None:
     server = Server({FIRST: SECOND, OTHER: THIRD}, {FIRST, OTHER})
     await visit(server, RenewedTokenStore(), tmp_path)
     assert RenewedTokenStore().list_tokens(tmp_path, OTHER) == (OTHER,)
@@ -71,10 +71,10 @@ async def test_a_copy_of_the_folder_lets_nobody_in_and_a_new_token_takes_its_pla
     )
     file = tmp_path / TOKENS_FILE_NAME
     assert file.stat().st_mode & 0o777 == 0o600
-    assert not any(one in file.read_text() for one in (FIRST, SECOND, THIRD, OTHER))
+    assert not any(token in file.read_text() for token in (FIRST, SECOND, THIRD, OTHER))
 
 
-async def test_a_server_that_has_gone_back_in_time_gets_the_token_that_it_knows(tmp_path: Path) -> None:
+async def test_agent_falls_back_to_the_token_that_a_restored_server_accepts(tmp_path: Path) -> None:
     server = Server({FIRST: SECOND}, {FIRST})
     await visit(server, RenewedTokenStore(), tmp_path)
     server.known = {FIRST}
@@ -83,21 +83,21 @@ async def test_a_server_that_has_gone_back_in_time_gets_the_token_that_it_knows(
     assert server.asked == [("GET", SECOND), ("GET", FIRST), ("POST", FIRST)]
 
 
-async def test_what_can_not_be_written_is_used_told_and_written_later(tmp_path: Path) -> None:
-    server, kept = Server({FIRST: SECOND}, {FIRST}), RenewedTokenStore()
+async def test_token_that_cannot_be_saved_is_used_reported_and_saved_later(tmp_path: Path) -> None:
+    server, store = Server({FIRST: SECOND}, {FIRST}), RenewedTokenStore()
     obstacle = tmp_path / f"{TOKENS_FILE_NAME}.new"
     obstacle.mkdir()
-    assert "lost when the agent stops" in await visit(server, kept, tmp_path)
+    assert "lost when the agent stops" in await visit(server, store, tmp_path)
     server.known = {SECOND}
-    assert str(obstacle) in await visit(server, kept, tmp_path)
+    assert str(obstacle) in await visit(server, store, tmp_path)
     obstacle.rmdir()
-    assert await visit(server, kept, tmp_path) == ""
+    assert await visit(server, store, tmp_path) == ""
     assert RenewedTokenStore().list_tokens(tmp_path, FIRST) == (SECOND, FIRST)
     server.following[SECOND] = THIRD
-    assert "set certificate_dir" in await visit(server, kept, None, SECOND)
+    assert "set certificate_dir" in await visit(server, store, None, SECOND)
 
 
-async def test_a_damaged_file_counts_as_none_and_is_replaced(tmp_path: Path) -> None:
+async def test_corrupt_token_file_is_ignored_and_replaced(tmp_path: Path) -> None:
     damage: list[Any] = [b"", b"\xff\n", b"c2hvcnQ=\n", b"{}\n"]
     for content in damage:
         (tmp_path / TOKENS_FILE_NAME).write_bytes(content)

@@ -41,7 +41,7 @@ def situation(**changes: Any) -> PlanInput:
 
 
 class Server(ServerClient):
-    """Takes reports, or does not."""
+    """A fake client that records host reports, and optionally fails."""
 
     def __init__(self, trouble: Exception | None = None) -> None:
         self.taken: list[Mapping[str, Any]] = []
@@ -53,12 +53,12 @@ class Server(ServerClient):
             raise self.trouble
 
 
-def test_what_is_on_disk_is_told_with_what_its_service_shows() -> None:
-    look = TlsProbeResult(ok=False, message="shows\n" + "x" * 600, serial="09")
-    found = build_host_report("web1", situation(), {WWW.identity: look}, 1795521602.0)
-    told.validate_host_report(found)
-    assert (found.host, found.version) == ("web1", __version__)
-    (installed,) = found.certificates
+def test_report_has_installed_and_served_certificates() -> None:
+    probe_result = TlsProbeResult(ok=False, message="shows\n" + "x" * 600, serial="09")
+    report = build_host_report("web1", situation(), {WWW.identity: probe_result}, 1795521602.0)
+    told.validate_host_report(report)
+    assert (report.host, report.version) == ("web1", __version__)
+    (installed,) = report.certificates
     assert installed.served is not None
     assert installed.served.why == "shows?" + "x" * 494
     assert attrs.evolve(installed, served=None) == told.InstalledCertificate(
@@ -78,35 +78,35 @@ def test_what_is_on_disk_is_told_with_what_its_service_shows() -> None:
 @pytest.mark.parametrize(
     "server", [{}, FailedServerQuery("away"), {WWW.identity: replace(PRESENT, fingerprint="newer")}]
 )
-def test_the_serial_of_what_the_server_does_not_have_is_not_guessed(server: Any) -> None:
+def test_serial_is_not_guessed_for_a_certificate_unknown_to_the_server(server: Any) -> None:
     (installed,) = build_host_report("web1", situation(server=server, record={}), {}, 0.0).certificates
     assert (installed.domain, installed.fingerprint, installed.serial) == ("www.example.com", "new", "")
     assert (installed.installed_at, installed.served) == ("", None)
 
 
-def test_what_is_not_there_is_not_told_and_what_was_pulled_is() -> None:
+def test_report_omits_missing_and_includes_pulled_certificates() -> None:
     pulled = replace(PRESENT, domain="b.example.com", name="b")
-    found = build_host_report(
+    report = build_host_report(
         "web1", situation(disk={WWW.identity: GONE, "b": HERE}, server={"b": pulled}, record={}), {}, 0.0
     )
-    assert [(one.name, one.domain) for one in found.certificates] == [("b", "b.example.com")]
-    told.validate_host_report(found)
+    assert [(certificate.name, certificate.domain) for certificate in report.certificates] == [("b", "b.example.com")]
+    told.validate_host_report(report)
 
 
-def test_no_more_is_told_than_the_server_takes() -> None:
-    found = build_host_report("web1", situation(disk={f"n{number:04}": HERE for number in range(1001)}), {}, 0.0)
-    told.validate_host_report(found)
-    assert len(found.certificates) == 1000
+def test_report_is_truncated_to_the_server_limit() -> None:
+    report = build_host_report("web1", situation(disk={f"n{number:04}": HERE for number in range(1001)}), {}, 0.0)
+    told.validate_host_report(report)
+    assert len(report.certificates) == 1000
 
 
-def test_the_host_has_a_name_that_a_report_may_have(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reported_host_name_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, expected in (("web1.example.com", "web1.example.com"), ("büro 1", "b-ro-1"), ("", "localhost")):
         monkeypatch.setattr("socket.gethostname", lambda name=name: name)
         assert get_reported_host_name() == expected
         told.validate_host_report(told.AgentHostReport(host=get_reported_host_name()))
 
 
-async def test_a_report_is_sent_when_it_is_new_and_once_an_hour() -> None:
+async def test_report_is_sent_on_change_and_hourly() -> None:
     server, reporter = Server(), HostReportSender()
     report = told.AgentHostReport(
         host="a",
@@ -133,9 +133,9 @@ async def test_a_report_is_sent_when_it_is_new_and_once_an_hour() -> None:
         (ServerRejectedRequest("too many hosts", 400), 1, 1),
     ],
 )
-async def test_a_report_that_is_not_taken_harms_nothing(trouble: Exception, sent: int, lines: int) -> None:
+async def test_rejected_report_is_harmless(trouble: Exception, sent: int, lines: int) -> None:
     server, reporter = Server(trouble), HostReportSender()
-    with structlog.testing.capture_logs() as said:
+    with structlog.testing.capture_logs() as logs:
         for now in (0, 60):
             await reporter.send_report_if_due(server, told.AgentHostReport(host="a"), now)
-    assert (len(server.taken), len(said)) == (sent, lines)
+    assert (len(server.taken), len(logs)) == (sent, lines)

@@ -1,4 +1,4 @@
-"""What is delivered when, and by which command."""
+"""Deployment state: when a certificate is deployed, and with which command."""
 
 from __future__ import annotations
 
@@ -22,38 +22,38 @@ NOW, HOUR, DAY = 1_800_000_000.0, 3600.0, 86400.0
 OWN, COMMON = frozenset({PostDeployHook.OWN}), frozenset({PostDeployHook.COMMON})
 
 
-def test_tries_in_vain_are_repeated_later_and_later_but_daily_at_least() -> None:
-    now, one, pauses = 0.0, LocalDeploymentState(), []
+def test_failed_attempts_back_off_up_to_one_day() -> None:
+    now, state, pauses = 0.0, LocalDeploymentState(), []
     for _ in range(2000):
-        one = select_due_deployments({"web": one}, now)["web"].without(frozenset(PostDeployHook), now)
-        assert select_due_deployments({"web": one}, now) == {}
-        pauses.append(one.next_try - now)
-        now = one.next_try
+        state = select_due_deployments({"web": state}, now)["web"].without(frozenset(PostDeployHook), now)
+        assert select_due_deployments({"web": state}, now) == {}
+        pauses.append(state.next_try - now)
+        now = state.next_try
     assert pauses[:4] == [240, 480, 960, 1920]
     assert pauses == sorted(pauses)
     assert pauses[-1] == 24 * HOUR
 
 
-def test_nobody_waits_for_a_date_that_a_wrong_clock_has_noted() -> None:
-    one = LocalDeploymentState().with_attempt_started(365 * 24 * HOUR)
-    assert select_due_deployments({"web": one}, 0.0) == {"web": LocalDeploymentState(tries=1)}
+def test_timestamp_from_a_wrong_clock_causes_no_delay() -> None:
+    state = LocalDeploymentState().with_attempt_started(365 * 24 * HOUR)
+    assert select_due_deployments({"web": state}, 0.0) == {"web": LocalDeploymentState(tries=1)}
 
 
-def test_a_command_may_run_from_when_it_was_begun_until_its_time_is_over() -> None:
-    one = select_due_deployments({"web": LocalDeploymentState(left=COMMON)}, NOW)["web"]
+def test_command_counts_as_running_until_its_timeout() -> None:
+    state = select_due_deployments({"web": LocalDeploymentState(left=COMMON)}, NOW)["web"]
     for _ in range(3):
-        assert not one.may_hook_be_running(NOW, HOUR)
-        begun = one.with_attempt_started(NOW)
+        assert not state.may_hook_be_running(NOW, HOUR)
+        begun = state.with_attempt_started(NOW)
         assert "stopped while post_cmd_run was running" in begun.why
         assert begun.may_hook_be_running(NOW + HOUR - 1, HOUR)
         assert not begun.may_hook_be_running(NOW + HOUR, HOUR)
         assert not begun.without(COMMON, NOW).may_hook_be_running(NOW, HOUR)
-        one = select_due_deployments({"web": begun}, NOW, forced=True)["web"]
-        assert one.left == COMMON
-    assert one.without(OWN, NOW) == one  # the next command is a part of the same try
+        state = select_due_deployments({"web": begun}, NOW, forced=True)["web"]
+        assert state.left == COMMON
+    assert state.without(OWN, NOW) == state  # the next command is a part of the same try
 
 
-def test_a_delivery_is_served_if_the_service_shows_it_and_over_if_nobody_can_tell() -> None:
+def test_deployment_is_served_when_verified_and_finished_when_unverifiable() -> None:
     done, failed = (
         LocalDeploymentState().without(frozenset(PostDeployHook), 0.0),
         LocalDeploymentState().without(OWN, 0.0),
@@ -66,7 +66,7 @@ def test_a_delivery_is_served_if_the_service_shows_it_and_over_if_nobody_can_tel
     assert set(select_due_deployments(after | {"failed": failed, "unseen": done}, HOUR)) == {"unseen", "old", "failed"}
 
 
-def test_what_was_served_is_delivered_again_if_another_certificate_shows_up_but_not_to_a_service_that_is_off() -> None:
+def test_certificate_is_redeployed_when_replaced_but_not_when_the_service_is_down() -> None:
     served = attrs.evolve(LocalDeploymentState().without(frozenset(PostDeployHook), 0.0), served=True, why="")
     assert update_deployments_after_verification({"web": served}, {"web": "connection refused"}, ()) == {}
     again = update_deployments_after_verification({"web": served}, {"web": "old"}, {"web"})
@@ -76,7 +76,7 @@ def test_what_was_served_is_delivered_again_if_another_certificate_shows_up_but_
     )  # it does not begin anew
 
 
-def test_a_command_that_ends_the_agent_each_time_is_done_once_the_service_shows_the_certificate() -> None:
+def test_command_that_kills_the_agent_is_done_once_the_certificate_is_served() -> None:
     once = LocalDeploymentState().with_attempt_started(0.0)
     twice = once.with_attempt_started(once.next_try)
     failed = select_due_deployments({"web": twice}, twice.next_try)["web"]
@@ -99,59 +99,57 @@ texts = st.sampled_from(["", "reload a", "reload b"])
     st.dictionaries(st.text(), texts),
     texts,
 )
-def test_each_command_is_run_once_and_for_all_who_need_it(
+def test_shared_command_runs_once_for_all_certificates(
     deliveries: dict[str, LocalDeploymentState], own: dict[str, str], common: str
 ) -> None:
-    found = group_deployments_by_command(deliveries, own, common)
-    for identity, one in deliveries.items():
-        needed = {own.get(identity, ""): OWN & one.left}
-        needed[common] = needed.get(common, frozenset()) | (COMMON & one.left)
-        assert {text: for_whom[identity] for text, for_whom in found.items() if identity in for_whom} == {
+    groups = group_deployments_by_command(deliveries, own, common)
+    for identity, state in deliveries.items():
+        needed = {own.get(identity, ""): OWN & state.left}
+        needed[common] = needed.get(common, frozenset()) | (COMMON & state.left)
+        assert {text: for_whom[identity] for text, for_whom in groups.items() if identity in for_whom} == {
             text: which for text, which in needed.items() if which
         }
-    assert list(found)[-1] == common
+    assert list(groups)[-1] == common
 
 
 NEW = DestinationDeliveryState().of("new")
 SERVED = NEW.with_attempt_started(NOW).delivered(NOW).with_verification_result("", NOW, serves_other_certificate=False)
 
 
-def test_a_handover_is_done_once_it_was_delivered_and_nobody_has_seen_anything_else() -> None:
+def test_destination_is_done_when_deployed_and_no_other_certificate_is_served() -> None:
     failed, delivered = (
         NEW.with_attempt_started(NOW).failed("refused", DeliveryFailureCause.UNKNOWN, NOW),
         NEW.with_attempt_started(NOW).delivered(NOW),
     )
-    wrong = delivered.with_verification_result("shows the old one", NOW, serves_other_certificate=True)
-    assert [one.done for one in (NEW, failed, delivered, wrong, SERVED)] == [False, False, True, False, True]
-    words = [one.status_text for one in (NEW, failed, delivered, wrong, SERVED)]
+    mismatched = delivered.with_verification_result("shows the old one", NOW, serves_other_certificate=True)
+    assert [state.done for state in (NEW, failed, delivered, mismatched, SERVED)] == [False, False, True, False, True]
+    words = [state.status_text for state in (NEW, failed, delivered, mismatched, SERVED)]
     assert words == ["due", "refused", f"delivered: {UNVERIFIED_DELIVERY_MESSAGE}", "shows the old one", "served"]
     assert (NEW.tried, failed.tried) == (0.0, NOW)
-    assert wrong.blocks_later_destinations(NOW)
+    assert mismatched.blocks_later_destinations(NOW)
     assert failed.with_verification_result("no answer", NOW, serves_other_certificate=False) == failed
-    assert (
-        NEW.with_verification_result("", NOW, serves_other_certificate=False).has == "new"
-    )  # somebody else has brought it there
+    assert NEW.with_verification_result("", NOW, serves_other_certificate=False).has == "new"  # deployed by other means
     assert SERVED.of("new") == SERVED
 
 
-def test_pauses_grow_until_it_is_served_and_begin_anew_with_the_next_version() -> None:
-    now, pauses, one = NOW, [], NEW
+def test_backoff_grows_until_served_and_resets_with_the_next_version() -> None:
+    now, pauses, state = NOW, [], NEW
     for _ in range(20):
-        one = (
-            one.with_attempt_started(now)
+        state = (
+            state.with_attempt_started(now)
             .delivered(now)
             .with_verification_result("shows the old one", now, serves_other_certificate=True)
         )
-        pauses.append(one.next_try - now)
-        assert one.is_in_backoff(now, destination_responds=True)
-        now = one.next_try
-        assert not one.is_in_backoff(now, destination_responds=True)
+        pauses.append(state.next_try - now)
+        assert state.is_in_backoff(now, destination_responds=True)
+        now = state.next_try
+        assert not state.is_in_backoff(now, destination_responds=True)
     assert pauses[:3] == [240, 480, 960]
     assert pauses[-1] == DAY
-    assert (one.of("newer").tries, one.of("newer").has, one.of("newer").stage) == (0, "new", DeliveryStage.DUE)
+    assert (state.of("newer").tries, state.of("newer").has, state.of("newer").stage) == (0, "new", DeliveryStage.DUE)
 
 
-def test_what_was_off_has_its_turn_as_soon_as_it_answers_but_whoever_locks_us_out_does_not() -> None:
+def test_backoff_ends_when_a_device_comes_online_but_not_after_a_login_failure() -> None:
     off = NEW.with_attempt_started(NOW).failed(
         "no answer", DeliveryFailureCause.UNAVAILABLE, NOW, destination_down=True
     )
@@ -163,14 +161,14 @@ def test_what_was_off_has_its_turn_as_soon_as_it_answers_but_whoever_locks_us_ou
     assert not locked.blocks_later_destinations(NOW)
 
 
-def test_what_is_busy_is_tried_every_hour_at_least_and_others_ever_more_rarely() -> None:
+def test_busy_device_is_retried_hourly_and_other_failures_back_off_further() -> None:
     pauses = dict[DeliveryFailureCause, float]()
     for cause in DeliveryFailureCause:
-        one = NEW
+        state = NEW
         for _ in range(20):
-            one = one.with_attempt_started(NOW).failed("no", cause, NOW)
-            pauses[cause] = one.next_try - NOW
-            one = one.with_attempt_started(one.next_try + 1)  # which is a try of its own
+            state = state.with_attempt_started(NOW).failed("no", cause, NOW)
+            pauses[cause] = state.next_try - NOW
+            state = state.with_attempt_started(state.next_try + 1)  # which is a try of its own
     assert pauses == {
         DeliveryFailureCause.UNKNOWN: DAY,
         DeliveryFailureCause.CREDENTIALS: DAY,
@@ -178,14 +176,14 @@ def test_what_is_busy_is_tried_every_hour_at_least_and_others_ever_more_rarely()
     }
 
 
-def test_a_pause_counts_from_the_end_of_a_try_and_is_no_longer_after_one_by_hand() -> None:
+def test_backoff_starts_when_an_attempt_ends_and_manual_attempts_do_not_extend_it() -> None:
     late = NEW.with_attempt_started(NOW).failed("no answer", DeliveryFailureCause.UNKNOWN, NOW + 300)
     assert (late.tried, late.next_try) == (NOW + 300, NOW + 540)
     by_hand = late.with_attempt_started(NOW + 310).failed("no answer", DeliveryFailureCause.UNKNOWN, NOW + 311)
     assert by_hand.next_try == NOW + 311 + 240
 
 
-def test_a_failure_holds_back_others_for_a_day_and_only_once() -> None:
+def test_failure_pauses_other_destinations_once_for_a_day() -> None:
     failed = NEW.with_attempt_started(NOW).failed("refused", DeliveryFailureCause.UNKNOWN, NOW)
     assert failed.blocks_later_destinations(NOW + DAY - 1)
     again = failed.with_attempt_started(NOW + DAY).failed("refused", DeliveryFailureCause.UNKNOWN, NOW + DAY)
@@ -193,7 +191,7 @@ def test_a_failure_holds_back_others_for_a_day_and_only_once() -> None:
     assert not again.with_verification_result("", NOW, serves_other_certificate=False).blocks_later_destinations(NOW)
 
 
-def test_a_device_that_is_off_still_has_its_certificate_unless_it_comes_back_with_another() -> None:
+def test_offline_device_counts_as_deployed_unless_it_returns_with_another_certificate() -> None:
     off = SERVED.with_verification_result("no answer", NOW, serves_other_certificate=False)
     assert (off.stage, off.done, off.verified, off.status_text) == (
         DeliveryStage.SERVED,

@@ -1,4 +1,4 @@
-"""The record's file: versions of the agent that are older or newer can read it."""
+"""The state file format is compatible with older and newer agents."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ from acme_manager.agent.state.model import (
 ENTRY = CertificateStateEntry(issuer="ca", domain="www.example.com", ours=True)
 
 
-def test_what_a_file_does_not_say_has_not_happened() -> None:
-    said = {"web": {"issuer": "ca", "domain": "www.example.com"}}
-    notes = parse_state_file(json.dumps({"version": 1, "certificates": said, "handovers": {"nas web": {}}}))
-    assert {name: value for name, value in attrs.asdict(notes.certificates["web"]).items() if value} == said["web"]
+def test_missing_fields_get_their_defaults() -> None:
+    entries = {"web": {"issuer": "ca", "domain": "www.example.com"}}
+    notes = parse_state_file(json.dumps({"version": 1, "certificates": entries, "handovers": {"nas web": {}}}))
+    assert {name: value for name, value in attrs.asdict(notes.certificates["web"]).items() if value} == entries["web"]
     assert {name for name, value in attrs.asdict(notes.handovers["nas web"]).items() if value} == {"stage"}
     assert not notes.deliveries
     assert not notes.configurations
 
 
-def test_what_a_newer_version_has_added_is_ignored() -> None:
+def test_fields_of_a_newer_version_are_ignored() -> None:
     notes = AgentState(
         certificates={"web": ENTRY},
         deliveries={"web": LocalDeploymentState(left=frozenset({PostDeployHook.OWN}), tries=1)},
@@ -39,7 +39,7 @@ def test_what_a_newer_version_has_added_is_ignored() -> None:
     notes = notes.with_deployments({"shop": LocalDeploymentState(left=frozenset(), served=True)})
     document = json.loads(serialize_state_file(notes))
     assert document["commands"] == {"web": ["own"]}  # earlier releases deliver all that is in there
-    assert serialize_state_file(notes).startswith('{\n  "version": 1,\n  "cert')  # for people, too
+    assert serialize_state_file(notes).startswith('{\n  "version": 1,\n  "cert')  # human-readable
     document["certificates"]["web"]["more"] = document["deliveries"]["web"]["more"] = document["more"] = 1
     document["commands"]["web"].append("more")
     assert parse_state_file(json.dumps(document)) == notes
@@ -49,7 +49,7 @@ def test_what_a_newer_version_has_added_is_ignored() -> None:
     }
 
 
-def test_each_host_finds_its_own_deliveries_also_after_a_newer_version_and_a_new_one_those_of_the_last() -> None:
+def test_deployments_are_stored_per_host_and_a_new_host_inherits_the_latest() -> None:
     failed = LocalDeploymentState(left=frozenset({PostDeployHook.OWN}), tries=1)
     document = json.loads(
         serialize_state_file(AgentState(host="a", certificates={"web": ENTRY}, deliveries={"web": failed}))
@@ -76,7 +76,7 @@ def test_a_file_that_may_be_incomplete_is_refused(text: str) -> None:
         parse_state_file(text)
 
 
-def test_notes_change_in_one_place_and_forget_the_handovers_of_what_is_gone() -> None:
+def test_state_update_drops_destination_records_of_removed_certificates() -> None:
     notes = AgentState().with_entry("web", ENTRY).with_entry("shop", ENTRY)
     assert notes == AgentState(certificates={"web": ENTRY, "shop": ENTRY})
     assert notes.with_entry("web", None) == AgentState(certificates={"shop": ENTRY})
@@ -94,7 +94,7 @@ def test_notes_change_in_one_place_and_forget_the_handovers_of_what_is_gone() ->
     assert tried.handovers == {"nas shop": DestinationDeliveryState(tries=1)}
 
 
-def test_a_configuration_keeps_what_it_has_listed_and_takes_over_what_a_file_listed_that_is_gone() -> None:
+def test_config_keeps_its_certificates_and_inherits_those_of_a_deleted_config() -> None:
     def listing(*certificates: str, ended: bool = False) -> ConfigListing:
         return ConfigListing(host="a", certificates=frozenset(certificates), ended=ended)
 

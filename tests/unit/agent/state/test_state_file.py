@@ -1,4 +1,4 @@
-"""The record on disk: several agents change it, a full disk refuses it, and the first release has written it."""
+"""The state file on disk: concurrent agents, a full disk, and files written by the first release."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ NAME = "ca/www.example.com"
 RECORD = ".acme-manager-client.json"
 
 
-async def test_agents_with_one_folder_do_not_overwrite_what_the_others_note(tmp_path: Path) -> None:
+async def test_agents_sharing_a_folder_do_not_overwrite_each_others_state(tmp_path: Path) -> None:
     common = CommonSection(certificate_dir=tmp_path)
     agents = [await open_state_file(common) for _ in range(4)]
 
@@ -50,7 +50,7 @@ async def test_agents_with_one_folder_do_not_overwrite_what_the_others_note(tmp_
     assert len(notes.state.deliveries) == 20
 
 
-async def test_what_was_requested_here_is_claimed_and_keeps_what_is_known_of_it(tmp_path: Path) -> None:
+async def test_claiming_a_requested_certificate_keeps_its_existing_state(tmp_path: Path) -> None:
     common = CommonSection(certificate_dir=tmp_path / "new", certificate_dir_perm=0o750)
     for state_file in (await open_state_file(common), await open_state_file(CommonSection())):  # one has no folder
         await state_file.mark_as_created_here("web", Certificate(issuer="ca", domain="a", name="web"))
@@ -63,14 +63,14 @@ async def test_what_was_requested_here_is_claimed_and_keeps_what_is_known_of_it(
     assert (tmp_path / "new").stat().st_mode & 0o777 == 0o750
 
 
-async def test_a_record_that_can_not_be_read_is_moved_aside_and_one_that_can_not_be_written_is_a_problem(
+async def test_unreadable_state_file_is_moved_aside_and_a_write_failure_is_reported(
     tmp_path: Path,
 ) -> None:
     (tmp_path / RECORD).write_text("{")
     with capture_logs() as logs:
         assert (await open_state_file(CommonSection(certificate_dir=tmp_path))).entries == {}
     aside = tmp_path / f"{RECORD}.unreadable"
-    assert [(one["moved_to"], aside.read_text()) for one in logs if one["err"]] == [(str(aside), "{")]
+    assert [(entry["moved_to"], aside.read_text()) for entry in logs if entry["err"]] == [(str(aside), "{")]
     problems: list[str] = []
     with collecting_state_write_errors(problems):
         raise OSError("disk full")
@@ -108,14 +108,14 @@ async def test_a_change_waits_for_the_lock_but_not_forever(tmp_path: Path, monke
 
 
 @pytest.mark.parametrize("first", [True, False], ids=["first run", "renewal"])
-async def test_a_full_disk_is_told_with_the_file_and_the_exit_code_of_failed_steps(
+async def test_full_disk_error_names_the_file_and_sets_the_exit_code(
     host: Host, monkeypatch: pytest.MonkeyPatch, first: bool
 ) -> None:
-    told = host.folder / "told"
-    host.configure(WWW, cmd_enabled=True, post_cmd_run=f"touch {told}")
+    hook_log = host.folder / "told"
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=f"touch {hook_log}")
     if not first:
         await host.run()
-        told.unlink()
+        hook_log.unlink()
         host.server.renew_by_itself(NAME)
 
     def full(_: int) -> None:
@@ -126,13 +126,13 @@ async def test_a_full_disk_is_told_with_the_file_and_the_exit_code_of_failed_ste
         outcome = await host.run()
     assert outcome.exit_code == INCOMPLETE
     assert all(f"{host.certificates}/" in problem for problem in outcome.problems)
-    assert not told.exists()
+    assert not hook_log.exists()
     assert (await host.run()).exit_code == OK
-    assert told.exists()
+    assert hook_log.exists()
     assert host.server.calls == ["create"]
 
 
-async def test_in_a_folder_of_the_first_release_a_certificate_is_deleted_like_in_any_other(host: Host) -> None:
+async def test_certificate_in_a_folder_of_the_first_release_can_be_deleted(host: Host) -> None:
     move_in(host)
     assert (await host.run()).exit_code == OK
     assert host.server.calls == []
@@ -151,7 +151,7 @@ async def test_the_first_release_may_use_the_folder_in_between(host: Host) -> No
     assert (await host.run()).exit_code == OK
     assert list(host.server.kept) == ["shop"]
     notes = parse_state_file(host.text(RECORD))
-    assert [one.certificates for one in notes.configurations.values()] == [{"shop"}]
+    assert [configuration.certificates for configuration in notes.configurations.values()] == [{"shop"}]
 
 
 def configure_the_last(host: Host) -> None:
@@ -159,7 +159,7 @@ def configure_the_last(host: Host) -> None:
 
 
 def as_written_by(release: dict[str, Any], text: str) -> str:
-    """A record without what a release does not know, given one of its own."""
+    """Return the state as an older release writes it: without the fields that the release does not know."""
     fields = next(iter(release["certificates"].values()))
     document = {name: value for name, value in json.loads(text).items() if name in release}
     for identity, entry in document["certificates"].items():

@@ -131,8 +131,8 @@ async def test_verification_agrees_with_openssl(
             sights = (
                 await services.LocalServiceProber().probe_services(InstalledCertificateIndex({"ours": installed}, {}))
             ).get("ours", ())
-            found = {sight.name: sight.status for sight in sights}
-            assert {name: found.get(name, ServedNameStatus.FOREIGN) for name in expected} == expected
+            statuses = {sight.name: sight.status for sight in sights}
+            assert {name: statuses.get(name, ServedNameStatus.FOREIGN) for name in expected} == expected
     assert set(outcomes) == set(ServedNameStatus)
 
 

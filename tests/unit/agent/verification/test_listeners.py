@@ -1,4 +1,4 @@
-"""Who listens, by what the kernel says in /proc."""
+"""Detection of listening services from /proc."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ID = "0123456789ab" + "c" * 52
 
 
 class Proc:
-    """A folder like /proc."""
+    """A fake /proc folder."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -57,10 +57,10 @@ def proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Proc:
 
 
 def found() -> dict[str, tuple[str, int]]:
-    return {str(one): (one.address, one.port) for one in listeners.find_tcp_listeners()}
+    return {str(listener): (listener.address, listener.port) for listener in listeners.find_tcp_listeners()}
 
 
-def test_units_containers_and_programs_are_told_apart(proc: Proc) -> None:
+def test_units_containers_and_programs_are_distinguished(proc: Proc) -> None:
     proc.process(10, "nginx", "/system.slice/nginx.service", 1)
     proc.process(11, "postgres", "/system.slice/system-postgresql.slice/postgresql@15-main.service", 2)
     proc.process(12, "python3", "/user.slice/user-1000.slice/user@1000.service/app.slice/web.service", 3)
@@ -80,17 +80,17 @@ def test_units_containers_and_programs_are_told_apart(proc: Proc) -> None:
     assert listeners.identify_service_of_process(99) is None
 
 
-def test_a_port_is_there_once_whatever_addresses_it_has(proc: Proc) -> None:
+def test_port_with_several_addresses_is_listed_once(proc: Proc) -> None:
     proc.process(10, "nginx", "/system.slice/nginx.service", 1, 2, 3)
     proc.process(11, "nginx", "/system.slice/nginx.service", 1, 2, 3)
     proc.listen(1, "050200C0", 443)
     proc.listen(2, "00000000000000000000000000000000", 443)
     proc.listen(3, "0100007F", 50000, state="01")  # a connection
-    (one,) = listeners.find_tcp_listeners()
-    assert (one.address, one.port, one.processes) == ("::1", 443, {(10, 77), (11, 77)})
+    (listener,) = listeners.find_tcp_listeners()
+    assert (listener.address, listener.port, listener.processes) == ("::1", 443, {(10, 77), (11, 77)})
 
 
-def test_what_a_connection_would_start_or_lead_elsewhere_is_left_out(proc: Proc) -> None:
+def test_socket_activated_and_forwarded_ports_are_skipped(proc: Proc) -> None:
     proc.process(1, "systemd", "/init.scope", 1, 2)
     proc.process(10, "cockpit-tls", "/system.slice/cockpit.service", 2)
     proc.process(11, "docker-proxy", "/system.slice/docker.service", 3)
@@ -99,7 +99,7 @@ def test_what_a_connection_would_start_or_lead_elsewhere_is_left_out(proc: Proc)
     assert found() == {"cockpit": ("127.0.0.1", 9443)}
 
 
-async def test_an_agent_that_is_not_root_says_once_that_it_can_not_look(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unprivileged_agent_warns_once_that_it_cannot_inspect_listeners(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with structlog.testing.capture_logs() as logged:
         await CertificateFileAccessMonitor(lambda *_: None).run()
@@ -143,17 +143,17 @@ def test_confined_agent_does_not_enter_the_networks_of_containers(proc: Proc) ->
 
 
 @pytest.mark.skipif(bool(why_no_hosts()), reason="only root can create namespaces")
-def test_tests_run_in_a_network_without_a_way_out() -> None:
+def test_tests_run_in_an_isolated_network() -> None:
     assert "lo" in {name for _, name in socket.if_nameindex()}
     assert len(Path("/proc/thread-self/net/route").read_text().splitlines()) <= 1, "there are no routes"
 
 
 @pytest.mark.skipif(bool(why_no_hosts()), reason="only root can use fanotify and mount folders")
-async def test_reader_is_heard_under_another_path(tmp_path: Path) -> None:
+async def test_file_read_is_detected_under_another_path(tmp_path: Path) -> None:
     for folder in ("host", "container"):
         (tmp_path / folder).mkdir()
     (tmp_path / "host/www.crt").write_text("certificate")
-    send, heard = trio.open_memory_channel[str](10)
+    send, receive = trio.open_memory_channel[str](10)
     readers = CertificateFileAccessMonitor(lambda _service, identity: send.send_nowait(identity))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(readers.run)
@@ -164,5 +164,5 @@ async def test_reader_is_heard_under_another_path(tmp_path: Path) -> None:
         script = "mount --bind host container; cat container/www.crt"
         await trio.run_process(["unshare", "--mount", "sh", "-ec", script], cwd=tmp_path, capture_stdout=True)
         with trio.fail_after(PATIENCE):
-            assert await heard.receive() == "www"
+            assert await receive.receive() == "www"
         nursery.cancel_scope.cancel()

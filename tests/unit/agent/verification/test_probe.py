@@ -1,4 +1,4 @@
-"""Looking at what a server serves: over TLS from the start, and after a few words in its own protocol."""
+"""Probing the certificate that a server presents, with direct TLS and with STARTTLS."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ LOCALHOST = "127.0.0.1"
 LDAP_OK = bytes.fromhex("300c02010178070a010004000400")
 LDAP_REFUSED = bytes.fromhex("308400000010020101788400000007 0a0102 0400 0400".replace(" ", ""))
 
-Script = Sequence[tuple[bytes, bytes]]  # what it waits for, and what it says then
+Script = Sequence[tuple[bytes, bytes]]  # pairs of expected input and reply
 
 
 def mysql(number: int, content: bytes) -> bytes:
-    """A packet of MySQL's protocol."""
+    """Return a MySQL protocol packet."""
     return len(content).to_bytes(3, "little") + bytes([number]) + content
 
 
@@ -61,7 +61,7 @@ SCRIPTS: dict[str, Script] = {
 
 @pytest.fixture(autouse=True)
 def no_haste(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give a busy machine time for an attempt."""
+    """Raise the probe timeout for busy machines."""
     monkeypatch.setattr("acme_manager.agent.verification.probe._ATTEMPT_TIMEOUT_SECONDS", 60.0)
 
 
@@ -71,8 +71,8 @@ def leaf(name: str = "example.test", *, rsa: bool = False, ends: datetime | None
 
 def context(*leaves: trustme.LeafCert) -> ssl.SSLContext:
     made = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    for one in leaves:
-        one.configure_cert(made)
+    for certificate in leaves:
+        certificate.configure_cert(made)
     return made
 
 
@@ -89,13 +89,16 @@ async def server(
     host: str = LOCALHOST,
     port: int = 0,
 ) -> AsyncIterator[ProbeTarget]:
-    """Speaks a script, then TLS, and there another one; each line is sent in many pieces."""
+    """Run a server that follows one script before TLS and another after the handshake.
+
+    Each line is sent in fragments.
+    """
 
     async def speak(stream: trio.abc.Stream, script: Script) -> None:
         for awaited, answer in script:
-            heard = b""
-            while not heard.endswith(awaited):
-                heard += await stream.receive_some(1)
+            received = b""
+            while not received.endswith(awaited):
+                received += await stream.receive_some(1)
             size = 1 + len(answer) // 500
             for start in range(0, len(answer), size):
                 await stream.send_all(answer[start : start + size])
@@ -124,10 +127,10 @@ async def look(at: ProbeTarget, protocol: str, expected: str, name: str = "examp
 
 
 @pytest.mark.parametrize("protocol", SCRIPTS)
-async def test_the_leaf_is_compared_with_what_is_expected(protocol: str) -> None:
-    one, other = leaf(), leaf()
-    async with server(context(one), SCRIPTS[protocol]) as at:
-        served = await look(at, protocol, pem(one))
+async def test_served_leaf_is_compared_with_the_expected_certificate(protocol: str) -> None:
+    server_leaf, other = leaf(), leaf()
+    async with server(context(server_leaf), SCRIPTS[protocol]) as at:
+        served = await look(at, protocol, pem(server_leaf))
         assert served.ok, served.message
         assert served.not_after is not None
         refused = await look(at, protocol, pem(other))
@@ -160,10 +163,10 @@ async def test_the_leaf_is_compared_with_what_is_expected(protocol: str) -> None
         ("", [(b"", b"220 this is no TLS\r\n")], "no TLS"),
     ],
 )
-async def test_what_is_in_the_way_is_said(protocol: str, script: Script, why: str) -> None:
-    one = leaf()
-    async with server(context(one), script) as at:
-        served = await look(at, protocol, pem(one))
+async def test_probe_failure_gives_the_reason(protocol: str, script: Script, why: str) -> None:
+    server_leaf = leaf()
+    async with server(context(server_leaf), script) as at:
+        served = await look(at, protocol, pem(server_leaf))
     assert served.is_failure
     assert why in served.message
     assert served.not_after is None
@@ -181,7 +184,7 @@ async def test_what_is_in_the_way_is_said(protocol: str, script: Script, why: st
         ("smtp", [(b"never", b"")], "sent no greeting within"),
     ],
 )
-async def test_a_server_that_does_not_talk_to_us_may_serve_the_right_one(
+async def test_probe_of_an_uncooperative_server_is_inconclusive(
     protocol: str, script: Script, why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if b"never" in script[0]:
@@ -193,16 +196,16 @@ async def test_a_server_that_does_not_talk_to_us_may_serve_the_right_one(
     assert why in served.message
 
 
-async def test_a_database_does_not_count_us_among_those_who_give_up_before_they_log_in() -> None:
+async def test_database_probe_does_not_count_as_an_aborted_connection() -> None:
     user = b"acme-manager-check\0\0caching_sha2_password\0"
     login = [(user, mysql(3, b"\xfesha256_password\0")), (mysql(4, b""), mysql(5, b"\xff\x15\x04denied"))]
-    tls, asked, done = context(leaf()), list[str](), trio.Event()
-    tls.sni_callback = lambda _connection, name, _context: asked.append(name)
+    tls, requests, done = context(leaf()), list[str](), trio.Event()
+    tls.sni_callback = lambda _connection, name, _context: requests.append(name)
     async with server(tls, SCRIPTS["mysql"], login, done) as at:
         assert (await look(at, "mysql", pem(leaf(rsa=True)))).is_failure
         with trio.fail_after(60):
             await done.wait()
-    assert len(asked) == 1, "a handshake for a key that it doesn't have would fail"
+    assert len(requests) == 1, "a handshake for a key that it doesn't have would fail"
 
 
 async def test_mysql_without_tls_gets_a_login_before_the_connection_ends() -> None:
@@ -260,50 +263,52 @@ async def test_other_names_may_be_served_elsewhere_but_not_with_an_outdated_cert
         assert "different certificate for b.test" in (await look(at, "", pem(ours), "a.test")).message
 
 
-async def test_nobody_there_and_nobody_answering(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_refused_connection_and_timeout_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("acme_manager.agent.verification.probe._ATTEMPT_TIMEOUT_SECONDS", 0.2)
-    one = pem(leaf())
+    expected = pem(leaf())
     async with server(context(), [(b"never", b"")]) as at:
-        assert "no answer within" in (await look(at, "", one)).message
-    assert "no answer: Connection refused" in (await look(at, "", one)).message
+        assert "no answer within" in (await look(at, "", expected)).message
+    assert "no answer: Connection refused" in (await look(at, "", expected)).message
 
 
 class Names(trio.abc.HostnameResolver):
-    """DNS with one name."""
+    """A fake resolver with one name."""
 
     def __init__(self, *addresses: str) -> None:
         self.addresses = [*addresses]
 
     async def getaddrinfo(self, _: Any, port: Any, *__: Any) -> Any:
-        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (one, port)) for one in self.addresses]
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (address, port)) for address in self.addresses]
 
     async def getnameinfo(self, *_: Any) -> Any:
         raise NotImplementedError
 
 
-async def test_visitors_come_to_all_addresses_so_one_with_an_old_certificate_or_that_of_another_site_counts() -> None:
-    one, tomorrow = leaf(), SystemClock().now() + timedelta(days=1)
+async def test_wrong_certificate_on_any_address_is_a_mismatch() -> None:
+    server_leaf, tomorrow = leaf(), SystemClock().now() + timedelta(days=1)
     theirs = {"2": leaf(), "3": leaf("*.test"), "5": leaf(ends=tomorrow), "6": leaf("shop.test")}
     async with AsyncExitStack() as stack:
-        at = await stack.enter_async_context(server(context(one)))
+        at = await stack.enter_async_context(server(context(server_leaf)))
         for host, other in theirs.items():
             await stack.enter_async_context(server(context(other), host=f"127.0.0.{host}", port=at.port))
         name, others = ProbeTarget(host="www.example.test", port=at.port), ("127.0.0.2", "127.0.0.3")
-        for last, wrong in (("127.0.0.4", ""), ("127.0.0.5", "instead of"), ("127.0.0.6", "for shop.test)")):
-            trio.socket.set_custom_hostname_resolver(Names("127.0.0.4", LOCALHOST, *others, last))  # nobody is at .4
-            served = await look(name, "", pem(one))
-            assert (served.ok, wrong in served.message) == (not wrong, True), served.message
-            assert not wrong or served.message.startswith(f"{name} at {last} serves a different certificate")
+        for last, expected_error in (("127.0.0.4", ""), ("127.0.0.5", "instead of"), ("127.0.0.6", "for shop.test)")):
+            trio.socket.set_custom_hostname_resolver(
+                Names("127.0.0.4", LOCALHOST, *others, last)
+            )  # nothing listens on .4
+            served = await look(name, "", pem(server_leaf))
+            assert (served.ok, expected_error in served.message) == (not expected_error, True), served.message
+            assert not expected_error or served.message.startswith(f"{name} at {last} serves a different certificate")
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-async def test_a_server_that_has_both_kinds_of_key_is_asked_for_the_one(version: ssl.TLSVersion) -> None:
+async def test_server_with_two_key_types_is_probed_for_the_expected_type(version: ssl.TLSVersion) -> None:
     ecdsa, rsa = leaf(), leaf(rsa=True)
     both, one_only = context(ecdsa, rsa), context(ecdsa)
     both.minimum_version = one_only.minimum_version = version
     async with server(both) as at:
-        for one in (ecdsa, rsa):
-            served = await look(at, "", pem(one))
+        for certificate in (ecdsa, rsa):
+            served = await look(at, "", pem(certificate))
             assert served.ok, served.message
         assert (await look(at, "", pem(leaf(rsa=True)))).is_failure
     async with server(one_only) as at:
@@ -312,7 +317,7 @@ async def test_a_server_that_has_both_kinds_of_key_is_asked_for_the_one(version:
         assert "serves a different certificate" in served.message
 
 
-async def test_where_openssl_can_not_be_told_which_one_to_ask_for_it_is_unknown(
+async def test_result_is_unknown_if_openssl_cannot_select_the_key_type(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("acme_manager.agent.verification.probe._OPENSSL_CONFIG_TEMPLATE", "{}")
@@ -324,24 +329,24 @@ async def test_where_openssl_can_not_be_told_which_one_to_ask_for_it_is_unknown(
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-async def test_a_server_that_wants_a_certificate_from_us_shows_its_own_before(version: ssl.TLSVersion) -> None:
-    one = leaf()
-    tls = context(one)
+async def test_server_requiring_a_client_certificate_can_be_probed(version: ssl.TLSVersion) -> None:
+    server_leaf = leaf()
+    tls = context(server_leaf)
     tls.verify_mode, tls.minimum_version, tls.maximum_version = ssl.CERT_REQUIRED, version, version
     authority().configure_trust(tls)
     async with server(tls) as at:
-        assert (await look(at, "", pem(one))).ok
+        assert (await look(at, "", pem(server_leaf))).ok
         served = await look(at, "", pem(leaf()))
         assert "serves a different certificate" in served.message
 
 
-async def test_the_intermediate_certificate_that_the_ca_had_before_does_not_count(tmp_path: Path) -> None:
+async def test_previous_intermediate_is_not_accepted(tmp_path: Path) -> None:
     ours, before = (authority().create_child_ca() for _ in range(2))
-    one, alone = ours.issue_cert("example.test"), []
-    certificate, now = (each.bytes() for each in one.cert_chain_pems)
+    served, alone = ours.issue_cert("example.test"), []
+    certificate, now = (each.bytes() for each in served.cert_chain_pems)
     for sent in (now, before.cert_pem.bytes()):
         file, tls = tmp_path / "sent.pem", context()
-        file.write_bytes(one.private_key_pem.bytes() + certificate + sent)
+        file.write_bytes(served.private_key_pem.bytes() + certificate + sent)
         tls.load_cert_chain(file)
         async with server(tls) as at:
             alone.append((await probe_look(at, "example.test")).lacks_intermediate)
@@ -356,12 +361,12 @@ async def test_the_intermediate_certificate_that_the_ca_had_before_does_not_coun
         ("192.0.2.1", [None]),
     ],
 )
-async def test_the_name_of_the_certificate_is_asked_for(name: str, asked: list[str | None]) -> None:
-    one, seen = leaf(name), list[str | None]()
-    tls = context(one)
+async def test_certificate_name_is_sent_as_sni(name: str, asked: list[str | None]) -> None:
+    served, seen = leaf(name), list[str | None]()
+    tls = context(served)
     tls.sni_callback = lambda _, name, __: seen.append(name)
     async with server(tls) as at:
-        assert (await look(at, "", pem(one), name)).ok
+        assert (await look(at, "", pem(served), name)).ok
     assert seen == asked
 
 
@@ -386,7 +391,7 @@ async def test_a_server_gets_a_moment_to_reload() -> None:
         ("db.example:5432/postgres", ProbeTarget(host="db.example", port=5432, protocol="postgres")),
     ],
 )
-def test_a_check_is_read_and_written(text: str, check: ProbeTarget) -> None:
+def test_probe_target_is_parsed_and_formatted(text: str, check: ProbeTarget) -> None:
     assert parse_probe_target(text) == check
     assert str(check) == text
 

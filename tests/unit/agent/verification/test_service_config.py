@@ -1,4 +1,4 @@
-"""Certificates that the settings of services name."""
+"""Discovery of certificates referenced by service configuration files."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.parts.program import PATIENCE
 from tests.unit.domain.test_pem_files import made, pem
 
 
-def test_certificates_in_the_settings_of_services_are_found_but_ours(
+def test_only_unmanaged_certificates_are_found_in_service_configs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     etc, ours = tmp_path / "etc", tmp_path / "ours"
@@ -36,10 +36,10 @@ def test_certificates_in_the_settings_of_services_are_found_but_ours(
     assert time.process_time() - began < 5
 
 
-def test_settings_that_hang_may_need_a_file_and_hold_up_one_search(
+def test_hanging_config_counts_as_a_reference_and_blocks_one_search(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A link may lead to a network drive that is away."""
+    """A link may point to an unavailable network drive."""
     drive, reads, key = Event(), list[Path](), tmp_path / "www.key"
     key.touch()
     (tmp_path / "link").touch()

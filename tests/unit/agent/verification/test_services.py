@@ -1,4 +1,4 @@
-"""What comes of the checks: the run's result, metrics, and what the server is told."""
+"""Verification results in the run result, the metrics and the host report."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from tests.unit.domain.test_pem_files import made
 __all__ = ["host"]
 
 
-async def test_what_can_not_be_seen_is_neither_served_nor_not_served(host: Host) -> None:
-    async def look(greeting: bytes) -> tuple[int, dict[str, Any]]:
+async def test_unverifiable_certificate_is_neither_served_nor_unserved(host: Host) -> None:
+    async def verify(greeting: bytes) -> tuple[int, dict[str, Any]]:
         async with server(context(), [(b"", greeting)]) as at:
             host.configure({"domain": "mail.example.com", "issuer": "ca", "check": f"{at}/smtp"})
             code = (await host.run()).exit_code
@@ -34,23 +34,21 @@ async def test_what_can_not_be_seen_is_neither_served_nor_not_served(host: Host)
         return host.registry.get_sample_value(f"acme_manager_local_certificate_{name}", labels)
 
     for _ in range(2):
-        code, told = await look(b"no such command\r\n")
+        code, reported = await verify(b"no such command\r\n")
         assert (code, metric("served"), metric("served_unseen")) == (INCOMPLETE, 0, 0)
-        assert "no such command" in told["served"]["why"]
-        code, told = await look(b"421 too many connections\r\n")
+        assert "no such command" in reported["served"]["why"]
+        code, reported = await verify(b"421 too many connections\r\n")
         assert (code, metric("served"), metric("served_unseen")) == (OK, None, 1)
-        assert "served" not in told
-        assert "421 too many connections" in told["unseen"]
+        assert "served" not in reported
+        assert "421 too many connections" in reported["unseen"]
 
 
-async def test_a_service_that_shows_an_old_certificate_is_told_at_every_door(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_outdated_service_is_reported_in_every_output(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     place = TcpListener(LocalServiceId(session=7), "dovecot", "127.0.0.1", 993, frozenset())
-    shown: list[str] = []
+    served: list[str] = []
 
-    async def look(*_: object) -> LeafCertificate:
-        return LeafCertificate.from_certificate(x509.load_pem_x509_certificate(shown[-1].encode()))
+    async def fetch_served(*_: object) -> LeafCertificate:
+        return LeafCertificate.from_certificate(x509.load_pem_x509_certificate(served[-1].encode()))
 
     def metric() -> float | None:
         labels = {"issuer": "ca", "name": "", "domain": "mail.example.com"}
@@ -58,9 +56,9 @@ async def test_a_service_that_shows_an_old_certificate_is_told_at_every_door(
 
     host.configure({"domain": "mail.example.com", "issuer": "ca"})
     assert (await host.run()).exit_code == OK
-    shown.append(host.text("ca/mail.example.com.crt"))
+    served.append(host.text("ca/mail.example.com.crt"))
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [place])
-    monkeypatch.setattr(services, "fetch_served_certificate", look)
+    monkeypatch.setattr(services, "fetch_served_certificate", fetch_served)
     monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
     host.server.ahead += timedelta(days=60)
     host.server.renew_by_itself("ca/mail.example.com")
@@ -68,43 +66,43 @@ async def test_a_service_that_shows_an_old_certificate_is_told_at_every_door(
     assert (ran.exit_code, metric()) == (INCOMPLETE, 0)
     assert "dovecot serves an outdated certificate for mail.example.com" in ran.problems[0]
     assert "reload or restart dovecot" in host.server.reports[-1]["certificates"][0]["served"]["why"]
-    shown.append(host.text("ca/mail.example.com.crt"))
+    served.append(host.text("ca/mail.example.com.crt"))
     assert ((await host.run()).exit_code, metric()) == (OK, 1)
 
 
-async def test_a_service_that_leaves_out_the_chain_is_told_until_it_sends_that(host: Host) -> None:
-    told = []
+async def test_missing_chain_is_reported_until_the_service_sends_it(host: Host) -> None:
+    results = []
     for bundle in (False, True):
         host.configure({"domain": "www.example.com", "issuer": "ca", "bundle": bundle})
         await host.run()
         tls = context()
-        tls.load_cert_chain(*(host.certificates / f"ca/www.example.com.{one}" for one in ("crt", "key")))
+        tls.load_cert_chain(*(host.certificates / f"ca/www.example.com.{extension}" for extension in ("crt", "key")))
         async with server(tls) as at:
             host.configure({"domain": "www.example.com", "issuer": "ca", "bundle": bundle, "check": str(at)})
             ran = await host.run()
         report = host.server.reports[-1]
         assert (ran.exit_code, report["certificates"][0]["served"]["ok"]) == (OK, True), ran.problems
-        told.append(report.get("undone", []))
-    assert ["bundle: true" in one for one in told[0]] == [True]
-    assert told[1] == []
+        results.append(report.get("undone", []))
+    assert ["bundle: true" in result for result in results[0]] == [True]
+    assert results[1] == []
 
 
-async def test_an_agent_without_any_certificate_tells_what_its_host_serves_until_it_shall_not_look(
+async def test_agent_without_certificates_reports_discoveries_until_disabled(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     place = TcpListener(LocalServiceId(unit="nginx"), "nginx", "127.0.0.1", 443, frozenset())
 
-    async def look(*_: object) -> LeafCertificate:
+    async def fetch_served(*_: object) -> LeafCertificate:
         return LeafCertificate.from_certificate(made("blog", "blog"))
 
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [place])
-    monkeypatch.setattr(services, "fetch_served_certificate", look)
+    monkeypatch.setattr(services, "fetch_served_certificate", fetch_served)
     for common, number in (("{look: false}", 0), ("{cmd_enabled: true}", 1)):
         host.write(f"common: {common}\n")
         ran = await host.run()
         assert ran.exit_code == OK, ran.problems
         assert len(host.server.found.get("found", ())) == number
-    assert [one["program"] for one in host.server.found["found"]] == ["nginx"]
+    assert [discovered["program"] for discovered in host.server.found["found"]] == ["nginx"]
 
 
 @pytest.mark.parametrize(
@@ -127,7 +125,7 @@ async def test_verification_and_discovery_are_switched_separately(
     unmanaged = LeafCertificate.from_certificate(made("blog", "blog"))
     probed_ports = set()
 
-    async def look(place, *_):
+    async def fetch_served(place, *_):
         probed_ports.add(place.port)
         return (
             LeafCertificate.from_pem_chain(host.text("ca/mail.example.com.crt"))
@@ -136,7 +134,7 @@ async def test_verification_and_discovery_are_switched_separately(
         )
 
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [dovecot, nginx])
-    monkeypatch.setattr(services, "fetch_served_certificate", look)
+    monkeypatch.setattr(services, "fetch_served_certificate", fetch_served)
     host.configure({"domain": "mail.example.com", "issuer": "ca"}, **settings)
     result = await host.run()
 
@@ -144,7 +142,9 @@ async def test_verification_and_discovery_are_switched_separately(
     report = host.server.reports[-1]
     assert ("served" in report["certificates"][0]) is verifies
     assert bool(report.get("foreign")) is discovers
-    assert [found["program"] for found in host.server.found.get("found", ())] == (["nginx"] if discovers else [])
+    assert [discovered["program"] for discovered in host.server.found.get("found", ())] == (
+        ["nginx"] if discovers else []
+    )
     assert bool(probed_ports) is (verifies or discovers)
 
 
@@ -162,37 +162,39 @@ async def test_failed_discovery_without_verification_marks_no_certificate(
     assert not host.server.found, "an incomplete list would make the server forget certificates"
 
 
-async def test_the_command_that_helps_can_be_typed_whatever_the_unit_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_suggested_reload_command_is_quoted_for_any_unit_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "")  # no systemctl
     listener = TcpListener(LocalServiceId(unit=r"web@a\x2db"), "web", "127.0.0.1", 443, frozenset())
     remedy = await verifier.get_reload_instruction(listener)
     assert shlex.split(remedy) == ["systemctl", "restart", r"web@a\x2db"]
 
 
-async def test_nothing_is_revoked_until_somebody_has_looked(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nothing_is_revoked_before_verification(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     www, common = {"domain": "www.example.com", "issuer": "ca", "rollback": True}, {"revoke_on_update": True}
     host.configure(www, **common)
     await host.run()
     host.configure({**www, "san": "api.example.com"}, **common)
 
-    async def look(*_: object) -> None:
+    async def probe_services(*_: object) -> None:
         await trio.sleep_forever()
 
     with monkeypatch.context() as slow:
         slow.setattr(verifier, "_HOST_TIMEOUT_SECONDS", 0.01)
-        slow.setattr(services.LocalServiceProber, "probe_services", look)
+        slow.setattr(services.LocalServiceProber, "probe_services", probe_services)
         assert [(await host.run()).exit_code for _ in range(2)] == [OK, OK]
         assert host.server.revoked == []
     assert (await host.run()).exit_code == OK
     assert host.server.revoked == ["www.example.com"]
 
 
-async def test_a_reload_that_has_failed_is_made_again(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_reload_is_retried(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     place = TcpListener(LocalServiceId(unit="dovecot"), "dovecot", "127.0.0.1", 993, frozenset())
     file, answers = host.certificates / "ca/mail.example.com.crt", ["its configuration has a typo", ""]
 
-    async def look(*_: object) -> LeafCertificate:
-        return LeafCertificate.from_certificate(x509.load_pem_x509_certificate(shown if answers else file.read_bytes()))
+    async def fetch_served(*_: object) -> LeafCertificate:
+        return LeafCertificate.from_certificate(
+            x509.load_pem_x509_certificate(served if answers else file.read_bytes())
+        )
 
     async def reload(*_: object) -> str:
         return answers.pop(0)
@@ -200,9 +202,9 @@ async def test_a_reload_that_has_failed_is_made_again(host: Host, monkeypatch: p
     host.configure({"domain": "mail.example.com", "issuer": "ca"}, cmd_enabled=True, reload=True)
     runner = host.runner()
     await runner.plan_and_apply()
-    shown = file.read_bytes()
+    served = file.read_bytes()
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [place])
-    monkeypatch.setattr(services, "fetch_served_certificate", look)
+    monkeypatch.setattr(services, "fetch_served_certificate", fetch_served)
     monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
     monkeypatch.setattr(verifier, "run_hook_command", reload)
     monkeypatch.setattr(verifier, "get_reload_instruction", AsyncMock(return_value="systemctl reload dovecot"))

@@ -1,4 +1,4 @@
-"""Which services show which certificates: where the agent looks, when, and what it makes of it."""
+"""Probing local services: which ports are probed, when, and how the results are interpreted."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def leaf(name: str, version: int = 1, key_type: str = "ECDSA") -> LeafCertificat
 
 @attrs.define
 class Host:
-    """Its listeners, and what they show by port and name; "" is for those who give none."""
+    """A host's listeners, and their certificates by port and server name. The empty name is for clients without SNI."""
 
     listeners: list[TcpListener] = attrs.field(factory=list)
     shown: dict[tuple[int, str], LeafCertificate] = attrs.field(factory=dict)
@@ -42,26 +42,34 @@ class Host:
     sights: LocalServiceProber = attrs.field(factory=LocalServiceProber)
 
     def serve(self, service: LocalServiceId, port: int, *processes: int, **shown: LeafCertificate) -> None:
-        self.listeners = [one for one in self.listeners if (one.service, one.port) != (service, port)]
-        holders = frozenset((one, 0) for one in processes or (7,))
+        self.listeners = [
+            listener for listener in self.listeners if (listener.service, listener.port) != (service, port)
+        ]
+        holders = frozenset((process, 0) for process in processes or (7,))
         self.listeners.append(TcpListener(service, service.unit, "127.0.0.1", port, holders))
-        self.shown |= {(port, name.replace("_", ".")): one for name, one in shown.items()}
+        self.shown |= {(port, name.replace("_", ".")): certificate for name, certificate in shown.items()}
 
     async def look(self, place: ProbeTarget, name: str, key_type: str = "") -> LeafCertificate:
         self.asked.append((place.port, name))
-        found = self.shown.get((place.port, name), self.shown.get((place.port, "")))
+        served = self.shown.get((place.port, name), self.shown.get((place.port, "")))
         if key_type:
-            found = self.shown.get((place.port, f"{name} {key_type}"), found)
-        if found is None and place.port in self.strict_ports:
+            served = self.shown.get((place.port, f"{name} {key_type}"), served)
+        if served is None and place.port in self.strict_ports:
             raise TlsHandshakeRefused("unrecognized name")
-        if found is None:
+        if served is None:
             raise TlsUnavailable("nothing")
-        return found
+        return served
 
     async def old(self, **installed: LeafCertificate) -> dict[str, list[int]]:
-        """The ports that show an earlier version, by certificate; those that nobody shows are left out."""
-        found = await self.sights.probe_services(InstalledCertificateIndex(installed, {}, NOW))
-        return {name: [one.listener.port for one in places if not one.is_current] for name, places in found.items()}
+        """Return the ports that serve an earlier version, by certificate.
+
+        Certificates that are not served are omitted.
+        """
+        results = await self.sights.probe_services(InstalledCertificateIndex(installed, {}, NOW))
+        return {
+            name: [result.listener.port for result in places if not result.is_current]
+            for name, places in results.items()
+        }
 
 
 @pytest.fixture
@@ -72,9 +80,7 @@ def host(monkeypatch: pytest.MonkeyPatch) -> Host:
     return made
 
 
-async def test_it_finds_who_still_shows_the_old_one_until_that_is_reloaded(
-    host: Host, autojump_clock: MockClock
-) -> None:
+async def test_outdated_service_is_found_until_it_is_reloaded(host: Host, autojump_clock: MockClock) -> None:
     host.serve(NGINX, 443, **{"": leaf("www")})
     host.serve(DOVECOT, 993, **{"": leaf("www")})
     assert await host.old(www=leaf("www")) == {"www": []}
@@ -91,18 +97,18 @@ async def test_it_finds_who_still_shows_the_old_one_until_that_is_reloaded(
     assert await host.old(www=leaf("www", 2)) == {"www": []}
 
 
-async def test_who_has_begun_to_use_a_certificate_unnoticed_is_asked_once_that_is_renewed(host: Host) -> None:
+async def test_new_user_of_a_certificate_is_probed_after_renewal(host: Host) -> None:
     host.serve(DOVECOT, 993, **{"": leaf("mail")})
     assert await host.old(mail=leaf("mail"), www=leaf("www")) == {"mail": []}
     host.serve(DOVECOT, 993, **{"": leaf("mail"), "www": leaf("www")})
-    found = await host.sights.probe_services(
+    results = await host.sights.probe_services(
         InstalledCertificateIndex({"mail": leaf("mail"), "www": leaf("www", 2)}, {}, NOW), {"www"}
     )
-    assert [one.is_current for one in found["www"]] == [False]
+    assert [result.is_current for result in results["www"]] == [False]
     assert host.sights.outdated_identities == {"www"}
 
 
-async def test_a_certificate_of_others_is_not_told_to_end_long_after_they_have_renewed_it(
+async def test_unmanaged_certificate_is_probed_again_to_detect_its_renewal(
     host: Host, autojump_clock: MockClock
 ) -> None:
     first = leaf("blog")
@@ -113,11 +119,11 @@ async def test_a_certificate_of_others_is_not_told_to_end_long_after_they_have_r
     for _ in range(10):
         await trio.sleep(900)
         await host.old()
-    assert [one.serial for one in host.sights.unmanaged] == ["2"]
+    assert [discovered.serial for discovered in host.sights.unmanaged] == ["2"]
     assert len(host.asked) == 2
 
 
-async def test_a_web_server_is_asked_for_every_name_and_others_for_what_they_have_read(host: Host) -> None:
+async def test_web_servers_are_probed_for_all_names_and_other_services_for_files_they_read(host: Host) -> None:
     host.serve(NGINX, 443, **{"": leaf("www"), "shop": leaf("shop"), "api": leaf("api")})
     host.serve(DOVECOT, 993, **{"": leaf("mail"), "shop": leaf("shop")})
     ours = {name: leaf(name) for name in ("www", "shop", "api", "mail", *(f"other{number}" for number in range(7)))}
@@ -133,7 +139,7 @@ async def test_a_web_server_is_asked_for_every_name_and_others_for_what_they_hav
     assert (443, "shop") not in host.asked
 
 
-async def test_a_name_for_which_visitors_now_get_the_certificate_of_another_site_is_told(host: Host) -> None:
+async def test_name_served_with_the_certificate_of_another_site_is_reported(host: Host) -> None:
     ours = {name: leaf(name) for name in ("www", "shop")}
     host.serve(NGINX, 443, **{"": leaf("www"), "shop": leaf("shop")})
     assert await host.old(**ours) == {"www": [], "shop": []}
@@ -146,7 +152,7 @@ async def test_a_name_for_which_visitors_now_get_the_certificate_of_another_site
 
 
 @pytest.mark.parametrize("port", [22, 25565, 9100, 5000])
-async def test_a_place_that_may_not_speak_tls_is_left_alone(host: Host, port: int) -> None:
+async def test_port_that_may_not_speak_tls_is_not_probed(host: Host, port: int) -> None:
     host.serve(NGINX, port, **{"": leaf("www")})
     assert await host.old(www=leaf("www")) == {}
     assert host.asked == []
@@ -156,33 +162,35 @@ async def test_newer_unmanaged_certificate_for_a_managed_name_is_foreign(host: H
     host.serve(NGINX, 443, **{"": leaf("www", 3)})
     sights = await host.sights.probe_services(InstalledCertificateIndex({"www": leaf("www", 2)}, {}, NOW))
     assert [sight.status for sight in sights["www"]] == [ServedNameStatus.FOREIGN]
-    assert [(one.names, one.service) for one in host.sights.unmanaged] == [("www", "nginx, port 443")]
+    assert [(discovered.names, discovered.service) for discovered in host.sights.unmanaged] == [
+        ("www", "nginx, port 443")
+    ]
     assert not host.sights.outdated_identities
 
 
 async def test_hundreds_of_logins_that_have_read_a_certificate_are_forgotten(host: Host) -> None:
     host.serve(DOVECOT, 993)
-    for one in (DOVECOT, *(LocalServiceId(session=number) for number in range(300))):
-        host.sights.record_file_read(one, "www")
+    for service in (DOVECOT, *(LocalServiceId(session=number) for number in range(300))):
+        host.sights.record_file_read(service, "www")
     await host.old(www=leaf("www"))
     assert list(host.sights.file_reads) == [DOVECOT]
 
 
-async def test_who_shows_nothing_is_asked_again_less_and_less_often(host: Host, autojump_clock: MockClock) -> None:
+async def test_port_without_a_certificate_is_probed_with_backoff(host: Host, autojump_clock: MockClock) -> None:
     host.serve(DOVECOT, 993)
-    looks = []
+    probe_runs = []
     for run in range(40):
         await host.old(www=leaf("www"))
-        looks += [run] * len(host.asked)
+        probe_runs += [run] * len(host.asked)
         host.asked.clear()
         await trio.sleep(300)
-    assert looks == [0, 1, 2, 3, 4, 5, 6, 19, 32]
+    assert probe_runs == [0, 1, 2, 3, 4, 5, 6, 19, 32]
 
 
-async def test_who_leaves_out_the_chain_is_asked_again_once_that_may_have_changed(host: Host) -> None:
+async def test_service_without_a_chain_is_probed_again_after_a_possible_change(host: Host) -> None:
     async def lacks() -> list[bool]:
-        found = await host.sights.probe_services(InstalledCertificateIndex({"www": leaf("www")}, {}, NOW))
-        return [one.leaf.lacks_intermediate for one in found["www"]]
+        results = await host.sights.probe_services(InstalledCertificateIndex({"www": leaf("www")}, {}, NOW))
+        return [result.leaf.lacks_intermediate for result in results["www"]]
 
     host.serve(NGINX, 443, **{"": leaf("other"), "www": replace(leaf("www"), lacks_intermediate=True)})
     assert [await lacks(), await lacks()] == [[True], [True]]
@@ -190,14 +198,17 @@ async def test_who_leaves_out_the_chain_is_asked_again_once_that_may_have_change
     assert await lacks() == [False]
 
 
-async def test_certificates_of_others_are_told_with_port_program_and_file(host: Host) -> None:
+async def test_unmanaged_certificates_are_reported_with_port_program_and_file(host: Host) -> None:
     theirs = {name: LeafCertificate.from_certificate(made(name, name)) for name in ("blog", "shop", "unused")}
     host.serve(NGINX, 443, **{"": theirs["blog"], "shop": theirs["shop"], "www": leaf("www")})
-    files = {f"/etc/ssl/{name}.pem": one for name, one in theirs.items()}
+    files = {f"/etc/ssl/{name}.pem": certificate for name, certificate in theirs.items()}
     files["/etc/letsencrypt/live/www/cert.pem"] = leaf("www")  # it was imported from there
     assert [*await host.sights.probe_services(InstalledCertificateIndex({"www": leaf("www")}, files, NOW))] == ["www"]
-    told = {one["file"].rpartition("/")[2]: one.get("place", "").rpartition(":")[2] for one in host.sights.discovered}
-    assert told == {"blog.pem": "443", "shop.pem": "443", "unused.pem": ""}
+    ports = {
+        discovered["file"].rpartition("/")[2]: discovered.get("place", "").rpartition(":")[2]
+        for discovered in host.sights.discovered
+    }
+    assert ports == {"blog.pem": "443", "shop.pem": "443", "unused.pem": ""}
     assert host.sights.outdated_identities == frozenset()
 
 
@@ -207,10 +218,10 @@ def named(*names: str, version: int = 1, key_type: str = "ECDSA", **facts) -> Le
 
 async def faults(host: Host, **installed: LeafCertificate) -> dict[str, set[tuple[str, str]]]:
     """Return the names that get another certificate with their status, for each certificate that has a result."""
-    found = await host.sights.probe_services(InstalledCertificateIndex(installed, {}, NOW))
+    results = await host.sights.probe_services(InstalledCertificateIndex(installed, {}, NOW))
     return {
         identity: {(sight.name, sight.status) for sight in sights if not sight.is_current}
-        for identity, sights in found.items()
+        for identity, sights in results.items()
     }
 
 
@@ -241,7 +252,7 @@ async def test_site_with_its_own_certificate_is_a_fault_only_while_the_wildcard_
     assert await faults(host, wild=wildcard) == {"wild": {("www.example.test", "outdated")}}
     host.serve(NGINX, 443, 8, **{"": wildcard})
     assert await faults(host, wild=wildcard) == {"wild": set()}
-    assert [one.names for one in host.sights.unmanaged] == ["www.example.test"]
+    assert [discovered.names for discovered in host.sights.unmanaged] == ["www.example.test"]
 
 
 async def test_placeholders_and_wildcards_of_others_raise_no_alarm(host: Host) -> None:
