@@ -21,7 +21,7 @@ _fence_written, _begin_write = ElectionStateMachine.on_fence_written, Candidacy.
 _next_voters = LeaderTerm.propose_next_voter_list
 
 
-def _grant_twice(voter: LeaseVoter, claim: LeaderClaim, now: float, *, alone: bool = False) -> bool:
+def _grant_twice(voter: LeaseVoter, claim: LeaderClaim, now: float, *, is_sole_voter: bool = False) -> bool:
     return voter._make_promise(claim, now, voter._lease_seconds)
 
 

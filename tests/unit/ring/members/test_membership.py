@@ -325,7 +325,7 @@ def test_who_leaves_refutes_and_probes_no_more() -> None:
         assert ring.handle_message(message, THERE, 0.0) == []
     assert status(ring, "a") is MemberStatus.LEFT
     happened = run(ring, 0.0, 100.0)
-    assert {type(message).__name__ for _, effect in happened for message in sent([effect])} == {"Dead"}
+    assert {type(message).__name__ for _, effect in happened for message in sent([effect])} == {"DeadMessage"}
     assert not any(isinstance(effect, StartPushPull) for _, effect in happened)
 
 
