@@ -19,7 +19,7 @@ from tests.unit.issuance.fake_ca import FakeCa
 from tests.unit.services.world import ALICE, NOW, FixedClock, open_world, wish
 
 _OURS = str(Path(acme_manager.__file__).parent)
-_READS, _WRITES = ("get", "list", "versions"), ("put", "delete", "destroy", "purge")
+_READS, _WRITES = ("get", "list", "list_versions"), ("put", "delete", "destroy_versions", "purge")
 
 
 class _Counting(MemoryStorage):

@@ -13,6 +13,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import trio
+from msgspec.structs import replace
 
 from acme_manager.config.model import CommonConfig, Config, DnsConfig, Plugin, VaultConfig
 from acme_manager.dns.challenge import TxtRecord
@@ -72,7 +73,7 @@ async def _change(provider: DnsProviderWithTiming, number: int) -> None:
     name = f"_acme-challenge.{domain}"
     if isinstance(provider, PluginDnsProvider):
         record = TxtRecord("bench", name, value, domain=domain, key_authorization=key)
-        provider = provider.knowing(record, lambda _name: False)
+        provider = replace(provider, source_record=record)
     await provider.put_txt(name, value)
     await provider.remove_txt(name, value)
 

@@ -82,7 +82,7 @@ async def test_what_it_writes_is_logged_without_the_values_of_its_variables(stag
         "exit_code": 1,
         "stdout": "out ****",
         "stderr": "****\n\n1 error: ****",
-        "told": "plugin …",
+        "alerted_as": "plugin …",
     }
 
 

@@ -55,7 +55,7 @@ async def test_accounts_outlive_a_restart_of_all_nodes() -> None:
         await house.world.storage.purge(keys.ACME_ACCOUNT.build_path("certificates", id))  # by a snapshot from before
         await house.acme.clean_up_expired_records()
         for learn in (
-            lambda one: one.find(id),
+            lambda one: one.find_by_id(id),
             AcmeClientAccountStore.clean_up_accounts,
         ):  # when it is used, or soon after the start
             cluster = SingleNode()

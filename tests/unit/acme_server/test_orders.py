@@ -265,7 +265,7 @@ async def test_the_next_leader_repeats_what_only_a_dead_one_knew(autojump_clock:
             def __init__(self, status: int, location: str) -> None:
                 self.response = Response(b"{}", status, {"Location": location})
 
-            async def serve(self, *_: object) -> Response:
+            async def run_on_leader(self, *_: object) -> Response:
                 extensions[FORWARDER] = forwarder
                 cluster.get_leader_name = lambda: f"after {self.response.status_code}"
                 return self.response

@@ -280,7 +280,7 @@ async def test_without_a_binding_there_is_no_account() -> None:
         answer, problem = await client.post("new-account", {}, kid="")
         assert (answer.status_code, kind(problem)) == (403, "externalAccountRequired")
         place = next(word for word in problem["detail"].split() if word.startswith("/"))  # also where clients come
-        assert b"## An ACME key" in await (await house.http.get(place)).get_data(as_text=False)
+        assert b"## Get EAB credentials" in await (await house.http.get(place)).get_data(as_text=False)
         answer, problem = await client.post("new-account", {"onlyReturnExisting": True}, kid="")
         assert (answer.status_code, kind(problem)) == (400, "accountDoesNotExist")
         eab = await house.eab(await house.token())

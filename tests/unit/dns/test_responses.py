@@ -80,20 +80,22 @@ NOBODY = dns.flags.Flag(0)
 @pytest.mark.parametrize(
     ("message", "kind"),
     [
-        (answer(rcode=dns.rcode.NXDOMAIN), "denies"),
-        (answer(f'{NAME}. 5 IN TXT "old"'), "denies"),
-        (answer(rcode=dns.rcode.REFUSED), "silent"),
-        (answer(rcode=dns.rcode.SERVFAIL), "silent"),
-        (answer(authority=". 5 IN NS a.root-servers.test.", flags=NOBODY), "silent"),
-        (answer(rcode=dns.rcode.NXDOMAIN, flags=NOBODY), "cached"),
-        (answer(authority=f"example.test. 5 IN {SOA}", flags=NOBODY), "cached"),
-        (answer(f'{NAME}. 5 IN TXT "old"', flags=NOBODY), "cached"),
-        (answer(f'{NAME}. 5 IN TXT "wanted"', flags=NOBODY), "complete"),
+        (answer(rcode=dns.rcode.NXDOMAIN), "is_record_missing"),
+        (answer(f'{NAME}. 5 IN TXT "old"'), "is_record_missing"),
+        (answer(rcode=dns.rcode.REFUSED), "is_inconclusive"),
+        (answer(rcode=dns.rcode.SERVFAIL), "is_inconclusive"),
+        (answer(authority=". 5 IN NS a.root-servers.test.", flags=NOBODY), "is_inconclusive"),
+        (answer(rcode=dns.rcode.NXDOMAIN, flags=NOBODY), "is_cached"),
+        (answer(authority=f"example.test. 5 IN {SOA}", flags=NOBODY), "is_cached"),
+        (answer(f'{NAME}. 5 IN TXT "old"', flags=NOBODY), "is_cached"),
+        (answer(f'{NAME}. 5 IN TXT "wanted"', flags=NOBODY), "has_all_values"),
     ],
 )
 def test_only_a_server_of_the_zone_can_prove_that_a_record_is_missing(message: dns.message.Message, kind: str) -> None:
     answer = evaluate_txt_response(message, {"wanted"})
-    assert [one for one in ("complete", "denies", "silent", "cached") if getattr(answer, one)] == [kind]
+    assert [
+        one for one in ("has_all_values", "is_record_missing", "is_inconclusive", "is_cached") if getattr(answer, one)
+    ] == [kind]
 
 
 def test_only_a_statement_about_the_name_is_usable() -> None:

@@ -23,10 +23,13 @@ from tests.unit.web.browser import administrator
 ROOT = Path(__file__).parents[3]
 ADDED = {
     "\n    def __hash__(self)": '    contact: str = ""\n',
-    "\n\nclass Change(enum.Enum)": '    contact: str = ""\n',
-    ')\n"""What the API': '    Field("contact", "Contact", Change.EDIT, Use.COLUMN | Use.API_SEARCH, "Whom"),\n',
+    "\n\nclass FieldChangeEffect(enum.Enum)": '    contact: str = ""\n',
+    ')\n"""Defines how the API': (
+        '    CertificateField("contact", "Contact", FieldChangeEffect.METADATA_ONLY, '
+        'FieldUsage.COLUMN | FieldUsage.API_SEARCH, "Whom"),\n'
+    ),
 }
-"""What comes before which part of domain/certificate.py."""
+"""The lines to insert into domain/certificate.py, keyed by the text that follows them."""
 
 
 def test_a_new_field_is_everywhere_once_records_requests_and_the_table_have_it(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ def test_a_number_that_a_record_leaves_out_is_zero() -> None:
         for field in attrs.fields(kind) if attrs.has(kind) else structure:
             if type(field.default) in {int, float} and field.default != 0:
                 found[f"{kind.__name__}.{field.name}"] = field.default
-    assert found == {"AuditRecord.count": 1, "Head.first": 1, "SizeLimit.size": 1024}
+    assert found == {"AuditRecord.count": 1, "AuditChainHead.first": 1, "FieldSizeLimit.size": 1024}
 
 
 def test_neither_a_secret_nor_pages_of_pem_show_in_a_repr() -> None:
@@ -40,15 +40,18 @@ def test_neither_a_secret_nor_pages_of_pem_show_in_a_repr() -> None:
         for field in attrs.fields(kind)
         if not field.repr
     }
-    secrets = "HostParams.code Parts.key Renewal.key Renewal.hash Renewal.earlier_hash Token.token_hash"
+    secrets = "HostParams.code PemBundle.key Token.token_hash"
+    secrets += " TokenRenewalState.key TokenRenewalState.hash TokenRenewalState.earlier_hash"
     stored = (f"StoredCertificate.{name}" for name in ("cert", "ca_issuer", "private_key", "issued"))
-    assert {*secrets.split(), "Csr.der", *stored} <= hidden
+    assert {*secrets.split(), "ParsedCsr.der", *stored} <= hidden
 
 
 def test_a_format_keeps_its_number() -> None:
-    told = "FIRST 1, COMPACT 2, WITHOUT_PASTED_KEYS 3, ACME_CLIENTS 5, SIGNS_OF_LIFE 6, PURPOSES 7, MOVES 8, "
-    told += "RENEWED_TOKENS 11, REPLACED_API_KEYS 11, REVOCATIONS 11, OTHERS 11, ORIGINS 11, DELIVERIES 12, "
-    told += "ANY_CSR 13, TEAMS 14, CALM_OPERATIONS 15, SIGHTINGS 16"
+    told = (
+        "FIRST 1, COMPACT 2, WITHOUT_PASTED_KEYS 3, ACME_CLIENTS 5, LEADER_HEARTBEATS 6, PURPOSES 7, ISSUER_MOVES 8, "
+    )
+    told += "RENEWED_TOKENS 11, REPLACED_API_KEYS 11, REVOCATIONS 11, PREVIOUS_CERTIFICATES 11, ORIGINS 11, "
+    told += "DELIVERIES 12, ANY_CSR 13, TEAMS 14, SCHEDULED_BULK_OPERATIONS 15, DISCOVERY 16"
     known = {name: number for name, number in vars(formats).items() if name.isupper() and type(number) is int}
     assert ", ".join(f"{name} {known[name]}" for name in known if name in told) == told
     assert known.pop("NEWEST") == max(known.values())

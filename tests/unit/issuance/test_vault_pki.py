@@ -36,7 +36,7 @@ async def test_a_record_that_can_not_be_read_is_refused_as_by_other_cas_and_not_
     engine = AsyncMock()
     with pytest.raises(IssuanceFailed, match="issuer 'house': the data is not a certificate"):
         await issuer_of(engine).revoke_certificate("nonsense")
-    engine.ask.assert_not_called()
+    engine.send_request.assert_not_called()
 
 
 def signed(extension: x509.ExtensionType) -> str:
@@ -66,7 +66,7 @@ async def test_what_clients_refuse_because_of_its_root_is_not_issued(
     names, engine = parse_san(wanted), AsyncMock()
     leaf = signed(x509.SubjectAlternativeName([identifier_to_general_name(one) for one in names]))
     root = signed(x509.NameConstraints(permitted, excluded) if permitted or excluded else x509.OCSPNoCheck())
-    engine.ask.return_value = {"certificate": leaf, "ca_chain": [root]}
+    engine.send_request.return_value = {"certificate": leaf, "ca_chain": [root]}
     await check(engine, OrderRequest(identifiers=names, csr=create_csr(KEY, names)), wrong)
 
 
@@ -74,7 +74,7 @@ async def test_an_address_that_is_written_as_a_domain_is_refused_in_new_certific
     """Of those from before, somebody may use the common name."""
     names, engine = parse_san("10.1.2.3"), AsyncMock()
     leaf = signed(x509.SubjectAlternativeName([x509.DNSName("10.1.2.3")]))
-    engine.ask.return_value = {"certificate": leaf, "issuing_ca": signed(x509.OCSPNoCheck())}
+    engine.send_request.return_value = {"certificate": leaf, "issuing_ca": signed(x509.OCSPNoCheck())}
     request = OrderRequest(identifiers=names, csr=create_csr(KEY, names))
     await check(engine, request, "with IP:10.1.2.3 in subjectAltName")
     with capture_logs() as logs:

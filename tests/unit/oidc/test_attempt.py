@@ -19,7 +19,7 @@ def test_every_attempt_has_secrets_of_its_own_and_shows_none() -> None:
     secrets = {secret for one in attempts for secret in attrs.astuple(one)}
     assert len(secrets) == 300
     assert {len(secret) for secret in secrets} == {43}  # RFC 7636 section 4.1 wants at least that for a verifier
-    assert repr(attempts[0]) == "LoginAttempt()"
+    assert repr(attempts[0]) == "OidcLoginAttempt()"
 
 
 def test_the_code_is_taken_from_an_answer_to_our_question() -> None:

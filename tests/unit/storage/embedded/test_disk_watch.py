@@ -19,7 +19,7 @@ from acme_manager.storage.embedded.metrics import EmbeddedMetrics
 from acme_manager.storage.embedded.supervisor import PROGRAM_COMPONENT, OpenBaoSupervisor
 
 IMPATIENT = (
-    "import sys, parent_watchdog as watchdog; watchdog.SILENCE = 0.01; "
+    "import sys, parent_watchdog as watchdog; watchdog.HEARTBEAT_TIMEOUT_SECONDS = 0.01; "
     "watchdog.main(int(sys.argv[1]), ['/bin/sleep', '60'])"
 )
 
@@ -42,12 +42,12 @@ async def test_a_leader_whose_disk_hangs_is_not_vouched_for(autojump_clock: Mock
     async def health() -> Any:
         return SimpleNamespace(standby=next(standby))
 
-    folder = SimpleNamespace(path="storage", feel_disk=disk_goes_on.wait)
-    node: Any = SimpleNamespace(place=SimpleNamespace(others=["10.0.0.2"]), folder=folder, findings={})
-    program = SimpleNamespace(vouch=lambda *, leads: said.append(leads))
-    bao: Any = SimpleNamespace(keeper=SimpleNamespace(health=health), program=program)
+    folder = SimpleNamespace(path="storage", write_disk_probe=disk_goes_on.wait)
+    node: Any = SimpleNamespace(address=SimpleNamespace(other_members=["10.0.0.2"]), folder=folder, problems={})
+    program = SimpleNamespace(send_watchdog_heartbeat=lambda *, is_leader: said.append(is_leader))
+    bao: Any = SimpleNamespace(admin_client=SimpleNamespace(fetch_health=health), program=program)
     with trio.move_on_after(60):
         await OpenBaoSupervisor(node, EmbeddedMetrics(CollectorRegistry()))._send_heartbeats(bao)
     disk_goes_on.set()
     assert said == [False]
-    assert "writes to the disk of storage hang" in node.findings[PROGRAM_COMPONENT]
+    assert "writes to the disk of storage hang" in node.problems[PROGRAM_COMPONENT]

@@ -28,7 +28,7 @@ class FakeKeeper:
         self.keyring = {"keys": [own], "applied_index": 0, "term": 0, "active_key_id": "raft-own"}
         self.writes: list[Any] = []
 
-    async def call(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
+    async def send_request(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
         """What it answers at the paths that are used."""
         if path == "sys/leader":
             return {"raft_applied_index": 40 + len(self.writes), "active_time": self.active.isoformat()}
@@ -37,7 +37,7 @@ class FakeKeeper:
             self.keyring = self.writes[-1]
         return {"data": {"value": json.dumps(self.keyring)}}
 
-    async def health(self) -> BaoHealth:
+    async def fetch_health(self) -> BaoHealth:
         """What it tells of itself."""
         return BaoHealth(initialized=True, sealed=False, standby=False, version="2.7.2", server_time_utc=NOW)
 

@@ -28,8 +28,8 @@ from tests.integration.site import eventually
 KILLED = """
 import os, sys
 from pathlib import Path
-from acme_manager.util.files import replacement
-with replacement(Path(sys.argv[1])) as file:
+from acme_manager.util.files import open_for_atomic_replace
+with open_for_atomic_replace(Path(sys.argv[1])) as file:
     file.write(b"half")
     file.flush()
     os.kill(os.getpid(), 9)
@@ -127,7 +127,7 @@ async def until_told(folder: Path, words: str, interval: float = 3600.0) -> None
         return {"is_self": False}
 
     plan = SnapshotSchedule(folder=folder, interval=interval, keep=2)
-    node: Any = SimpleNamespace(snapshots=plan, findings=findings, folder=SimpleNamespace(path=folder))
-    bao: Any = SimpleNamespace(keeper=SimpleNamespace(call=follows))
+    node: Any = SimpleNamespace(snapshots=plan, problems=findings, folder=SimpleNamespace(path=folder))
+    bao: Any = SimpleNamespace(admin_client=SimpleNamespace(send_request=follows))
     async with run_in_background(partial(run_scheduled_snapshots, node, bao, EmbeddedMetrics(CollectorRegistry()))):
         await eventually(told)
