@@ -55,7 +55,7 @@ def facts(draw: st.DrawFn) -> tuple[ConditionInputs, datetime]:
         ),
         is_issuer_configured=not draw(_rarely),
         hold_reason="operation 1" if draw(_rarely) else "",
-        **{name: draw(_rarely) for name in ("client", "revoked", "disclosed", "host_key")},
+        **{name: draw(_rarely) for name in ("has_acme_client", "revoked", "disclosed", "host_key")},
         hosts=draw(st.dictionaries(st.sampled_from(HostDeploymentStatus), st.just(("web-1",)))),
         attempt=IssuanceAttempt(outcome=outcome, began=moment()) if draw(_rarely) else None,
     )
