@@ -1,4 +1,4 @@
-"""What we read and never write: compressed packets and streams, good ones and nasty ones."""
+"""Builds valid and malicious compressed packets and streams, which nodes read but never write."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Values that several laws are about."""
+"""Hypothesis strategies shared by several property tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whatever a CA says about renewal, it is a window that can be used or an error; and what we call a certificate."""
+"""Properties of ACME Renewal Information (ARI): parsing renewal windows and building certificate identifiers."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_any_answer_is_a_window_or_unreadable(document: dict[str, object], retry
     st.timedeltas(min_value=timedelta(microseconds=1), max_value=timedelta(days=999)),
     st.integers(-23 * 60, 23 * 60),
 )
-def test_every_window_in_any_zone_is_read_as_it_is_meant(start: datetime, length: timedelta, minutes: int) -> None:
+def test_window_is_parsed_correctly_in_any_time_zone(start: datetime, length: timedelta, minutes: int) -> None:
     begin = start.replace(tzinfo=UTC)
     local = begin + timedelta(minutes=minutes)
     offset = f"{'-' if minutes < 0 else '+'}{abs(minutes) // 60:02}:{abs(minutes) % 60:02}"

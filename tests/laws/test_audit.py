@@ -57,16 +57,16 @@ def breaks(chain: Chain | list[dict[str, Any] | None], last: str) -> list[int]:
     for number, record in enumerate(chain):
         check.verify_segment(number + 1, record)
     check.verify_final_hash(last)
-    return [one.segment for one in check.breaks]
+    return [chain_break.segment for chain_break in check.breaks]
 
 
 @given(chains())
-def test_a_chain_as_it_was_written_is_whole(chain: Chain) -> None:
+def test_unmodified_chain_verifies(chain: Chain) -> None:
     assert breaks(chain, hash_audit_segment(chain[-1])) == []
 
 
 @given(chains(), st.data())
-def test_any_change_in_a_segment_shows_there_or_at_the_next_one(chain: Chain, data: st.DataObject) -> None:
+def test_modified_segment_is_detected_there_or_at_next_segment(chain: Chain, data: st.DataObject) -> None:
     end, at = hash_audit_segment(chain[-1]), data.draw(st.integers(0, len(chain) - 1))
     entry = data.draw(st.sampled_from(chain[at]["entries"]))
     change = data.draw(st.sampled_from(["at", "more", "fewer", "twice"]))
@@ -78,27 +78,27 @@ def test_any_change_in_a_segment_shows_there_or_at_the_next_one(chain: Chain, da
         chain[at]["entries"].remove(entry)
     else:
         chain[at]["entries"].append(entry)
-    found = breaks(chain, end)
-    assert found
-    assert found[0] in {at + 1, min(at + 2, len(chain))}
+    chain_breaks = breaks(chain, end)
+    assert chain_breaks
+    assert chain_breaks[0] in {at + 1, min(at + 2, len(chain))}
 
 
 @given(chains(), st.data())
-def test_a_segment_that_is_missing_or_cut_off_shows(chain: Chain, data: st.DataObject) -> None:
+def test_missing_or_truncated_segment_is_detected(chain: Chain, data: st.DataObject) -> None:
     end, at = hash_audit_segment(chain[-1]), data.draw(st.integers(0, len(chain) - 1))
     assert breaks([*chain[:at], None, *chain[at + 1 :]], end) == [at + 1]
     assert breaks([*chain[:at], *chain[at + 1 :]], end)
 
 
 @given(chains(), st.data())
-def test_segments_in_another_order_show(chain: Chain, data: st.DataObject) -> None:
+def test_reordered_segments_are_detected(chain: Chain, data: st.DataObject) -> None:
     end = hash_audit_segment(chain[-1])
     other = data.draw(st.permutations(chain).filter(lambda found: found != chain))
     assert breaks(other, end)
 
 
 @given(chains(), st.data())
-def test_a_chain_written_anew_from_some_point_on_shows_at_its_end(chain: Chain, data: st.DataObject) -> None:
+def test_rewritten_chain_is_detected_at_its_end(chain: Chain, data: st.DataObject) -> None:
     end, at = hash_audit_segment(chain[-1]), data.draw(st.integers(0, len(chain) - 1))
     chain[at]["entries"][0]["at"] += 1
     for earlier, later in zip(chain[at:], chain[at + 1 :], strict=False):
@@ -107,12 +107,12 @@ def test_a_chain_written_anew_from_some_point_on_shows_at_its_end(chain: Chain, 
 
 
 @given(ENTRIES)
-def test_an_entry_comes_back_as_it_was(entry: AuditRecord) -> None:
+def test_entry_round_trips(entry: AuditRecord) -> None:
     assert audit_entry_from_json(json.loads(json.dumps(audit_entry_to_json(entry)))) == entry
 
 
 @given(st.dictionaries(st.sampled_from(["at", "actor", "number", "status", "new"]), st.integers() | TEXTS | st.none()))
-def test_an_entry_that_somebody_has_changed_is_read_or_left_out(record: dict[str, Any]) -> None:
+def test_tampered_entry_is_parsed_or_skipped(record: dict[str, Any]) -> None:
     try:
         entry = audit_entry_from_json(record)
     except ValueError:
@@ -133,7 +133,7 @@ def test_texts_are_bounded_of_one_line_and_without_keys(before: str, after: str)
 
 
 @given(ENTRIES)
-def test_an_entry_is_found_by_its_own_words_and_no_others(entry: AuditRecord) -> None:
+def test_entry_matches_only_its_own_values(entry: AuditRecord) -> None:
     for name in ("actor", "object", "action"):
         assert AuditSearchCriteria(**{name: getattr(entry, name)}).matches(entry)
         assert not AuditSearchCriteria(**{name: getattr(entry, name) + "x"}).matches(entry)
@@ -152,7 +152,7 @@ KINDS = st.tuples(
 
 
 @given(st.lists(KINDS, max_size=200).map(sorted))
-def test_every_refusal_is_noted_or_counted_and_there_are_few_notes(tried: list[tuple[int, str, int]]) -> None:
+def test_every_denial_is_recorded_or_counted_with_bounded_entries(tried: list[tuple[int, str, int]]) -> None:
     refusals, noted = AuditRepeatThrottle(), []
     for at, source, status in tried:
         noted += refusals.pop_due_summaries(at)
@@ -160,8 +160,8 @@ def test_every_refusal_is_noted_or_counted_and_there_are_few_notes(tried: list[t
         if refusals.admit_or_count(entry):
             noted.append(entry)
     noted += refusals.pop_due_summaries(10**9)
-    done = [one for one in noted if one.status == 200]
+    done = [entry for entry in noted if entry.status == 200]
     assert len(done) == sum(status == 200 for _, _, status in tried), "what was done is never held back"
-    assert sum(one.count for one in noted) == len(tried)
-    assert {one.source for one in noted} == {source for _, source, _ in tried}
+    assert sum(entry.count for entry in noted) == len(tried)
+    assert {entry.source for entry in noted} == {source for _, source, _ in tried}
     assert len(noted) - len(done) <= 2 * (200_000 // 60_000 + 2)

@@ -52,14 +52,14 @@ def test_a_wait_is_exact(limit: TokenBucketLimit, drained: float, keep: float) -
 
 
 @given(limits, st.floats(-2, 3))
-def test_there_is_a_token_exactly_when_there_is_nothing_to_wait_for(limit: TokenBucketLimit, drained: float) -> None:
+def test_token_is_available_exactly_when_wait_is_zero(limit: TokenBucketLimit, drained: float) -> None:
     full_at = START + window(limit) * drained
     assert 0 <= limit.count_available_tokens(full_at, START) <= limit.count
     assert (limit.count_available_tokens(full_at, START) > 0) == (limit.compute_wait_for_tokens(full_at, START) == NONE)
 
 
 @given(limits, pauses)
-def test_who_waits_is_never_refused_by_a_ca_that_counts_within_the_lag(
+def test_waiting_client_is_never_refused_by_ca_within_lag(
     limit: TokenBucketLimit, pauses: list[tuple[float, float]]
 ) -> None:
     now = full_at = START
@@ -77,7 +77,7 @@ def test_who_waits_is_never_refused_by_a_ca_that_counts_within_the_lag(
 
 
 @given(limits, pauses)
-def test_no_stretch_of_time_sees_more_than_a_full_bucket_and_what_comes_back_meanwhile(
+def test_no_period_exceeds_bucket_capacity_plus_refill(
     limit: TokenBucketLimit, pauses: list[tuple[float, float]]
 ) -> None:
     now = full_at = START
@@ -93,9 +93,7 @@ def test_no_stretch_of_time_sees_more_than_a_full_bucket_and_what_comes_back_mea
 
 
 @given(limits, pauses)
-def test_spending_without_asking_empties_a_bucket_and_does_no_more(
-    limit: TokenBucketLimit, pauses: list[tuple[float, float]]
-) -> None:
+def test_unchecked_spending_at_most_empties_bucket(limit: TokenBucketLimit, pauses: list[tuple[float, float]]) -> None:
     now = full_at = START
     for pause, _ in pauses:
         now += limit.interval * pause
@@ -109,7 +107,7 @@ def test_spending_without_asking_empties_a_bucket_and_does_no_more(
 
 
 @given(st.integers(20, 2000), st.floats(60, 10**8), st.integers(1, 500))
-def test_who_leaves_a_share_finds_others_with_it(count: int, period: float, orders: int) -> None:
+def test_reserved_share_stays_available(count: int, period: float, orders: int) -> None:
     limit, now, full_at = TokenBucketLimit(count, period), START, START
     for _ in range(orders):
         now += limit.compute_wait_for_tokens(full_at, now, reserve=0.1)
@@ -125,7 +123,7 @@ def test_who_leaves_a_share_finds_others_with_it(count: int, period: float, orde
     TokenBucketLimit(2, 3600.0), [(0.0, False, 0.75), (0.5, True, 0.0), (0.0, True, 0.0), (0.0, True, 0.0)]
 )  # half of it was
 @given(small_limits, st.lists(st.tuples(st.floats(0, 2), st.booleans(), st.floats(0, 3)), max_size=40))
-def test_who_gives_back_what_failed_orders_took_is_not_refused_either(
+def test_refunding_failed_orders_causes_no_refusal(
     limit: TokenBucketLimit, orders: list[tuple[float, bool, float]]
 ) -> None:
     at_the_ca = CaRateLimits(preset="none", certificates_per_set=limit)
@@ -176,24 +174,24 @@ cas = st.builds(
 
 
 @given(cas, st.lists(wanted_orders, max_size=9), wanted_orders)
-def test_one_more_order_waits_as_long_as_was_foretold_for_it_among_many(
+def test_next_order_waits_as_long_as_batch_estimate_predicts(
     ca: CaRateLimits, placed: list[PlannedOrder], wanted: PlannedOrder
 ) -> None:
     ledger: dict[str, datetime] = {}
-    for one in placed:
-        ledger |= charge_order(ca, ledger, one, START)
-    asked = list_required_buckets(ca, wanted)
+    for placed_order in placed:
+        ledger |= charge_order(ca, ledger, placed_order, START)
+    required_buckets = list_required_buckets(ca, wanted)
     assert compute_order_delay(ca, ledger, wanted, START) == compute_batch_delay(
-        ca, ledger, dict.fromkeys(asked, 1), START
+        ca, ledger, dict.fromkeys(required_buckets, 1), START
     )
-    assert (ACCOUNT_BUCKET in asked) == (
+    assert (ACCOUNT_BUCKET in required_buckets) == (
         ca.renewals_exempt is RenewalExemption.NONE
         or not (wanted.ari or (wanted.renewal and ca.renewals_exempt is RenewalExemption.ALL))
     )
 
 
 @given(cas, wanted_orders)
-def test_a_failed_order_gives_back_all_that_it_took_but_its_own_place(ca: CaRateLimits, wanted: PlannedOrder) -> None:
+def test_failed_order_refunds_everything_but_its_order_token(ca: CaRateLimits, wanted: PlannedOrder) -> None:
     taken = charge_order(ca, {}, wanted, START)
     back = list_refundable_buckets(ca, {}, wanted, START)
     assert {one.key for one in back} == taken.keys() - {ACCOUNT_BUCKET.key}
@@ -214,12 +212,12 @@ def test_a_failed_order_gives_back_all_that_it_took_but_its_own_place(ca: CaRate
     )
 
 
-def test_what_is_spent_has_the_keys_under_which_other_versions_look_for_it() -> None:
+def test_spending_uses_keys_compatible_with_other_versions() -> None:
     (bucket,) = iter_buckets_for_names(RateLimitKind.SET, map(parse_identifier, ("b.example", "a.example")))
     assert bucket.key == "certificates_per_set/a.example and 1 more #2a191a2b08b137ec"
-    assert [one.display_name for one in iter_buckets_for_names(RateLimitKind.SET, [parse_identifier("a.example")])] == [
-        "a.example"
-    ]
+    assert [
+        bucket.display_name for bucket in iter_buckets_for_names(RateLimitKind.SET, [parse_identifier("a.example")])
+    ] == ["a.example"]
     assert (ACCOUNT_BUCKET.pause_key, ACCOUNT_BUCKET.pause_recorded_key) == (
         "paused/new_orders/",
         "noted/paused/new_orders/",

@@ -1,4 +1,4 @@
-"""Laws of reading and judging CAA records."""
+"""Properties of parsing and evaluating CAA records."""
 
 from __future__ import annotations
 
@@ -30,7 +30,9 @@ def test_any_octets_are_read_or_malformed(value: str) -> None:
 
 
 @given(domains, parameters, st.data())
-def test_what_the_grammar_makes_is_read_back(domain: str, given: list[tuple[str, str]], data: st.DataObject) -> None:
+def test_values_generated_from_grammar_round_trip(
+    domain: str, given: list[tuple[str, str]], data: st.DataObject
+) -> None:
     def padded(*parts: str) -> str:
         return "".join(data.draw(blanks) + part for part in parts) + data.draw(blanks)
 
@@ -41,24 +43,20 @@ def test_what_the_grammar_makes_is_read_back(domain: str, given: list[tuple[str,
 
 
 @given(sets, st.booleans())
-def test_of_a_ca_without_a_name_nothing_is_said_that_is_wrong_of_one_with_a_name(
-    found: CaaRecordSet, wildcard: bool
-) -> None:
+def test_verdict_for_unnamed_ca_never_contradicts_named_ca(found: CaaRecordSet, wildcard: bool) -> None:
     nameless = evaluate_caa(found, CaIdentity(identities=()), wildcard=wildcard).allowed
     assert nameless is None or nameless == evaluate_caa(found, ASKER, wildcard=wildcard).allowed
 
 
 @given(sets, st.sampled_from([ASKER, CaIdentity(identities=())]), st.booleans())
-def test_what_is_not_allowed_comes_with_a_reason_and_a_remedy(
-    found: CaaRecordSet, asker: CaIdentity, wildcard: bool
-) -> None:
+def test_denial_has_reason_and_remedy(found: CaaRecordSet, asker: CaIdentity, wildcard: bool) -> None:
     verdict = evaluate_caa(found, asker, wildcard=wildcard)
     assert verdict.reason
     assert verdict.allowed or verdict.remedy
 
 
 @given(sets, st.booleans())
-def test_the_remedy_of_a_refusal_cures_it(found: CaaRecordSet, wildcard: bool) -> None:
+def test_following_the_remedy_allows_issuance(found: CaaRecordSet, wildcard: bool) -> None:
     verdict = evaluate_caa(found, ASKER, wildcard=wildcard)
     _, add, line = verdict.remedy.partition("add the record: example.com. CAA ")
     if add:

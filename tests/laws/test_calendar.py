@@ -1,4 +1,4 @@
-"""What holds of every calendar, in every time zone."""
+"""Properties of renewal calendars in every time zone."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.laws.strategies import calendars, instants
 
 
 @given(calendars, instants, st.integers(0, 40 * 24))
-def test_an_opening_is_welcome_from_its_start_to_its_end_and_nothing_before_it_is(
+def test_opening_is_allowed_from_start_to_end_and_no_earlier_time_is(
     calendar: RenewalCalendar, at: datetime, hours: int
 ) -> None:
     until = at + timedelta(hours=hours)
@@ -20,22 +20,22 @@ def test_an_opening_is_welcome_from_its_start_to_its_end_and_nothing_before_it_i
     start, end = (opening.start, opening.end) if opening else (until, until)
     assert at <= start <= end <= until
     assert (start < end) == (opening is not None)
-    for one in [at + step * (until - at) / 200 for step in range(200)] if hours else []:
-        assert one >= end or (calendar.describe_restriction_at(one) is None) == (start <= one)
+    for instant in [at + step * (until - at) / 200 for step in range(200)] if hours else []:
+        assert instant >= end or (calendar.describe_restriction_at(instant) is None) == (start <= instant)
 
 
 @given(calendars, instants, st.integers(0, 40 * 24))
-def test_the_last_opening_is_the_last(calendar: RenewalCalendar, at: datetime, hours: int) -> None:
+def test_no_opening_follows_the_last_opening(calendar: RenewalCalendar, at: datetime, hours: int) -> None:
     since = at - timedelta(hours=hours)
     opening = calendar.find_last_allowed_period(at, since)
     start, end = (opening.start, opening.end) if opening else (since, since)
     assert since <= start <= end <= at
     assert (start < end) == (opening is not None)
-    for one in [since + step * (at - since) / 200 for step in range(200)] if hours else []:
-        assert one < start or (calendar.describe_restriction_at(one) is None) == (start <= one < end)
+    for instant in [since + step * (at - since) / 200 for step in range(200)] if hours else []:
+        assert instant < start or (calendar.describe_restriction_at(instant) is None) == (start <= instant < end)
 
 
-def test_clocks_that_change_take_no_welcome_time_away() -> None:
+def test_daylight_saving_changes_remove_no_allowed_time() -> None:
     calendar = parse_renewal_calendar(["02:30-04:00"], [], "Europe/Berlin")  # on this day 02:30 does not exist
     opening = calendar.find_next_allowed_period(datetime(2026, 3, 29, tzinfo=UTC), datetime(2026, 3, 30, tzinfo=UTC))
     assert opening is not None
@@ -52,5 +52,5 @@ def test_clocks_that_change_take_no_welcome_time_away() -> None:
     assert (short.start.hour, short.end - short.start) == (4, timedelta(minutes=1))
 
 
-def test_what_is_written_the_same_is_the_same_calendar() -> None:
+def test_calendars_with_equal_text_are_equal() -> None:
     assert parse_renewal_calendar(["tue"], ["dec"], "UTC") == parse_renewal_calendar(["tue"], ["dec"], "UTC")

@@ -1,4 +1,4 @@
-"""Whatever happens in whatever order, the catalogue is the one that would be made anew of the same facts."""
+"""Checks that the incrementally updated catalogue equals a rebuilt catalogue after any sequence of events."""
 
 from __future__ import annotations
 
@@ -66,21 +66,24 @@ async def _seen(catalogue: CertificateCatalogue, owner: str | None, sort: str) -
 
 
 @given(st.lists(_changes, max_size=30), st.sampled_from((None, *_OWNERS)), st.sampled_from(sorted(SORT_KEYS)))
-def test_it_is_the_one_that_would_be_made_anew(
+def test_incremental_catalogue_equals_rebuilt_catalogue(
     changes: list[tuple[str, str, str, float]], owner: str | None, sort: str
 ) -> None:
     async def live() -> None:
         with open_shelf() as shelf:
             for change in changes:
                 await _change(shelf, *change)
-            kept, another = await _seen(shelf.catalogue, owner, sort), shelf.another()
+            incremental, another = await _seen(shelf.catalogue, owner, sort), shelf.another()
             with another.watch_state():
                 anew = await _seen(another, owner, sort)
-            for seen in (kept, anew):  # what failed before a certificate was removed is known to who has seen it only
+            for seen in (
+                incremental,
+                anew,
+            ):  # what failed before a certificate was removed is known to who has seen it only
                 seen["overview"] = replace(seen["overview"], requests=[])
-            assert kept == anew
-            page, overview = kept["page"], kept["overview"]
-            assert sum(page.counts.values()) == page.total == overview.total == kept["inventory"].total
+            assert incremental == anew
+            page, overview = incremental["page"], incremental["overview"]
+            assert sum(page.counts.values()) == page.total == overview.total == incremental["inventory"].total
             assert overview.counts == page.counts == _counted(page.rows)
             owners = {owner} if owner is not None else set(_OWNERS)
             assert {entry.certificate.owner for entry in page.rows} <= owners

@@ -1,4 +1,4 @@
-"""The quick way to read a certificate's record agrees with the tolerant one, whoever wrote the record."""
+"""Checks that the fast and the tolerant parser agree on any certificate record."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What holds of clean-up whatever a secret's history: cycles are played on it, with time passing in between."""
+"""Properties of cleanup for any version history of a secret, over several cycles with time passing between them."""
 
 from __future__ import annotations
 
@@ -73,70 +73,78 @@ def histories(draw: st.DrawFn) -> list[Truth]:
 
 
 @given(histories(), rules)
-def test_what_is_served_is_left_alone_without_the_flag(history: list[Truth], rules: CleanupRules) -> None:
-    versions = [one.version for one in history]
+def test_current_version_is_untouched_without_flag(history: list[Truth], rules: CleanupRules) -> None:
+    versions = [version.version for version in history]
     live = find_live_version(versions)
     decided = plan_version_cleanup(versions, replace(rules, last_version=False), NOW)
-    touched = [one for one in decided if one.action not in {CleanupAction.KEEP, CleanupAction.SKIP}]
+    touched = [decision for decision in decided if decision.action not in {CleanupAction.KEEP, CleanupAction.SKIP}]
     if live is not None and live.content is not None:
-        assert not any(one.version in {0, live.number} for one in touched)
-        assert not any(one.serial == live.content.serial for one in touched if one.action is CleanupAction.REVOKE)
+        assert not any(version.version in {0, live.number} for version in touched)
+        assert not any(
+            version.serial == live.content.serial for version in touched if version.action is CleanupAction.REVOKE
+        )
 
 
 @given(histories(), rules)
-def test_with_the_flag_what_is_served_is_left_alone_until_it_is_overdue(
-    history: list[Truth], rules: CleanupRules
-) -> None:
-    versions = [one.version for one in history]
+def test_current_version_is_untouched_with_flag_until_overdue(history: list[Truth], rules: CleanupRules) -> None:
+    versions = [version.version for version in history]
     live = find_live_version(versions)
     if live is None or live.content is None or live.content.not_after <= NOW:
         return
     overdue = live.content.renewal is not None and live.content.renewal <= NOW
-    verdict = next(one for one in plan_version_cleanup(versions, rules, NOW) if one.version == live.number)
+    verdict = next(
+        decision for decision in plan_version_cleanup(versions, rules, NOW) if decision.version == live.number
+    )
     event(f"overdue: {overdue}, {verdict.action}")
     if not overdue or live.content.not_after - NOW > rules.window:
         assert verdict.action is CleanupAction.KEEP
 
 
 @given(histories(), rules, st.lists(st.integers(0, 40), min_size=4, max_size=8))
-def test_nothing_that_is_still_good_is_destroyed_before_an_earlier_cycle_has_revoked_it(
+def test_valid_version_is_destroyed_only_after_earlier_cycle_revoked_it(
     history: list[Truth], rules: CleanupRules, pauses: list[int]
 ) -> None:
-    truth = {one.version.number: one.content for one in history}
-    versions, at, revoked = [one.version for one in history], NOW, frozenset[str]()
+    truth = {version.version.number: version.content for version in history}
+    versions, at, revoked = [version.version for version in history], NOW, frozenset[str]()
     for pause in pauses:
         decided = plan_version_cleanup(versions, rules, at, revoked_serials=revoked)
-        destroyed = {one.version for one in decided if one.action is CleanupAction.DESTROY}
+        destroyed = {decision.version for decision in decided if decision.action is CleanupAction.DESTROY}
         for number in destroyed:
             assert truth[number].not_after <= at or truth[number].serial in revoked
-        if any(one.action is CleanupAction.PURGE for one in decided):
-            assert all(one.destroyed for one in versions)
-        revoked |= {one.serial for one in decided if one.action is CleanupAction.REVOKE}
-        versions = [replace(one, destroyed=True, content=None) if one.number in destroyed else one for one in versions]
+        if any(decision.action is CleanupAction.PURGE for decision in decided):
+            assert all(version.destroyed for version in versions)
+        revoked |= {decision.serial for decision in decided if decision.action is CleanupAction.REVOKE}
+        versions = [
+            replace(version, destroyed=True, content=None) if version.number in destroyed else version
+            for version in versions
+        ]
         at += pause * DAY
 
 
 @given(histories(), rules)
-def test_at_any_instant_four_cycles_do_all_there_is_to_do(history: list[Truth], rules: CleanupRules) -> None:
-    versions, revoked, purged = [one.version for one in history], frozenset[str](), False
+def test_four_cycles_complete_cleanup(history: list[Truth], rules: CleanupRules) -> None:
+    versions, revoked, purged = [version.version for version in history], frozenset[str](), False
     for cycle in range(5):
         wanted = plan_version_cleanup([] if purged else versions, rules, NOW, revoked_serials=revoked)
-        wanted = [one for one in wanted if one.action not in {CleanupAction.KEEP, CleanupAction.SKIP}]
+        wanted = [version for version in wanted if version.action not in {CleanupAction.KEEP, CleanupAction.SKIP}]
         if cycle == 4:
             assert wanted == []
-        gone = {one.version for one in wanted if one.action is CleanupAction.DESTROY}
-        purged = purged or any(one.action is CleanupAction.PURGE for one in wanted)
-        revoked |= {one.serial for one in wanted if one.action is CleanupAction.REVOKE}
-        versions = [replace(one, destroyed=True, content=None) if one.number in gone else one for one in versions]
+        gone = {version.version for version in wanted if version.action is CleanupAction.DESTROY}
+        purged = purged or any(version.action is CleanupAction.PURGE for version in wanted)
+        revoked |= {version.serial for version in wanted if version.action is CleanupAction.REVOKE}
+        versions = [
+            replace(version, destroyed=True, content=None) if version.number in gone else version
+            for version in versions
+        ]
 
 
 @given(histories(), rules, st.data())
-def test_versions_of_others_are_untouched_with_everything_beside_them(
+def test_foreign_versions_and_their_siblings_are_untouched(
     history: list[Truth], rules: CleanupRules, data: st.DataObject
 ) -> None:
     stranger = CleanupSecretVersion(number=0, created=NOW, foreign="has no certificate")
-    versions = [one.version for one in history]
+    versions = [version.version for version in history]
     versions.insert(data.draw(st.integers(0, len(versions))), stranger)
-    assert [(one.action, one.version) for one in plan_version_cleanup(versions, rules, NOW)] == [
+    assert [(decision.action, decision.version) for decision in plan_version_cleanup(versions, rules, NOW)] == [
         (CleanupAction.SKIP, 0)
     ]

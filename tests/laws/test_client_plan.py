@@ -1,4 +1,4 @@
-"""The agent's plan: whatever goes wrong around it, nothing that is wanted is ever deleted, and it comes to an end."""
+"""Properties of the agent's plan: it never deletes a configured certificate, and it converges."""
 
 from __future__ import annotations
 
@@ -114,15 +114,17 @@ def _identity(one: Certificate | CertificateStateEntry) -> str:
 def situations(draw: st.DrawFn) -> PlanInput:
     config = AgentConfig(
         common=draw(commons),
-        certificates=tuple({one.identity: one for one in draw(st.lists(wanted, max_size=4))}.values()),
+        certificates=tuple(
+            {configured.identity: configured for configured in draw(st.lists(wanted, max_size=4))}.values()
+        ),
     )
-    listed = {_identity(one): one for one in draw(st.lists(certificates, max_size=5))}
-    record = {_identity(one): one for one in draw(st.lists(entries, max_size=5))}
+    listed = {_identity(certificate): certificate for certificate in draw(st.lists(certificates, max_size=5))}
+    record = {_identity(entry): entry for entry in draw(st.lists(entries, max_size=5))}
     identities = sorted({*config.certificates_by_identity, *listed, *record})
     return PlanInput(
         config=config,
         server=listed if draw(st.booleans()) else FailedServerQuery("connection refused"),
-        disk={one: draw(disks) for one in identities if draw(st.booleans())},
+        disk={identity: draw(disks) for identity in identities if draw(st.booleans())},
         record=record,
         now=100.0,
         max_deletions=draw(st.sampled_from([1, 0, 2, None])),
@@ -130,20 +132,21 @@ def situations(draw: st.DrawFn) -> PlanInput:
         previously_configured=draw(st.sampled_from([frozenset(), frozenset(identities)])),
         other_configs=[
             OtherAgentConfig(
-                path="/other.yml", state=draw(st.sampled_from(OtherConfigStatus)), identities=frozenset({one})
+                path="/other.yml", state=draw(st.sampled_from(OtherConfigStatus)), identities=frozenset({identity})
             )
-            for one in identities[:1]
+            for identity in identities[:1]
             if draw(st.booleans())
         ],
         other_hosts={
-            one: draw(st.sampled_from([{}, {"host": "f1"}, FailedServerQuery("timed out")])) for one in identities[1:2]
+            identity: draw(st.sampled_from([{}, {"host": "f1"}, FailedServerQuery("timed out")]))
+            for identity in identities[1:2]
         },
-        in_use={one: "/etc/nginx/nginx.conf" for one in identities[2:3] if draw(st.booleans())},
+        in_use={identity: "/etc/nginx/nginx.conf" for identity in identities[2:3] if draw(st.booleans())},
     )
 
 
 @given(situations())
-def test_nothing_that_is_wanted_is_deleted_and_nothing_that_others_made(situation: PlanInput) -> None:
+def test_configured_and_foreign_certificates_are_never_deleted(situation: PlanInput) -> None:
     for step in plan_steps(situation):
         if step.action in {StepAction.DELETE, StepAction.REMOVE, StepAction.SCHEDULE}:
             assert step.identity not in situation.config.certificates_by_identity
@@ -153,14 +156,18 @@ def test_nothing_that_is_wanted_is_deleted_and_nothing_that_others_made(situatio
 
 
 @given(situations())
-def test_what_may_be_a_mistake_deletes_nothing(situation: PlanInput) -> None:
+def test_possible_mistake_deletes_nothing(situation: PlanInput) -> None:
     steps = {step.identity: step.action for step in plan_steps(situation)}
     gone = {
-        one for one, action in steps.items() if action in {StepAction.DELETE, StepAction.REMOVE, StepAction.SCHEDULE}
+        identity
+        for identity, action in steps.items()
+        if action in {StepAction.DELETE, StepAction.REMOVE, StepAction.SCHEDULE}
     }
     assert not gone & {identity for one in situation.other_configs for identity in one.identities}
-    assert not any(steps.get(one) in {StepAction.DELETE, StepAction.REMOVE} for one in situation.in_use)
-    assert not any(others and steps.get(one) is StepAction.DELETE for one, others in situation.other_hosts.items())
+    assert not any(steps.get(identity) in {StepAction.DELETE, StepAction.REMOVE} for identity in situation.in_use)
+    assert not any(
+        others and steps.get(identity) is StepAction.DELETE for identity, others in situation.other_hosts.items()
+    )
     assert not (gone and (situation.config_doubt or not situation.config.certificates))
     if gone:  # something of what was listed before is still there
         assert situation.config.certificates_by_identity.keys() & (
@@ -169,7 +176,7 @@ def test_what_may_be_a_mistake_deletes_nothing(situation: PlanInput) -> None:
 
 
 @given(situations())
-def test_what_is_not_known_changes_nothing(situation: PlanInput) -> None:
+def test_unknown_state_changes_nothing(situation: PlanInput) -> None:
     unknown = replace(situation, server=FailedServerQuery("timed out"))
     assert {step.action for step in plan_steps(unknown)} <= {StepAction.KEEP}
     for identity, disk in situation.disk.items():

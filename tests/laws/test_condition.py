@@ -1,4 +1,4 @@
-"""What holds of every condition and of every timeline, whatever there is to know of a certificate."""
+"""Properties of certificate conditions and timelines for any certificate state."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def facts(draw: st.DrawFn) -> tuple[ConditionInputs, datetime]:
         end=last,
     )
     outcome = draw(st.sampled_from(("running", "failed", "interrupted")))
-    known = ConditionInputs(
+    inputs = ConditionInputs(
         validity=None if draw(_rarely) else ValidityPeriod(start, start + length),
         plan=None if draw(_rarely) else plan,
         renewal=RenewalState(
@@ -59,7 +59,7 @@ def facts(draw: st.DrawFn) -> tuple[ConditionInputs, datetime]:
         hosts=draw(st.dictionaries(st.sampled_from(HostDeploymentStatus), st.just(("web-1",)))),
         attempt=IssuanceAttempt(outcome=outcome, began=moment()) if draw(_rarely) else None,
     )
-    return known, moment()
+    return inputs, moment()
 
 
 @given(facts(), st.floats(0, 1, exclude_max=True))
@@ -67,30 +67,34 @@ def test_a_condition_stays_the_same_until_the_instant_that_it_names(
     known: tuple[ConditionInputs, datetime], share: float
 ) -> None:
     all_known, now = known[0], known[1] - timedelta(days=800)
-    said: CertificateCondition | None = evaluate_condition(all_known, now)
-    while said is not None:  # from before it was issued until nothing changes any more
-        end = said.until or now + timedelta(days=4000)
+    condition: CertificateCondition | None = evaluate_condition(all_known, now)
+    while condition is not None:  # from before it was issued until nothing changes any more
+        end = condition.until or now + timedelta(days=4000)
         assert end > now
         for at in (now + (end - now) * share, end - timedelta(microseconds=1)):
-            assert evaluate_condition(all_known, at) == said
-        now, said = end, evaluate_condition(all_known, end) if said.until else None
+            assert evaluate_condition(all_known, at) == condition
+        now, condition = end, evaluate_condition(all_known, end) if condition.until else None
 
 
 @given(facts())
-def test_what_is_wrong_says_so_and_what_helps_or_that_nothing_does(known: tuple[ConditionInputs, datetime]) -> None:
-    said = evaluate_condition(*known)
-    assert said.sentence
-    assert said.advice or said.remedy is ConditionRemedy.NONE
-    assert (said.code is ConditionCode.EXPIRED) == (known[0].validity is not None and known[0].validity.end <= known[1])
-    assert said.code is not ConditionCode.FINE or (known[0].is_deployment_verified and not said.tone.needs_attention)
+def test_unhealthy_condition_has_explanation_and_advice(known: tuple[ConditionInputs, datetime]) -> None:
+    condition = evaluate_condition(*known)
+    assert condition.sentence
+    assert condition.advice or condition.remedy is ConditionRemedy.NONE
+    assert (condition.code is ConditionCode.EXPIRED) == (
+        known[0].validity is not None and known[0].validity.end <= known[1]
+    )
+    assert condition.code is not ConditionCode.FINE or (
+        known[0].is_deployment_verified and not condition.tone.needs_attention
+    )
 
 
-def test_urgency_is_a_total_order_in_which_the_tone_counts_first() -> None:
+def test_urgency_is_a_total_order_with_severity_first() -> None:
     ranked = [
         CertificateCondition(code=code, tone=tone, sentence="") for tone, code in product(SEVERITIES, CONDITION_CODES)
     ]
-    assert all(one.urgency < other.urgency for one, other in pairwise(ranked))
-    assert all(one.rank < other.rank for one, other in pairwise(SEVERITIES))
+    assert all(first.urgency < second.urgency for first, second in pairwise(ranked))
+    assert all(first.rank < second.rank for first, second in pairwise(SEVERITIES))
 
 
 @given(facts())
@@ -105,5 +109,5 @@ def test_places_on_a_timeline_lie_between_0_and_1_and_keep_the_order_of_their_in
     at = {"now": line.now}
     if line.window is not None and line.planned is not None:
         at |= {"window_start": line.window[0], "window_end": line.window[1], "planned": line.planned}
-    for one, other in product(at, at):
-        assert at[one] > at[other] or line.marker_positions[one] <= line.marker_positions[other]
+    for first, second in product(at, at):
+        assert at[first] > at[second] or line.marker_positions[first] <= line.marker_positions[second]

@@ -109,13 +109,13 @@ def test_any_variables_are_settings_or_are_refused_with_reasons(environ: dict[st
     result = _load(yaml.safe_dump(content).encode(), environ)
     assert _whole(result)
     if isinstance(result, ConfigInvalid):
-        assert {complaint.where for complaint in result.validation_errors} <= set(environ)
+        assert {validation_error.where for validation_error in result.validation_errors} <= set(environ)
 
 
 @given(
     st.dictionaries(st.text(st.characters(categories=["L", "N"]), min_size=1, max_size=5), st.integers(), max_size=5)
 )
-def test_every_key_has_the_line_it_stands_on(values: dict[str, int]) -> None:
+def test_every_key_has_its_line_number(values: dict[str, int]) -> None:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "config.yml"
         path.write_text("".join(f'"{key}": {value}\n' for key, value in values.items()), encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Laws of the pure parts of dns-01."""
+"""Properties of the pure functions of the dns-01 challenge."""
 
 from __future__ import annotations
 
@@ -61,11 +61,11 @@ def test_a_trace_is_text_that_leads_back_to_the_record(provider: str, name: str,
 
 @given(names)
 def test_every_enclosing_name_encloses_and_they_get_shorter(name: str) -> None:
-    found = list_name_and_parent_domains(name)
-    assert found[0] == name
-    assert len(found) == name.count(".") + 1
-    assert all(is_within_zone(name, zone) for zone in found)
-    assert all(len(parent) < len(child) for child, parent in pairwise(found))
+    enclosing_names = list_name_and_parent_domains(name)
+    assert enclosing_names[0] == name
+    assert len(enclosing_names) == name.count(".") + 1
+    assert all(is_within_zone(name, zone) for zone in enclosing_names)
+    assert all(len(parent) < len(child) for child, parent in pairwise(enclosing_names))
 
 
 @given(names, names)
@@ -74,7 +74,7 @@ def test_within_goes_by_whole_labels(name: str, zone: str) -> None:
 
 
 @given(values, values)
-def test_a_sight_is_complete_exactly_when_nothing_wanted_is_missing(shown: set[str], wanted: set[str]) -> None:
+def test_observation_is_complete_exactly_when_no_expected_value_is_missing(shown: set[str], wanted: set[str]) -> None:
     message = dns.message.make_response(dns.message.make_query("a.test", "TXT"))
     if shown:
         message.answer.append(

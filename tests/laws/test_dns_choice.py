@@ -1,4 +1,4 @@
-"""What holds of the choice of DNS credentials, and of the rules for zones, whatever is configured."""
+"""Properties of DNS credential selection and zone rules for any configuration."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SETS = st.lists(
 
 
 @given(SETS, st.sampled_from([AUTO, "p", "q"]), NAMES, OWNERS)
-def test_the_chosen_set_fits_and_none_that_fits_has_a_longer_zone(
+def test_selected_credentials_have_longest_matching_zone(
     sets: dict[str, DnsCredentials], wanted: str, name: str, owner: str
 ) -> None:
     def fits(one: DnsCredentials) -> int:
@@ -46,28 +46,28 @@ def test_the_chosen_set_fits_and_none_that_fits_has_a_longer_zone(
     if not best:
         assert chosen == DnsProviderBinding(wanted)
         return
-    for one in (chosen, *others):
-        assert fits(sets[one.credentials]) == best
-        assert one.provider == sets[one.credentials].provider
+    for credentials in (chosen, *others):
+        assert fits(sets[credentials.credentials]) == best
+        assert credentials.provider == sets[credentials.credentials].provider
     shuffled = dict(reversed(sets.items()))
     assert select_provider_bindings(shuffled, wanted, name, owner) == [chosen, *others]
 
 
 @given(SETS, NAMES, OWNERS)
-def test_a_set_that_is_named_is_used_inside_its_zones_and_nowhere_else(
-    sets: dict[str, DnsCredentials], name: str, owner: str
-) -> None:
-    for one in sets.values():
-        inside = not one.zones or any(is_within_zone(name, zone) for zone in one.zones)
+def test_named_credentials_are_used_only_in_their_zones(sets: dict[str, DnsCredentials], name: str, owner: str) -> None:
+    for credentials in sets.values():
+        inside = not credentials.zones or any(is_within_zone(name, zone) for zone in credentials.zones)
         try:
-            assert select_provider_bindings(sets, one.name, name, owner) == [DnsProviderBinding(one.provider, one.name)]
+            assert select_provider_bindings(sets, credentials.name, name, owner) == [
+                DnsProviderBinding(credentials.provider, credentials.name)
+            ]
             assert inside
         except DnsFailed:
             assert not inside
 
 
 @given(st.lists(NAMES, max_size=4, unique=True), NAMES)
-def test_the_longest_zone_that_a_name_is_in_has_the_say(zones: list[str], name: str) -> None:
+def test_longest_matching_zone_decides(zones: list[str], name: str) -> None:
     config = DnsConfig(zones={zone: DnsZone(name=zone, timeout=float(len(zone))) for zone in zones})
     longest = max((len(zone) for zone in zones if is_within_zone(name, zone)), default=0)
     assert ZoneQuerySettingsTable(config).get_settings_for_name(name).timeout == longest

@@ -10,7 +10,7 @@ _nanoseconds = st.integers(-(2**50), 2**50)
 
 
 @given(_nanoseconds)
-def test_what_is_written_is_read_back_the_same(nanoseconds: int) -> None:
+def test_durations_round_trip(nanoseconds: int) -> None:
     seconds = nanoseconds / 10**9
     assert round(parse_go_duration(format_go_duration(seconds)) * 10**9) == nanoseconds
 

@@ -1,4 +1,4 @@
-"""Whatever callers and foreign records say, what `/metrics` shows can be read back as what it was."""
+"""Checks that `/metrics` output parses back correctly for any user input and foreign records."""
 
 from __future__ import annotations
 

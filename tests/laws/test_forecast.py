@@ -48,18 +48,18 @@ def first_error(term: CertificateRenewalCycle, works: float, back: float) -> flo
 
 
 @given(terms(), ENDS, st.floats(0, 100 * DAY))
-def test_visitors_see_no_error_before_the_time_that_was_forecast(term, works, back) -> None:
+def test_no_outage_occurs_before_forecast_time(term, works, back) -> None:
     assert first_error(term, works, back) >= min(term.predict_expiry(works, 0.0), FORECAST_HORIZON_SECONDS) - 1
 
 
 @given(terms(), st.floats(0.1, 1) | st.integers(1, 50))
-def test_a_forecast_is_exact_if_nothing_works_any_more_just_before_a_renewal(term, ages) -> None:
+def test_forecast_is_exact_when_issuance_fails_just_before_renewal(term, ages) -> None:
     works = max(term.due, 0.0) + ages * next_age(term) + term.slack - 0.01
     assert term.predict_expiry(works, 0.0) == pytest.approx(first_error(term, works, NEVER), abs=1)
 
 
 @given(terms())
-def test_no_error_is_forecast_where_nothing_is_in_the_way(term) -> None:
+def test_no_outage_is_forecast_without_obstacles(term) -> None:
     assert term.predict_expiry(NEVER, 0.0) == NEVER or term.expires < term.lifetime / 20 + max(0.0, term.due)
 
 
@@ -75,34 +75,36 @@ def fleets(draw):
 
 @given(fleets())
 def test_no_certificate_expires_in_a_queue_before_the_time_that_was_forecast(fleet) -> None:
-    found, limit, used = fleet
-    found = [one for one in found if one.expires - one.slack > 0]
+    cycles, limit, used = fleet
+    cycles = [cycle for cycle in cycles if cycle.expires - cycle.slack > 0]
     start = datetime(2026, 1, 1, tzinfo=UTC)
     full = start + timedelta(seconds=min(used, limit.period))
     promised = FORECAST_HORIZON_SECONDS
-    for at, error, _ in simulate_rate_limited_orders(found, limit, (full - start).total_seconds(), 0.0):
+    for at, error, _ in simulate_rate_limited_orders(cycles, limit, (full - start).total_seconds(), 0.0):
         promised = min(promised, error)
         if at >= promised:
             break
-    if found and can_renew_all_in_time(len(found), min(one.expires - max(one.due, 0.0) for one in found), limit):
+    if cycles and can_renew_all_in_time(
+        len(cycles), min(cycle.expires - max(cycle.due, 0.0) for cycle in cycles), limit
+    ):
         assert promised == FORECAST_HORIZON_SECONDS
     # The same with the limit itself.
-    lives, now = [[one.expires, one.due, one] for one in found], 0.0
+    lives, now = [[cycle.expires, cycle.due, cycle] for cycle in cycles], 0.0
     while now < promised:
-        one = min((one for one in lives if one[1] <= now), key=itemgetter(0), default=None)
-        if one is None:
+        schedule = min((schedule for schedule in lives if schedule[1] <= now), key=itemgetter(0), default=None)
+        if schedule is None:
             now = min(map(itemgetter(1), lives), default=FORECAST_HORIZON_SECONDS)
         elif wait := limit.compute_wait_for_tokens(
             full, start + timedelta(seconds=now), reserve=INTERACTIVE_RESERVE_SHARE
         ):
             now += wait.total_seconds()
-            assert one[0] > min(now, promised - 1)
+            assert schedule[0] > min(now, promised - 1)
         else:
             full = limit.spend_token(full, start + timedelta(seconds=now))
-            one[:2] = now + one[2].lifetime, now + one[2].renewal_age
+            schedule[:2] = now + schedule[2].lifetime, now + schedule[2].renewal_age
 
 
-def test_orders_leave_a_tenth_of_a_limit_to_people_and_half_a_day_for_each_delivery() -> None:
+def test_orders_reserve_a_tenth_of_limit_and_half_a_day_for_deployment() -> None:
     few, many = TokenBucketLimit(10, 100 * DAY), TokenBucketLimit(300, 3 * 3600.0)
     orders = simulate_rate_limited_orders(
         [CertificateRenewalCycle(expires=30 * DAY, due=0.0, lifetime=90 * DAY)] * 10, few, 0.0, 0.0
@@ -121,11 +123,11 @@ OUTAGES = st.builds(
 
 
 @given(st.lists(OUTAGES))
-def test_everything_leads_to_the_first_of_its_outages(outages) -> None:
+def test_forecast_finds_first_outage_per_certificate_and_obstacle(outages) -> None:
     forecast = OutageForecast.from_outages(0.0, outages, 7)
     assert (forecast.unseen, forecast.find_first_outage_time()) == (7, None)
     assert forecast.first == min(outages, key=lambda one: one.at, default=None)
     for name in ("x", "y", "z", "a", "b"):
-        times = [one.at for one in outages if name == (one.obstacle or one.certificate)]
+        times = [outage.at for outage in outages if name == (outage.obstacle or outage.certificate)]
         first = datetime.fromtimestamp(min(times), UTC) if times else None
         assert forecast.find_first_outage_time([name] if name > "c" else (), [name]) == first

@@ -1,4 +1,4 @@
-"""What is sent is one piece of JSON, however many pieces it is made of."""
+"""Checks that a response streamed in chunks is a single valid JSON document."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ _OBJECTS = st.dictionaries(_TEXTS, _TEXTS | st.integers(-9, 9), min_size=1, max_
 def test_a_list_of_extended_objects_is_what_python_reads_in_the_form_that_go_writes(
     found: list[tuple[dict[str, Any], dict[str, Any]]], times: int
 ) -> None:
-    lines = [append_json_members((encode_go_json(one)[:1], encode_go_json(one)[1:]), more) for one, more in found]
+    lines = [append_json_members((encode_go_json(item)[:1], encode_go_json(item)[1:]), more) for item, more in found]
     text = b"".join(stream_json_array(lines * times))
-    assert json.loads(text) == [one | more for one, more in found] * times
+    assert json.loads(text) == [item | more for item, more in found] * times
     assert not {"<", ">", "&", "\u2028", "\u2029"} & set(text.decode())
 
 

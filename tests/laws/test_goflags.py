@@ -34,7 +34,7 @@ _given = st.sampled_from(FLAGS).flatmap(lambda flag: st.tuples(st.just(flag), _v
 
 
 @given(st.lists(_given, unique_by=lambda pair: pair[0].name, max_size=8), st.randoms(use_true_random=False))
-def test_what_is_written_in_any_of_the_forms_is_read_back(pairs: list[tuple[Flag, FlagValue]], random: Random) -> None:
+def test_all_flag_forms_round_trip(pairs: list[tuple[Flag, FlagValue]], random: Random) -> None:
     words: list[str] = []
     for flag, value in pairs:
         dashes = random.choice(("-", "--"))
@@ -50,7 +50,7 @@ _word = st.sampled_from(["-", "--", "-cleanup", "true", "-log.level", "=", "-x",
 
 
 @given(st.lists(_word, max_size=6))
-def test_any_words_are_a_command_line_or_a_usage_error(words: list[str]) -> None:
+def test_any_arguments_are_parsed_or_a_usage_error(words: list[str]) -> None:
     try:
         given_values = parse_flags(FLAGS, words)
     except UsageError:

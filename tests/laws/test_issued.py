@@ -65,10 +65,14 @@ class Server:
 
     def order(self, host: Host, replaces: str, now: int) -> str:
         wanted = AcmeClientOrderIdentity(account=host.account, names=host.names, key=host.key, replaces=replaces)
-        known = [one.certificate for one in self.records.values()]
-        same = [one for one in known if collect_certificate_names(one.domain, one.san) == host.names]
-        found = find_record_renewed_by_order(wanted, same, self.find(replaces), now)
-        name, serial = found.name if found else f"n{len(self.issued)}", f"{len(self.issued) + 1:x}"
+        certificates = [stored_record.certificate for stored_record in self.records.values()]
+        same = [
+            certificate
+            for certificate in certificates
+            if collect_certificate_names(certificate.domain, certificate.san) == host.names
+        ]
+        renewed_record = find_record_renewed_by_order(wanted, same, self.find(replaces), now)
+        name, serial = renewed_record.name if renewed_record else f"n{len(self.issued)}", f"{len(self.issued) + 1:x}"
         new = Certificate(
             name=name,
             domain=min(host.names),
@@ -122,9 +126,9 @@ class World:
         return self.chance.random() < chance
 
     def renew(self, host: Host, now: int, *, arrives: bool = True, replaces: str | None = None) -> None:
-        told = (host.serves if host.tells else "") if replaces is None else replaces
-        host.said.add(told)
-        new = self.server.order(host, told, now)
+        claimed_serial = (host.serves if host.tells else "") if replaces is None else replaces
+        host.said.add(claimed_serial)
+        new = self.server.order(host, claimed_serial, now)
         host.serves = new if arrives else host.serves
 
     def act(self, host: Host, now: int) -> None:
@@ -132,8 +136,8 @@ class World:
         served = self.server.issued.get(host.serves)
         strangers = [it.serves for it in self.hosts if it.account == host.account and not it.names & host.names]
         if served is None or served.expires_at - now < 30 * DAY or self.server.must_renew(host.serves, self.began):
-            wrong = self.chance.choice(strangers) if strangers and self.happens(0.1) else None
-            self.renew(host, now, arrives=self.happens(0.95), replaces=wrong)  # otherwise again tomorrow
+            wrong_serial = self.chance.choice(strangers) if strangers and self.happens(0.1) else None
+            self.renew(host, now, arrives=self.happens(0.95), replaces=wrong_serial)  # otherwise again tomorrow
         elif self.happens(0.01):
             self.renew(host, now, arrives=False, replaces="")  # a dry run
         elif self.happens(0.01):
@@ -151,13 +155,13 @@ class World:
     def revoke_replaced(self) -> None:
         for record in self.server.records.values():
             self.most = max(self.most, len(list_current_and_previous_serials(record.certificate)))
-            said = {
-                one.serial
-                for one in iter_previous_certificates(record.certificate)
-                if one.replaced and one.issued_at < self.began
+            previous_serials = {
+                previous.serial
+                for previous in iter_previous_certificates(record.certificate)
+                if previous.replaced and previous.issued_at < self.began
             }
-            self.bulk |= said - self.server.revoked
-            self.server.revoked |= said
+            self.bulk |= previous_serials - self.server.revoked
+            self.server.revoked |= previous_serials
 
     def check(self, host: Host) -> None:
         if host.serves in self.server.revoked:
@@ -165,8 +169,8 @@ class World:
             return
         its = self.server.find(host.serves)
         assert its, "renewal information would be missing"
-        shown = collect_certificate_names(its.domain, its.san), its.encryption, its.acme_account
-        assert shown == (host.names, f"{host.key}-256", host.account), "the inventory shows something else"
+        displayed = collect_certificate_names(its.domain, its.san), its.encryption, its.acme_account
+        assert displayed == (host.names, f"{host.key}-256", host.account), "the inventory shows something else"
 
 
 def live(chance: random.Random) -> World:
@@ -189,14 +193,14 @@ def live(chance: random.Random) -> World:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_nothing_in_use_is_revoked_by_a_guess_unknown_or_shown_as_something_else(seed: int) -> None:
+def test_certificate_in_use_is_never_revoked_by_guess_unknown_or_mislabelled(seed: int) -> None:
     chance = random.Random(seed)
     lives = [live(chance) for _ in range(6)]
     assert sum(len(one.bulk) for one in lives) > 5
     assert max(one.most for one in lives) > 2
 
 
-def test_of_a_certificate_that_is_not_the_current_one_a_record_says_only_its_dates() -> None:
+def test_record_keeps_only_dates_of_superseded_certificate() -> None:
     record = Certificate(
         name="n",
         serial="b2",
@@ -227,7 +231,7 @@ def test_only_what_a_client_may_still_have_is_in_use_and_only_its_own_record_goe
         assert find_record_renewed_by_order(other, [record], record, 0) is None
 
 
-def test_a_certificate_that_was_replaced_is_told_as_when_it_was_the_current_one() -> None:
+def test_replaced_certificate_is_described_as_when_it_was_current() -> None:
     ca = trustme.CA()
     leaf, chain = (
         pem.bytes().decode() for pem in (ca.issue_cert("a.example", "b.example").cert_chain_pems[0], ca.cert_pem)
@@ -252,21 +256,21 @@ def test_a_certificate_that_was_replaced_is_told_as_when_it_was_the_current_one(
             acme_replaces="a1",
         )
         stored = StoredCertificate(certificate=was, cert=leaf)
-        one = IssuedCertificate.from_stored_certificate(attrs.evolve(stored, cert=leaf + chain), 3)
-        assert (one.version, one.to_stored_certificate(id)) == (3, stored)
+        issued = IssuedCertificate.from_stored_certificate(attrs.evolve(stored, cert=leaf + chain), 3)
+        assert (issued.version, issued.to_stored_certificate(id)) == (3, stored)
         undated = attrs.evolve(stored, certificate=replace(was, issued_at=0))
         assert IssuedCertificate.from_stored_certificate(undated, 3).issued_at == to_unix_milliseconds(facts.not_before)
 
 
 def test_a_client_that_orders_each_hour_does_not_fill_its_record() -> None:
-    one = IssuedCertificate(serial="a", issuer="ca", issued_at=0, expires_at=DAY, version=1, cert="x" * 1600)
-    many = [replace(one, serial=f"{number:x}", issued_at=number) for number in range(100)]
+    issued = IssuedCertificate(serial="a", issuer="ca", issued_at=0, expires_at=DAY, version=1, cert="x" * 1600)
+    many = [replace(issued, serial=f"{number:x}", issued_at=number) for number in range(100)]
     record, left = attach_previous_certificates(StoredCertificate(certificate=Certificate(serial="f00")), many)
     assert [*reversed(left), *reversed(parse_stored_previous_certificates(record))] == many
     assert 20 < len(parse_stored_previous_certificates(record)) < 60
     assert list_current_and_previous_serials(record.certificate)[:2] == ["f00", "63"]
     full = replace(
-        one, cert="x" * (MAX_PREVIOUS_CERTIFICATES_BYTES - len(msgspec.json.encode([replace(one, cert="")])))
+        issued, cert="x" * (MAX_PREVIOUS_CERTIFICATES_BYTES - len(msgspec.json.encode([replace(issued, cert="")])))
     )
     assert not attach_previous_certificates(record, [full])[1]
     assert attach_previous_certificates(record, [replace(full, cert=f"{full.cert}x")])[1]

@@ -1,4 +1,4 @@
-"""Names that people could take for others are known, whatever has come and gone."""
+"""Properties of lookalike name detection after any sequence of additions and removals."""
 
 from __future__ import annotations
 
@@ -12,30 +12,32 @@ _KEYS = (*(f"{owner}/{name}" for owner in ("eve", "bob") for name in _NAMES), "e
 
 
 @given(st.lists(st.tuples(st.booleans(), st.sampled_from(_KEYS)), max_size=25))
-def test_certificates_have_namesakes_of_the_same_owner_only(steps: list[tuple[bool, str]]) -> None:
-    known, there = ConfusableNameIndex(), set[str]()
+def test_lookalikes_are_limited_to_the_same_owner(steps: list[tuple[bool, str]]) -> None:
+    index, present = ConfusableNameIndex(), set[str]()
     for comes, key in steps:
-        (known.add if comes else known.remove)(key)
-        (there.add if comes else there.discard)(key)
+        (index.add if comes else index.remove)(key)
+        (present.add if comes else present.discard)(key)
     for key in _KEYS:
         owner, _, name = key.partition("/")
         alike = [
-            one
-            for one in _NAMES
-            if one != name
-            and normalize_confusable_name(one) == normalize_confusable_name(name)
-            and f"{owner}/{one}" in there
+            candidate
+            for candidate in _NAMES
+            if candidate != name
+            and normalize_confusable_name(candidate) == normalize_confusable_name(name)
+            and f"{owner}/{candidate}" in present
         ]
-        assert list(known.list_confusable_names(key)) == sorted(alike)
-        assert (key in known.confusable_keys) == (key in there and bool(alike))
+        assert list(index.list_confusable_names(key)) == sorted(alike)
+        assert (key in index.confusable_keys) == (key in present and bool(alike))
 
 
 @given(st.lists(st.sampled_from(_NAMES)))
-def test_of_some_names_those_that_look_alike_are_found_with_each_other(names: list[str]) -> None:
-    found = group_confusable_names(names)
-    assert all(found.values())
+def test_lookalike_names_are_grouped_together(names: list[str]) -> None:
+    groups = group_confusable_names(names)
+    assert all(groups.values())
     for name in _NAMES:
         others = {
-            one for one in names if one != name and normalize_confusable_name(one) == normalize_confusable_name(name)
+            candidate
+            for candidate in names
+            if candidate != name and normalize_confusable_name(candidate) == normalize_confusable_name(name)
         }
-        assert set(found.get(name, ())) == (others if name in names else set())
+        assert set(groups.get(name, ())) == (others if name in names else set())

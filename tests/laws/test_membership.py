@@ -1,4 +1,4 @@
-"""What holds for the membership core whatever comes, and in whatever order."""
+"""Properties of the membership state machine for any messages in any order."""
 
 from __future__ import annotations
 
@@ -103,8 +103,8 @@ class Walk:
     @classmethod
     def begin(cls, **knobs: Any) -> Walk:
         walk = cls(SwimMembership(RingConfig(**knobs), US, HERE, b"x", random.Random(1), 0.0))
-        known = AliveMessage(incarnation=1, node="b", address=THERE, vsn=VSN)
-        walk.effects += walk.core.handle_message(known, THERE, 0.0)
+        alive_message = AliveMessage(incarnation=1, node="b", address=THERE, vsn=VSN)
+        walk.effects += walk.core.handle_message(alive_message, THERE, 0.0)
         return walk
 
     def take(self, step: tuple[str, Any, Any]) -> list[Effect]:
@@ -143,7 +143,7 @@ class Walk:
 
 
 @given(scripts)
-def test_nothing_that_comes_makes_it_raise_and_all_that_it_sends_can_be_read(script: list[Any]) -> None:
+def test_no_input_raises_and_all_output_is_parseable(script: list[Any]) -> None:
     walk = Walk.begin()
     for step in script:
         for effect in walk.take(step):
@@ -165,7 +165,7 @@ def test_an_incarnation_never_decreases(script: list[Any]) -> None:
 
 
 @given(scripts)
-def test_we_are_alive_at_our_address_whatever_they_say(script: list[Any]) -> None:
+def test_local_node_stays_alive_at_its_address(script: list[Any]) -> None:
     walk = Walk.begin()
     for step in script:
         walk.take(step)
@@ -189,20 +189,20 @@ def test_no_table_outgrows_its_bound(script: list[Any]) -> None:
 
 
 @given(scripts)
-def test_every_change_is_told_and_told_once(script: list[Any]) -> None:
+def test_every_change_is_reported_exactly_once(script: list[Any]) -> None:
     walk = Walk.begin()
-    told: dict[str, Member] = {}
+    reported: dict[str, Member] = {}
     for effects in itertools.chain([walk.effects], map(walk.take, script)):
         for effect in effects:
             if isinstance(effect, MemberStatusChanged):
-                before = told.get(effect.member.name)
+                before = reported.get(effect.member.name)
                 if effect.member.name != US:
                     assert (before.status if before else None) == effect.previous_status
                 assert before is None or view(before) != view(effect.member)
-                told[effect.member.name] = effect.member
+                reported[effect.member.name] = effect.member
         for member in walk.core.list_members():
-            if member.name in told:
-                assert view(told[member.name]) == view(member)
+            if member.name in reported:
+                assert view(reported[member.name]) == view(member)
 
 
 def view(member: Member) -> tuple[object, ...]:
@@ -213,7 +213,7 @@ def view(member: Member) -> tuple[object, ...]:
     st.lists(st.sampled_from([SuspectMessage, DeadMessage]), min_size=1, max_size=6),
     st.lists(numbers, min_size=6, max_size=6),
 )
-def test_two_nodes_that_hear_the_same_of_a_third_in_any_order_agree(kinds: list[Any], incarnations: list[int]) -> None:
+def test_nodes_agree_on_third_node_in_any_message_order(kinds: list[Any], incarnations: list[int]) -> None:
     claims: list[Any] = [
         kind(incarnation=incarnation, node="b", by="c") for kind, incarnation in zip(kinds, incarnations, strict=False)
     ]
@@ -239,7 +239,7 @@ def test_two_nodes_that_hear_the_same_of_a_third_in_any_order_agree(kinds: list[
 
 @examples(1 / 3)
 @given(st.integers(0, 2**32), st.integers(2, 7), st.floats(0, 0.25), st.floats(0, 0.2), st.floats(0, 0.1))
-def test_who_keeps_answering_is_not_dead_for_long_however_bad_the_network(
+def test_responsive_node_is_not_dead_for_long_on_bad_network(
     seed: int, size: int, loss: float, duplicates: float, jitter: float
 ) -> None:
     network = Network(seed, Weather(loss=loss, duplicates=duplicates, jitter=jitter))
@@ -252,7 +252,7 @@ def test_who_keeps_answering_is_not_dead_for_long_however_bad_the_network(
 
 @examples(1 / 3)
 @given(st.integers(0, 2**32), st.integers(2, 7), st.data())
-def test_any_partition_heals_by_itself(seed: int, size: int, data: st.DataObject) -> None:
+def test_any_partition_heals_automatically(seed: int, size: int, data: st.DataObject) -> None:
     network = Network(seed)
     ring = Ring(network, size)
     assert network.run_until(ring.complete, 30) is not None
@@ -269,7 +269,7 @@ def test_any_partition_heals_by_itself(seed: int, size: int, data: st.DataObject
         assert network.run_until(ring.complete, 60) is not None
 
 
-def test_the_words_that_come_are_varied_enough_to_reach_every_rule() -> None:
+def test_generated_messages_reach_every_rule() -> None:
     """A law that is never put to the test holds, and means nothing."""
     seen: set[type] = set()
     statuses: set[MemberStatus] = set()

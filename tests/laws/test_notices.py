@@ -1,4 +1,4 @@
-"""What people are told of a problem, however it comes and goes, messages get lost and leaders change."""
+"""Properties of notifications when alerts flap, notifications get lost and leaders change."""
 
 from __future__ import annotations
 
@@ -51,20 +51,22 @@ def follow(looks: list[tuple[float, bool, bool, bool]]) -> list[tuple[float, Not
 
 
 @given(st.lists(_looks, max_size=200))
-def test_each_problem_has_one_message_and_one_when_it_is_over(looks: list[tuple[float, bool, bool, bool]]) -> None:
-    told = list({message.id: message for _, message in follow(looks)}.values())
-    for one, after in pairwise(told):
-        assert after.kind == "problem" if one.kind == "solved" else after.id == f"{one.id}-over"
+def test_each_alert_notifies_once_when_raised_and_once_when_resolved(
+    looks: list[tuple[float, bool, bool, bool]],
+) -> None:
+    notifications = list({message.id: message for _, message in follow(looks)}.values())
+    for before, after in pairwise(notifications):
+        assert after.kind == "problem" if before.kind == "solved" else after.id == f"{before.id}-over"
 
 
 @given(st.lists(st.tuples(st.floats(1, _PATIENCE / 2), st.booleans()), min_size=5, max_size=300))
-def test_what_is_never_gone_for_long_has_one_message(looks: list[tuple[float, bool]]) -> None:
+def test_briefly_resolved_alert_notifies_once(looks: list[tuple[float, bool]]) -> None:
     steady = [(pause, there or bool(number % 2), True, True) for number, (pause, there) in enumerate(looks)]
     assert len(follow(steady)) <= 1
 
 
 @given(st.lists(st.tuples(st.floats(1, 7200), st.booleans()), max_size=300))
-def test_what_comes_and_goes_all_day_has_few_messages(looks: list[tuple[float, bool]]) -> None:
+def test_flapping_alert_sends_few_notifications(looks: list[tuple[float, bool]]) -> None:
     sent = follow([(pause, there, True, True) for pause, there in looks])
     for at, _ in sent:
-        assert len([one for other, one in sent if at <= other < at + _DAY]) <= 16
+        assert len([notification for other, notification in sent if at <= other < at + _DAY]) <= 16

@@ -1,4 +1,4 @@
-"""What an OpenID Connect provider sends is read, or refused in our words; nothing of it surprises."""
+"""Properties of OpenID Connect parsing: any provider response is parsed, or rejected with our own error."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ def part(value: object) -> str:
 
 
 @given(ANYTHING | st.lists(damaged(dict(EC)) | damaged(dict(RSA)) | ANYTHING, max_size=3))
-def test_of_any_set_of_keys_those_are_used_that_can_be(keys: Any) -> None:
-    found = parse_signing_keys({"keys": keys})
-    assert len(list(found)) <= (len(keys) if isinstance(keys, list) else 0)
+def test_usable_keys_are_selected_from_any_key_set(keys: Any) -> None:
+    signing_keys = parse_signing_keys({"keys": keys})
+    assert len(list(signing_keys)) <= (len(keys) if isinstance(keys, list) else 0)
     with suppress(LoginFailed, UnknownSigningKey):
-        verify_and_decode_jwt(f"{part({'alg': 'ES256', 'kid': 'e'})}.{part({})}.AAAA", found)
+        verify_and_decode_jwt(f"{part({'alg': 'ES256', 'kid': 'e'})}.{part({})}.AAAA", signing_keys)
 
 
 HEADER = st.fixed_dictionaries(
@@ -65,7 +65,7 @@ HEADER = st.fixed_dictionaries(
     st.text(max_size=40)
     | st.builds(lambda head, claims, end: f"{part(head)}.{part(claims)}.{end}", HEADER | ANYTHING, ANYTHING, st.text())
 )
-def test_no_text_passes_for_a_token_that_a_key_has_signed(token: str) -> None:
+def test_arbitrary_text_is_never_a_validly_signed_token(token: str) -> None:
     try:
         verify_and_decode_jwt(token, KEYS)
     except (LoginFailed, UnknownSigningKey):

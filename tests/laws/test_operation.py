@@ -1,4 +1,4 @@
-"""What holds of operations on many certificates, whatever is selected."""
+"""Properties of bulk operations for any selection."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ states = st.builds(
 
 
 @given(operations, certificates, states)
-def test_what_was_made_since_it_began_is_never_touched_again(
+def test_certificate_issued_after_start_is_never_touched(
     operation: BulkOperation, certificate: Certificate, state: RenewalState
 ) -> None:
     renewed = replace(certificate, issued_at=operation.started_at)
@@ -110,7 +110,7 @@ def test_what_was_made_since_it_began_is_never_touched_again(
 
 
 @given(operations, certificates, states)
-def test_every_field_that_says_something_can_only_make_a_selection_smaller(
+def test_each_filter_only_narrows_selection(
     operation: BulkOperation, certificate: Certificate, state: RenewalState
 ) -> None:
     if operation.is_pending_for(certificate, state):
@@ -121,21 +121,29 @@ def test_every_field_that_says_something_can_only_make_a_selection_smaller(
 
 
 @given(st.lists(operations, max_size=3), certificates, states)
-def test_nothing_is_both_renewed_and_held_back_and_what_is_over_or_paused_renews_nothing(
+def test_nothing_is_both_renewed_and_held_and_inactive_operations_renew_nothing(
     found: list[BulkOperation], certificate: Certificate, state: RenewalState
 ) -> None:
-    asked = compute_bulk_requirements(found, certificate, state)
-    assert not (asked.force_reason and asked.hold_reason)
-    if asked.force_reason:
-        assert any(one.state is BulkOperationState.RUNNING and one.is_pending_for(certificate, state) for one in found)
-    assert compute_bulk_requirements([one for one in found if not one.state.is_final], certificate, state) == asked
-    if asked.new_key:
+    requirements = compute_bulk_requirements(found, certificate, state)
+    assert not (requirements.force_reason and requirements.hold_reason)
+    if requirements.force_reason:
+        assert any(
+            operation.state is BulkOperationState.RUNNING and operation.is_pending_for(certificate, state)
+            for operation in found
+        )
+    assert (
+        compute_bulk_requirements(
+            [operation for operation in found if not operation.state.is_final], certificate, state
+        )
+        == requirements
+    )
+    if requirements.new_key:
         assert certificate.csr
-        assert asked.hold_reason
+        assert requirements.hold_reason
 
 
 @given(operations, certificates, states)
-def test_a_leaked_key_is_never_used_again_by_itself(
+def test_leaked_key_is_never_reused_automatically(
     operation: BulkOperation, certificate: Certificate, state: RenewalState
 ) -> None:
     leaked = attrs.evolve(
@@ -147,18 +155,18 @@ def test_a_leaked_key_is_never_used_again_by_itself(
         state=BulkOperationState.RUNNING,
     )
     assume(leaked.is_pending_for(certificate, state))
-    asked = compute_bulk_requirements([leaked], certificate, state)
-    assert bool(asked.force_reason) is not bool(certificate.csr)
-    assert asked.revoke is RevocationReason.keyCompromise
+    requirements = compute_bulk_requirements([leaked], certificate, state)
+    assert bool(requirements.force_reason) is not bool(certificate.csr)
+    assert requirements.revoke is RevocationReason.keyCompromise
 
 
 @given(operations)
-def test_a_record_says_the_same_after_it_was_stored(operation: BulkOperation) -> None:
+def test_operation_record_round_trips(operation: BulkOperation) -> None:
     assert msgspec.json.decode(msgspec.json.encode(operation), type=BulkOperation) == operation
 
 
 @given(st.lists(st.tuples(st.sampled_from(BulkOperationState), st.integers(0, 10**6)), max_size=8))
-def test_pauses_are_no_time_and_nothing_leaves_an_end(steps: list[tuple[BulkOperationState, int]]) -> None:
+def test_paused_time_does_not_count_and_final_states_are_final(steps: list[tuple[BulkOperationState, int]]) -> None:
     now, ran = BEGAN, 0
     operation = BulkOperation(
         id="1", kind=BulkOperationKind.RENEW, selector=CertificateSelector(all=True), started_at=now, total=1, since=now
@@ -183,7 +191,7 @@ def test_pauses_are_no_time_and_nothing_leaves_an_end(steps: list[tuple[BulkOper
     st.integers(1, 40),
     st.sampled_from((0, 0.1)),
 )
-def test_the_time_that_is_foretold_is_what_it_takes_to_spend_one_token_after_the_other(
+def test_estimated_duration_matches_spending_tokens_one_by_one(
     limit: TokenBucketLimit, full: timedelta, count: int, keep: float
 ) -> None:
     at, full_at = _AT, _AT + min(full, limit.interval * limit.count)
@@ -229,8 +237,8 @@ def test_a_certificate_that_was_ordered_too_early_for_an_operation_is_still_cove
     assert compute_effective_issue_time([paused], Certificate(), RenewalState(), BEGAN + 5000, ("7",)) == BEGAN - 1
 
 
-def test_what_is_replaced_gets_the_type_of_key_that_is_wanted() -> None:
-    one = BulkOperation(
+def test_replacement_gets_requested_key_type() -> None:
+    operation = BulkOperation(
         id="7",
         kind=BulkOperationKind.REPLACE,
         selector=CertificateSelector(all=True),
@@ -239,16 +247,16 @@ def test_what_is_replaced_gets_the_type_of_key_that_is_wanted() -> None:
         total=1,
         since=BEGAN,
     )
-    asked = compute_bulk_requirements([one], Certificate(issued_at=BEGAN - 1), RenewalState())
-    assert (asked.force_reason, asked.new_key_type) == ("bulk operation 7: replace", "ec256")
-    assert (asked.scheduled_at, asked.respect_calendar, asked.move_to) == (0, False, "")
-    both = [attrs.evolve(one, id="8", new_key_type=""), one]
+    requirements = compute_bulk_requirements([operation], Certificate(issued_at=BEGAN - 1), RenewalState())
+    assert (requirements.force_reason, requirements.new_key_type) == ("bulk operation 7: replace", "ec256")
+    assert (requirements.scheduled_at, requirements.respect_calendar, requirements.move_to) == (0, False, "")
+    both = [attrs.evolve(operation, id="8", new_key_type=""), operation]
     assert compute_bulk_requirements(both, Certificate(issued_at=BEGAN - 1), RenewalState()).new_key_type == "ec256"
 
 
-def test_what_is_moved_has_its_turn_in_the_time_that_there_is() -> None:
+def test_moved_certificate_is_scheduled_within_available_time() -> None:
     end = BEGAN + 10**9
-    one = BulkOperation(
+    operation = BulkOperation(
         id="7",
         kind=BulkOperationKind.MOVE,
         selector=CertificateSelector(all=True),
@@ -259,29 +267,31 @@ def test_what_is_moved_has_its_turn_in_the_time_that_there_is() -> None:
         total=1,
         since=BEGAN,
     )
-    asked = [
-        compute_bulk_requirements([one], Certificate(domain=f"{name}.example"), RenewalState()) for name in range(20)
+    requirements = [
+        compute_bulk_requirements([operation], Certificate(domain=f"{name}.example"), RenewalState())
+        for name in range(20)
     ]
-    assert {(each.respect_calendar, each.move_to) for each in asked} == {(True, "zero")}
+    assert {(each.respect_calendar, each.move_to) for each in requirements} == {(True, "zero")}
     assert (
-        compute_bulk_requirements([attrs.evolve(one, until=0)], Certificate(), RenewalState()).scheduled_at == BEGAN
+        compute_bulk_requirements([attrs.evolve(operation, until=0)], Certificate(), RenewalState()).scheduled_at
+        == BEGAN
     ), "so it is calm"
-    assert not one.is_pending_for(Certificate(issuer="zero"), RenewalState()), "it is there already"
+    assert not operation.is_pending_for(Certificate(issuer="zero"), RenewalState()), "it is there already"
     new = Certificate(issuer="le")
-    assert [compute_effective_issue_time([one], new, RenewalState(), end, heeded) for heeded in ((), ("7",))] == [
+    assert [compute_effective_issue_time([operation], new, RenewalState(), end, heeded) for heeded in ((), ("7",))] == [
         BEGAN - 1,
         end,
     ]
     assert (
         BEGAN
-        <= min(each.scheduled_at for each in asked)
+        <= min(each.scheduled_at for each in requirements)
         < BEGAN + 10**9 / 2
-        < max(each.scheduled_at for each in asked)
+        < max(each.scheduled_at for each in requirements)
         < end
     )
 
 
-def test_a_selection_has_room_for_so_many_texts_together() -> None:
+def test_selection_limits_total_number_of_values() -> None:
     validate_selector(CertificateSelector(serials=("a" * (MAX_SELECTION_BYTES - 1), "b")))
     with pytest.raises(InvalidRequest, match="split it into several operations"):
         validate_selector(CertificateSelector(serials=("a" * MAX_SELECTION_BYTES,), owners=("b",)))

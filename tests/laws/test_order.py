@@ -1,4 +1,4 @@
-"""Laws of the order's course: what next_step decides, and that it gets somewhere."""
+"""Properties of the ACME order state machine: the choice of the next step, and progress."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_an_order_goes_from_its_challenges_to_its_certificate() -> None:
     order = CaOrder(url="u", status=AcmeStatus.PENDING)
     steps = [order, replace(order, status=AcmeStatus.READY)]
     steps.append(replace(order, status=AcmeStatus.VALID, certificate="c"))
-    assert [choose_next_order_step(one) for one in steps] == [
+    assert [choose_next_order_step(step) for step in steps] == [
         AnswerChallengesStep(),
         FinalizeOrderStep(),
         DownloadCertificateStep(),
@@ -48,7 +48,7 @@ def test_an_order_goes_from_its_challenges_to_its_certificate() -> None:
 
 
 @given(orders, times)
-def test_a_wait_lies_ahead_and_keeps_to_what_the_ca_asks(order: CaOrder, now: float) -> None:
+def test_wait_is_in_future_and_respects_retry_after(order: CaOrder, now: float) -> None:
     what = choose_next_order_step(order, now)
     if isinstance(what, WaitForOrderStep):
         assert what.at > now
@@ -57,7 +57,7 @@ def test_a_wait_lies_ahead_and_keeps_to_what_the_ca_asks(order: CaOrder, now: fl
 
 
 @given(orders, times)
-def test_nothing_is_done_twice(order: CaOrder, now: float) -> None:
+def test_no_step_is_repeated(order: CaOrder, now: float) -> None:
     for status in AcmeStatus:
         done = replace(order, status=status, answered=True, finalized=True)
         assert not isinstance(choose_next_order_step(done, now), AnswerChallengesStep | FinalizeOrderStep)
@@ -72,7 +72,7 @@ def test_an_order_that_is_taken_has_no_use_for_another_csr(order: CaOrder) -> No
 
 
 @given(orders, times)
-def test_states_that_lead_nowhere_are_given_up_and_no_others(order: CaOrder, now: float) -> None:
+def test_only_dead_end_states_are_abandoned(order: CaOrder, now: float) -> None:
     hopeful = {AcmeStatus.PENDING, AcmeStatus.READY, AcmeStatus.PROCESSING, AcmeStatus.VALID}
     assert isinstance(choose_next_order_step(order, now), AbandonOrderStep) is (order.status not in hopeful)
 
@@ -84,9 +84,7 @@ def test_a_certificate_is_fetched_only_from_a_valid_order(order: CaOrder, now: f
 
 
 @given(st.lists(orders, min_size=1, max_size=30), times)
-def test_whatever_the_ca_says_we_neither_forget_what_we_did_nor_ask_without_pause(
-    answers: list[CaOrder], now: float
-) -> None:
+def test_no_ca_response_erases_progress_or_causes_busy_polling(answers: list[CaOrder], now: float) -> None:
     order = replace(answers[0], answered=False, finalized=False, poll_count=0)
     counts = {AnswerChallengesStep: 0, FinalizeOrderStep: 0}
     for answer in answers:
@@ -106,7 +104,7 @@ def test_whatever_the_ca_says_we_neither_forget_what_we_did_nor_ask_without_paus
     assert max(counts.values()) <= 1
 
 
-def test_what_a_ca_leaves_out_of_a_later_answer_is_not_forgotten() -> None:
+def test_fields_omitted_from_later_response_are_kept() -> None:
     """OpenBao and Vault leave out authorizations that have failed."""
     first = CaOrder(url="u", status=AcmeStatus.PENDING, authorizations=("a", "b"), finalize="f", poll_count=7)
     later = merge_order_response(first, CaOrder(url="u", status=AcmeStatus.INVALID, authorizations=("b",)))
@@ -114,14 +112,14 @@ def test_what_a_ca_leaves_out_of_a_later_answer_is_not_forgotten() -> None:
 
 
 @given(st.sampled_from([AcmeStatus.PENDING, AcmeStatus.PROCESSING]), st.integers(1, 600))
-def test_a_ca_that_takes_its_time_is_asked_ever_less_often(status: AcmeStatus, seconds: int) -> None:
-    answer, now, asked = CaOrder(url="", status=status), 0.0, 0
+def test_slow_ca_is_polled_with_backoff(status: AcmeStatus, seconds: int) -> None:
+    answer, now, poll_count = CaOrder(url="", status=status), 0.0, 0
     order = replace(answer, answered=True)
     while now < seconds:
         what = choose_next_order_step(order, now)
         assert isinstance(what, WaitForOrderStep)
-        order, now, asked = merge_order_response(order, answer), what.at, asked + 1
-    assert seconds / POLL_BACKOFF.max_delay <= asked <= seconds / POLL_BACKOFF.max_delay + 12
+        order, now, poll_count = merge_order_response(order, answer), what.at, poll_count + 1
+    assert seconds / POLL_BACKOFF.max_delay <= poll_count <= seconds / POLL_BACKOFF.max_delay + 12
 
 
 def test_a_ca_is_asked_at_once_and_then_after_a_tenth_of_a_second() -> None:
@@ -129,7 +127,7 @@ def test_a_ca_is_asked_at_once_and_then_after_a_tenth_of_a_second() -> None:
 
 
 @given(st.integers(0, 10_000))
-def test_pauses_never_shrink_and_never_pass_the_longest(looks: int) -> None:
+def test_backoff_never_shrinks_or_exceeds_maximum(looks: int) -> None:
     assert 0 < compute_poll_delay(looks) <= compute_poll_delay(looks + 1) <= POLL_BACKOFF.max_delay
 
 
@@ -140,7 +138,7 @@ def test_a_status_that_a_ca_invents_is_unknown_and_given_up(text: str) -> None:
 
 
 @given(st.integers(1, 50), st.lists(st.floats(0, 3), max_size=200))
-def test_in_no_second_more_than_a_burst_and_the_rate_go_out(rate: int, gaps: list[float]) -> None:
+def test_requests_per_second_never_exceed_burst_plus_rate(rate: int, gaps: list[float]) -> None:
     pace, now, sent = AdaptiveRateLimiter(rate=rate, max_rate=rate), 0.0, []
     for gap in gaps:
         now += gap
@@ -154,7 +152,7 @@ def test_in_no_second_more_than_a_burst_and_the_rate_go_out(rate: int, gaps: lis
 
 
 @given(st.floats(1, 1000), st.lists(st.tuples(st.floats(0, 5), st.booleans(), st.floats(0, 10**6)), max_size=100))
-def test_whatever_a_ca_answers_its_requests_go_on(most: float, answers: list[tuple[float, bool, float]]) -> None:
+def test_requests_continue_after_any_ca_response(most: float, answers: list[tuple[float, bool, float]]) -> None:
     pace, now = AdaptiveRateLimiter(rate=min(18, most), max_rate=most), 0.0
     for gap, busy, wait in answers:
         now += gap

@@ -1,4 +1,4 @@
-"""What holds of every planned renewal, whatever the CA, the failures and the calendar say."""
+"""Properties of renewal plans for any CA response, failure history and calendar."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def states(draw: st.DrawFn, certificate: Certificate) -> RenewalState:
 
 
 @given(st.data(), certificates(), calendars, st.floats(-0.1, 1.2))
-def test_a_plan_is_never_too_late_and_in_a_welcome_time_unless_it_says_so(
+def test_plan_is_never_late_and_within_calendar_unless_flagged(
     data: st.DataObject, certificate: Certificate, calendar: RenewalCalendar, share: float
 ) -> None:
     state, life = data.draw(states(certificate)), get_validity_period(certificate)
@@ -86,7 +86,7 @@ def test_a_plan_is_never_too_late_and_in_a_welcome_time_unless_it_says_so(
 
 
 @given(st.data(), certificates())
-def test_a_ca_that_wants_it_earlier_gets_it_earlier(data: st.DataObject, certificate: Certificate) -> None:
+def test_earlier_ari_window_moves_renewal_earlier(data: st.DataObject, certificate: Certificate) -> None:
     state, life = data.draw(states(certificate)), get_validity_period(certificate)
     assert life is not None
     without = plan_renewal(certificate, RenewalState(), RenewalPolicy(window="20-30"), life.start)
@@ -103,9 +103,7 @@ def test_a_ca_that_wants_it_earlier_gets_it_earlier(data: st.DataObject, certifi
 
 
 @given(certificates(), st.text(max_size=40), instants, st.integers(0, 9), st.booleans())
-def test_a_state_survives_its_way_to_the_other_nodes(
-    certificate: Certificate, text: str, at: datetime, number: int, some: bool
-) -> None:
+def test_renewal_state_round_trips(certificate: Certificate, text: str, at: datetime, number: int, some: bool) -> None:
     state = RenewalState(leaf=text, error=text, cause="caa", failures=number, retry_at=at if some else None, ask_at=at)
     state = replace(
         state, ari=AriRenewalWindow(start=at, end=at + _SECOND, explanation=text, revoked=number > 4) if some else None
@@ -114,12 +112,15 @@ def test_a_state_survives_its_way_to_the_other_nodes(
 
 
 @given(st.integers(1, 50), st.floats(-1e7, 4e7), st.one_of(st.none(), st.floats(0, 1e6)), st.text(max_size=9))
-def test_a_wait_is_what_the_ca_asks_but_at_most_half_of_what_is_left_and_else_a_tenth(
+def test_retry_delay_follows_ca_up_to_half_of_remaining_time_or_else_a_tenth(
     failures: int, left: float, retry_after: float | None, key: str
 ) -> None:
-    wait, asked = compute_renewal_retry_delay(failures, left, retry_after, key), min(retry_after or 0, abs(left) / 2)
-    assert wait >= max(asked, 60)
-    assert wait <= max(abs(left) / 10, 3600, asked)
-    assert wait <= max(86400 * 1.2, asked)
+    wait, requested_delay = (
+        compute_renewal_retry_delay(failures, left, retry_after, key),
+        min(retry_after or 0, abs(left) / 2),
+    )
+    assert wait >= max(requested_delay, 60)
+    assert wait <= max(abs(left) / 10, 3600, requested_delay)
+    assert wait <= max(86400 * 1.2, requested_delay)
     assert wait < left or left <= 900  # not after the expiry, unless that is minutes away
     assert compute_renewal_retry_delay(failures + 1, left, retry_after, key) >= wait * 0.8

@@ -1,4 +1,4 @@
-"""Whatever a CA sends as a problem, we read it without falling over."""
+"""Properties of parsing ACME problem documents: no CA response causes a crash."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_any_resource_is_read_or_unreadable(document: dict[str, object]) -> None
             read()
 
 
-def test_subproblems_without_end_are_cut_off() -> None:
+def test_subproblem_list_is_truncated() -> None:
     wide = {"type": "x", "detail": "d" * 10_000, "subproblems": [{"type": "y"}] * 1000}
     problem = parse_error_body(json.dumps(wide).encode(), 400)
     assert problem is not None

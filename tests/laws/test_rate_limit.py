@@ -17,9 +17,7 @@ pauses = st.lists(st.integers(0, 3_000_000), max_size=40)  # milliseconds
 
 
 @given(limits, pauses)
-def test_no_window_has_more_orders_than_places_and_who_waits_as_told_gets_one(
-    limit: RequestLimit, pauses: list[int]
-) -> None:
+def test_no_window_exceeds_limit_and_waiting_as_advised_gets_a_slot(limit: RequestLimit, pauses: list[int]) -> None:
     usage: Usage | None = None
     at, taken = START, list[datetime]()
     for pause in pauses:
@@ -31,11 +29,15 @@ def test_no_window_has_more_orders_than_places_and_who_waits_as_told_gets_one(
             assert count_order(usage, ID, limit, later).request_count == 1
         else:
             taken.append(at)
-            assert sum(usage.start <= one <= usage.end() for one in taken) == usage.request_count <= limit.max_requests
+            assert (
+                sum(usage.start <= taken_at <= usage.end() for taken_at in taken)
+                == usage.request_count
+                <= limit.max_requests
+            )
 
 
 @given(limits, pauses)
-def test_a_place_that_is_given_back_is_as_if_never_taken(limit: RequestLimit, pauses: list[int]) -> None:
+def test_released_slot_is_fully_restored(limit: RequestLimit, pauses: list[int]) -> None:
     usage: Usage | None = None
     at = START
     for pause in pauses:

@@ -1,4 +1,4 @@
-"""What holds of every renewal instant, whatever the lifetime and the window."""
+"""Properties of the renewal time for any lifetime and window."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ windows = st.tuples(st.integers(0, 120), st.integers(0, 120)).map(lambda pair: R
 
 
 @given(instants, lifetimes, windows, st.text(max_size=20))
-def test_it_lies_within_the_lifetime_and_is_the_same_at_every_scan(
+def test_renewal_time_is_within_lifetime_and_deterministic(
     start: datetime, lifetime: timedelta, window: RenewalWindow, key: str
 ) -> None:
     at = pick_renewal_time(start, start + lifetime, window, key).at
@@ -26,16 +26,18 @@ def test_it_lies_within_the_lifetime_and_is_the_same_at_every_scan(
 
 
 @given(instants, st.integers(60, 398), st.text(max_size=20))
-def test_it_lies_in_a_window_that_fits_and_on_the_nearest_weekday(start: datetime, days: int, key: str) -> None:
+def test_renewal_time_is_in_window_and_on_nearest_weekday(start: datetime, days: int, key: str) -> None:
     end = start + timedelta(days=days)
-    found = pick_renewal_time(start, end, RenewalWindow(20, 30), key)
-    near = (found.drawn + timedelta(days=offset) for offset in range(-3, 4))
-    fit = [one for one in near if 20 <= (end - one) / timedelta(days=1) <= 30 and one.weekday() < 5]
-    assert found.at == min(fit, key=lambda one: abs(one - found.drawn))
+    renewal_time = pick_renewal_time(start, end, RenewalWindow(20, 30), key)
+    near = (renewal_time.drawn + timedelta(days=offset) for offset in range(-3, 4))
+    fit = [
+        candidate for candidate in near if 20 <= (end - candidate) / timedelta(days=1) <= 30 and candidate.weekday() < 5
+    ]
+    assert renewal_time.at == min(fit, key=lambda one: abs(one - renewal_time.drawn))
 
 
 @given(instants, st.integers(1, 29), st.text(max_size=20))
-def test_a_window_longer_than_the_life_becomes_a_share_of_it(start: datetime, days: int, key: str) -> None:
+def test_window_longer_than_lifetime_becomes_a_share_of_it(start: datetime, days: int, key: str) -> None:
     lifetime = timedelta(days=days)
     at = pick_renewal_time(start, start + lifetime, RenewalWindow(20, 30), key).at
     assert at >= start + lifetime * (0.5 if days < 10 else 2 / 3)

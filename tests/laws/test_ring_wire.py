@@ -71,7 +71,7 @@ _envelopes = st.builds(
 
 
 @given(_messages)
-def test_what_is_encoded_is_parsed_the_same(message: MsgpackMessage | User) -> None:
+def test_messages_round_trip(message: MsgpackMessage | User) -> None:
     assert parse_packet_untrusted(encode_message(message)) == [message]
 
 
@@ -87,7 +87,7 @@ def test_decompression_undoes_compression(data: bytes) -> None:
 
 
 @given(_streams, _envelopes, st.booleans(), st.lists(st.integers(1, 50), max_size=20))
-def test_streams_come_through_however_they_are_cut(
+def test_streams_are_parsed_however_they_are_split(
     message: StreamMessage, envelope: GossipEnvelope, pressed: bool, cuts: list[int]
 ) -> None:
     plain = encode_stream_message(message)
@@ -101,7 +101,7 @@ def test_streams_come_through_however_they_are_cut(
 
 
 @given(_envelopes, st.binary(max_size=100))
-def test_envelopes_come_off_as_they_were_put_on(envelope: GossipEnvelope, payload: bytes) -> None:
+def test_envelopes_round_trip(envelope: GossipEnvelope, payload: bytes) -> None:
     assume(envelope.keyring.encrypts or envelope.label or payload[:1] != b"\xf4")
     assert envelope.unwrap_packet_untrusted(envelope.wrap_packet(payload)) == payload
 

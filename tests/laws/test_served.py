@@ -1,4 +1,4 @@
-"""No page says that all is well while a visitor sees an error that an agent could have seen."""
+"""Checks that no page reports a healthy deployment while clients see an error that an agent could detect."""
 
 from __future__ import annotations
 
@@ -67,11 +67,11 @@ def _issued(shelf: Shelf, domain: str, number: int) -> Certificate:
 
 
 def _agents_run(shelf: Shelf, machines: dict[str, Machine]) -> None:
-    for name, one in machines.items():
-        if not one.silent:
-            one.installed = shelf.state.certificates.get(one.installed.key) or one.installed
-            shelf.report("alice", name, one.report(shelf.clock.now()))
-            one.reported = shelf.clock.now()
+    for name, machine in machines.items():
+        if not machine.silent:
+            machine.installed = shelf.state.certificates.get(machine.installed.key) or machine.installed
+            shelf.report("alice", name, machine.report(shelf.clock.now()))
+            machine.reported = shelf.clock.now()
     shelf.reports.mark_offline_hosts()
 
 
@@ -85,19 +85,19 @@ async def _check(shelf: Shelf, machines: dict[str, Machine]) -> None:
     served = overview.seen == overview.total and not compute_host_alerts(
         await hosts.list_hosts_needing_attention(ALL_CERTIFICATES)
     )
-    shown = {one.name: one for one in await hosts.list_hosts(ALL_CERTIFICATES)}
-    for name, one in machines.items():
-        known = shelf.state.certificates.get(one.installed.key)
-        retired = known is None and one.shown is None
-        if one.fails(now) and not retired and (not one.silent or now - one.reported > DAY):
+    hosts_by_name = {host.name: host for host in await hosts.list_hosts(ALL_CERTIFICATES)}
+    for name, machine in machines.items():
+        stored = shelf.state.certificates.get(machine.installed.key)
+        retired = stored is None and machine.shown is None
+        if machine.fails(now) and not retired and (not machine.silent or now - machine.reported > DAY):
             assert not (served and not overview.wrong_total), "the home page says that all are served"
-            assert shown[name].tone is not Severity.GOOD
-            if known is not None:
-                assert (await shelf.catalogue.get_entry(known.id)).condition.code is not ConditionCode.FINE
+            assert hosts_by_name[name].tone is not Severity.GOOD
+            if stored is not None:
+                assert (await shelf.catalogue.get_entry(stored.id)).condition.code is not ConditionCode.FINE
 
 
 @given(st.lists(_steps, max_size=25), st.integers(-3000, 3000))
-def test_nothing_is_called_served_while_a_visitor_sees_an_error_that_an_agent_could_have_seen(
+def test_certificate_is_never_shown_as_deployed_during_detectable_error(
     steps: list[tuple[str, str, float]], ahead: int
 ) -> None:
     async def live() -> None:
@@ -108,18 +108,18 @@ def test_nothing_is_called_served_while_a_visitor_sees_an_error_that_an_agent_co
                 shelf.keep(first)
                 machines[name] = Machine(first.domain, first, first, timedelta(hours=ahead))
             for number, (what, name, hours) in enumerate(steps, len(_HOSTS)):
-                one = machines[name]
+                machine = machines[name]
                 match what:
                     case "renew":
-                        shelf.keep(_issued(shelf, one.domain, number))
+                        shelf.keep(_issued(shelf, machine.domain, number))
                     case "delete":
-                        shelf.state.unpublish_certificate(one.installed.key)
+                        shelf.state.unpublish_certificate(machine.installed.key)
                     case "reload":
-                        one.shown = one.installed
+                        machine.shown = machine.installed
                     case "stop":
-                        one.shown = None
+                        machine.shown = None
                     case "silence" | "revive":
-                        one.silent = what == "silence"
+                        machine.silent = what == "silence"
                     case _:
                         shelf.clock.at += timedelta(hours=hours)
                 _agents_run(shelf, machines)

@@ -26,7 +26,7 @@ class Request:
     number: int = 0
 
 
-def test_what_a_certificate_may_have_fits_into_what_it_is_sent_and_stored_in() -> None:
+def test_largest_certificate_fits_request_and_storage_limits() -> None:
     csr = sizes.MAX_NAMES_BYTES * (4 / 3) ** 2  # base64 of PEM
     assert csr + 8 * sizes.KIB < sizes.MAX_CSR_BYTES
     assert (
@@ -41,19 +41,19 @@ def test_what_a_certificate_may_have_fits_into_what_it_is_sent_and_stored_in() -
 @example("a" * 20)
 @example("\u00fc" * 11)
 @given(st.text("aü, \ud800", max_size=24))
-def test_a_field_takes_so_many_bytes_and_elements_and_what_is_stored_already(sent: str) -> None:
+def test_field_limits_bytes_and_elements_but_accepts_stored_values(sent: str) -> None:
     size, parts = len(sent.encode(errors="replace")), tuple(sent.split(","))
-    wrong = {
+    is_too_large = {
         "note": size > 20,
-        "names": size > 20 or len([one for one in parts if one.strip()]) > 3,
+        "names": size > 20 or len([part for part in parts if part.strip()]) > 3,
         "parts": size - len(parts) + 1 > 20 or len(parts) > 3,
     }
-    request, found = Request(sent, sent, parts, sent), list[str]()
+    request, rejected_fields = Request(sent, sent, parts, sent), list[str]()
     try:
         validate_field_sizes(request)
     except InvalidRequest as error:
-        found = [one.where for one in error.validation_errors]
-    assert found == [name for name, too_much in wrong.items() if too_much]
+        rejected_fields = [validation_error.where for validation_error in error.validation_errors]
+    assert rejected_fields == [name for name, too_much in is_too_large.items() if too_much]
     validate_field_sizes(request, stored=request)
 
 
@@ -64,7 +64,7 @@ def test_a_text_is_cut_only_if_it_is_too_long_and_a_link_at_its_end_never(before
     assert truncate_keeping_final_link(before, most) == cut
     assert len(truncate_keeping_final_link(f"{before} https://{'x' * 5000}", most)) == most, "what is no link of any CA"
     link = f"https://{'x' * len(after)}"
-    told = f"{before}{after} {link}"
-    assert truncate_keeping_final_link(told, most) == (
-        told if len(told) <= most else f"{truncate_text(before + after, most)} {link}"
+    full_text = f"{before}{after} {link}"
+    assert truncate_keeping_final_link(full_text, most) == (
+        full_text if len(full_text) <= most else f"{truncate_text(before + after, most)} {link}"
     )

@@ -1,4 +1,4 @@
-"""How the durations for which a slow disk is waited for depend on each other."""
+"""Checks the relations between the timeouts that tolerate a slow disk."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from acme_manager.storage.embedded.timeouts import (
 )
 
 
-def test_a_disk_that_goes_on_in_time_costs_no_leader() -> None:
+def test_disk_that_recovers_in_time_causes_no_leader_change() -> None:
     ring = LeaseConfig()
     assert ring.storage_outage_timeout > DISK_PROBE_TIMEOUT_SECONDS
     assert (
@@ -24,5 +24,5 @@ def test_a_node_whose_disk_goes_on_in_time_is_vouched_for_again_before_its_stora
     assert DISK_PROBE_INTERVAL_SECONDS + REQUEST_TIMEOUT_SECONDS + DISK_PROBE_TIMEOUT_SECONDS < WATCHDOG_TIMEOUT_SECONDS
 
 
-def test_another_node_leads_the_storage_before_one_that_does_not_answer_is_started_again() -> None:
+def test_storage_fails_over_before_unresponsive_node_is_restarted() -> None:
     assert WATCHDOG_TIMEOUT_SECONDS < UNRESPONSIVE_TIMEOUT_SECONDS

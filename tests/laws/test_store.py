@@ -1,4 +1,4 @@
-"""What holds of the shared map, whatever is written, lost, delivered twice, cut off and brought back."""
+"""Properties of the shared map under lost and duplicated messages, partitions and returning nodes."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_merging_is_associative(
 
 
 @given(batches)
-def test_the_change_is_all_that_another_copy_needs(batch: list[SharedMapEntry]) -> None:
+def test_delta_is_enough_to_update_another_copy(batch: list[SharedMapEntry]) -> None:
     copy = ReplicatedMap()
     assert content(copy_of(copy.merge_entries(batch, 0.0))) == content(copy)
 
@@ -86,18 +86,18 @@ def test_the_digest_follows_every_change(steps: list[list[SharedMapEntry]]) -> N
 def test_any_two_copies_are_equal_after_a_sync_however_often_it_broke_off(
     mine: list[SharedMapEntry], theirs: list[SharedMapEntry], batch: int, breaks: list[int]
 ) -> None:
-    one, other = copy_of(mine), copy_of(theirs)
+    first, second = copy_of(mine), copy_of(theirs)
     with (
         mock.patch.object(sync_module, "MAX_BATCH_BYTES", batch),
         mock.patch.object(sync_module, "MAX_ENTRIES_PER_MESSAGE", 2),
     ):
         for requests in breaks:
-            sync(one, other, cut_after=requests)
-        sync(one, other)
-        assert_equal(one, other)
-        assert sync(one, other).requests == 1
+            sync(first, second, cut_after=requests)
+        sync(first, second)
+        assert_equal(first, second)
+        assert sync(first, second).requests == 1
     reference = copy_of(mine, theirs)
-    assert_equal(one, reference)
+    assert_equal(first, reference)
 
 
 class Ring(RuleBasedStateMachine):
@@ -209,10 +209,10 @@ class Ring(RuleBasedStateMachine):
 
     def _all_talk(self) -> None:
         for _ in range(2):
-            for one, other in permutations(self.copies, 2):
-                sync(one, other, self.now)
+            for first, second in permutations(self.copies, 2):
+                sync(first, second, self.now)
         assert_equal(*self.copies)
-        assert all(sync(one, other, self.now).requests == 1 for one, other in permutations(self.copies, 2))
+        assert all(sync(first, second, self.now).requests == 1 for first, second in permutations(self.copies, 2))
 
     def _check(self, held: dict[str, bytes]) -> None:
         assert held.items() <= self.storage.items(), "something deleted or replaced came back"
@@ -236,7 +236,7 @@ TestRing.settings = settings(examples(3), stateful_step_count=30)
 TestForgetfulRing.settings = settings(stateful_step_count=30)
 
 
-def test_a_node_that_was_away_for_days_brings_nothing_back() -> None:
+def test_node_absent_for_days_resurrects_no_entries() -> None:
     here, away = ReplicatedMap(), ReplicatedMap()
     write(here, "certificate/kept", b"1")
     write(here, "certificate/deleted", b"1")

@@ -181,12 +181,12 @@ class Network:
     def run_until(self, condition: Callable[[], bool], limit: float, step: float = 0.01) -> float | None:
         """Let time pass until the condition holds, looked at every `step`. How long it took; None after `limit`."""
         start = self.now
-        look = start
+        next_check = start
         while True:
-            if look <= self.now:
+            if next_check <= self.now:
                 if condition():
                     return self.now - start
-                look = self.now + step
+                next_check = self.now + step
             if not self._events or self._events[0][0] > start + limit:
                 self.now = start + limit
                 return self.now - start if condition() else None

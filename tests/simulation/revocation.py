@@ -109,10 +109,10 @@ class _Ca(MemoryCa):
         return await super().place_order(request, deadline)
 
     async def download_certificate(self, order: CaOrder, request: OrderRequest, deadline: float) -> IssuedChain:
-        found = await super().download_certificate(order, request, deadline)
+        downloaded = await super().download_certificate(order, request, deadline)
         self.limits.issued(_names(request), self.now())
-        self._new.add(compute_ari_certificate_id(found.chain))
-        return found
+        self._new.add(compute_ari_certificate_id(downloaded.chain))
+        return downloaded
 
     async def fetch_renewal_info(self, certificate_id: str, deadline: float) -> RenewalInfo:
         """Those from before the operation are to be replaced, the new ones in two months."""
@@ -129,7 +129,7 @@ class _Ca(MemoryCa):
 
 
 def _names(request: OrderRequest) -> set[str]:
-    return {one.value for one in request.identifiers}
+    return {identifier.value for identifier in request.identifiers}
 
 
 def simulate(certificates: int, seed: int = 0, told: Callable[[str], object] = lambda _: None) -> Outcome:
@@ -158,8 +158,10 @@ async def _replace(certificates: int, rng: Random, told: Callable[[str], object]
                     told(f"{(trio.current_time() - began) / 60:.0f} minutes: {looked[1].done} replaced")
                     await trio.sleep(300)
             cpu = time.process_time() - cpu
-            done = sorted(one.issued_at / 1000 - NOW.timestamp() - began for one in operating.certificates)
-            assert {one.renewal_count for one in operating.certificates} == {1}
+            done = sorted(
+                certificate.issued_at / 1000 - NOW.timestamp() - began for certificate in operating.certificates
+            )
+            assert {certificate.renewal_count for certificate in operating.certificates} == {1}
     return Outcome(done=done, refusals=ca.limits.refusals, refused=gate.refused, requests=gate.answered, cpu=cpu)
 
 

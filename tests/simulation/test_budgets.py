@@ -1,4 +1,4 @@
-"""Weeks at a CA with Let's Encrypt's limits: who obeys the budgets is never refused, and gets nearly all there is."""
+"""Simulates weeks under Let's Encrypt's rate limits: budgets avoid all refusals and use nearly all capacity."""
 
 from __future__ import annotations
 
@@ -156,7 +156,7 @@ def test_weeks_of_thousands_of_names_pass_without_a_refusal() -> None:
     assert [1152 <= job.tries <= 1152 + 21 for job in broken] == [True, True]
 
 
-def test_who_has_no_budget_is_refused() -> None:
+def test_client_without_budgets_is_refused() -> None:
     world = World(obedient=False)
     world.run(crowd(), HOUR / 2)
     assert len(world.ca.refusals) > 10

@@ -76,8 +76,8 @@ class Ca(FakeCa):
 
 async def revoke_with_its_key(world: World) -> None:
     certificate = world.certificates.get_metadata(EXAMPLE)
-    (found,) = await world.removal.revocations.find_by_serial(certificate.serial, [EXAMPLE])
-    await world.removal.revoke_version(found, None, key_compromised=True)
+    (match,) = await world.removal.revocations.find_by_serial(certificate.serial, [EXAMPLE])
+    await world.removal.revoke_version(match, None, key_compromised=True)
 
 
 @attrs.frozen(kw_only=True)
@@ -156,7 +156,7 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
             left += await storage.list(f"certificates/.acme-manager/{folder}")
         assert left == []
         assert ca.count("finalize") == errand.csrs
-        assert len({one["certificate"] for one in ca.revoked}) == errand.revoked
+        assert len({revocation["certificate"] for revocation in ca.revoked}) == errand.revoked
     return death.at
 
 
@@ -164,7 +164,7 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
 @pytest.mark.parametrize(
     "what", [pytest.param(what, marks=pytest.mark.long) if "slow" in what else what for what in ERRANDS]
 )
-def test_what_a_leader_has_begun_is_finished_whenever_it_dies(what: str, others: bool) -> None:
+def test_started_work_is_finished_whenever_the_leader_dies(what: str, others: bool) -> None:
     def run(fatal: int) -> int:
         return trio.run(lambda: live(ERRANDS[what], fatal, others=others), clock=virtual_clock())
 

@@ -1,4 +1,4 @@
-"""A fleet is replaced at CAs that take more or fewer requests than others: as fast as each allows, and nobody fails."""
+"""Simulates fleet replacement at CAs with different rate limits: orders run as fast as allowed, and none fails."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ def test_a_fleet_is_replaced_within_an_hour_where_the_ca_allows_it(
         ("acme-v02.api.letsencrypt.org", Gate(rate=250, burst=125, retry_after=60)),
     ],
 )
-def test_nobody_fails_at_a_ca_that_takes_less_and_most_of_that_is_used(host: str, ca: Gate) -> None:
+def test_slower_ca_causes_no_failures_and_most_capacity_is_used(host: str, ca: Gate) -> None:
     fleet = Fleet(ca, get_ca_request_rates(host), 10**6)
     fleet.run(until=lambda: fleet.now > HOUR / 4 or ca.answered > 12_000)
     assert fleet.failed == 0

@@ -5,7 +5,7 @@ import pytest
 from tests.simulation.revocation import main, simulate
 
 
-def test_a_fleet_that_its_ca_wants_back_is_replaced_and_no_limit_exceeded(capsys: pytest.CaptureFixture[str]) -> None:
+def test_mass_revocation_replaces_fleet_within_rate_limits(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--certificates", "100"]) == 0
     assert "orders refused for rate limits       0" in capsys.readouterr().out
 

@@ -168,11 +168,11 @@ async def run_client(command: Sequence[str], environ: Mapping[str, str], *, fine
     """
     for _ in range(5):
         done = await trio.run_process(command, capture_stdout=True, stderr=subprocess.STDOUT, env=environ, check=False)
-        said = done.stdout.decode()
-        if done.returncode in fine or "one will be elected within seconds" not in said:
+        output = done.stdout.decode()
+        if done.returncode in fine or "one will be elected within seconds" not in output:
             break
-    assert done.returncode in fine, said
-    return said
+    assert done.returncode in fine, output
+    return output
 
 
 @attrs.frozen(kw_only=True)
@@ -234,7 +234,7 @@ class Recipes:
     async def _is_there(self, host: Host, name: str, *, renewals: int = 0) -> bool:
         """Whether the host and the inventory have the same certificate, the latter with its client."""
         listed = (await self.api.get("/api/v1/certificate/metadata")).raise_for_status().json() or []
-        mine = next((one for one in listed if one["domain"] == name), None)
+        mine = next((certificate for certificate in listed if certificate["domain"] == name), None)
         if mine is None or mine.get("renewal_count", 0) < renewals:
             return False
         assert mine["acme_client"], mine
@@ -292,7 +292,7 @@ RENEWING = {"caddy": _renew_early, "traefik": _expect_a_long_life}
 def _apache(host: Host, name: str) -> AbstractAsyncContextManager[None]:
     folder, address = host.folder / "etc/apache2", f"{LOOPBACK}:{free_port()}"
     site = (folder / f"sites-available/{name}.conf").read_text().replace("*:443", address)
-    modules = "".join(f"LoadModule {one}_module /usr/lib/apache2/modules/mod_{one}.so\n" for one in MODULES)
+    modules = "".join(f"LoadModule {module}_module /usr/lib/apache2/modules/mod_{module}.so\n" for module in MODULES)
     (folder / "apache2.conf").write_text(modules + APACHE.format(address=address) + site)
     return host.running("apache2", "-DFOREGROUND", "-f", "/etc/apache2/apache2.conf")
 

@@ -1,4 +1,4 @@
-"""What the tests of a cluster ask for."""
+"""Request helpers shared by the cluster tests."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ async def tokens_shown_by(node: Node) -> set[str]:
     """The ids of all tokens that a node has in its copy."""
     async with node.anonymous(**AS_ADMINISTRATOR) as client:
         answer = (await client.get("/api/v1/token", timeout=PATIENCE)).raise_for_status()
-    return {one["id"] for one in answer.json()}
+    return {entry["id"] for entry in answer.json()}
 
 
 async def is_noted(node: Node, action: str, by: str = "acme-manager-server storage") -> bool:
     """Whether the audit log has an action that succeeded, of the server or of a command that was run on a host."""
     async with node.anonymous(**AS_ADMINISTRATOR) as client:
         found = (await client.get("/api/v1/audit", params={"action": action})).raise_for_status().json()["entries"]
-    return any(by in one["actor"] and "error" not in one for one in found)
+    return any(by in entry["actor"] and "error" not in entry for entry in found)
 
 
 async def metadata(node: Node) -> list[dict[str, Any]]:

@@ -57,8 +57,8 @@ class Report:
 
     def __str__(self) -> str:
         outcomes = Counter(write.outcome for write in self.writes)
-        told = ", ".join(f"{count} {outcome}" for outcome, count in sorted(outcomes.items()))
-        done = f"{self.faults} faults; {len(self.writes)} writes: {told}; {self.orders} orders; {self.reads} reads"
+        summary = ", ".join(f"{count} {outcome}" for outcome, count in sorted(outcomes.items()))
+        done = f"{self.faults} faults; {len(self.writes)} writes: {summary}; {self.orders} orders; {self.reads} reads"
         return "\n".join([done, *self.complaints]) if self.complaints else f"{done}; nothing to complain of"
 
 
@@ -78,7 +78,7 @@ async def run(folder: Path, seconds: float, seed: int, say: Callable[[str], None
                 await Nemesis(cluster, network, readers, say).run(steps)
                 await trio.sleep(3)
                 with trio.move_on_after(_FORMED):  # a busy machine has had less done meanwhile
-                    while sum(write.outcome is Outcome.DONE for one in writers for write in one.writes) < LEAST:  # noqa: ASYNC110
+                    while sum(write.outcome is Outcome.DONE for writer in writers for write in writer.writes) < LEAST:  # noqa: ASYNC110
                         await trio.sleep(0.2)
             say("calm")
             complaints: Sequence[str] = [f"after {_FORMED:g} s of calm not all vote, or there are orders in flight"]
@@ -118,7 +118,7 @@ async def _history(cluster: Cluster, writers: Sequence[Writer], readers: Sequenc
         },
         stored=await _stored(cluster.bao),
         orders=book.orders,
-        reads_refused=[one for reader in readers for one in reader.refused],
+        reads_refused=[refusal for reader in readers for refusal in reader.refused],
     )
 
 
@@ -134,9 +134,9 @@ async def _stored(bao: OpenBao) -> dict[str, list[str | None]]:
 
 
 async def _versions(bao: OpenBao, key: str) -> list[str | None]:
-    kept = (await bao.api("GET", f"{ENGINE}/metadata/{key}"))["data"]["versions"]
+    stored_metadata = (await bao.api("GET", f"{ENGINE}/metadata/{key}"))["data"]["versions"]
     states: list[str | None] = []
-    for number, version in sorted(kept.items(), key=lambda one: int(one[0])):
+    for number, version in sorted(stored_metadata.items(), key=lambda one: int(one[0])):
         if version["destroyed"] or version["deletion_time"]:
             states.append(None)
         else:
@@ -151,8 +151,8 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--seconds", type=float, default=120, help="how long to do harm")
     parser.add_argument("--seed", type=int, default=1, help="the same seed gives the same faults in the same order")
     given = parser.parse_args(arguments)
-    if why := why_no_hosts():
-        _say(why)
+    if reason := why_no_hosts():
+        _say(reason)
         return 2
     folder = Path(tempfile.mkdtemp(prefix="acme-manager-campaign-"))
     try:

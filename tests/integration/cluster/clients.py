@@ -1,4 +1,4 @@
-"""Clients that write and read through every node all the time, and remember what they were told."""
+"""Clients that continuously write and read through every node and record the responses."""
 
 from __future__ import annotations
 
@@ -70,9 +70,9 @@ class Writer:
 
     async def _make(self) -> None:
         self._made += 1
-        one = _Certificate(f"{self._name}-{self._made}.{ZONE}")
-        self._kept[one.domain] = one
-        await self._issue("POST", one)
+        certificate = _Certificate(f"{self._name}-{self._made}.{ZONE}")
+        self._kept[certificate.domain] = certificate
+        await self._issue("POST", certificate)
 
     async def _renew(self) -> None:
         if self._kept:
@@ -94,21 +94,21 @@ class Writer:
 
     async def _relabel(self) -> None:
         """Change what needs no CA; for that it has to be certain which key the certificate has."""
-        certain = [one for one in self._kept.values() if one.certain and one.csr]
+        certain = [candidate for candidate in self._kept.values() if candidate.certain and candidate.csr]
         if not certain:
             return
-        one = self._rng.choice(certain)
+        certificate = self._rng.choice(certain)
         self._made += 1
         labels = f"v={self._made}"
-        body = {"issuer": "pebble", "domain": one.domain, "csr": one.csr, "labels": labels}
-        state = state_of(key_of(_der(one.csr)), labels)
-        await self._write("PUT", _CERTIFICATES, one.domain, state, body)
+        body = {"issuer": "pebble", "domain": certificate.domain, "csr": certificate.csr, "labels": labels}
+        state = state_of(key_of(_der(certificate.csr)), labels)
+        await self._write("PUT", _CERTIFICATES, certificate.domain, state, body)
 
     async def _delete(self) -> None:
         if not self._kept:
             return
-        one = self._kept.pop(self._rng.choice(list(self._kept)))  # its name is not used again
-        await self._write("DELETE", path_of(one.domain), one.domain, None)
+        certificate = self._kept.pop(self._rng.choice(list(self._kept)))  # its name is not used again
+        await self._write("DELETE", path_of(certificate.domain), certificate.domain, None)
 
     async def _make_token(self) -> None:
         """For a user of its own, by whom it is known even if its id remains unknown. It is not asked for twice."""
@@ -135,12 +135,12 @@ class Writer:
         """Ask, and if it remains unknown what became of it perhaps again; note it down as one write."""
         number = len(self.writes)
         self.writes.append(Write(key, state, Outcome.UNKNOWN))  # should the campaign end meanwhile
-        answer, told = None, list[str]()
+        answer, attempts = None, list[str]()
         for attempt in range(tries):
-            answer = await self._ask(method, path, body, told)
+            answer = await self._ask(method, path, body, attempts)
             outcome = _outcome(answer, method, again=attempt > 0)
             certain = outcome is Outcome.DONE or (outcome is Outcome.REFUSED and attempt == 0)
-            self.writes[number] = Write(key, state, outcome if certain else Outcome.UNKNOWN, "; ".join(told))
+            self.writes[number] = Write(key, state, outcome if certain else Outcome.UNKNOWN, "; ".join(attempts))
             if certain:
                 break
             await trio.sleep(self._rng.uniform(0.5, 2))
@@ -150,18 +150,18 @@ class Writer:
         """The answer; None when there was none and it may have been heard. `told` gets it in words."""
         node = self._rng.choice(self._nodes)
         headers = AS_ADMINISTRATOR if path.startswith(_TOKENS) else {"Authorization": f"Bearer {node.token}"}
-        asked = f"{method} at {node.name}"
+        description = f"{method} at {node.name}"
         try:
             async with node.anonymous(**headers) as client:
                 answer = await client.request(method, path, json=body, timeout=_PATIENCE)
         except httpx.ConnectError:
-            told.append(f"{asked} not heard")
+            told.append(f"{description} not heard")
             return httpx.Response(503, json={"type": "/not-leader"})
         except httpx.TransportError as error:
-            told.append(f"{asked} broken: {error!r}")
+            told.append(f"{description} broken: {error!r}")
             return None
         problem = "" if answer.is_success else f" {answer.json().get('type')}: {answer.json().get('detail')}"
-        told.append(f"{asked} {answer.status_code}{problem} ({answer.headers.get('X-Request-Id')})")
+        told.append(f"{description} {answer.status_code}{problem} ({answer.headers.get('X-Request-Id')})")
         return answer
 
 
@@ -197,12 +197,12 @@ class Reader:
         began = trio.current_time()
         while True:
             pid, excused = self.node.program.pid, self.excused
-            wrong = await self._look()
-            if wrong is None:
+            error = await self._look()
+            if error is None:
                 self._proven = pid
                 self.answered += 1
             elif pid == self._proven and self._runs(pid) and not (excused or self.excused):
-                self.refused.append(f"{self.node.name} at {trio.current_time() - began:.1f} s: {wrong}")
+                self.refused.append(f"{self.node.name} at {trio.current_time() - began:.1f} s: {error}")
             await trio.sleep(self.pause)
 
     def _runs(self, pid: int) -> bool:
@@ -227,18 +227,18 @@ async def tokens_shown_by(node: Node) -> dict[str, str]:
     """The state of every writer's token that a node has."""
     async with node.anonymous(**AS_ADMINISTRATOR) as client:
         answer = (await client.get(_TOKENS, timeout=_PATIENCE)).raise_for_status()
-    return {token_of(one["username"]): "there" for one in answer.json() if one["username"] != OWNER}
+    return {token_of(entry["username"]): "there" for entry in answer.json() if entry["username"] != OWNER}
 
 
 async def certificates_shown_by(node: Node) -> dict[str, str]:
     """The state of every certificate that a node has, by domain; its text is read too."""
-    shown = {}
+    states = {}
     async with node.client() as client:
-        for one in (await client.get(_METADATA, timeout=_PATIENCE)).raise_for_status().json():
-            answer = await client.get(path_of(one["domain"]), timeout=_PATIENCE)
+        for entry in (await client.get(_METADATA, timeout=_PATIENCE)).raise_for_status().json():
+            answer = await client.get(path_of(entry["domain"]), timeout=_PATIENCE)
             if answer.is_success:
-                shown[str(one["domain"])] = state_in(answer.json())
-    return shown
+                states[str(entry["domain"])] = state_in(answer.json())
+    return states
 
 
 def state_in(kept: dict[str, Any]) -> str:

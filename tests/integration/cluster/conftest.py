@@ -10,5 +10,5 @@ from tests.parts.hosts import why_no_hosts
 @pytest.fixture
 def hosts_can_be_made() -> None:
     """Skip a test where there can't be hosts in network namespaces."""
-    if why := why_no_hosts():
-        pytest.skip(why)
+    if reason := why_no_hosts():
+        pytest.skip(reason)

@@ -68,20 +68,20 @@ def check(history: History) -> list[str]:
         *_differences(history),
         *_versions(history),
         *_orders(history),
-        *(f"a read was not answered: {one}" for one in history.reads_refused),
+        *(f"a read was not answered: {refusal}" for refusal in history.reads_refused),
     ]
 
 
 def _final_states(history: History) -> Iterator[str]:
     stored = {key: versions[-1] for key, versions in history.stored.items() if versions and versions[-1] is not None}
     places = {**history.shown, "storage": stored}
-    wishes = _by_key(history)
-    for key in sorted({*wishes, *(key for states in places.values() for key in states)}):
-        writes, wrong = wishes.get(key, []), dict[str | None, list[str]]()
+    writes_by_key = _by_key(history)
+    for key in sorted({*writes_by_key, *(key for states in places.values() for key in states)}):
+        writes, mismatches = writes_by_key.get(key, []), dict[str | None, list[str]]()
         for place, states in places.items():
             if states.get(key) not in _allowed(writes):
-                wrong.setdefault(states.get(key), []).append(place)
-        for state, where in wrong.items():
+                mismatches.setdefault(states.get(key), []).append(place)
+        for state, where in mismatches.items():
             yield f"{key} is {_text(state)} at {', '.join(where)}, but its writes were{_told(writes)}"
 
 
@@ -112,8 +112,8 @@ def _differences(history: History) -> Iterator[str]:
 def _versions(history: History) -> Iterator[str]:
     for key, writes in _by_key(history).items():
         numbers = {write.state: number for number, write in enumerate(writes)}
-        kept = [state for state in history.stored.get(key, ()) if state is not None]
-        for earlier, later in pairwise(kept):
+        stored_states = [state for state in history.stored.get(key, ()) if state is not None]
+        for earlier, later in pairwise(stored_states):
             if numbers.get(later, -1) < numbers.get(earlier, -1):
                 yield f"{key} became {_text(later)} in storage after it had been {_text(earlier)}, which is newer"
 
@@ -123,8 +123,8 @@ def _orders(history: History) -> Iterator[str]:
     for order in history.orders:
         before = latest.get(order.request) if order.request else None
         if before is not None and before.recorded and not before.failed:
-            told = f"{order.url} repeats {before.url}, which was on record and had not failed; its writes were"
-            yield told + _told([one for one in history.writes if (one.state or "").startswith(order.request)])
+            message = f"{order.url} repeats {before.url}, which was on record and had not failed; its writes were"
+            yield message + _told([write for write in history.writes if (write.state or "").startswith(order.request)])
         latest[order.request] = order
 
 

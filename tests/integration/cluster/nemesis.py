@@ -123,15 +123,15 @@ class Nemesis:
             case "cut off" | "cut off the leader":
                 await network.cut_off(place)
             case "cut off from the others":  # storage and the CA can still be reached
-                await network.cut(place, *(one for one in network.hosts if one is not place))
+                await network.cut(place, *(host for host in network.hosts if host is not place))
             case "cut between two":
                 await network.cut(place, other)
             case "one way":
                 await network.one_way(place, other)
             case "deaf":
-                for one in network.everybody:
-                    if one is not place:
-                        await network.one_way(one, place)
+                for host in network.everybody:
+                    if host is not place:
+                        await network.one_way(host, place)
             case "loss":
                 await network.loss(0.3)
             case "delay":

@@ -1,4 +1,4 @@
-"""What the CA and storage have seen of orders, read from what passes the proxies before them."""
+"""Tracks the orders that the CA and storage have seen, from the traffic of their proxies."""
 
 from __future__ import annotations
 
@@ -64,9 +64,9 @@ class OrderBook:
             self._note(url, request=key_of(csr), recorded=in_time)
 
     def _note(self, url: str, **news: Any) -> None:
-        known = self._orders.get(_last(url))
-        if known is not None:
-            self._orders[_last(url)] = attrs.evolve(known, **news)
+        tracked_order = self._orders.get(_last(url))
+        if tracked_order is not None:
+            self._orders[_last(url)] = attrs.evolve(tracked_order, **news)
 
 
 def key_of(csr: bytes) -> str:

@@ -1,4 +1,4 @@
-"""ACME clients as people run them, in front of three nodes: whichever node answers, and whichever dies."""
+"""Runs real ACME clients against three nodes, with requests spread over the nodes and the leader failing."""
 
 from __future__ import annotations
 
@@ -65,10 +65,10 @@ class Balancer:
 @asynccontextmanager
 async def balancer() -> AsyncIterator[Balancer]:
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    found = Balancer(f"https://127.0.0.1:{listener.socket.getsockname()[1]}", free_port())
+    load_balancer = Balancer(f"https://127.0.0.1:{listener.socket.getsockname()[1]}", free_port())
     async with trio.open_nursery() as nursery:
-        await nursery.start(trio.serve_listeners, found.serve, [listener])
-        yield found
+        await nursery.start(trio.serve_listeners, load_balancer.serve, [listener])
+        yield load_balancer
         nursery.cancel_scope.cancel()
 
 
@@ -140,8 +140,8 @@ async def open_house(folder: Path) -> AsyncIterator[House]:
     async with balancer() as way, open_cluster(folder, acme=(way.url, way.port)) as cluster:
         way.lead_to(cluster.nodes)
         token = await cluster.nodes[0].new_token("web", domains=["*.example.test"])
-        said = await agent_of(folder, cluster.nodes[0].url, token).run("acme-key", "-json")
-        assert said.returncode == 0, said.stderr
+        output = await agent_of(folder, cluster.nodes[0].url, token).run("acme-key", "-json")
+        assert output.returncode == 0, output.stderr
         root = folder / "root.pem"
         root.write_bytes(await cluster.ca.root())
         trust = ssl.create_default_context(cafile=str(root))
@@ -154,7 +154,7 @@ async def open_house(folder: Path) -> AsyncIterator[House]:
             return False
 
         await eventually(answers)
-        eab = json.loads(said.stdout)
+        eab = json.loads(output.stdout)
         with preloaded(folder, CERTBOT, "import certbot._internal.main") as certbot:
             yield House(
                 cluster=cluster, way=way, token=token, eab=eab, folder=folder, root=root, certbot_program=certbot
@@ -184,7 +184,7 @@ async def lose_the_leader(
     leader, stops = await cluster.wait_for_leader(), [Stop(after=after), Stop(after=after)]
 
     def observe(request: Request, reply: Reply) -> None:
-        answered[next((one for one in (PLACED, FINALIZE) if request.line.startswith(one)), "")] += reply.status < 400
+        answered[next((step for step in (PLACED, FINALIZE) if request.line.startswith(step)), "")] += reply.status < 400
 
     async def succeed() -> None:
         done.append(await elsewhere())
@@ -206,8 +206,8 @@ async def lose_the_leader(
         for stop in stops:
             stop.release.set()
     done.append(await there())
-    for one in done:
-        assert await cluster.ca.status(one.serial_number) == "Valid"
+    for result in done:
+        assert await cluster.ca.status(result.serial_number) == "Valid"
     return answered[PLACED], answered[FINALIZE]
 
 
@@ -245,14 +245,14 @@ async def test_clients_get_certificates_from_any_node_and_through_the_death_of_t
             assert cluster.to_ca.count(PLACED) == placed + 1
 
         with case("every node says when to renew a certificate whose record was deleted"):
-            asked = f"/acme/renewal-info/{compute_ari_certificate_id(chain)}"
-            before = (await client.http.get(asked)).json()
+            ari_path = f"/acme/renewal-info/{compute_ari_certificate_id(chain)}"
+            before = (await client.http.get(ari_path)).json()
             async with (await cluster.wait_for_leader()).client(house.token) as api:  # others know it a moment later
                 (record,) = (await api.get("/api/v1/certificate/metadata")).json()
                 deleted = await api.delete(f"/api/v1/certificate/{record['name']}")
                 assert deleted.is_success, deleted.text
             for _ in cluster.nodes:  # each request goes to the next one
-                assert (await client.http.get(asked)).json() == before
+                assert (await client.http.get(ari_path)).json() == before
                 assert (await client.http.get("/acme/renewal-info/AAAA.AAAA")).status_code == 404
             assert before["suggestedWindow"]
 
@@ -319,7 +319,9 @@ async def test_clients_get_certificates_through_the_death_of_the_leader_at_each_
                 runs = [partial(house.certbot, f"a{number}.{ZONE}"), partial(house.lego, f"b{number}.{ZONE}")]
                 elsewhere, there = runs[::turn]
                 assert await lose_the_leader(house, step, elsewhere=elsewhere, there=there, after=after) == expected
-                await house.cluster.start(*(one for one in house.cluster.nodes if not one.program.alive))
+                await house.cluster.start(
+                    *(cluster_node for cluster_node in house.cluster.nodes if not cluster_node.program.alive)
+                )
                 await house.cluster.wait_until_formed()
 
         with case("the token has ended"):

@@ -29,9 +29,9 @@ def fixture_run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[s
         monkeypatch.setattr("sys.stdin", io.StringIO())
         files = (f"-config-path={node.folder}/config.yml", f"-env-config-path={node.folder}/.env")
         code = await trio.to_thread.run_sync(server.main, ["api-key", *words, *files])
-        said = capsys.readouterr()
-        assert code == 0, said
-        return said.out
+        captured = capsys.readouterr()
+        assert code == 0, captured
+        return captured.out
 
     return run
 
@@ -50,7 +50,7 @@ async def names_a_caller(node: Node, key: str) -> bool:
     async with node.anonymous(**{"X-API-Key": key, "Accept": "application/json"}) as client:
         warned = (await client.get("/ui/cluster")).json()["warned"].values()
     texts = ["\n".join(line["text"] for line in lines) for lines in warned]
-    return len(texts) > 1 and all("127.0.0.1 still uses an admin API key that was rotated" in one for one in texts)
+    return len(texts) > 1 and all("127.0.0.1 still uses an admin API key that was rotated" in text for text in texts)
 
 
 async def first_answer(node: Node, key: str) -> int:
@@ -82,9 +82,9 @@ async def test_a_key_is_replaced_on_all_nodes_at_once_and_no_request_is_refused(
             for node in cluster.nodes:
                 nursery.start_soon(work, node)
             key_file = tmp_path / "key"
-            said = await run(first, f"-api-key-file={key_file}")
+            output = await run(first, f"-api-key-file={key_file}")
             key = key_file.read_text().strip()
-            assert key not in said
+            assert key not in output
             for node in cluster.nodes:
                 await eventually(partial(opens, node, key))
             with case("the page Cluster names who uses the old key"):

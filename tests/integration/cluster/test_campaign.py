@@ -14,12 +14,12 @@ from tests.integration.cluster.history import Outcome
 # The first seed has storage sealed, all nodes killed, and two leaders killed or frozen in so short a time.
 @pytest.mark.usefixtures("hosts_can_be_made")
 @pytest.mark.parametrize(("seconds", "seed"), [(25, 3527), pytest.param(180, 9, marks=pytest.mark.long)])
-async def test_nothing_acknowledged_is_lost_and_nothing_is_done_twice_whatever_happens(
+async def test_faults_lose_no_acknowledged_write_and_duplicate_no_order(
     tmp_path: Path, seconds: float, seed: int
 ) -> None:
-    said: list[str] = []
-    report = await run(tmp_path, seconds, seed, said.append)
-    assert not report.complaints, "\n".join([*said, str(report)])
+    output: list[str] = []
+    report = await run(tmp_path, seconds, seed, output.append)
+    assert not report.complaints, "\n".join([*output, str(report)])
     assert report.faults >= 5
     outcomes = Counter(write.outcome for write in report.writes)
     assert outcomes[Outcome.DONE] >= LEAST

@@ -1,4 +1,4 @@
-"""What administrators do with embedded storage, on nodes that run."""
+"""Tests for the administration commands of embedded storage, on running nodes."""
 
 from __future__ import annotations
 
@@ -20,63 +20,63 @@ pytestmark = pytest.mark.long
 
 async def test_a_snapshot_brings_a_new_cluster_to_the_same_state(tmp_path: Path) -> None:
     async with open_embedded_cluster(tmp_path) as cluster:
-        one, two, three = cluster.nodes
+        first, second, third = cluster.nodes
         for node in cluster.nodes:
             cluster.configure(node, snapshot_path=str(tmp_path / "regular"))
-        one.program.start()
-        two.program.start()
+        first.program.start()
+        second.program.start()
         await cluster.until_said("waiting for 127.0.0.3")
-        assert "127.0.0.3 can join" in await cluster.command(one, "storage", "create")
+        assert "127.0.0.3 can join" in await cluster.command(first, "storage", "create")
         await cluster.until_whole(1)
-        three.program.start()
+        third.program.start()
         await cluster.until_whole()
-        token = await until_written(one)
-        await eventually(lambda: is_noted(one, "storage.create"))
+        token = await until_written(first)
+        await eventually(lambda: is_noted(first, "storage.create"))
         snapshot = tmp_path / "snapshot"
         for node in cluster.nodes:
             assert "written and verified" in await cluster.command(node, "storage", "snapshot", str(snapshot))
-        assert "1 of these nodes can fail" in await cluster.command(two, "storage", "status")
-        status = json.loads(await cluster.command(two, "storage", "status", "-json"))
+        assert "1 of these nodes can fail" in await cluster.command(second, "storage", "status")
+        status = json.loads(await cluster.command(second, "storage", "status", "-json"))
         assert (status["healthy"], status["failure_tolerance"], len(status["nodes"])) == (True, 1, 3)
-        await eventually(lambda: is_noted(one, "storage.snapshot", by="system"), within=2 * PATIENCE)
-        later = await until_written(one)
-        said = await cluster.command(two, "storage", "restore", str(snapshot))
-        await eventually(lambda: lacks(three, later))  # the nodes bring their copies in line with it
-        assert token in await tokens_shown_by(three)
-        await cluster.command(two, "storage", "restore", said.split()[-1])  # what was there before
-        await eventually(lambda: compares(one))
-        await eventually(lambda: shows(three, later))
+        await eventually(lambda: is_noted(first, "storage.snapshot", by="system"), within=2 * PATIENCE)
+        later = await until_written(first)
+        output = await cluster.command(second, "storage", "restore", str(snapshot))
+        await eventually(lambda: lacks(third, later))  # the nodes bring their copies in line with it
+        assert token in await tokens_shown_by(third)
+        await cluster.command(second, "storage", "restore", output.split()[-1])  # what was there before
+        await eventually(lambda: compares(first))
+        await eventually(lambda: shows(third, later))
         for node in cluster.nodes:
             cluster.power_off(node)
             cluster.lose_data(node)
-        await cluster.command(two, "storage", "restore", str(snapshot))
+        await cluster.command(second, "storage", "restore", str(snapshot))
         for node in cluster.nodes:
             node.program.start()
         await cluster.until_whole()
-        await until_written(one)
-        assert token in await tokens_shown_by(one)
-        await eventually(lambda: is_noted(one, "storage.restore"))
-        await cluster.command(one, "storage", "snapshot", str(snapshot))
-        await eventually(lambda: is_noted(one, "storage.snapshot"))
+        await until_written(first)
+        assert token in await tokens_shown_by(first)
+        await eventually(lambda: is_noted(first, "storage.restore"))
+        await cluster.command(first, "storage", "snapshot", str(snapshot))
+        await eventually(lambda: is_noted(first, "storage.snapshot"))
 
 
-async def test_what_ready_advises_after_a_snapshot_of_another_cluster_keeps_what_it_has(tmp_path: Path) -> None:
+async def test_readiness_advice_after_foreign_snapshot_preserves_data(tmp_path: Path) -> None:
     async with open_embedded_cluster(tmp_path) as cluster:
-        one, snapshot, tokens = cluster.nodes[0], str(tmp_path / "snapshot"), list[str]()
+        first, snapshot, tokens = cluster.nodes[0], str(tmp_path / "snapshot"), list[str]()
         for words in (("snapshot", snapshot), ("restore", snapshot)):
             for node in cluster.nodes:
                 node.program.start()
             await cluster.until_whole()
-            tokens.append(await until_written(one))
-            await cluster.command(one, "storage", *words)
+            tokens.append(await until_written(first))
+            await cluster.command(first, "storage", *words)
             if words[0] == "snapshot":
                 for node in cluster.nodes:
                     cluster.power_off(node)
                     cluster.lose_data(node)
-        await eventually(lambda: advises(one, "To switch the whole cluster to this node's storage"))
-        async with one.anonymous(**AS_ADMINISTRATOR) as client:
+        await eventually(lambda: advises(first, "To switch the whole cluster to this node's storage"))
+        async with first.anonymous(**AS_ADMINISTRATOR) as client:
             (await client.post("/api/v1/operations/accept-storage", timeout=PATIENCE)).raise_for_status()
-        await eventually(lambda: shows(one, tokens[0]))
+        await eventually(lambda: shows(first, tokens[0]))
         for node in reversed(cluster.nodes):
             await node.program.stop()
             node.program.start()
@@ -111,14 +111,14 @@ async def lacks(node: Node, token: str) -> bool:
     return not await shows(node, token)
 
 
-async def test_from_one_to_three_and_back_under_writes(tmp_path: Path) -> None:
+async def test_cluster_scales_from_one_to_three_nodes_and_back_under_writes(tmp_path: Path) -> None:
     async with open_embedded_cluster(tmp_path) as cluster:
-        one, *others = cluster.nodes
-        one.program.start()
-        await cluster.create_alone(one)
+        first, *others = cluster.nodes
+        first.program.start()
+        await cluster.create_alone(first)
         await cluster.until_whole(1)
-        await until_written(one)
-        traffic = Traffic([one])
+        await until_written(first)
+        traffic = Traffic([first])
         async with trio.open_nursery() as nursery:
             nursery.start_soon(traffic.run)
             for node in others:
@@ -126,43 +126,43 @@ async def test_from_one_to_three_and_back_under_writes(tmp_path: Path) -> None:
             await cluster.until_whole(3)
             for node in others:
                 with pytest.raises(CommandFailed, match="stop its server first"):
-                    await cluster.command(one, "storage", "forget", node.program.place.address)
+                    await cluster.command(first, "storage", "forget", node.program.place.address)
                 await node.program.stop()
-                await cluster.until_away(one, node)
+                await cluster.until_away(first, node)
                 if node is others[0]:
-                    await cluster.command(one, "storage", "forget", node.program.place.address)
+                    await cluster.command(first, "storage", "forget", node.program.place.address)
                 else:
-                    await eventually(lambda name=node.name: forgotten_by_the_ring(one, name))
+                    await eventually(lambda name=node.name: forgotten_by_the_ring(first, name))
             await cluster.until_whole(1)
             nursery.cancel_scope.cancel()
-        assert traffic.made <= await tokens_shown_by(one)
+        assert traffic.made <= await tokens_shown_by(first)
         assert traffic.longest_gap < GAP
 
 
-async def test_a_majority_that_is_lost_for_good_takes_one_start_with_a_flag(tmp_path: Path) -> None:
+async def test_permanently_lost_majority_is_recovered_by_one_start_with_flag(tmp_path: Path) -> None:
     async with open_embedded_cluster(tmp_path) as cluster:
-        one, *others = cluster.nodes
+        first, *others = cluster.nodes
         for node in cluster.nodes:
             node.program.start()
         await cluster.until_whole()
-        token = await until_written(one)
+        token = await until_written(first)
         for node in cluster.nodes:
             cluster.power_off(node)
-        usual = one.program.argv
-        one.program.argv = (*usual, "-ring.force-new-cluster")
-        one.program.start()
-        await until_written(one)
-        cluster.power_off(one)
-        one.program.argv = usual
+        usual = first.program.argv
+        first.program.argv = (*usual, "-ring.force-new-cluster")
+        first.program.start()
+        await until_written(first)
+        cluster.power_off(first)
+        first.program.argv = usual
         for node in cluster.nodes:  # two of them with the data of the old majority
             node.program.start()
         await cluster.until_whole()
-        await until_written(one)
-        assert token in await tokens_shown_by(one)
+        await until_written(first)
+        assert token in await tokens_shown_by(first)
         assert all("joining again" in node.program.log() for node in others)
 
 
-async def test_with_all_servers_off_a_backup_and_its_restoration_go_on_with_one_node(tmp_path: Path) -> None:
+async def test_backup_and_restore_work_with_one_node_while_all_servers_are_down(tmp_path: Path) -> None:
     key = pyrage.x25519.Identity.generate()
     (tmp_path / "key").write_text(str(key))
     backup = ("backup", str(tmp_path / "backup"), f"-backup.recipient={key.to_public()}")

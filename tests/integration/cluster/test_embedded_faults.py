@@ -1,4 +1,4 @@
-"""What embedded storage survives, and what it refuses."""
+"""Tests for the faults that embedded storage survives and the mistakes that it rejects."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.parts.program import PATIENCE, free_port
 pytestmark = pytest.mark.long
 
 
-async def test_writes_go_on_whatever_happens_to_the_active_node(tmp_path: Path) -> None:
+async def test_writes_continue_when_active_node_fails(tmp_path: Path) -> None:
     async with open_embedded_cluster(tmp_path) as cluster:
         for node in cluster.nodes:
             node.program.start()
@@ -36,9 +36,9 @@ async def test_writes_go_on_whatever_happens_to_the_active_node(tmp_path: Path) 
                 nursery.cancel_scope.cancel()
             assert traffic.made
             assert traffic.longest_gap < GAP, fault.__name__
-            for one in cluster.nodes:
-                await until_written(one)
-                assert traffic.made <= await tokens_shown_by(one)
+            for member in cluster.nodes:
+                await until_written(member)
+                assert traffic.made <= await tokens_shown_by(member)
 
 
 async def active(cluster: Embedded) -> Node:
@@ -81,7 +81,7 @@ async def test_a_clock_that_is_set_back_keeps_no_node_out(tmp_path: Path) -> Non
         await until_written(cluster.nodes[0])
 
 
-async def test_a_closed_port_is_named_and_nobody_creates_a_second_storage(tmp_path: Path) -> None:
+async def test_closed_port_is_reported_and_no_second_storage_is_created(tmp_path: Path) -> None:
     async with open_embedded_cluster(tmp_path) as cluster:
         *others, new = cluster.nodes
         for node in others:
@@ -96,13 +96,13 @@ async def test_a_closed_port_is_named_and_nobody_creates_a_second_storage(tmp_pa
         assert not (cluster.path(new) / "data" / "complete").exists()
 
 
-async def test_when_all_nodes_have_moved_one_goes_on_with_the_data(tmp_path: Path) -> None:
+async def test_one_node_recovers_data_after_all_addresses_changed(tmp_path: Path) -> None:
     async with open_embedded_cluster(tmp_path) as cluster:
-        one, port = cluster.nodes[0], free_port()
+        first, port = cluster.nodes[0], free_port()
         for node in cluster.nodes:
             node.program.start()
         await cluster.until_whole()
-        token = await until_written(one)
+        token = await until_written(first)
         for node in cluster.nodes:
             await node.program.stop()
             cluster.configure(node, port=port)
@@ -111,58 +111,58 @@ async def test_when_all_nodes_have_moved_one_goes_on_with_the_data(tmp_path: Pat
         await cluster.until_said("If most nodes have new IP addresses: stop all nodes, start one of them once with")
         for node in cluster.nodes:
             await node.program.stop()
-        usual = one.program.argv
-        one.program.argv = (*usual, "-ring.force-new-cluster")
+        usual = first.program.argv
+        first.program.argv = (*usual, "-ring.force-new-cluster")
         for node in cluster.nodes:
             node.program.start()
-            await until_written(one)
+            await until_written(first)
         await cluster.until_whole()
-        assert token in await tokens_shown_by(one)
+        assert token in await tokens_shown_by(first)
 
 
 async def test_mistakes_are_named_and_touch_no_data(tmp_path: Path) -> None:
     async with open_embedded_cluster(tmp_path) as cluster:
-        one, two, three = cluster.nodes
-        for node in (one, two):  # each for itself
+        first, second, third = cluster.nodes
+        for node in (first, second):  # each for itself
             cluster.configure(node, members=[node.program.place.address])
             node.program.start()
             await until_written(node)
             await node.program.stop()
             cluster.configure(node, members=[])
-        one.program.start()
-        await until_written(one)  # its storage is the cluster's
-        two.program.start()
+        first.program.start()
+        await until_written(first)  # its storage is the cluster's
+        second.program.start()
         await cluster.until_said("127.0.0.1 belongs to a different storage cluster than 127.0.0.2")
-        await two.program.stop()
-        assert "joins" in await cluster.command(two, "storage", "reset")
-        three.program.start()
-        two.program.start()
+        await second.program.stop()
+        assert "joins" in await cluster.command(second, "storage", "reset")
+        third.program.start()
+        second.program.start()
         await cluster.until_whole()
-        await eventually(lambda: is_noted(one, "storage.reset"), within=2 * PATIENCE)
-        await three.program.stop()
-        cluster.configure(three, secret_file=str(tmp_path / "other"))
-        three.program.start()
+        await eventually(lambda: is_noted(first, "storage.reset"), within=2 * PATIENCE)
+        await third.program.stop()
+        cluster.configure(third, secret_file=str(tmp_path / "other"))
+        third.program.start()
         with trio.fail_after(60):
-            while three.program.alive:  # noqa: ASYNC110 it ends by itself
+            while third.program.alive:  # noqa: ASYNC110 it ends by itself
                 await trio.sleep(0.2)
-        assert "the storage secret can't decrypt the data" in three.program.log()
-        cluster.lose_data(three)
-        three.program.start()
+        assert "the storage secret can't decrypt the data" in third.program.log()
+        cluster.lose_data(third)
+        third.program.start()
         await cluster.until_said("127.0.0.3 has a different storage secret than 127.0.0.1 and 127.0.0.2")
 
 
-async def test_everything_moves_to_a_vault_and_back(tmp_path: Path) -> None:
+async def test_data_migrates_to_vault_and_back(tmp_path: Path) -> None:
     key = tmp_path / "key.txt"
     made = await trio.run_process(["age-keygen", "-o", key], capture_stderr=True)
     recipient = made.stderr.split()[-1].decode()
     async with open_embedded_cluster(tmp_path) as cluster, openbao(tmp_path) as bao:
         node, *others = cluster.nodes
-        for one in cluster.nodes:
-            one.program.start()
+        for member in cluster.nodes:
+            member.program.start()
         token = await until_written(node, within=90)
         await cluster.command(node, "backup", str(tmp_path / "there"), f"-backup.recipient={recipient}")
-        for one in cluster.nodes:
-            await one.program.stop()
+        for member in cluster.nodes:
+            await member.program.stop()
         vault = {
             "url": bao.url,
             "role_id": bao.role_id,
@@ -179,11 +179,11 @@ async def test_everything_moves_to_a_vault_and_back(tmp_path: Path) -> None:
         await cluster.command(node, "backup", str(tmp_path / "back"), f"-backup.recipient={recipient}")
         await node.program.stop()
         cluster.replace_storage(node, embedded)
-        for one in cluster.nodes:
-            cluster.lose_data(one)
+        for member in cluster.nodes:
+            cluster.lose_data(member)
         await cluster.command(node, "restore", str(tmp_path / "back"), f"-backup.identity-file={key}")
         await node.start()
         assert {token, later} <= await tokens_shown_by(node)
-        for one in others:
-            one.program.start()
+        for member in others:
+            member.program.start()
         await cluster.until_whole()

@@ -1,4 +1,4 @@
-"""Embedded storage is created once, whatever becomes of the nodes meanwhile."""
+"""Checks that embedded storage is created exactly once, even if nodes fail meanwhile."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_nodes_that_are_killed_while_they_form_a_cluster_form_one(tmp_path: Path, seed: int) -> None:
+async def test_nodes_killed_during_formation_still_form_one_cluster(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     async with open_embedded_cluster(tmp_path) as cluster:
         for node in chance.sample(cluster.nodes, 3):

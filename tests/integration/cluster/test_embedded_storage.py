@@ -1,4 +1,4 @@
-"""The nodes' embedded storage is one: it forms by itself, and outlives any of them."""
+"""Checks that the nodes form one embedded storage automatically, which survives the loss of any node."""
 
 from __future__ import annotations
 
@@ -14,27 +14,27 @@ from tests.parts.embedded import Traffic, open_embedded_cluster
 
 async def test_three_nodes_form_one_storage_and_one_is_replaced_under_writes(tmp_path: Path) -> None:
     async with open_embedded_cluster(tmp_path) as cluster:
-        one, *others = cluster.nodes
+        first, *others = cluster.nodes
         for node in cluster.nodes:
             node.program.start()
         await cluster.until_whole()
-        await until_written(one)
+        await until_written(first)
         traffic = Traffic(cluster.nodes)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(traffic.run)
             await eventually(partial(has_made, traffic, 10))
-            cluster.power_off(one)
-            cluster.lose_data(one)
-            one.program.start()
+            cluster.power_off(first)
+            cluster.lose_data(first)
+            first.program.start()
             await cluster.until_whole()
-            await one.answering()
+            await first.answering()
             await eventually(partial(has_made, traffic, len(traffic.made) + 1))
             nursery.cancel_scope.cancel()
         cluster.power_off(others[0])
-        last = await until_written(one)
+        last = await until_written(first)
 
         async def shows_all() -> bool:
-            return traffic.made | {last} <= await tokens_shown_by(one)
+            return traffic.made | {last} <= await tokens_shown_by(first)
 
         # What a dead leader wrote last comes with the comparison of the next one.
         await eventually(shows_all)

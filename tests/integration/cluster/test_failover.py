@@ -39,7 +39,7 @@ FINALIZE = "POST /finalize-order/"
 METADATA = "/api/v1/certificate/metadata"
 
 
-async def test_whatever_becomes_of_the_leader_the_next_one_loses_and_repeats_nothing(tmp_path: Path) -> None:
+async def test_failover_loses_and_repeats_nothing(tmp_path: Path) -> None:
     async with open_cluster(tmp_path) as cluster:
         for what in (
             its_death_costs_seconds_and_nothing_else,
@@ -59,11 +59,11 @@ async def test_whatever_becomes_of_the_leader_the_next_one_loses_and_repeats_not
 
 async def its_death_costs_seconds_and_nothing_else(cluster: Cluster) -> None:
     leader = await cluster.wait_for_leader()
-    one, other = cluster.others(leader)
-    before = str((await new_token(one)).json()["id"])
+    follower, other = cluster.others(leader)
+    before = str((await new_token(follower)).json()["id"])
     leader.program.kill()
-    after = await until_written(one)
-    assert {before, after} <= await tokens_shown_by(one)
+    after = await until_written(follower)
+    assert {before, after} <= await tokens_shown_by(follower)
     await eventually(partial(shows_tokens, other, {before, after}))
     await cluster.start(leader)
     await eventually(partial(shows_tokens, leader, {before, after}))
@@ -101,11 +101,11 @@ async def an_order_goes_on_under_the_next_one(cluster: Cluster) -> None:
     follower = cluster.others(leader)[0]
     hold = Hold()
     cluster.to_ca.plan(hold, on=FINALIZE)
-    asked = wish(domain)
+    body = wish(domain)
     async with follower.client() as client, trio.open_nursery() as nursery:
 
         async def ask() -> None:
-            lost = await client.post("/api/v1/certificate", json=asked)
+            lost = await client.post("/api/v1/certificate", json=body)
             assert lost.status_code == 503, lost.text
             assert lost.json()["type"].endswith("/outcome-unknown")
 
@@ -122,11 +122,11 @@ async def an_order_goes_on_under_the_next_one(cluster: Cluster) -> None:
         await eventually(kept)
         # Until then, whoever asks for the same joins the order.
         await eventually(partial(no_order_is_left, cluster))
-        assert (await client.post("/api/v1/certificate", json=asked)).status_code == 409
+        assert (await client.post("/api/v1/certificate", json=body)).status_code == 409
         serial = int((await client.get(path_of(domain))).json()["serial"], 16)
     assert await cluster.ca.status(serial) == "Valid"
     assert cluster.to_ca.count("POST /order-plz") == 1  # the nodes share nothing but storage, and so the account
-    assert len({one.target for one in cluster.to_ca.seen if one.line.startswith(FINALIZE)}) == 1
+    assert len({ca_request.target for ca_request in cluster.to_ca.seen if ca_request.line.startswith(FINALIZE)}) == 1
     assert await cluster.dns.txt(f"_acme-challenge.{domain}") == set()
 
 
@@ -159,35 +159,35 @@ async def a_graceful_stop_is_seen_by_no_client_that_retries_once(cluster: Cluste
     given = {answer.json()["id"] for answer in answers}
     for node in others:
         await eventually(partial(shows_tokens, node, given))
-    shown = await members_told_by(others[0])
-    assert shown[leader.name]["state"] == "LEAVING"
+    members = await members_told_by(others[0])
+    assert members[leader.name]["state"] == "LEAVING"
 
 
 async def who_will_not_come_back_is_forgotten_and_who_lives_is_not(cluster: Cluster) -> None:
     leader = await cluster.wait_for_leader()
-    one, gone = cluster.others(leader)
-    assert (await forget(one, leader)).status_code == 409
+    follower, gone = cluster.others(leader)
+    assert (await forget(follower, leader)).status_code == 409
     gone.program.kill()
 
     async def is_forgotten() -> bool:  # not before it is known to be dead
-        return (await forget(one, gone)).status_code == 302
+        return (await forget(follower, gone)).status_code == 302
 
     await eventually(is_forgotten)
-    await eventually(lambda: votes_no_more(one, gone))
+    await eventually(lambda: votes_no_more(follower, gone))
     leader.program.kill()  # of two voters both are needed
     with pytest.raises(trio.TooSlowError):
-        await until_written(one, within=5)
+        await until_written(follower, within=5)
     await cluster.start(leader)
-    await until_written(one)
-    shown = await members_told_by(one)
-    assert {name for name, shard in shown.items() if shard["voter"]} == {leader.name, one.name}
+    await until_written(follower)
+    members = await members_told_by(follower)
+    assert {name for name, shard in members.items() if shard["voter"]} == {leader.name, follower.name}
 
 
 async def the_last_of_three_reads_and_does_not_write(cluster: Cluster) -> None:
     last, *gone = cluster.nodes
-    asked = wish("last.example.test")
+    body = wish("last.example.test")
     async with last.client() as client:
-        created = await client.post("/api/v1/certificate", json=asked)
+        created = await client.post("/api/v1/certificate", json=body)
         assert created.status_code == 201, created.text
         assert await cluster.bao.read(IDENTITY.build_path("certificates"))  # without it none takes over
         listed = await serials(last)
@@ -199,7 +199,7 @@ async def the_last_of_three_reads_and_does_not_write(cluster: Cluster) -> None:
             return answer.status_code == 503 and answer.json()["type"].endswith("/no-quorum")
 
         await eventually(is_refused)
-        refused = await client.put("/api/v1/certificate", json=asked | {"labels": "a=b"})
+        refused = await client.put("/api/v1/certificate", json=body | {"labels": "a=b"})
         assert refused.status_code == 503, refused.text
         assert int(refused.headers["Retry-After"]) >= 1
         assert all(node.name in refused.json()["detail"] for node in gone)
@@ -231,8 +231,8 @@ async def the_last_of_three_can_be_made_to_go_on_alone_and_the_others_join_it(cl
     last.program.argv = (*usual, "-ring.force-new-cluster")
     await cluster.start(last, ready=False)
     after = await until_written(last)
-    shown = await members_told_by(last)
-    assert {name for name, shard in shown.items() if shard["voter"]} == {last.name}
+    members = await members_told_by(last)
+    assert {name for name, shard in members.items() if shard["voter"]} == {last.name}
     assert "-ring.force-new-cluster" in last.program.log()  # loud
     last.program.argv = usual
     await cluster.start(*gone)
@@ -249,7 +249,7 @@ async def reads(node: Node, wanted: dict[str, Any]) -> bool:
     return answer.is_success
 
 
-async def test_all_come_back_with_the_same_data_and_one_leader(tmp_path: Path) -> None:
+async def test_all_nodes_restart_with_the_same_data_and_one_leader(tmp_path: Path) -> None:
     async with open_cluster(tmp_path) as cluster:
         async with cluster.nodes[0].client() as client:
             created = await client.post("/api/v1/certificate", json=wish("www.example.test"))
@@ -312,7 +312,7 @@ async def test_all_come_back_with_the_same_data_and_one_leader(tmp_path: Path) -
 
 
 async def serials(node: Node) -> set[str]:
-    return {one["serial"] for one in await metadata(node)}
+    return {entry["serial"] for entry in await metadata(node)}
 
 
 async def forget(asked: Node, member: Node) -> httpx.Response:
@@ -331,8 +331,8 @@ async def shows_tokens(node: Node, wanted: set[str]) -> bool:
 
 
 async def votes_no_more(asked: Node, member: Node) -> bool:
-    shown = await members_told_by(asked)
-    return member.name not in shown or not shown[member.name]["voter"]
+    members = await members_told_by(asked)
+    return member.name not in members or not members[member.name]["voter"]
 
 
 async def wait_for_more(answers: list[httpx.Response], count: int) -> None:

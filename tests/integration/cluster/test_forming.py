@@ -37,12 +37,12 @@ async def test_three_nodes_are_one_service(tmp_path: Path) -> None:
 async def they_agree_on_who_is_there_who_leads_and_who_may_ask(cluster: Cluster) -> None:
     leader = await cluster.wait_for_leader()
     for node in cluster.nodes:
-        shown = await members_told_by(node)
-        assert sorted(shown) == cluster.names
-        assert [name for name, shard in shown.items() if shard["leader"]] == [leader.name]
-        assert [name for name, shard in shown.items() if 0 in shard["tokens"]] == [leader.name]
-        assert {shard["state"] for shard in shown.values()} == {"ACTIVE"}
-        assert {name: shard["url"] for name, shard in shown.items()} == {
+        members = await members_told_by(node)
+        assert sorted(members) == cluster.names
+        assert [name for name, shard in members.items() if shard["leader"]] == [leader.name]
+        assert [name for name, shard in members.items() if 0 in shard["tokens"]] == [leader.name]
+        assert {shard["state"] for shard in members.values()} == {"ACTIVE"}
+        assert {name: shard["url"] for name, shard in members.items()} == {
             other.name: other.url for other in cluster.nodes
         }
     roles = sorted([await role_of(node) for node in cluster.nodes])
@@ -76,7 +76,7 @@ async def one_that_starts_without_storage_has_its_state_from_the_others(cluster:
     assert await leader_told_by(late) == leader.name
     async with late.client() as client:
         listed = (await client.get(METADATA)).json()
-    assert {one["serial"] for one in listed} >= {created.json()["serial"], meanwhile["serial"]}
+    assert {entry["serial"] for entry in listed} >= {created.json()["serial"], meanwhile["serial"]}
     assert await tokens_shown_by(late) == await tokens_shown_by(leader)
 
 
@@ -133,7 +133,7 @@ async def who_noted(asked: Node) -> set[str]:
     """The nodes that have handed out a private key, as one of them has it in the log."""
     async with asked.anonymous(**AS_ADMINISTRATOR) as client:
         answer = await client.get("/api/v1/audit?action=key.read")
-    return {one["node"] for one in answer.raise_for_status().json()["entries"]}
+    return {entry["node"] for entry in answer.raise_for_status().json()["entries"]}
 
 
 async def a_renewal_wakes_who_waits_elsewhere(leader: Node, asked: Node, domain: str) -> None:
@@ -143,14 +143,14 @@ async def a_renewal_wakes_who_waits_elsewhere(leader: Node, asked: Node, domain:
             answer.raise_for_status()
 
     async with asked.client() as client:
-        known = (await client.get(EVENTS)).json()["digest"]
+        digest = (await client.get(EVENTS)).json()["digest"]
         with trio.fail_after(60):  # long before the wait is over
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(renew)
-                told = (await client.get(EVENTS, params={"digest": known, "wait": "300"}, timeout=310)).json()
-    assert told["changed"]
+                events = (await client.get(EVENTS, params={"digest": digest, "wait": "300"}, timeout=310)).json()
+    assert events["changed"]
     async with leader.client() as client:
-        assert (await client.get(EVENTS)).json() == told
+        assert (await client.get(EVENTS)).json() == events
 
 
 async def tokens_end_in_time(cluster: Cluster, asked: Node) -> None:
@@ -200,7 +200,7 @@ async def knows_not(node: Node, token_id: str) -> bool:
 async def lists(node: Node, expected: set[tuple[str, str]]) -> bool:
     async with node.client() as client:
         listed = (await client.get(METADATA)).json()
-    return {(one["domain"], one.get("name", "")) for one in listed} == expected
+    return {(entry["domain"], entry.get("name", "")) for entry in listed} == expected
 
 
 async def opens(node: Node, token: str) -> bool:
@@ -214,9 +214,9 @@ async def refuses(node: Node, token: str) -> bool:
 
 async def role_of(node: Node) -> int:
     async with node.anonymous() as client:
-        found = re.search(r"^acme_manager_node_role (\d)", (await client.get("/metrics")).text, re.MULTILINE)
-    assert found
-    return int(found[1])
+        match = re.search(r"^acme_manager_node_role (\d)", (await client.get("/metrics")).text, re.MULTILINE)
+    assert match
+    return int(match[1])
 
 
 async def shows(node: Node, domain: str, labels: str) -> bool:

@@ -1,4 +1,4 @@
-"""The checker of histories sees each violation that is planted, and nothing in a history that is well."""
+"""Checks that the history checker detects each injected violation and accepts a valid history."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ def test_an_order_has_failed_when_it_or_an_authorization_of_it_has(answered: str
         body=b'{"authorizations": ["https://ca/authZ/a"]}',
     )
     to_ca.observe(Request(method="POST", target="/order-plz", headers=(), body=b""), placed)
-    asked = Request(method="POST", target=answered, headers=(), body=b"")
-    to_ca.observe(asked, Reply(status=200, body=b'{"status": "valid"}'))
+    request = Request(method="POST", target=answered, headers=(), body=b"")
+    to_ca.observe(request, Reply(status=200, body=b'{"status": "valid"}'))
     assert not book.orders[0].failed
-    to_ca.observe(asked, Reply(status=200, body=f'{{"status": "{status}"}}'.encode()))
+    to_ca.observe(request, Reply(status=200, body=f'{{"status": "{status}"}}'.encode()))
     assert book.orders[0].failed
 
 
-def test_a_history_that_is_well_has_no_complaints() -> None:
+def test_valid_history_has_no_violations() -> None:
     assert check(a_history()) == []
 
 
@@ -72,10 +72,10 @@ def test_a_write_of_unknown_outcome_may_have_been_done() -> None:
         ({"one": "b", "three": "x", "four": "q"}, "four is 'q' at n1, but its writes were none"),
     ],
 )
-def test_a_wrong_state_at_the_end_is_seen_on_a_node_and_in_storage(now: dict[str, str], said: str) -> None:
-    assert any(one.startswith(said) for one in check(a_history(shown={"n1": now})))
+def test_wrong_final_state_is_detected_on_node_and_in_storage(now: dict[str, str], said: str) -> None:
+    assert any(violation.startswith(said) for violation in check(a_history(shown={"n1": now})))
     stored = {"two": [None], **{key: [state] for key, state in now.items()}}
-    assert any(one.startswith(said.replace("n1", "storage")) for one in check(a_history(stored=stored)))
+    assert any(violation.startswith(said.replace("n1", "storage")) for violation in check(a_history(stored=stored)))
 
 
 def test_an_unknown_write_from_before_the_last_acknowledged_one_may_not_win() -> None:
@@ -87,18 +87,18 @@ def test_an_unknown_write_from_before_the_last_acknowledged_one_may_not_win() ->
     ]
 
 
-def test_a_node_that_shows_something_else_than_storage_is_seen() -> None:
+def test_node_that_differs_from_storage_is_detected() -> None:
     behind = {"one": "b", "three": "y"}
-    found = check(a_history(shown={"n1": {"one": "b", "three": "x"}, "n2": behind}))
-    assert found == ["three is 'y' at n2 and 'x' in storage"]
+    violations = check(a_history(shown={"n1": {"one": "b", "three": "x"}, "n2": behind}))
+    assert violations == ["three is 'y' at n2 and 'x' in storage"]
 
 
-def test_a_version_that_goes_back_is_seen_even_if_the_end_is_right() -> None:
-    found = check(a_history(stored={"one": ["b", "a", "b"], "two": [None], "three": ["x"]}))
-    assert found == ["one became 'a' in storage after it had been 'b', which is newer"]
+def test_version_regression_is_detected_despite_correct_final_state() -> None:
+    violations = check(a_history(stored={"one": ["b", "a", "b"], "two": [None], "three": ["x"]}))
+    assert violations == ["one became 'a' in storage after it had been 'b', which is newer"]
 
 
-def test_an_order_repeated_without_cause_is_seen() -> None:
+def test_unjustified_repeated_order_is_detected() -> None:
     first = Order(url="/1", request="a", recorded=True)
     assert check(a_history(orders=[first, Order(url="/2", request="a")])) == [
         "/2 repeats /1, which was on record and had not failed; its writes were\n    'a': acknowledged"
@@ -114,9 +114,9 @@ def test_an_order_repeated_without_cause_is_seen() -> None:
         Order(url="/1"),  # never finalized
     ],
 )
-def test_an_order_repeated_with_cause_is_not(first: Order) -> None:
+def test_justified_repeated_order_is_accepted(first: Order) -> None:
     assert check(a_history(orders=[first, Order(url="/2", request="a", recorded=True)])) == []
 
 
-def test_a_read_that_a_running_node_refused_is_seen() -> None:
+def test_read_refused_by_running_node_is_detected() -> None:
     assert check(a_history(reads_refused=["n2 at 12.0 s: 503"])) == ["a read was not answered: n2 at 12.0 s: 503"]

@@ -29,7 +29,7 @@ async def test_hosts_reach_each_other_and_nothing_else_does(tmp_path: Path) -> N
             await trio.open_tcp_stream("198.51.100.1", 80)
 
 
-async def test_a_host_that_is_cut_off_hears_and_reaches_nobody_until_it_heals(tmp_path: Path) -> None:
+async def test_isolated_host_has_no_connectivity_until_healed(tmp_path: Path) -> None:
     async with open_hosts(tmp_path, ["a", "b", "c"]) as network, echoing(network):
         a, b, c = network.hosts
         await network.cut_off(a)
@@ -53,7 +53,7 @@ async def test_a_one_way_cut_lets_the_other_way_through(tmp_path: Path) -> None:
         assert await heard(network, b, a) == 20
 
 
-async def test_loss_and_delay_are_those_asked_for(tmp_path: Path) -> None:
+async def test_loss_and_delay_match_the_settings(tmp_path: Path) -> None:
     async with open_hosts(tmp_path, ["a", "b"]) as network, echoing(network):
         a, b = network.hosts
         await network.delay(0.1)

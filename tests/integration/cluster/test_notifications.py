@@ -1,4 +1,4 @@
-"""People get one message for each cause, whoever leads meanwhile."""
+"""Checks that each alert sends one notification, even across leader changes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ DOWN = {"Issuer pebble is unavailable": 1, "Issuer web is unavailable": 1}
 
 
 @pytest.mark.long
-async def test_each_cause_has_one_message_through_a_killed_leader(tmp_path: Path) -> None:
+async def test_each_alert_notifies_once_across_leader_crash(tmp_path: Path) -> None:
     async with mailbox() as box:
         brisk = {"http_client_retry_max": 1, "http_client_retry_wait_min": 0.1, "http_client_retry_wait_max": 0.1}
         common = {"notifications": box.receivers, **brisk}
@@ -36,7 +36,12 @@ async def test_each_cause_has_one_message_through_a_killed_leader(tmp_path: Path
                 expected = {**DOWN, f"No contact with {leader.name}": 1}
                 await eventually(all_told)
                 for sent in (box.mails, box.posts):  # what may have been lost came again, as the same message
-                    assert len([one for one in sent if one[0] == "Issuer pebble is unavailable"]) > 1
+                    assert (
+                        len(
+                            [notification for notification in sent if notification[0] == "Issuer pebble is unavailable"]
+                        )
+                        > 1
+                    )
 
             with case("it is over"):
                 cluster.to_ca.heal()
@@ -45,7 +50,7 @@ async def test_each_cause_has_one_message_through_a_killed_leader(tmp_path: Path
 
 
 @pytest.mark.long
-async def test_without_storage_one_node_says_that_nobody_leads(tmp_path: Path) -> None:
+async def test_one_node_notifies_about_missing_leader_during_storage_outage(tmp_path: Path) -> None:
     async with mailbox() as box, open_cluster(tmp_path, common={"notifications": box.receivers[1:]}) as cluster:
         title = "The cluster has no leader"
 
@@ -62,8 +67,8 @@ async def test_without_storage_one_node_says_that_nobody_leads(tmp_path: Path) -
 
         await eventually(told)
         await trio.sleep(3)  # the others have looked by then, and say nothing
-        ((said, id),) = box.posts[before:]
-        assert said == title
+        ((notification, id),) = box.posts[before:]
+        assert notification == title
         await cluster.bao.unseal()
         await eventually(all_over)
         assert box.posts[before + 1 :] == [(f"Resolved: {title}", f"{id}-over")]

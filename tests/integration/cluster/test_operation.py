@@ -45,12 +45,12 @@ async def test_a_fleet_is_replaced_once_and_its_old_certificates_revoked_though_
         # The last change of the dead leader may have reached only one of the others, which passes it on a little later.
         await eventually(partial(shows_all_replaced, follower), within=LONG)
         new = await metadata(follower)
-        assert not {one["serial"] for one in old} & {one["serial"] for one in new}
+        assert not {certificate["serial"] for certificate in old} & {certificate["serial"] for certificate in new}
         # Orders that the leader had placed when it died, and not yet written down, come to nothing.
         recorded = [order for order in book.orders if order.recorded]
         assert len(recorded) == 2 * FLEET
-        assert {await cluster.ca.status(int(one["serial"], 16)) for one in old} == {"Revoked"}
-        assert {await cluster.ca.status(int(one["serial"], 16)) for one in new} == {"Valid"}
+        assert {await cluster.ca.status(int(certificate["serial"], 16)) for certificate in old} == {"Revoked"}
+        assert {await cluster.ca.status(int(certificate["serial"], 16)) for certificate in new} == {"Valid"}
 
 
 async def make(node: Node) -> None:
@@ -72,7 +72,7 @@ async def shows_all(node: Node) -> bool:
 
 
 async def shows_all_replaced(node: Node) -> bool:
-    return [one.get("renewal_count") for one in await metadata(node)] == [1] * FLEET
+    return [entry.get("renewal_count") for entry in await metadata(node)] == [1] * FLEET
 
 
 async def operation(node: Node) -> dict[str, Any]:

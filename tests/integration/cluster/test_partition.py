@@ -19,7 +19,7 @@ pytestmark = pytest.mark.usefixtures("hosts_can_be_made")
 HOSTS = ["n1", "n2", "n3"]
 
 
-async def test_a_network_may_be_cut_anywhere(tmp_path: Path) -> None:
+async def test_cluster_survives_network_partitions(tmp_path: Path) -> None:
     async with open_hosts(tmp_path, HOSTS) as network, open_cluster(tmp_path, network=network) as cluster:
         for what in (
             a_leader_that_is_cut_off_stops_writing_before_the_majority_begins,
@@ -53,16 +53,19 @@ async def a_leader_that_is_cut_off_stops_writing_before_the_majority_begins(netw
 
 async def what_was_deleted_meanwhile_stays_deleted_when_a_node_comes_back(network: Network, cluster: Cluster) -> None:
     leader = await cluster.wait_for_leader()
-    one, alone = cluster.others(leader)
-    token = (await new_token(one)).json()["id"]
-    async with one.client() as client:
+    follower, alone = cluster.others(leader)
+    token = (await new_token(follower)).json()["id"]
+    async with follower.client() as client:
         for domain in ("stays.example.test", "goes.example.test"):
             created = await client.post("/api/v1/certificate", json=wish(domain))
             assert created.status_code == 201, created.text
     await eventually(partial(holds, alone, "goes.example.test", token))
     await network.cut_off(alone.program.place)
     await eventually(lambda: has_no_leader(alone))
-    async with one.client() as client, one.anonymous(**{"X-API-Key": "the administrator's key"}) as administrator:
+    async with (
+        follower.client() as client,
+        follower.anonymous(**{"X-API-Key": "the administrator's key"}) as administrator,
+    ):
         assert (await client.delete(path_of("goes.example.test"))).status_code == 204
         assert (await administrator.delete(f"/api/v1/token/{token}")).status_code == 204
     assert await holds(alone, "goes.example.test", token)  # it can't know yet

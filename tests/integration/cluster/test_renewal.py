@@ -75,18 +75,18 @@ async def test_certificates_stay_valid_while_leaders_die_in_the_middle_of_renewi
         book = OrderBook(cluster.to_ca, cluster.to_bao)
         watchers = [Watcher(node, paths=[], pause=life / 25) for node in cluster.nodes]
         domains = list(islice(early_names(), CERTIFICATES))
-        async with run_in_background(*(one.run for one in watchers)):
+        async with run_in_background(*(watcher.run for watcher in watchers)):
             for number, domain in enumerate(domains):
                 await make(cluster, domain, by_caller=bool(number))
-                for one in watchers:
-                    one.paths.append(path_of(domain))
+                for watcher in watchers:
+                    watcher.paths.append(path_of(domain))
                 await trio.sleep(life / 3 / CERTIFICATES)  # so that at any time one of them is renewed soon
             await kill_the_leader(cluster, cluster.to_ca, "POST /finalize-order/", life)
             await kill_the_leader(cluster, cluster.to_bao, f"{WRITES}{OWNER}/", life)  # it is issued, and nobody has it
             await eventually(partial(all_renewed, cluster.nodes[0]), within=life)
         await eventually(partial(at_rest, cluster, book, domains))
-        assert [wrong for one in watchers for wrong in one.refused] == []
-        assert all(one.answered > LIFE / 2 for one in watchers)
+        assert [refusal for watcher in watchers for refusal in watcher.refused] == []
+        assert all(watcher.answered > LIFE / 2 for watcher in watchers)
         assert all(order.recorded for order in book.orders if order.request)
 
 
@@ -115,7 +115,7 @@ async def make(cluster: Cluster, domain: str, *, by_caller: bool) -> None:
 
 
 async def shows(node: Node, domain: str) -> bool:
-    return any(one["domain"] == domain for one in await metadata(node))
+    return any(entry["domain"] == domain for entry in await metadata(node))
 
 
 async def kill_the_leader(cluster: Cluster, proxy: FaultProxy, moment: str, life: float) -> None:
@@ -132,25 +132,29 @@ async def kill_the_leader(cluster: Cluster, proxy: FaultProxy, moment: str, life
 
 async def nothing_overdue(node: Node) -> bool:
     now = datetime.now(UTC)  # noqa: TID251 the nodes' clock
-    return not any(datetime.fromisoformat(one["renewal"]["due"]) <= now for one in await metadata(node))
+    return not any(datetime.fromisoformat(entry["renewal"]["due"]) <= now for entry in await metadata(node))
 
 
 async def all_renewed(node: Node) -> bool:
     """Each of them, and most of them again."""
-    counts = [int(one.get("renewal_count", 0)) for one in await metadata(node)]
+    counts = [int(entry.get("renewal_count", 0)) for entry in await metadata(node)]
     return min(counts) >= 1 and sum(counts) > 1.5 * CERTIFICATES
 
 
 async def at_rest(cluster: Cluster, book: OrderBook, domains: list[str]) -> bool:
     """Nothing is under way, and all agree: each recorded order has led to one version in storage, and left nothing."""
-    stored = {one: await cluster.bao.read(f"certificates/{OWNER}/pebble/{one}") or {} for one in domains}
+    stored = {domain: await cluster.bao.read(f"certificates/{OWNER}/pebble/{domain}") or {} for domain in domains}
     versions = [
-        (await cluster.bao.api("GET", f"secret/metadata/certificates/{OWNER}/pebble/{one}"))["data"] for one in domains
+        (await cluster.bao.api("GET", f"secret/metadata/certificates/{OWNER}/pebble/{domain}"))["data"]
+        for domain in domains
     ]
-    shown = [{one["domain"]: one["serial"] for one in await metadata(node)} for node in cluster.nodes]
+    serials_by_node = [{entry["domain"]: entry["serial"] for entry in await metadata(node)} for node in cluster.nodes]
     issued = sum(one["renewal_count"] + 1 for one in stored.values())
     return (
-        all(one == {domain: secret["serial"] for domain, secret in stored.items()} for one in shown)
+        all(
+            node_serials == {domain: secret["serial"] for domain, secret in stored.items()}
+            for node_serials in serials_by_node
+        )
         and issued == sum(one["current_version"] for one in versions)
         and issued == sum(order.recorded for order in book.orders)
         and await no_order_is_left(cluster)

@@ -44,10 +44,10 @@ async def test_a_window_that_moves_is_seen_on_every_node_and_leads_to_a_renewal(
         assert created.status_code == 201, created.text
         for node in cluster.nodes:
             await eventually(partial(knows_the_window, node))
-        shown = [await renewal(node) for node in cluster.nodes]
-        assert shown[0] == shown[1] == shown[2]
-        assert shown[0]["ari"]["start"] <= shown[0]["due"] <= shown[0]["ari"]["end"]
-        assert shown[0]["reason"].startswith("the CA suggests renewal between ")
+        renewals = [await renewal(node) for node in cluster.nodes]
+        assert renewals[0] == renewals[1] == renewals[2]
+        assert renewals[0]["ari"]["start"] <= renewals[0]["due"] <= renewals[0]["ari"]["end"]
+        assert renewals[0]["reason"].startswith("the CA suggests renewal between ")
 
         await ca.renew_now()
         # What a CA has said is in no storage, so that nodes which all start anew ask it at once.
@@ -56,8 +56,10 @@ async def test_a_window_that_moves_is_seen_on_every_node_and_leads_to_a_renewal(
         await cluster.start()
         for node in cluster.nodes:
             await eventually(partial(is_renewed, node))
-        orders = [payload_of(one) for one in to_ca.seen if one.line.startswith("POST /acme/neworders")]
-        assert [one.get("replaces") for one in orders] == [None, ari_id(leaf(created.json()))]
+        orders = [
+            payload_of(ca_request) for ca_request in to_ca.seen if ca_request.line.startswith("POST /acme/neworders")
+        ]
+        assert [order.get("replaces") for order in orders] == [None, ari_id(leaf(created.json()))]
         assert accounts == ["kid-1"]  # bound once, for all nodes and for good
         async with follower.client() as client:
             assert (await client.get(path_of(DOMAIN, "bound"))).json()["serial"] != created.json()["serial"]
@@ -88,9 +90,9 @@ async def is_renewed(node: Node) -> bool:
 
 def ari_id(certificate: x509.Certificate) -> str:
     """What a CA calls a certificate (RFC 9773 section 4.1)."""
-    found = certificate.extensions.get_extension_for_oid(ExtensionOID.AUTHORITY_KEY_IDENTIFIER).value
-    assert isinstance(found, x509.AuthorityKeyIdentifier)
-    assert found.key_identifier is not None
+    extension = certificate.extensions.get_extension_for_oid(ExtensionOID.AUTHORITY_KEY_IDENTIFIER).value
+    assert isinstance(extension, x509.AuthorityKeyIdentifier)
+    assert extension.key_identifier is not None
     serial = certificate.serial_number
-    parts = (found.key_identifier, serial.to_bytes(serial.bit_length() // 8 + 1))
+    parts = (extension.key_identifier, serial.to_bytes(serial.bit_length() // 8 + 1))
     return ".".join(base64.urlsafe_b64encode(part).decode().rstrip("=") for part in parts)

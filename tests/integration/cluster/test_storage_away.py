@@ -1,4 +1,4 @@
-"""Vault is sealed: every node goes on reading, nobody writes, and all of it comes back by itself."""
+"""While Vault is sealed, every node serves reads and rejects writes. The cluster recovers automatically."""
 
 from __future__ import annotations
 
@@ -59,22 +59,22 @@ async def it_leaves_reads_and_says_why_writes_fail(cluster: Cluster) -> None:
 
 async def a_leader_that_dies_meanwhile_is_followed_when_it_is_back(cluster: Cluster) -> None:
     leader = await cluster.wait_for_leader()
-    one, other = cluster.others(leader)
+    follower, other = cluster.others(leader)
     before = str((await new_token(leader)).json()["id"])
-    for node in (one, other):
+    for node in (follower, other):
         await eventually(partial(shows, node, before))
     await cluster.bao.seal()
     leader.program.kill()
-    await eventually(lambda: has_no_leader(one))
-    async with one.client() as client:
+    await eventually(lambda: has_no_leader(follower))
+    async with follower.client() as client:
         assert (await client.get("/api/v1/certificate/metadata")).status_code == 200
-    refused = await new_token(one)
+    refused = await new_token(follower)
     assert refused.status_code == 503
     assert refused.json()["type"].endswith("/storage-unavailable")
     await cluster.bao.unseal()
-    after = await until_written(one)
-    assert {before, after} <= await tokens_shown_by(one)
-    assert await cluster.wait_for_leader() in {one, other}
+    after = await until_written(follower)
+    assert {before, after} <= await tokens_shown_by(follower)
+    assert await cluster.wait_for_leader() in {follower, other}
 
 
 async def shows(node: Node, token: str) -> bool:

@@ -1,4 +1,4 @@
-"""Storage is not what it was: restored from a snapshot, or another one. The cluster keeps what it had, and says so."""
+"""When storage is restored from a snapshot or replaced, the cluster keeps its data and reports the change."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from tests.parts.openbao import TOKENS, OpenBao, openbao
 from tests.parts.program import PATIENCE
 
 
-async def test_the_cluster_keeps_what_it_had_when_storage_is_not_what_it_was(tmp_path: Path) -> None:
+async def test_cluster_keeps_its_data_when_storage_is_rolled_back_or_replaced(tmp_path: Path) -> None:
     async with open_cluster(tmp_path) as cluster, openbao(tmp_path) as other:
-        one, two, _ = cluster.nodes
-        async with one.client() as client:
+        first, second, _ = cluster.nodes
+        async with first.client() as client:
             for domain in ("kept.example.test", "revoked.example.test"):
                 assert (await client.post("/api/v1/certificate", json=wish(domain))).status_code == 201
 
@@ -29,7 +29,7 @@ async def test_the_cluster_keeps_what_it_had_when_storage_is_not_what_it_was(tmp
             await cluster.bao.stop()
             shutil.copytree(data, snapshot)
             await cluster.bao.start()
-            async with one.client() as client:
+            async with first.client() as client:
                 path = path_of("revoked.example.test") + "?revoke=true"
                 await eventually(lambda: succeeds(client.delete(path)))
                 assert (await client.post("/api/v1/certificate", json=wish("lost.example.test"))).status_code == 201
@@ -41,13 +41,13 @@ async def test_the_cluster_keeps_what_it_had_when_storage_is_not_what_it_was(tmp
             await cluster.bao.start()
             for node in cluster.nodes:
                 await eventually(partial(tells, node, "restored"))
-                said = (await parts_of(node))["restored"]
-                assert "that reappeared after deletion or revocation: 1 (alice/pebble/revoked.example.test)" in said
-                assert "certificates lost: 1 (alice/pebble/lost.example.test)" in said
-            assert (await new_token(two)).status_code == 201
+                status = (await parts_of(node))["restored"]
+                assert "that reappeared after deletion or revocation: 1 (alice/pebble/revoked.example.test)" in status
+                assert "certificates lost: 1 (alice/pebble/lost.example.test)" in status
+            assert (await new_token(second)).status_code == 201
 
         with case("storage.vault.url changes, and the nodes are restarted one by one"):
-            tokens = await tokens_shown_by(two)
+            tokens = await tokens_shown_by(second)
             leader = await cluster.wait_for_leader()
             for node in (*cluster.others(leader), leader):
                 node.use(other)
@@ -74,8 +74,8 @@ async def test_the_cluster_keeps_what_it_had_when_storage_is_not_what_it_was(tmp
                 assert (await parts_of(node))["ring"] == "ok"
 
         with case("one node looks for tokens elsewhere in the same storage"):
-            await restart_with_tokens_elsewhere(one)
-            await eventually(partial(tells, one, "ring", "storage.vault.token_prefix"))
+            await restart_with_tokens_elsewhere(first)
+            await eventually(partial(tells, first, "ring", "storage.vault.token_prefix"))
 
 
 async def restart_with_tokens_elsewhere(node: Node) -> None:

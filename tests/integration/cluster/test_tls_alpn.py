@@ -12,7 +12,7 @@ from tests.parts.program import EVERYWHERE, free_port
 from tests.parts.tls import self_signed
 
 
-async def test_nodes_that_know_each_other_by_the_ring_s_key_prove_a_name_and_an_address(tmp_path: Path) -> None:
+async def test_nodes_authenticated_by_ring_key_validate_a_name_and_an_address(tmp_path: Path) -> None:
     """Their certificate names no address, and no CA has issued it."""
     port = free_port(EVERYWHERE)
     certificate, key = self_signed(tmp_path)
@@ -24,15 +24,15 @@ async def test_nodes_that_know_each_other_by_the_ring_s_key_prove_a_name_and_an_
             node.program.argv = (*node.program.argv, flag)
         await cluster.start()
         leader = await cluster.wait_until_formed()
-        one, other = cluster.others(leader)
-        name, address = f"{one.name}.example.test", other.program.place.address
+        follower, other = cluster.others(leader)
+        name, address = f"{follower.name}.example.test", other.program.place.address
         csr = csr_for(name, address)
-        asked = wish(name, "web", san=address, http_challenge="tls-alpn-01") | {"csr": csr}
-        async with one.client(await other.new_token()) as client:
-            answer = await client.post("/api/v1/certificate", json=asked)
+        body = wish(name, "web", san=address, http_challenge="tls-alpn-01") | {"csr": csr}
+        async with follower.client(await other.new_token()) as client:
+            answer = await client.post("/api/v1/certificate", json=body)
         assert answer.is_success, answer.text
         assert names(answer.json()) == {name, address}
-        for node, shown in ((one, f"server_name={name}"), (other, "in-addr.arpa")):
+        for node, expected_text in ((follower, f"server_name={name}"), (other, "in-addr.arpa")):
             lines = [line for line in node.program.log().splitlines() if "tls-alpn-01 validation" in line]
             assert lines
-            assert all(shown in line and "outcome=shown" in line for line in lines)
+            assert all(expected_text in line and "outcome=shown" in line for line in lines)

@@ -63,7 +63,7 @@ class Clients:
             made = await client.post(f"{url}/api/v1/token", json=body, headers=AS_ADMINISTRATOR)
             bearer = {"Authorization": f"Bearer {made.json().get('token')}"}
             read = await client.get(f"{url}/api/v1/certificate/metadata", headers=bearer)
-            self.failed += [one.text for one in (made, read) if not one.is_success]
+            self.failed += [response.text for response in (made, read) if not response.is_success]
         except httpx.HTTPError as error:
             self.failed.append(repr(error))
         self.done[url] += 1
@@ -79,7 +79,7 @@ class Clients:
 
 
 async def urls_told_by(node: Node) -> set[str]:
-    return {str(one["url"]) for one in (await members_told_by(node)).values()}
+    return {str(member["url"]) for member in (await members_told_by(node)).values()}
 
 
 @pytest.mark.parametrize(
@@ -119,11 +119,11 @@ async def finish(cluster: Cluster, clients: Clients, secure: dict[str, str]) -> 
     for node in cluster.nodes:
         node.url = secure[node.name]
         async with node.anonymous() as client:
-            told = re.search(
+            match = re.search(
                 r"^acme_manager_plain_http_callers (\S+)$", (await client.get("/metrics")).text, re.MULTILINE
             )
-        assert told, "people can see who still has to be moved"
-        assert float(told[1]) > 0
+        assert match, "people can see who still has to be moved"
+        assert float(match[1]) > 0
         configure(node, TLS)
     for node in cluster.nodes:
 
@@ -138,7 +138,7 @@ async def finish(cluster: Cluster, clients: Clients, secure: dict[str, str]) -> 
 
 async def change_key(cluster: Cluster, clients: Clients) -> None:
     """Replace the secret on one node after the other, while clients have both keys."""
-    clients.pins = tuple(ServerIdentity(one).pin for one in (SECRET, ANOTHER))
+    clients.pins = tuple(ServerIdentity(secret).pin for secret in (SECRET, ANOTHER))
     for node in cluster.nodes:
         configure(node, {"secret": base64.b64encode(ANOTHER).decode()})
         await eventually(partial(tells, node, f'tls_key="{ServerIdentity(ANOTHER).pin}"'))

@@ -21,7 +21,7 @@ _OWNER = 7
 ISSUER = {"letsencrypt": {"ca_dir_url": "http://127.0.0.1:9/dir"}}  # nobody is there: this is about the rest
 
 
-async def test_every_node_shows_the_same_certificates_and_a_late_one_has_them_before_it_is_ready(
+async def test_all_nodes_list_same_certificates_and_late_node_has_them_before_ready(
     tmp_path: Path,
 ) -> None:
     async with open_cluster(tmp_path, start=False) as cluster:
@@ -30,19 +30,21 @@ async def test_every_node_shows_the_same_certificates_and_a_late_one_has_them_be
         expected = [stock.secret(number).certificate for number in range(_OWNER, _COUNT, OWNERS)]
         await cluster.start(first, second)
         first.token = second.token = late.token = await first.new_token(expected[0].owner)
-        known = await listed(first)
-        assert [(one["domain"], one["serial"]) for one in known] == [(one.domain, one.serial) for one in expected]
+        listing = await listed(first)
+        assert [(entry["domain"], entry["serial"]) for entry in listing] == [
+            (entry.domain, entry.serial) for entry in expected
+        ]
         await eventually(partial(opens, second))
-        assert await listed(second) == known
+        assert await listed(second) == listing
         assert await certificates_on(first) == await certificates_on(second) == _COUNT
 
         await cluster.bao.seal()  # so that it can have them from nobody but its peers
         await cluster.start(late)
         assert await certificates_on(late) == _COUNT
-        assert await listed(late) == known
+        assert await listed(late) == listing
 
 
-async def test_after_a_stop_of_all_nodes_an_owner_is_answered_before_everything_is_read(tmp_path: Path) -> None:
+async def test_owner_is_served_before_full_load_after_cluster_restart(tmp_path: Path) -> None:
     async with (
         openbao(tmp_path) as bao,
         fault_proxy(bao.url) as proxy,

@@ -66,8 +66,8 @@ async def unchanged(look: Callable[[], object], seconds: float) -> None:
     """Wait for so many seconds in which nothing changes. On a busy machine, answers to some probes come late."""
     with trio.fail_after(10 * seconds):
         before = None
-        while (found := look()) != before:
-            before = found
+        while (current := look()) != before:
+            before = current
             await trio.sleep(seconds)
 
 
@@ -111,7 +111,7 @@ async def test_each_side_can_join_the_other(tmp_path: Path, key: str) -> None:
             await node.shows("serf9", "alive")
 
 
-async def test_nobody_is_suspected_for_no_reason_in_20_seconds_of_probes(tmp_path: Path) -> None:
+async def test_no_false_suspicion_in_20_seconds_of_probes(tmp_path: Path) -> None:
     async def watch(key: str) -> None:
         async with agents(tmp_path, key, 2) as (first, second), ours(first.address, key=key) as node:
             await second.shows("ours", "alive")
@@ -120,9 +120,9 @@ async def test_nobody_is_suspected_for_no_reason_in_20_seconds_of_probes(tmp_pat
             def troubles() -> list[object]:
                 lines = [line for agent in (first, second) for line in agent.program.log().splitlines()]
                 complaints = [line for line in lines if "[ERR]" in line or "[WARN]" in line]
-                wrong = ("probes_failed", "probes_by_tcp", "suspicions", "refutations")
+                failure_counters = ("probes_failed", "probes_by_tcp", "suspicions", "refutations")
                 return [line for line in complaints if "Suspect" in line or "memberlist" in line] + [
-                    node.counted(what) for what in wrong
+                    node.counted(what) for what in failure_counters
                 ]
 
             before = node.counted("probes")
@@ -168,7 +168,7 @@ async def test_a_suspicion_against_us_is_refuted(tmp_path: Path, key: str) -> No
 
 
 @KEYS
-async def test_our_goodbye_is_shown_as_left_and_the_name_comes_back(tmp_path: Path, key: str) -> None:
+async def test_leave_is_shown_as_left_and_name_can_rejoin(tmp_path: Path, key: str) -> None:
     async with agents(tmp_path, key, 2) as (first, second):
         for _ in range(2):
             async with ours(first.address, key=key) as node:
@@ -180,7 +180,7 @@ async def test_our_goodbye_is_shown_as_left_and_the_name_comes_back(tmp_path: Pa
 
 
 @KEYS
-async def test_an_agents_goodbye_is_understood(tmp_path: Path, key: str) -> None:
+async def test_serf_leave_message_is_understood(tmp_path: Path, key: str) -> None:
     async with agents(tmp_path, key, 2) as (first, second), ours(first.address, key=key) as node:
         await node.shows("serf1", "alive")
         await second.leave()

@@ -1,4 +1,4 @@
-"""Rules to break, one at a time, to see that the simulation would notice: what to put in the place of what."""
+"""Patches that each break one safety rule, to verify that the simulation detects the violation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One node's copy of the shared map, watched: what it once showed as deleted or replaced must not show up again."""
+"""A node's copy of the shared map, which checks that deleted or replaced entries never reappear."""
 
 from __future__ import annotations
 
@@ -81,13 +81,13 @@ class Copy:
 
     def _changed(self, entries: Iterable[SharedMapEntry]) -> None:
         for entry in entries:
-            shown = self._shown.get(entry.key, 0.0)
+            last_visible = self._shown.get(entry.key, 0.0)
             if entry.value is None:
-                self._shown[entry.key] = int(shown) + _DELETED
+                self._shown[entry.key] = int(last_visible) + _DELETED
                 continue
             version = int(entry.value)
-            if version < shown and not self._is_true(entry.key, version):
-                raise Broken(f"6: version {version} of {entry.key} is back, after {shown:g} (.5: deleted)")
+            if version < last_visible and not self._is_true(entry.key, version):
+                raise Broken(f"6: version {version} of {entry.key} is back, after {last_visible:g} (.5: deleted)")
             self._shown[entry.key] = version
 
     def _is_true(self, key: str, version: int) -> bool:

@@ -1,4 +1,4 @@
-"""What goes wrong, when, and how it ends."""
+"""Injects faults into the simulated cluster and heals them."""
 
 from __future__ import annotations
 

@@ -34,8 +34,8 @@ class LastingFaults(Faults):
         rng, leader = self.cluster.world.rng, self.cluster.leader()
         names = sorted(self._names() - {leader.name if leader else ""})
         lone = {rng.choice(names)} if rng.random() < 0.8 else {*rng.sample(names, 2)}
-        links = {(one, other) for one in lone for other in self._names() - lone}
-        self.cluster.network.cut |= links | {(other, one) for one, other in links}
+        links = {(isolated, other) for isolated in lone for other in self._names() - lone}
+        self.cluster.network.cut |= links | {(target, source) for source, target in links}
         self.cluster.world.note("network", f"cut off: {sorted(lone)}")
 
     def _plan_for(self, node: Node) -> None:

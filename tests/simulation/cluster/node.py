@@ -1,4 +1,4 @@
-"""A node of the simulation: a driver around the real core, and what a leader does with its leadership."""
+"""A simulated node: a driver for the real election state machine, and a model of the leader's work."""
 
 from __future__ import annotations
 
@@ -382,10 +382,10 @@ class Node:
         return lambda answer: self.storage.put(self.name, key, value, expected, answer)
 
     def _serve(self, term: int, wanted: Operation) -> Work:
-        found = yield self._get(wanted.key)
-        if found is None:
+        stored = yield self._get(wanted.key)
+        if stored is None:
             return
-        version, record = found
+        version, record = stored
         if record is None or record.op < wanted.number:
             record = yield from self._change(term, wanted, version, record)
             version += 1
@@ -417,10 +417,10 @@ class Node:
         place = f"{wanted.key}/order"
         if not (yield from self._confirm(term)):
             return 0
-        found = yield self._get(place)
-        if found is None:
+        stored = yield self._get(place)
+        if stored is None:
             return 0
-        version, order_records = found
+        version, order_records = stored
         if self.knows_order(order_records, wanted):
             return int(order_records.order)
         if not (yield from self._confirm(term, recent=MAX_CONFIRMATION_AGE_SECONDS)):
@@ -437,21 +437,21 @@ class Node:
         """Read the fence, unless that was done a moment ago, and ask the core whether this node still leads."""
         if self.local() - self._confirmed_at >= recent:
             began = self.local()
-            found = yield self._get(FENCE)
-            if found is None:
+            stored = yield self._get(FENCE)
+            if stored is None:
                 return False
-            self._fence_read(found)
+            self._fence_read(stored)
             self._confirmed_at = began
         return self.term() == term
 
     def _reconcile(self, term: int) -> Work:
         """Storage is the truth about what the map should hold."""
         for key in [key for key in self.storage.data if key != FENCE and "/" not in key]:
-            found = yield self._get(key)
-            if found is None or self.term() != term:
+            stored = yield self._get(key)
+            if stored is None or self.term() != term:
                 return
-            if self.is_news(key, found[0], found[1]):
-                self._publish(term, key, found[0], found[1])
+            if self.is_news(key, stored[0], stored[1]):
+                self._publish(term, key, stored[0], stored[1])
         self.copy.reconciled = term
 
     def is_news(self, key: str, version: int, record: Record) -> bool:

@@ -1,4 +1,4 @@
-"""What the nodes share and can't trust: storage with check-and-set, and a CA. Both check what is asked of them."""
+"""Simulated unreliable services: storage with check-and-set, and a CA. Both check invariants on each request."""
 
 from __future__ import annotations
 
@@ -192,6 +192,6 @@ class CertificateAuthority:
     def _check(self, other: Order, term: int, leading_since: float) -> None:
         if other.term > term and not self._storage.restored:
             raise Broken(f"4: term {term} orders what term {other.term} has ordered: {other}")
-        known = self._storage.traces.get(other.number)
-        if known is not None and known < leading_since:
+        trace = self._storage.traces.get(other.number)
+        if trace is not None and trace < leading_since:
             raise Broken(f"4: term {term} orders again what storage had when it began: {other}")

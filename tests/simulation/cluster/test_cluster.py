@@ -30,12 +30,12 @@ def seeds(usual: int, long: int) -> list[Any]:
 
 
 @pytest.mark.parametrize("first", seeds(2 * CHUNK, 750))
-def test_three_nodes_keep_every_promise(first: int) -> None:
+def test_three_nodes_keep_all_invariants(first: int) -> None:
     check(first, nodes=3)
 
 
 @pytest.mark.parametrize("first", seeds(CHUNK, 250))
-def test_five_nodes_keep_every_promise(first: int) -> None:
+def test_five_nodes_keep_all_invariants(first: int) -> None:
     check(first, nodes=5)
 
 
@@ -45,7 +45,7 @@ def test_copies_become_equal_after_tombstones_have_expired(first: int) -> None:
 
 
 @pytest.mark.parametrize("first", seeds(CHUNK, 500))
-def test_nodes_that_lost_the_others_for_minutes_take_over_from_nobody_who_leads(first: int) -> None:
+def test_long_isolated_nodes_never_take_over_from_active_leader(first: int) -> None:
     check(first, nodes=3 if first % (2 * CHUNK) == 0 else 5, lasting=True)
 
 
@@ -73,7 +73,7 @@ def check(first: int, *, nodes: int, lasting: bool = False, **how: Any) -> None:
 
 
 @pytest.mark.parametrize(("rule", "patches"), RULES.items(), ids=RULES)
-def test_the_simulation_notices_when(rule: str, patches: Mapping[str, Any]) -> None:
+def test_simulation_detects_broken_rule(rule: str, patches: Mapping[str, Any]) -> None:
     with contextlib.ExitStack() as stack:
         for target, replacement in patches.items():
             stack.enter_context(mock.patch(target, replacement))
@@ -82,7 +82,7 @@ def test_the_simulation_notices_when(rule: str, patches: Mapping[str, Any]) -> N
 
 
 @pytest.mark.parametrize(("rule", "patches"), LASTING_RULES.items(), ids=LASTING_RULES)
-def test_the_lasting_simulation_notices_when(rule: str, patches: Mapping[str, Any]) -> None:
+def test_long_fault_simulation_detects_broken_rule(rule: str, patches: Mapping[str, Any]) -> None:
     with contextlib.ExitStack() as stack:
         for target, replacement in patches.items():
             stack.enter_context(mock.patch(target, replacement))
@@ -115,7 +115,7 @@ def test_a_seed_replays_event_by_event() -> None:
     assert len(first) > 100
 
 
-def test_the_command_runs_seeds_and_says_what_happened_in_them(capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_runs_seeds_and_prints_summary(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "2", "--nodes", "3"]) == 0
     assert "2 runs" in capsys.readouterr().out
 
@@ -123,13 +123,13 @@ def test_the_command_runs_seeds_and_says_what_happened_in_them(capsys: pytest.Ca
 def test_the_command_names_a_broken_seed_and_how_to_replay_it(capsys: pytest.CaptureFixture[str]) -> None:
     with mock.patch("acme_manager.ring.election.term.LeaderTerm.get_leadership_expiry", return_value=float("inf")):
         assert main(["--seeds", "5", "--nodes", "5"]) == 1
-    said = capsys.readouterr().out
-    assert "hold a lease at the same time" in said
-    assert "scripts/simulate --seed " in said
+    output = capsys.readouterr().out
+    assert "hold a lease at the same time" in output
+    assert "scripts/simulate --seed " in output
 
 
-def test_the_command_tells_the_whole_story_of_a_seed(capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_prints_full_trace_of_a_seed(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seed", "3", "--nodes", "3", "--trace"]) == 0
-    said = capsys.readouterr().out
-    assert "LEADS term" in said
-    assert "Result(seed=3" in said
+    output = capsys.readouterr().out
+    assert "LEADS term" in output
+    assert "Result(seed=3" in output

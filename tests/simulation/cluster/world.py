@@ -1,4 +1,4 @@
-"""Virtual time, and a network that does to packets whatever a network may."""
+"""Virtual time and an unreliable network for the cluster simulation."""
 
 from __future__ import annotations
 

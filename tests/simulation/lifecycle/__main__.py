@@ -28,9 +28,13 @@ def main(arguments: Sequence[str]) -> int:
     plan = Plan(certificates=given.certificates, seed=given.seed, length=given.days * DAY)
     outcome = simulate(attrs.evolve(plan, share_of_ari=given.ari, crowd=given.crowd))
     say(report(outcome))
-    found = complaints(outcome)
-    say("\n".join([f"{len(found)} promises broken", *found[:_SHOWN]]) if found else "every promise was kept")
-    return min(len(found), 1)
+    violations = complaints(outcome)
+    say(
+        "\n".join([f"{len(violations)} promises broken", *violations[:_SHOWN]])
+        if violations
+        else "every promise was kept"
+    )
+    return min(len(violations), 1)
 
 
 def report(outcome: Outcome) -> str:
@@ -59,7 +63,7 @@ def report(outcome: Outcome) -> str:
 
 def _hours(outcome: Outcome, what: str) -> str:
     periods = [period for ca in outcome.cas.values() for period in getattr(ca, what)]
-    return f"{sum((one.end - one.start).total_seconds() for one in periods) / 3600:.0f}"
+    return f"{sum((period.end - period.start).total_seconds() for period in periods) / 3600:.0f}"
 
 
 def _calls(outcome: Outcome) -> str:
@@ -67,7 +71,9 @@ def _calls(outcome: Outcome) -> str:
     rows = [("lifetime", "renewals", "least left of the life", "median")]
     for name, lifetime in LIFETIMES.items():
         left = sorted(
-            one.left for one in outcome.book.renewals if one.before.lifetime == lifetime and not one.member.for_good
+            renewal.left
+            for renewal in outcome.book.renewals
+            if renewal.before.lifetime == lifetime and not renewal.member.for_good
         )
         if left:
             rows.append((name, str(len(left)), f"{left[0]:.1%}", f"{left[len(left) // 2]:.1%}"))
@@ -77,8 +83,8 @@ def _calls(outcome: Outcome) -> str:
 def _spreads(outcome: Outcome) -> str:
     """How many were drawn for each tenth of their windows."""
     rows = [("window from", *(str(tenth + 1) for tenth in range(BINS)), "chi-square")]
-    for rule, found in sorted(by_rule(outcome.book.renewals).items()):
-        counts = spread(found)
+    for rule, rule_renewals in sorted(by_rule(outcome.book.renewals).items()):
+        counts = spread(rule_renewals)
         rows.append((rule, *map(str, counts), f"{chi_square(counts):.1f}"))
     return table(rows)
 

@@ -1,4 +1,4 @@
-"""What happens to each certificate, noted by those who issue them, and held against promises of its own arithmetic."""
+"""Records the history of each certificate and checks it against independently computed expectations."""
 
 from __future__ import annotations
 

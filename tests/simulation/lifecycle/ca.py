@@ -1,4 +1,4 @@
-"""A CA in memory that lives through a year: its own rate limits, renewal windows, bad days and slow days."""
+"""An in-memory CA with rate limits, renewal windows, outages and slow periods."""
 
 from __future__ import annotations
 
@@ -85,21 +85,24 @@ class SimulatedCa(MemoryCa):
         self, order: CaOrder, request: OrderRequest, challenge_type: str, deadline: float
     ) -> Sequence[Challenge]:
         """See ports.Issuer."""
-        return [Challenge(one, challenge_type, f"{order.url[8:]}-{one.base}", "proof") for one in request.identifiers]
+        return [
+            Challenge(identifier, challenge_type, f"{order.url[8:]}-{identifier.base}", "proof")
+            for identifier in request.identifiers
+        ]
 
     async def answer_challenges(self, order: CaOrder, challenges: Sequence[Challenge], deadline: float) -> CaOrder:
         """See ports.Issuer."""
         await self._work(2, 15)
-        names, at = frozenset(str(one.identifier) for one in challenges), self.now()
-        trouble = self.book.member(names).trouble(at)
-        if trouble is None:
+        names, at = frozenset(str(challenge.identifier) for challenge in challenges), self.now()
+        failure = self.book.member(names).trouble(at)
+        if failure is None:
             return replace(order, status=AcmeStatus.READY)
         self._orders.remove(order.url)
         name = min(names)
         self.limits.failed(name, at)
         self.book.refused(names)
-        problem = AcmeProblemDocument(f"urn:ietf:params:acme:error:{trouble.code}", "not there", 400, name)
-        raise IssuanceFailed(f"{trouble.code}: {name} could not be validated", problem)
+        problem = AcmeProblemDocument(f"urn:ietf:params:acme:error:{failure.code}", "not there", 400, name)
+        raise IssuanceFailed(f"{failure.code}: {name} could not be validated", problem)
 
     async def finalize_order(self, order: CaOrder, request: OrderRequest, deadline: float) -> CaOrder:
         """See ports.Issuer."""
@@ -145,7 +148,7 @@ class SimulatedCa(MemoryCa):
 
     def _sign(self, request: OrderRequest) -> str:
         csr = x509.load_der_x509_csr(request.csr)
-        names = [x509.DNSName(one.value) for one in request.identifiers]
+        names = [x509.DNSName(identifier.value) for identifier in request.identifiers]
         builder = x509.CertificateBuilder().subject_name(x509.Name([]))
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=True)
         return self._certify(builder, csr.public_key(), LIFETIMES[request.profile]) + self._root  # type: ignore[arg-type]
@@ -160,16 +163,16 @@ class SimulatedCa(MemoryCa):
 
     async def _work(self, least: float, most: float) -> None:
         """Take some seconds; on a bad day, for nothing."""
-        factor = _SLOWNESS if any(one.covers(self.now()) for one in self.slow) else 1
+        factor = _SLOWNESS if any(period.covers(self.now()) for period in self.slow) else 1
         await trio.sleep(self._rng.uniform(least, most) * factor)
-        if any(one.covers(self.now()) for one in self.away):
+        if any(period.covers(self.now()) for period in self.away):
             await trio.sleep(_GIVES_UP)
             self._be_there()
 
     def _be_there(self) -> None:
-        if any(one.covers(self.now()) for one in self.away):
+        if any(period.covers(self.now()) for period in self.away):
             raise IssuerUnavailable(f"{self.name_of_issuer} is away")
 
 
 def _names(identifiers: Sequence[Identifier]) -> frozenset[str]:
-    return frozenset(one.value for one in identifiers)
+    return frozenset(identifier.value for identifier in identifiers)

@@ -1,4 +1,4 @@
-"""Who has certificates in the simulated year: names, lifetimes, wishes for renewal, and troubles of their own."""
+"""The certificates of the simulated year: names, lifetimes, renewal settings and individual failures."""
 
 from __future__ import annotations
 
@@ -53,11 +53,11 @@ class Member:
 
     def trouble(self, at: datetime) -> Trouble | None:
         """What is wrong with its names at that time."""
-        return next((one for one in self.troubles if one.start <= at < one.end), None)
+        return next((failure for failure in self.troubles if failure.start <= at < failure.end), None)
 
     def well(self, start: datetime, end: datetime) -> bool:
         """Whether nothing was wrong with them from one instant to another."""
-        return all(one.end < start or end < one.start for one in self.troubles)
+        return all(failure.end < start or end < failure.start for failure in self.troubles)
 
 
 def make_fleet(

@@ -1,4 +1,4 @@
-"""What is promised of a year, held against what has happened in it."""
+"""Checks the outcome of a simulated year against the expected guarantees."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ def _errors_before_they_were_forecast(outcome: Outcome) -> Iterable[str]:
 
 def _outside_of_windows(renewals: Iterable[Renewal]) -> Iterable[str]:
     """Nothing is renewed before its window, and so nothing twice in one; nothing is first tried after it."""
-    for one in renewals:
-        name = f"{one.member.params.domain} at {one.tried:%Y-%m-%d %H:%M}"
-        patience = _UNTIL_ASKED + HOUR if one.before.moved_at else HOUR
-        if one.early:
-            yield f"{name}: {one.early} before its window ({one.before.rule})"
+    for renewal in renewals:
+        name = f"{renewal.member.params.domain} at {renewal.tried:%Y-%m-%d %H:%M}"
+        patience = _UNTIL_ASKED + HOUR if renewal.before.moved_at else HOUR
+        if renewal.early:
+            yield f"{name}: {renewal.early} before its window ({renewal.before.rule})"
         # One that another CA has issued is a new certificate to its own, where it waits for room like any other.
-        if one.late > patience and one.before.issuer == one.member.params.issuer:
-            yield f"{name}: {one.late} after its window ({one.before.rule})"
+        if renewal.late > patience and renewal.before.issuer == renewal.member.params.issuer:
+            yield f"{name}: {renewal.late} after its window ({renewal.before.rule})"
 
 
 def _more_or_less_than_there_should_be(outcome: Outcome) -> Iterable[str]:
@@ -73,8 +73,8 @@ def _more_or_less_than_there_should_be(outcome: Outcome) -> Iterable[str]:
 
 
 def _unevenly_spread(renewals: Sequence[Renewal]) -> Iterable[str]:
-    for rule, found in by_rule(renewals).items():
-        counts = spread(found)
+    for rule, rule_renewals in by_rule(renewals).items():
+        counts = spread(rule_renewals)
         if sum(counts) < 5 * BINS:
             continue
         if rule == "days":  # no weekends, so that some days of a window have more than others
@@ -89,19 +89,19 @@ def by_rule(renewals: Iterable[Renewal]) -> dict[str, list[Renewal]]:
 
     Where the instant depends on the name alone, only the first renewal of each certificate is a draw.
     """
-    found: dict[str, dict[object, Renewal]] = {}
-    for one in renewals:
-        (start, end), rule = one.before.window, one.before.rule
-        if one.before.moved_at is None and end - start > timedelta(minutes=1):
-            found.setdefault(rule, {}).setdefault(one if rule == "ari" else one.member, one)
-    return {rule: list(drawn.values()) for rule, drawn in found.items()}
+    groups: dict[str, dict[object, Renewal]] = {}
+    for renewal in renewals:
+        (start, end), rule = renewal.before.window, renewal.before.rule
+        if renewal.before.moved_at is None and end - start > timedelta(minutes=1):
+            groups.setdefault(rule, {}).setdefault(renewal if rule == "ari" else renewal.member, renewal)
+    return {rule: list(drawn.values()) for rule, drawn in groups.items()}
 
 
 def spread(renewals: Iterable[Renewal]) -> list[int]:
     """How many were first tried in each tenth of their window."""
     counts = [0] * BINS
-    for one in renewals:
-        counts[min(BINS - 1, max(0, int(one.phase * BINS)))] += 1
+    for renewal in renewals:
+        counts[min(BINS - 1, max(0, int(renewal.phase * BINS)))] += 1
     return counts
 
 

@@ -34,7 +34,7 @@ def test_a_season_passes_without_an_expired_certificate_or_a_refusal() -> None:
     assert outcome.said["retry"] >= 1
     assert outcome.said["ari"] > 20
     assert {until < outcome.end for _, until in outcome.promises} == {True, False}
-    assert any(one.before.moved_at for one in outcome.book.renewals)
+    assert any(renewal.before.moved_at for renewal in outcome.book.renewals)
     assert any(
         life.member.for_good and life.leaf and life.leaf.end < outcome.end for life in outcome.book.lives.values()
     )
@@ -45,16 +45,16 @@ def test_a_year_passes_without_an_expired_certificate_or_a_refusal() -> None:
     outcome = simulate(A_YEAR)
     assert complaints(outcome) == []
     # It was not an easy one.
-    assert {one.before.lifetime for one in outcome.book.renewals} == set(LIFETIMES.values())
+    assert {renewal.before.lifetime for renewal in outcome.book.renewals} == set(LIFETIMES.values())
     assert outcome.handovers >= 45
     assert outcome.killed_orders >= 10
     assert outcome.said["retry"] >= 5
     assert outcome.said["ari"] > 500
-    assert any(one.before.moved_at for one in outcome.book.renewals)
+    assert any(renewal.before.moved_at for renewal in outcome.book.renewals)
     assert any(
         life.member.for_good and life.leaf and life.leaf.end < outcome.end for life in outcome.book.lives.values()
     )
-    assert sum(one.refusals for one in outcome.book.renewals) > 20
+    assert sum(renewal.refusals for renewal in outcome.book.renewals) > 20
 
 
 class _WithGoodCas(year._Year):
@@ -80,19 +80,19 @@ class _WithAWeekOff(_WithGoodCas):
             self._shared = SingleNode()
 
 
-def test_after_a_week_without_servers_all_that_is_due_is_renewed_at_once() -> None:
+def test_overdue_certificates_are_renewed_immediately_after_week_of_downtime() -> None:
     plan = attrs.evolve(A_MONTH, certificates=25, length=20 * DAY, share_of_short_lived=0.4)
     with mock.patch.object(year, "_Year", _WithAWeekOff):
         outcome = simulate(plan)
     assert outcome.refusals == []
     back = outcome.end - DAY
-    expired = [one for one in outcome.book.renewals if one.left < 0]
+    expired = [renewal for renewal in outcome.book.renewals if renewal.left < 0]
     assert len(expired) > 3
-    assert all(timedelta() < one.done - back < HOUR / 12 for one in expired)
+    assert all(timedelta() < renewal.done - back < HOUR / 12 for renewal in expired)
     assert all(life.leaf is None or life.leaf.end > outcome.end for life in outcome.book.lives.values())
 
 
-def test_certificates_of_a_day_are_renewed_for_a_week_whoever_leads() -> None:
+def test_one_day_certificates_are_renewed_for_a_week_across_leader_changes() -> None:
     """A CA in one's own storage issues such."""
     plan = attrs.evolve(A_MONTH, certificates=20, length=7 * DAY, share_of_short_lived=1, share_of_ari=0, crowd=5)
     with (
@@ -101,7 +101,9 @@ def test_certificates_of_a_day_are_renewed_for_a_week_whoever_leads() -> None:
         mock.patch.object(year, "_WEEK", DAY),
     ):
         outcome = simulate(plan)
-    assert [one for one in complaints(outcome) if "never issued" not in one] == []  # which arrive only later
+    assert [
+        violation for violation in complaints(outcome) if "never issued" not in violation
+    ] == []  # which arrive only later
     assert outcome.handovers >= 5
     assert len(outcome.book.renewals) > 100
 
@@ -156,10 +158,10 @@ SLOW = {"limits are not obeyed", "all draw the same instant", "people are told t
     ("broken", "instead", "changes", "complaint"),
     [pytest.param(*how, id=what, marks=pytest.mark.long if what in SLOW else ()) for what, how in BROKEN.items()],
 )
-def test_the_simulation_notices_when(broken: str, instead: Any, changes: Mapping[str, Any], complaint: str) -> None:
+def test_simulation_detects_broken_rule(broken: str, instead: Any, changes: Mapping[str, Any], complaint: str) -> None:
     with mock.patch(f"acme_manager.{broken}", instead):
-        found = complaints(simulate(attrs.evolve(A_MONTH, **changes)))
-    assert any(re.search(complaint, one) for one in found), found
+        violations = complaints(simulate(attrs.evolve(A_MONTH, **changes)))
+    assert any(re.search(complaint, violation) for violation in violations), violations
 
 
 def test_a_seed_gives_the_same_year_again() -> None:
@@ -167,11 +169,11 @@ def test_a_seed_gives_the_same_year_again() -> None:
     first, second = simulate(plan), simulate(plan)
     second.cpu = first.cpu
     assert report(first) == report(second)
-    assert [one.done for one in first.book.renewals] == [one.done for one in second.book.renewals]
+    assert [renewal.done for renewal in first.book.renewals] == [renewal.done for renewal in second.book.renewals]
 
 
 def test_the_command_prints_the_figures(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--certificates", "10", "--days", "10", "--crowd", "5"]) == 0
-    said = capsys.readouterr().out
-    assert "429 from a CA" in said
-    assert "every promise was kept" in said
+    output = capsys.readouterr().out
+    assert "429 from a CA" in output
+    assert "every promise was kept" in output

@@ -203,10 +203,10 @@ class _Year:
             await trio.sleep(2 * DAY.total_seconds())
             if self._leader is None:
                 continue
-            known, at = self._leader.world.services, self._clock.now()
+            services, at = self._leader.world.services, self._clock.now()
 
             async def note(
-                kept: Iterable[ForecastCertificate], known: Services = known, at: datetime = at
+                kept: Iterable[ForecastCertificate], known: Services = services, at: datetime = at
             ) -> OutageForecast:
                 forecast = await known.forecasts.forecast_certificates(kept)
                 until = datetime.max.replace(tzinfo=UTC)
@@ -215,7 +215,7 @@ class _Year:
                 self._outcome.promises.append((at, until))
                 return forecast
 
-            await known.certificate_metrics.render_metrics(openmetrics=False, due_only=True, forecast=note)
+            await services.certificate_metrics.render_metrics(openmetrics=False, due_only=True, forecast=note)
 
     async def _customer(self, member: Member, rng: Random) -> None:
         """Asks for a certificate until there is one."""
@@ -268,21 +268,21 @@ class _Year:
             elif world.state.certificates.get(id.key) != stored.certificate:
                 lost.append(f"{id}: the map does not say what storage does")
         lost += [
-            f"{one.certificate.id}: an order is left"
-            for one in await world.issuing.open_orders.order_records.read_all()
+            f"{order_record.certificate.id}: an order is left"
+            for order_record in await world.issuing.open_orders.order_records.read_all()
         ]
         lost += [f"{key}: a challenge is left" for key, _ in self._shared.items("challenge/")]
-        lost += [one async for one in self._wrong_in_picture(world)]
+        lost += [mismatch async for mismatch in self._wrong_in_picture(world)]
         self._outcome.failed_rounds = self._leader.failed_rounds
 
     async def _wrong_in_picture(self, world: World) -> AsyncIterator[str]:
         """Yield what a first node would miss after all others were stopped."""
-        if (found := await world.reconciler.snapshot.read()) is None:
+        if (snapshot := await world.reconciler.snapshot.read()) is None:
             yield "there is no picture of the certificates"
             return
-        unread = {path.removeprefix("certificates/") for path in found.unread_paths}
-        for key in found.entries.keys() | set(world.state.certificates.keys()) - unread:
-            if found.entries.get(key) != world.state.certificates.entries.get_raw(key):
+        unread = {path.removeprefix("certificates/") for path in snapshot.unread_paths}
+        for key in snapshot.entries.keys() | set(world.state.certificates.keys()) - unread:
+            if snapshot.entries.get(key) != world.state.certificates.entries.get_raw(key):
                 yield f"{key}: changed since the picture was made, and not noted"
 
 

@@ -1,4 +1,4 @@
-"""How a ring of many members behaves, in numbers: what `scripts/bench ring` shows."""
+"""Measures the behaviour of a large ring for `scripts/bench ring`."""
 
 from __future__ import annotations
 

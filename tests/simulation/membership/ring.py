@@ -1,4 +1,4 @@
-"""Nodes that are nothing but a membership core, in a simulated network."""
+"""Nodes that run only the membership state machine, on a simulated network."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rings in virtual time: what an operator would see over minutes and hours, in seconds."""
+"""Simulates minutes to hours of ring membership in virtual time."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ def deaths(ring: Ring) -> list[tuple[float, str]]:
 
 
 @pytest.mark.parametrize(("size", "limit"), [(1, 0.1), (2, 0.1), (3, 0.1), (5, 0.2), (50, 4.5)])
-def test_all_who_start_with_one_seed_see_all(size: int, limit: float, seeds: range) -> None:
+def test_nodes_with_one_seed_all_discover_each_other(size: int, limit: float, seeds: range) -> None:
     for seed in seeds:
         network = Network(seed)
         ring = Ring(network, size)
         assert network.run_until(ring.complete, limit) is not None
 
 
-def test_who_starts_before_its_seed_finds_it_when_it_comes() -> None:
+def test_node_started_before_its_seed_joins_later() -> None:
     network = Network(1)
     ring = Ring(network, 0)
     for number in (3, 2):
@@ -53,7 +53,7 @@ def test_who_starts_before_its_seed_finds_it_when_it_comes() -> None:
 
 
 @pytest.mark.parametrize(("size", "bound"), [(2, 6.5), (3, 7.5), (5, 10.5), (50, 15.0)])
-def test_one_that_crashes_is_dead_for_all_within_bounds(size: int, bound: float, seeds: range) -> None:
+def test_crashed_node_is_declared_dead_by_all_within_bounds(size: int, bound: float, seeds: range) -> None:
     """At most one round of probes until somebody asks, a second for the answer, then the shortest suspicion."""
     for seed in seeds:
         ring = complete(size, seed)
@@ -64,7 +64,7 @@ def test_one_that_crashes_is_dead_for_all_within_bounds(size: int, bound: float,
 
 
 @pytest.mark.parametrize("tcp", [True, False])
-def test_ten_minutes_with_a_twentieth_of_all_packets_lost_cost_nobody_his_life(
+def test_five_percent_packet_loss_for_ten_minutes_kills_no_member(
     tcp: bool, seeds: range, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Node, "answers_tcp_pings", tcp)
@@ -82,7 +82,7 @@ def test_half_of_all_packets_lost_are_survived_thanks_to_tcp() -> None:
     assert all(node.core.statistics()["membership"]["probes_by_tcp"] for node in ring.nodes.values())
 
 
-def test_without_udp_nobody_dies() -> None:
+def test_blocked_udp_kills_no_member() -> None:
     network = Network(1, Weather(loss=1.0))
     ring = Ring(network, 3)
     assert network.run_until(ring.complete, 90) is not None
@@ -112,7 +112,7 @@ def test_a_partition_of_many_heals() -> None:
     assert ring.network.run_until(ring.complete, 15) is not None
 
 
-def test_a_member_that_only_hears_is_dead_and_comes_back() -> None:
+def test_member_that_cannot_send_is_declared_dead_and_recovers() -> None:
     ring = complete(5)
     for number in (1, 3, 4, 5):
         ring.network.cut(address(2), address(number))
@@ -122,7 +122,7 @@ def test_a_member_that_only_hears_is_dead_and_comes_back() -> None:
     assert ring.network.run_until(ring.complete, 15) is not None
 
 
-def test_a_link_that_is_cut_between_two_costs_nobody_his_life() -> None:
+def test_cut_link_between_two_nodes_kills_no_member() -> None:
     ring = complete(5)
     ring.network.cut(address(2), address(3))
     ring.network.cut(address(3), address(2))
@@ -130,7 +130,7 @@ def test_a_link_that_is_cut_between_two_costs_nobody_his_life() -> None:
     assert deaths(ring) == []
 
 
-def test_a_process_that_stands_still_does_not_take_others_for_dead_when_it_goes_on() -> None:
+def test_resumed_process_does_not_declare_others_dead() -> None:
     ring = complete(5)
     ring.network.pause(address(2))
     ring.network.run(30)
@@ -152,7 +152,7 @@ def test_clocks_that_drift_apart_do_no_harm() -> None:
     assert deaths(ring) == []
 
 
-def test_who_leaves_has_left_for_all_and_soon() -> None:
+def test_leaving_node_is_soon_marked_left_by_all() -> None:
     for size, limit in ((2, 0.6), (3, 0.5), (5, 0.5), (50, 0.5)):
         ring = complete(size)
         before = ring.network.now
@@ -164,7 +164,7 @@ def test_who_leaves_has_left_for_all_and_soon() -> None:
 
 
 @pytest.mark.parametrize("gone_for", [0.5, 60.0, LONG_AGO])
-def test_who_left_may_come_back_under_its_name(gone_for: float) -> None:
+def test_departed_node_can_rejoin_under_its_name(gone_for: float) -> None:
     ring = complete(3)
     ring.nodes.pop(2).leave()
     ring.network.run(gone_for)
@@ -173,7 +173,7 @@ def test_who_left_may_come_back_under_its_name(gone_for: float) -> None:
 
 
 @pytest.mark.parametrize("gone_for", [0.5, 20.0, LONG_AGO])
-def test_who_crashed_may_come_back_under_its_name(gone_for: float) -> None:
+def test_crashed_node_can_rejoin_under_its_name(gone_for: float) -> None:
     ring = complete(3)
     ring.crash(2)
     ring.network.run(gone_for)
@@ -213,7 +213,7 @@ def test_a_second_node_of_the_same_name_is_refused_by_all_and_starts_no_storm() 
     assert any("conflicting address" in refused.reason for refused in ring.nodes[1].refused)
 
 
-def test_rings_of_two_kinds_do_not_mix_and_say_why() -> None:
+def test_incompatible_rings_do_not_merge_and_report_why() -> None:
     network = Network(1)
     ring = Ring(network, 3)
     stranger = Node(network, "stranger", address(9), RingConfig(delegate_version=5))
@@ -241,14 +241,14 @@ def heard(ring: Ring) -> bool:
     return all(node.heard for number, node in ring.nodes.items() if number != 1)
 
 
-def test_a_ring_at_rest_says_two_packets_a_second_each() -> None:
+def test_idle_ring_sends_two_packets_per_second_per_node() -> None:
     ring = settled(Network(1), 20)
     before = ring.network.traffic.packets
     ring.network.run(100)
     assert (ring.network.traffic.packets - before) / 100 / 20 == pytest.approx(2.0, rel=0.05)
 
 
-def test_a_run_repeats_itself_exactly() -> None:
+def test_simulation_is_deterministic() -> None:
     def run() -> list[object]:
         ring = complete(5, 7, Weather(loss=0.2, duplicates=0.1, jitter=0.1))
         ring.crash(3)

@@ -1,4 +1,4 @@
-"""Cores of leadership side by side: packets and storage take no time, unless a test holds them back."""
+"""Runs several election state machines together. Packets and storage are instant unless a test delays them."""
 
 from __future__ import annotations
 
@@ -94,10 +94,10 @@ class Script:
 
     def answer_read(self, name: str) -> None:
         core = self.cores[name]
-        found = (
+        read_effects = (
             core.on_fence_read_failed(self.now) if self.away else core.on_fence_read(self.fence, self.version, self.now)
         )
-        self.do(name, found)
+        self.do(name, read_effects)
 
     def put(self, write: WriteFence) -> FenceWriteOutcome:
         if self.away:
@@ -118,8 +118,10 @@ class Script:
 
     def last_word(self, name: str) -> str | None:
         """Who leads, as that node was last told."""
-        said = [effect.name for _, who, effect in self.log if who == name and isinstance(effect, LeaderChanged)]
-        return said[-1] if said else None
+        reported_leaders = [
+            effect.name for _, who, effect in self.log if who == name and isinstance(effect, LeaderChanged)
+        ]
+        return reported_leaders[-1] if reported_leaders else None
 
 
 def three() -> Script:

@@ -1,4 +1,4 @@
-"""What the scripts about the membership core have in common: one core, and peers that are only words."""
+"""Shared helpers for membership tests: one state machine, with peers simulated by their messages."""
 
 from __future__ import annotations
 
@@ -73,21 +73,21 @@ def address(number: int) -> Address:
 def quiet(ring: SwimMembership) -> None:
     """Forget what it wanted to gossip."""
     queues = ring._state.broadcasts
-    queues.members, queues.user = (BroadcastQueue(one._max_items) for one in (queues.members, queues.user))
+    queues.members, queues.user = (BroadcastQueue(queue._max_items) for queue in (queues.members, queues.user))
     ring._state.timers.cancel("gossip")
 
 
 def member(ring: SwimMembership, name: str = "b") -> Member:
     """A member that must be known."""
-    found = ring.get_member(name)
-    assert found is not None
-    return found
+    entry = ring.get_member(name)
+    assert entry is not None
+    return entry
 
 
 def status(ring: SwimMembership, name: str = "b") -> MemberStatus | None:
     """What the core holds of a member; None if it is unknown."""
-    found = ring.get_member(name)
-    return found.status if found else None
+    entry = ring.get_member(name)
+    return entry.status if entry else None
 
 
 def sent(effects: Iterable[Effect], to: Address | None = None) -> list[Message]:

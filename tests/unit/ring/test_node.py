@@ -36,7 +36,7 @@ def the_others_have(world: World, key: str, value: bytes | None) -> Callable[[],
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_three_nodes_form_a_ring_elect_one_leader_and_share_what_it_writes(seed: int) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         assert sum(node.ring.is_leader() for node in world.nodes.values()) == 1
         leader = await world.agreed()
@@ -46,22 +46,22 @@ def test_three_nodes_form_a_ring_elect_one_leader_and_share_what_it_writes(seed:
         leader.ring.remove("certificate/a")
         await until(the_others_have(world, "certificate/a", None), 1.0)
 
-    virtually(story, seed)
+    virtually(scenario, seed)
 
 
 def test_a_node_alone_leads_within_a_second_and_is_ready_at_once() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         node = await world.start(1)
         with trio.fail_after(1.0):
             await node.ring.ready.wait()
         await until(node.ring.is_leader, 1.0)
         assert node.ring.get_leader_url() == "http://10.0.0.1:8989"
 
-    virtually(story)
+    virtually(scenario)
 
 
 def test_only_the_leader_writes() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         leader = await world.agreed()
         [follower, _] = world.followers()
@@ -74,12 +74,12 @@ def test_only_the_leader_writes() -> None:
         with pytest.raises(InvalidRequest):
             leader.ring.put("x" * 513, b"1")
 
-    virtually(story)
+    virtually(scenario)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_leader_that_is_killed_is_replaced_within_seconds_and_nothing_is_lost(seed: int) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         old = await world.agreed()
         for number in range(50):
@@ -93,11 +93,11 @@ def test_a_leader_that_is_killed_is_replaced_within_seconds_and_nothing_is_lost(
         new.ring.put("certificate/after", b"y")
         await until(the_others_have(world, "certificate/after", b"y"), 1.0)
 
-    virtually(story, seed)
+    virtually(scenario, seed)
 
 
-def test_what_the_leader_has_replicated_outlives_its_death_at_that_moment() -> None:
-    async def story(world: World) -> None:
+def test_replicated_write_survives_immediate_leader_crash() -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         old = await world.agreed()
         for number in range(5):
@@ -108,11 +108,11 @@ def test_what_the_leader_has_replicated_outlives_its_death_at_that_moment() -> N
         new = await world.agreed()
         await until(lambda: len(list(new.ring.items("certificate/"))) == 5, 1.0)
 
-    virtually(story)
+    virtually(scenario)
 
 
 def test_a_minority_reads_and_does_not_write_and_is_back_after_the_partition() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         old = await world.agreed()
         old.ring.put("certificate/a", b"1")
@@ -141,12 +141,12 @@ def test_a_minority_reads_and_does_not_write_and_is_back_after_the_partition() -
         assert await world.agreed() is new
         await until(lambda: [member["state"] for member in old.ring.describe_members()] == ["ACTIVE"] * 3, 30.0)
 
-    virtually(story)
+    virtually(scenario)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_leader_that_stops_hands_over_in_less_than_a_second(seed: int) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         old = await world.agreed()
         rest = world.followers()
@@ -162,12 +162,12 @@ def test_a_leader_that_stops_hands_over_in_less_than_a_second(seed: int) -> None
         assert since
         await until(lambda: {told_of_leader(node) for node in rest} == {(term, since)}, 5.0)
 
-    virtually(story, seed)
+    virtually(scenario, seed)
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_the_last_of_three_leads_on_when_the_others_have_stopped_one_after_another(seed: int) -> None:
-    async def story(world: World) -> None:
+def test_last_of_three_keeps_leading_after_others_stop_in_turn(seed: int) -> None:
+    async def scenario(world: World) -> None:
         first, second, last = random.Random(seed).sample(await world.cluster(), 3)
         world.fences.delay = 0.2
         for node in (first, second):
@@ -178,7 +178,7 @@ def test_the_last_of_three_leads_on_when_the_others_have_stopped_one_after_anoth
         await trio.sleep(10)
         assert last.ring.is_leader()
 
-    virtually(story, seed)
+    virtually(scenario, seed)
 
 
 def told_of_leader(node: Running) -> tuple[int | None, str | None]:
@@ -191,12 +191,12 @@ def state(node: Running, name: str) -> str | None:
 
 
 def test_a_node_that_is_not_kept_after_its_stop_is_shown_no_more() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         nodes = await world.cluster(keep_on_shutdown=False)
         nodes[2].stop.set()
         await until(lambda: state(nodes[0], "n3") is None, 5.0)
 
-    virtually(story)
+    virtually(scenario)
 
 
 OLD = {"reads": formats.FIRST}
@@ -213,8 +213,8 @@ async def upgrade(world: World, number: int) -> None:
     await world.agreed()
 
 
-def test_a_new_format_is_written_once_every_node_reads_it_and_from_then_on_for_good() -> None:
-    async def story(world: World) -> None:
+def test_new_format_is_enabled_permanently_once_all_nodes_support_it() -> None:
+    async def scenario(world: World) -> None:
         await world.cluster(**OLD)
         for number in (1, 2, 3):
             await all_write(world, formats.FIRST, within=1)
@@ -227,11 +227,11 @@ def test_a_new_format_is_written_once_every_node_reads_it_and_from_then_on_for_g
         await world.agreed(*again[:2])
         assert all(node.ring.get_data_format() == formats.NEWEST for node in again[:2])
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_voter_that_is_away_keeps_a_new_format_from_being_written() -> None:
-    async def story(world: World) -> None:
+def test_absent_voter_blocks_new_format() -> None:
+    async def scenario(world: World) -> None:
         await world.cluster(**OLD)
         world.kill(world.nodes["n3"])
         for number in (1, 2):
@@ -241,11 +241,11 @@ def test_a_voter_that_is_away_keeps_a_new_format_from_being_written() -> None:
         await world.start(3)
         await all_write(world, formats.NEWEST, within=20)
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_node_that_does_not_read_what_is_in_storage_says_so_and_does_not_lead() -> None:
-    async def story(world: World) -> None:
+def test_node_that_cannot_read_stored_format_reports_it_and_does_not_lead() -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         await all_write(world, formats.NEWEST, within=10)
         world.kill(world.nodes["n3"])
@@ -257,15 +257,15 @@ def test_a_node_that_does_not_read_what_is_in_storage_says_so_and_does_not_lead(
                 world.kill(world.nodes[f"n{number}"])
             await trio.sleep(60)
         assert not old.ring.is_leader()
-        [said] = [entry["error"] for entry in logs if "can't become leader or write" in entry["event"]]
-        assert said.endswith("this release reads only up to version 1. Upgrade ACME Manager on this node")
-        assert said == str(old.ring.explain_why_not_writable())
+        [error] = [entry["error"] for entry in logs if "can't become leader or write" in entry["event"]]
+        assert error.endswith("this release reads only up to version 1. Upgrade ACME Manager on this node")
+        assert error == str(old.ring.explain_why_not_writable())
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_member_that_will_not_come_back_is_given_up() -> None:
-    async def story(world: World) -> None:
+def test_permanently_lost_member_can_be_forgotten() -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         leader = await world.agreed()
         gone, other = world.followers()
@@ -282,7 +282,7 @@ def test_a_member_that_will_not_come_back_is_given_up() -> None:
         await until(lambda: leader.ring.get_statistics()["voters"] == sorted([leader.name, other.name]), 5.0)
         await until(lambda: status(other, gone.name) == "left", 5.0)
 
-    virtually(story)
+    virtually(scenario)
 
 
 def status(node: Running, name: str) -> str | None:
@@ -290,7 +290,7 @@ def status(node: Running, name: str) -> str | None:
 
 
 def test_a_node_that_starts_gets_its_state_from_a_peer() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         leader = await world.agreed()
         for number in range(3000):
@@ -303,21 +303,21 @@ def test_a_node_that_starts_gets_its_state_from_a_peer() -> None:
         assert len(list(late.ring.items("certificate/"))) == 3000
         await until(lambda: len(leader.ring.get_statistics()["voters"]) == 4, 10.0)
 
-    virtually(story)
+    virtually(scenario)
 
 
 def test_a_whole_cluster_that_starts_at_once_is_ready_within_seconds() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         nodes = [await world.start(number) for number in (1, 2, 3)]
         with trio.fail_after(3.0):
             for node in nodes:
                 await node.ring.ready.wait()
 
-    virtually(story)
+    virtually(scenario)
 
 
 def test_a_follower_waits_until_its_copy_has_a_write_even_if_gossip_is_lost() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         leader = await world.agreed()
         follower = world.followers()[0]
@@ -336,26 +336,26 @@ def test_a_follower_waits_until_its_copy_has_a_write_even_if_gossip_is_lost() ->
         with pytest.raises(InvalidRequest):
             await follower.ring.wait_for_stamp("nonsense")
 
-    virtually(story)
+    virtually(scenario)
 
 
 def test_an_entry_too_long_for_a_packet_is_everywhere_within_a_second() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.cluster(5)
         leader = await world.agreed()
         value = bytes(64 * 1024)
         leader.ring.put("certificate/large", value)
         await until(the_others_have(world, "certificate/large", value), 1.0)
 
-    virtually(story)
+    virtually(scenario)
 
 
 def test_a_value_too_large_for_an_entry_is_whole_on_every_node_or_not_there_at_all() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.cluster(5)
         leader = await world.agreed()
-        told: list[bytes | None] = []
-        with world.followers()[0].ring.watch("certificate/", lambda _, value: told.append(value)):
+        notifications: list[bytes | None] = []
+        with world.followers()[0].ring.watch("certificate/", lambda _, value: notifications.append(value)):
             values = [bytes([number]) * 300_000 for number in range(3)]
             for value in values:
                 leader.ring.put("certificate/large", value)
@@ -367,13 +367,13 @@ def test_a_value_too_large_for_an_entry_is_whole_on_every_node_or_not_there_at_a
             assert leader.ring.get_statistics()["map"]["keys"]["part"] == -(-300_000 // MAX_VALUE_BYTES)
             leader.ring.remove("certificate/large")
             await until(the_others_have(world, "certificate/large", None), 1.0)
-        assert set(told) == {*values, None}
+        assert set(notifications) == {*values, None}
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_flood_of_writes_is_everywhere_within_seconds_and_pushes_nothing_out_of_the_queue() -> None:
-    async def story(world: World) -> None:
+def test_write_burst_replicates_within_seconds_without_evicting_queued_gossip() -> None:
+    async def scenario(world: World) -> None:
         await world.cluster(12)  # more than are told at once
         leader = await world.agreed()
         for number in range(3000):
@@ -386,11 +386,11 @@ def test_a_flood_of_writes_is_everywhere_within_seconds_and_pushes_nothing_out_o
         leader.ring.put("certificate/after", b"y")
         await until(the_others_have(world, "certificate/after", b"y"), 1.0)
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_nodes_at_rest_find_their_copies_equal_and_exchange_next_to_nothing() -> None:
-    async def story(world: World) -> None:
+def test_idle_nodes_find_copies_equal_with_minimal_traffic() -> None:
+    async def scenario(world: World) -> None:
         nodes = await world.cluster()
         leader = await world.agreed()
         for number in range(500):
@@ -399,19 +399,19 @@ def test_nodes_at_rest_find_their_copies_equal_and_exchange_next_to_nothing() ->
         before = [node.ring.get_statistics() for node in nodes]
         await trio.sleep(60)
         for node, was in zip(nodes, before, strict=True):
-            told = node.ring.get_statistics()
-            assert told["map"]["syncs"] == was["map"]["syncs"]
-            assert told["map"]["received"] == was["map"]["received"]
-            assert told["traffic"]["bytes_out"] - was["traffic"]["bytes_out"] < 60 * 1000
+            statistics = node.ring.get_statistics()
+            assert statistics["map"]["syncs"] == was["map"]["syncs"]
+            assert statistics["map"]["received"] == was["map"]["received"]
+            assert statistics["traffic"]["bytes_out"] - was["traffic"]["bytes_out"] < 60 * 1000
             heartbeats = [member["heartbeat"] for member in node.ring.describe_members()]
             assert len(heartbeats) == 3
             assert all(0 <= (world.clock.now() - at).total_seconds() < 10 for at in heartbeats)
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_watcher_sees_what_is_there_what_comes_and_what_goes() -> None:
-    async def story(world: World) -> None:
+def test_watcher_sees_existing_added_and_removed_entries() -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         leader = await world.agreed()
         follower = world.followers()[0]
@@ -428,11 +428,11 @@ def test_a_watcher_sees_what_is_there_what_comes_and_what_goes() -> None:
         await until(the_others_have(world, "token/d", b"4"), 1.0)
         assert seen == [("token/a", b"1"), ("token/b", b"2"), ("token/a", None)]
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_watcher_that_raises_disturbs_nobody() -> None:
-    async def story(world: World) -> None:
+def test_failing_watcher_does_not_affect_others() -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         leader = await world.agreed()
         follower = world.followers()[0]
@@ -446,11 +446,11 @@ def test_a_watcher_that_raises_disturbs_nobody() -> None:
             leader.ring.put("certificate/b", b"1")
             await until(the_others_have(world, "certificate/b", b"1"), 1.0)
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_work_of_the_leader_is_cancelled_when_it_is_cut_off_and_begun_by_the_next() -> None:
-    async def story(world: World) -> None:
+def test_leader_task_is_cancelled_on_partition_and_started_by_next_leader() -> None:
+    async def scenario(world: World) -> None:
         nodes = await world.cluster()
         old = await world.agreed()
         at_work: dict[str, int] = {}
@@ -473,11 +473,11 @@ def test_work_of_the_leader_is_cancelled_when_it_is_cut_off_and_begun_by_the_nex
             await until(lambda: at_work == {new.name: new.ring.election.leader_term()}, 1.0)
             nursery.cancel_scope.cancel()
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_block_for_the_leader_raises_when_leadership_is_lost_in_it() -> None:
-    async def story(world: World) -> None:
+def test_leader_block_raises_when_leadership_is_lost() -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         leader = await world.agreed()
         with pytest.raises(NotLeader), world.followers()[0].ring.election.leader_scope():
@@ -486,11 +486,11 @@ def test_a_block_for_the_leader_raises_when_leadership_is_lost_in_it() -> None:
         with pytest.raises(NotLeader, match="lost during the operation"), leader.ring.election.leader_scope():
             await trio.sleep_forever()
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_leader_asks_storage_before_it_does_what_can_not_be_undone() -> None:
-    async def story(world: World) -> None:
+def test_leader_confirms_with_storage_before_irreversible_action() -> None:
+    async def scenario(world: World) -> None:
         node = await world.start(1)
         await until(node.ring.is_leader, 1.0)
         await node.ring.confirm_leadership()
@@ -505,14 +505,14 @@ def test_a_leader_asks_storage_before_it_does_what_can_not_be_undone() -> None:
             await node.ring.confirm_leadership()
         assert not node.ring.is_leader()
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_node_that_may_read_but_not_write_names_the_right_that_it_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_only_node_names_missing_permission(monkeypatch: pytest.MonkeyPatch) -> None:
     async def denied(*_: object) -> None:
         raise StorageDenied("Vault denies create, update on secret/data/fence")
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         node = await world.start(1)
         await until(node.ring.is_leader, 1.0)
         with monkeypatch.context() as patched:
@@ -523,12 +523,12 @@ def test_a_node_that_may_read_but_not_write_names_the_right_that_it_lacks(monkey
             assert "create, update on secret/data/fence" in str(node.ring.explain_why_not_writable())
         await until(node.ring.is_leader, 10.0)
 
-    virtually(story)
+    virtually(scenario)
 
 
 @pytest.mark.parametrize("left", [0.1, 0.2, 0.3, 0.4])
 def test_a_leader_whose_storage_answers_again_just_in_time_remains_leader(left: float) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         node = await world.start(1)
         await until(node.ring.is_leader, 1.0)
         version = world.fences.version
@@ -541,11 +541,11 @@ def test_a_leader_whose_storage_answers_again_just_in_time_remains_leader(left: 
         assert world.fences.fence is not None
         assert (node.ring.is_leader(), world.fences.fence.term) == (True, 1)
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_node_leads_within_a_second_after_its_storage_was_away_for_long() -> None:
-    async def story(world: World) -> None:
+def test_node_leads_within_a_second_after_long_storage_outage() -> None:
+    async def scenario(world: World) -> None:
         node = await world.start(1)
         await until(node.ring.is_leader, 1.0)
         for seconds in (20.0, 60.0, 61.0, 62.0):
@@ -554,7 +554,7 @@ def test_a_node_leads_within_a_second_after_its_storage_was_away_for_long() -> N
             world.fences.away = False
             await until(node.ring.is_leader, 1.0)
 
-    virtually(story)
+    virtually(scenario)
 
 
 def count_reads(world: World, monkeypatch: pytest.MonkeyPatch) -> list[float]:
@@ -569,8 +569,8 @@ def count_reads(world: World, monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return reads
 
 
-def test_those_who_ask_while_storage_is_being_read_share_the_next_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(world: World) -> None:
+def test_concurrent_confirmations_share_the_next_storage_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(world: World) -> None:
         node = await world.start(1)
         await until(node.ring.is_leader, 1.0)
         reads = count_reads(world, monkeypatch)
@@ -582,11 +582,11 @@ def test_those_who_ask_while_storage_is_being_read_share_the_next_answer(monkeyp
                 nursery.start_soon(node.ring.confirm_leadership)
         assert len(reads) == 2
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_leader_that_has_just_asked_storage_need_not_ask_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(world: World) -> None:
+def test_recent_confirmation_skips_storage_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(world: World) -> None:
         node = await world.start(1)
         await until(node.ring.is_leader, 1.0)
         reads = count_reads(world, monkeypatch)
@@ -603,14 +603,14 @@ def test_a_leader_that_has_just_asked_storage_need_not_ask_again(monkeypatch: py
         await node.ring.confirm_leadership()
         assert len(reads) == 5
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_keys_are_added_and_changed_without_a_restart_and_strangers_are_kept_out() -> None:
+def test_gossip_keys_rotate_without_restart_and_exclude_unknown_keys() -> None:
     first, second = bytes(32), bytes([1]) * 32
     steps = [(None, first), (first, None), (first,), (first, second), (second, first), (second,)]
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         envelope = GossipEnvelope(keyring=Keyring(first))
         nodes = await world.cluster()
         leader = await world.agreed()
@@ -642,22 +642,22 @@ def test_keys_are_added_and_changed_without_a_restart_and_strangers_are_kept_out
             world.kill(stranger)
         assert leader.ring.get_statistics()["refusals"]["bad"] > 0
 
-    virtually(story)
+    virtually(scenario)
 
 
 def test_another_clusters_label_is_refused() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         nodes = await world.cluster(envelope=GossipEnvelope(label=b"prod"), config=RingConfig(label="prod"))
         stranger = await world.start(4, envelope=GossipEnvelope(label=b"test"), config=RingConfig(label="test"))
         await trio.sleep(20)
         assert len(stranger.ring.describe_members()) == 1
         assert len(nodes[0].ring.describe_members()) == 3
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_garbage_is_counted_and_ends_nothing() -> None:
-    async def story(world: World) -> None:
+def test_garbage_packets_are_counted_and_harmless() -> None:
+    async def scenario(world: World) -> None:
         nodes = await world.cluster()
         stranger = world.network.transport("10.0.0.66")
         rng = random.Random(3)
@@ -676,11 +676,11 @@ def test_garbage_is_counted_and_ends_nothing() -> None:
         assert figures["refusals"]["bad"] > 100
         assert figures["map"]["invalid"] > 0
 
-    virtually(story)
+    virtually(scenario)
 
 
 def test_a_node_comes_back_under_its_name_with_its_own_facts() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         old = world.followers()[0]
         old.ring.publish_node_attribute("colour", b"red")
@@ -696,23 +696,23 @@ def test_a_node_comes_back_under_its_name_with_its_own_facts() -> None:
         await until(the_others_have(world, key, b"blue"), 10.0)
         await until(lambda: all(state(node, old.name) == "ACTIVE" for node in world.nodes.values()), 60.0)
 
-    virtually(story)
+    virtually(scenario)
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_node_that_was_killed_is_back_within_seconds_at_another_address(seed: int) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         *_, last = await world.cluster()
         world.kill(last)
         await world.start(13, name=last.name)
         await world.agreed(within=15)
 
-    virtually(story, seed)
+    virtually(scenario, seed)
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_a_node_whose_name_another_one_has_says_that_it_is_why_no_leader_answers(leads: bool) -> None:
-    async def story(world: World) -> None:
+def test_duplicate_node_name_is_reported_as_cause_of_missing_leader(leads: bool) -> None:
+    async def scenario(world: World) -> None:
         name = next(node.name for node in await world.cluster() if node.ring.is_leader() is leads)
         second = await world.start(13, name=name)
         await trio.sleep(30)
@@ -722,24 +722,24 @@ def test_a_node_whose_name_another_one_has_says_that_it_is_why_no_leader_answers
             )
             await trio.sleep(1)
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_node_that_nobody_answers_names_the_address_that_it_has_chosen() -> None:
-    async def story(world: World) -> None:
+def test_isolated_node_reports_its_chosen_address() -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         world.network.partition({f"10.0.0.{number}" for number in (1, 2, 3)}, {"10.0.0.4"})
         with capture_logs() as logs:
             await world.start(4)
             await trio.sleep(15)
-        [told] = [line for line in logs if line["event"].startswith("no other node has sent the cluster state")]
-        assert told["address"] == "10.0.0.4"
+        [log_entry] = [line for line in logs if line["event"].startswith("no other node has sent the cluster state")]
+        assert log_entry["address"] == "10.0.0.4"
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_bad_weather_delays_and_loses_nothing() -> None:
-    async def story(world: World) -> None:
+def test_unreliable_network_delays_but_loses_no_writes() -> None:
+    async def scenario(world: World) -> None:
         world.network.weather = NetworkConditions(delay=0.02, jitter=0.2, loss=0.2, duplication=0.1)
         nodes = [await world.start(number) for number in range(1, 6)]
         await world.agreed(within=60)
@@ -750,11 +750,11 @@ def test_bad_weather_delays_and_loses_nothing() -> None:
         await until(lambda: len({tuple(sorted(node.ring.items("certificate/"))) for node in nodes}) == 1, 60.0)
         assert len(list(nodes[0].ring.items("certificate/"))) > 90
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_where_udp_is_blocked_a_leader_stays_and_people_are_told() -> None:
-    async def story(world: World) -> None:
+def test_blocked_udp_keeps_leader_and_is_reported() -> None:
+    async def scenario(world: World) -> None:
         world.network.weather = NetworkConditions(loss=1.0)
         with capture_logs() as logs:
             nodes = [await world.start(number) for number in range(1, 4)]
@@ -765,14 +765,14 @@ def test_where_udp_is_blocked_a_leader_stays_and_people_are_told() -> None:
             await until(lambda: all(node.ring.get("certificate/a") == b"x" for node in nodes), 60.0)
             await trio.sleep(100)
             assert leader.ring.election.leader_term() == term
-        told = {one["member"] for one in logs if "answers over TCP only" in one["event"]}
-        assert told == {node.name for node in nodes}
+        reported_members = {entry["member"] for entry in logs if "answers over TCP only" in entry["event"]}
+        assert reported_members == {node.name for node in nodes}
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_every_metric_of_the_guide_is_there_with_a_true_value() -> None:
-    async def story(world: World) -> None:
+def test_documented_metrics_exist_with_correct_values() -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         leader = await world.agreed()
         await trio.sleep(10)  # it has noted in storage who has joined
@@ -784,27 +784,27 @@ def test_every_metric_of_the_guide_is_there_with_a_true_value() -> None:
             world.followers()[0].ring.put("x", b"1")
         await until(the_others_have(world, "token/b", b"1"), 1.0)
         await trio.sleep(40)
-        told, follower = metrics(leader), metrics(world.followers()[0])
+        leader_metrics, follower = metrics(leader), metrics(world.followers()[0])
         prefix = "acme_manager_memberlist_client_"
-        assert told[prefix + "cluster_members_count"] == 3
-        assert told[prefix + "cas_success_total"] - before[prefix + "cas_success_total"] == 3
+        assert leader_metrics[prefix + "cluster_members_count"] == 3
+        assert leader_metrics[prefix + "cas_success_total"] - before[prefix + "cas_success_total"] == 3
         assert follower[prefix + "cas_attempt_total"] == follower[prefix + "cas_failure_total"] == 1
-        assert told[prefix + 'kv_store_value_tombstones{key="certificate"}'] == 1
-        assert told[prefix + "kv_store_count"] == follower[prefix + "kv_store_count"] == 3 + 3
+        assert leader_metrics[prefix + 'kv_store_value_tombstones{key="certificate"}'] == 1
+        assert leader_metrics[prefix + "kv_store_count"] == follower[prefix + "kv_store_count"] == 3 + 3
         assert follower[prefix + "received_broadcasts_total"] > 0
         assert follower[prefix + "received_broadcasts_invalid_total"] == 0
-        assert told[prefix + "state_pulls_total"] > 0
-        assert told['acme_manager_ring_members{name="acme-manager",state="ACTIVE"}'] == 3
-        assert told['acme_manager_ring_tokens_total{name="acme-manager"}'] == 4
-        assert told['acme_manager_ring_member_tokens_owned{name="acme-manager"}'] == 2
+        assert leader_metrics[prefix + "state_pulls_total"] > 0
+        assert leader_metrics['acme_manager_ring_members{name="acme-manager",state="ACTIVE"}'] == 3
+        assert leader_metrics['acme_manager_ring_tokens_total{name="acme-manager"}'] == 4
+        assert leader_metrics['acme_manager_ring_member_tokens_owned{name="acme-manager"}'] == 2
         assert follower['acme_manager_ring_member_tokens_owned{name="acme-manager"}'] == 1
-        assert told['acme_manager_ring_member_heartbeats_total{name="acme-manager"}'] >= 8
-        oldest = told['acme_manager_ring_oldest_member_timestamp{name="acme-manager",state="ACTIVE"}']
+        assert leader_metrics['acme_manager_ring_member_heartbeats_total{name="acme-manager"}'] >= 8
+        oldest = leader_metrics['acme_manager_ring_oldest_member_timestamp{name="acme-manager",state="ACTIVE"}']
         assert 0 <= world.clock.now().timestamp() - oldest < 12
-        assert (told["acme_manager_node_role"], follower["acme_manager_node_role"]) == (1, 2)
-        assert told["acme_manager_ring_unencrypted"] == 1
+        assert (leader_metrics["acme_manager_node_role"], follower["acme_manager_node_role"]) == (1, 2)
+        assert leader_metrics["acme_manager_ring_unencrypted"] == 1
 
-    virtually(story)
+    virtually(scenario)
 
 
 def metrics(node: Running) -> dict[str, float]:
@@ -823,7 +823,7 @@ def alone(transport: MemoryTransport) -> AbstractAsyncContextManager[Ring]:
     )
 
 
-def test_its_log_has_an_ipv6_address_in_brackets() -> None:
+def test_log_shows_ipv6_address_in_brackets() -> None:
     async def body() -> None:
         async with alone(MemoryNetwork(random.Random(1)).transport("2001:db8::1")):
             pass

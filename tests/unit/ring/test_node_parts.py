@@ -1,4 +1,4 @@
-"""The small parts around a node: what it has seen, what members say of themselves, what the command line asks for."""
+"""Tests for the helpers of a ring node: gap detection, member metadata, settings, the fence store and messaging."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Still:
 
 
 @given(st.permutations(range(1, 12)), st.integers(0, 10))
-def test_a_gap_shows_whatever_the_order_and_closes_with_the_last_of_it(order: Sequence[int], missing: int) -> None:
+def test_gap_is_detected_in_any_order_and_closes_with_last_entry(order: Sequence[int], missing: int) -> None:
     seen = StampGapDetector()
     seen.mark_complete_until(Stamp(3, 0))
     for number in order:
@@ -64,7 +64,7 @@ def test_a_gap_shows_whatever_the_order_and_closes_with_the_last_of_it(order: Se
     assert seen.complete_until == Stamp(3, 11)
 
 
-def test_nothing_of_a_term_counts_as_complete_before_a_sync_in_it() -> None:
+def test_term_is_incomplete_before_its_first_sync() -> None:
     seen = StampGapDetector()
     seen.mark_complete_until(Stamp(1, 5))
     seen.record_arrival(Stamp(2, 6))
@@ -79,7 +79,7 @@ def test_nothing_of_a_term_counts_as_complete_before_a_sync_in_it() -> None:
 # --- what members say of themselves ------------------------------------------------------------------------------
 
 
-def test_a_members_record_in_membership_is_marked_as_ours() -> None:
+def test_member_metadata_is_marked_as_acme_manager() -> None:
     written = meta.encode_meta("https://[2001:db8::1]:8989")
     assert written[0] == 0xAC
     assert meta.parse_meta_untrusted(written) == meta.MemberMetadata(v=1, api="https://[2001:db8::1]:8989")
@@ -88,18 +88,18 @@ def test_a_members_record_in_membership_is_marked_as_ours() -> None:
 
 
 @given(st.binary(max_size=512))
-def test_no_bytes_make_reading_a_record_fail(junk: bytes) -> None:
+def test_parsing_member_metadata_never_raises(junk: bytes) -> None:
     for value in (junk, b"\xac" + junk):
         assert meta.parse_meta_untrusted(value) is None or value[0] == 0xAC
     member_registry.MemberRegistry("n", None, lambda _key: junk, 0.0).get_node_record("n")
 
 
 @pytest.mark.parametrize("foreign", [b"", b"\xff\x81\xa4role\xa3web", b"\x01\x01\x00", b"role=web"])
-def test_other_programs_nodes_are_none_of_ours(foreign: bytes) -> None:
+def test_nodes_of_other_programs_are_not_cluster_nodes(foreign: bytes) -> None:
     assert meta.parse_meta_untrusted(foreign) is None
 
 
-def test_a_later_versions_record_is_read_as_far_as_we_know_it() -> None:
+def test_newer_metadata_is_parsed_ignoring_unknown_fields() -> None:
     later = b"\xac" + bytes(msgpack.packb({"v": 2, "api": "http://x", "more": [1, 2]}))
     assert meta.parse_meta_untrusted(later) == meta.MemberMetadata(v=2, api="http://x")
 
@@ -115,14 +115,14 @@ def test_a_later_versions_record_is_read_as_far_as_we_know_it() -> None:
         (MemberStatus.LEFT, NodeRecord(), "LEAVING"),
     ],
 )
-def test_the_state_of_a_member_follows_from_what_is_known(
+def test_member_state_is_derived_from_status_and_metadata(
     status: MemberStatus, record: NodeRecord | None, state: str
 ) -> None:
     member = Member(name="n1", address=("10.0.0.1", 7946), meta=meta.encode_meta("http://x"), status=status)
-    shown = member_registry.describe_member(member, record, AT, leader="n1", voters=("n1",))
-    assert (shown["state"], shown["heartbeat"]) == (state, AT)
-    assert shown["tokens"][0] == 0
-    assert (shown["address"], shown["url"], shown["voter"]) == ("10.0.0.1:7946", "http://x", True)
+    description = member_registry.describe_member(member, record, AT, leader="n1", voters=("n1",))
+    assert (description["state"], description["heartbeat"]) == (state, AT)
+    assert description["tokens"][0] == 0
+    assert (description["address"], description["url"], description["voter"]) == ("10.0.0.1:7946", "http://x", True)
 
 
 @pytest.mark.parametrize(
@@ -136,16 +136,16 @@ def test_the_state_of_a_member_follows_from_what_is_known(
         (NodeRecord(trouble="another one"), False),
     ],
 )
-def test_a_member_says_whether_it_has_the_clusters_storage(record: NodeRecord, has: bool | None) -> None:
+def test_member_reports_whether_it_has_cluster_storage(record: NodeRecord, has: bool | None) -> None:
     assert record.uses_storage("ours") is has
 
 
-def test_a_node_of_another_program_is_shown_with_what_is_known() -> None:
+def test_node_of_another_program_is_listed_with_available_details() -> None:
     serf = Member(name="serf", address=("2001:db8::1", 7946))
-    shown = member_registry.describe_member(serf, None, None, leader=None, voters=())
-    assert shown["address"] == "[2001:db8::1]:7946"
-    assert (shown["state"], shown["tokens"], shown["voter"]) == ("ACTIVE", [], False)
-    assert not {"url", "version", "heartbeat", "health"} & set(shown)
+    description = member_registry.describe_member(serf, None, None, leader=None, voters=())
+    assert description["address"] == "[2001:db8::1]:7946"
+    assert (description["state"], description["tokens"], description["voter"]) == ("ACTIVE", [], False)
+    assert not {"url", "version", "heartbeat", "health"} & set(description)
 
 
 def test_a_nodes_token_is_its_own_and_never_the_leaders() -> None:
@@ -155,7 +155,7 @@ def test_a_nodes_token_is_its_own_and_never_the_leaders() -> None:
     assert member_registry.compute_ring_token("node1") == 0xCA12F31B  # the first four bytes of SHA-256("node1")
 
 
-def test_the_goodbye_for_serf_is_in_its_own_dialect() -> None:
+def test_leave_message_for_serf_uses_serf_encoding() -> None:
     assert encode_serf_leave_intent("py", 32) == b"\x00\x83\xa5LTime\x20\xa4Node\xa2py\xa5Prune\xc2"
 
 
@@ -191,7 +191,7 @@ def test_flags_become_settings() -> None:
     ]
 
 
-def test_a_name_is_stable_and_may_come_from_three_places() -> None:
+def test_node_name_is_stable_and_has_three_sources() -> None:
     assert (
         RingSettings.from_flags(flags({"nodename": "a"}, ring_instance_id="b"), api_url="", keyring=Keyring()).name
         == "a"
@@ -212,7 +212,7 @@ def test_a_wrong_seed_is_refused_at_the_start() -> None:
 # --- the fence record in storage ---------------------------------------------------------------------------------
 
 
-async def test_the_fence_record_is_kept_with_check_and_set() -> None:
+async def test_fence_record_is_written_with_check_and_set() -> None:
     for fences in (FenceRecordStore(MemoryStorage(Still()), "fence", "identity"), MemoryFence()):
         assert await fences.read() == (None, 0)
         first = FenceRecord(term=1, holder="a", voters=("a",), since="now")
@@ -232,14 +232,14 @@ async def test_storage_that_keeps_all_versions_of_the_record_is_noticed() -> Non
     assert [entry["kept"] for entry in logs] == [1000]
 
 
-async def test_a_fence_record_that_is_none_is_an_error_that_names_the_field() -> None:
+async def test_invalid_fence_record_error_names_the_field() -> None:
     storage = MemoryStorage(Still())
     await storage.put("fence", {"term": "x"}, expected=0)
     with pytest.raises(ValueError, match="term"):
         await FenceRecordStore(storage, "fence", "identity").read()
 
 
-async def test_a_fence_record_that_can_only_be_read_is_out_of_reach() -> None:
+async def test_read_only_fence_record_counts_as_unavailable() -> None:
     class ReadOnly(MemoryStorage):
         async def get_consistent(self, key: str, *, max_age: float = 0.0) -> VersionedValue:
             raise StorageUnavailable("the active node does not respond")
@@ -250,7 +250,7 @@ async def test_a_fence_record_that_can_only_be_read_is_out_of_reach() -> None:
         await FenceRecordStore(storage, "fence", "identity").read()
 
 
-async def test_a_fence_record_out_of_reach_says_so() -> None:
+async def test_unreachable_fence_record_is_reported() -> None:
     fences = MemoryFence()
     fences.away = True
     with pytest.raises(StorageUnavailable):
@@ -260,7 +260,7 @@ async def test_a_fence_record_out_of_reach_says_so() -> None:
 # --- the alarm ---------------------------------------------------------------------------------------------------
 
 
-def test_an_alarm_rings_when_its_core_says_also_after_that_has_changed() -> None:
+def test_alarm_fires_at_state_machine_deadline_even_after_change() -> None:
     async def body() -> None:
         rung: list[float] = []
         due = [100.0]
@@ -312,7 +312,7 @@ def wires(*envelopes: GossipEnvelope) -> list[GossipMessageTransport]:
     [GossipEnvelope(), GossipEnvelope(label=b"prod"), GossipEnvelope(keyring=Keyring(bytes(16)), label=b"prod")],
     ids=["plain", "label", "sealed"],
 )
-async def test_questions_are_answered_over_connections_in_the_same_envelope(
+async def test_stream_requests_are_answered_in_the_same_envelope(
     envelope: GossipEnvelope, autojump_clock: MockClock
 ) -> None:
     here, there = wires(envelope, envelope)
@@ -335,7 +335,7 @@ async def test_a_connection_that_can_not_be_made_is_counted(autojump_clock: Mock
     assert (here._transport.traffic.streams_unopened, here._transport.traffic.streams_out) == (1, 0)
 
 
-async def test_who_has_another_key_is_told_why_and_counted(autojump_clock: MockClock) -> None:
+async def test_peer_with_wrong_key_gets_reason_and_is_counted(autojump_clock: MockClock) -> None:
     here, there = wires(GossipEnvelope(), GossipEnvelope(keyring=Keyring(bytes(16))))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(there.serve_requests, _answer, 5.0)
@@ -345,7 +345,7 @@ async def test_who_has_another_key_is_told_why_and_counted(autojump_clock: MockC
         nursery.cancel_scope.cancel()
 
 
-async def test_an_error_of_the_peer_is_passed_on_in_its_words(autojump_clock: MockClock) -> None:
+async def test_peer_error_message_is_propagated(autojump_clock: MockClock) -> None:
     async def refuse(question: StreamMessage, peer: Address, reply: SendReply) -> None:
         await reply(Err(error="not today"))
 
@@ -369,7 +369,7 @@ async def test_a_peer_that_hangs_up_without_an_answer_is_an_error(autojump_clock
         nursery.cancel_scope.cancel()
 
 
-async def test_packets_that_cannot_be_read_are_counted_by_why_and_skipped(autojump_clock: MockClock) -> None:
+async def test_unreadable_packets_are_counted_by_reason_and_skipped(autojump_clock: MockClock) -> None:
     sealed = GossipEnvelope(keyring=Keyring(bytes(16)))
     here, there = wires(sealed, sealed)
     to = ("10.0.0.2", 7946)

@@ -1,4 +1,4 @@
-"""How often others are told that there is news."""
+"""Tests for how often a node announces changes of the shared map."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ class Told:
         self.at.append((round(elapsed(), 3), own))
 
 
-async def test_news_is_announced_at_once_and_twice_again(autojump_clock: MockClock, nursery: trio.Nursery) -> None:
+async def test_change_is_announced_immediately_and_repeated_twice(
+    autojump_clock: MockClock, nursery: trio.Nursery
+) -> None:
     told = Told()
     announcements = MapChangeAnnouncer(told)
     nursery.start_soon(announcements.run)
@@ -33,9 +35,7 @@ async def test_news_is_announced_at_once_and_twice_again(autojump_clock: MockClo
     assert told.at[3:] == [(11.0, False)]
 
 
-async def test_while_news_pours_in_announcements_get_rarer_and_then_quick_again(
-    autojump_clock: MockClock, nursery: trio.Nursery
-) -> None:
+async def test_announcements_back_off_under_load_and_recover(autojump_clock: MockClock, nursery: trio.Nursery) -> None:
     told = Told()
     announcements = MapChangeAnnouncer(told)
     nursery.start_soon(announcements.run)

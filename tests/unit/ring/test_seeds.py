@@ -1,4 +1,4 @@
-"""Where a node finds itself, and where it finds the others."""
+"""Tests for choosing the node's own address and for resolving seed addresses."""
 
 from __future__ import annotations
 
@@ -73,11 +73,11 @@ def test_without_any_flag_a_node_listens_on_its_first_real_ipv4_address(host: No
         ("idle, six", "2001:db8::5"),
     ],
 )
-def test_named_interfaces_are_the_only_ones_looked_at(host: None, names: str, found: str) -> None:
+def test_only_named_interfaces_are_considered(host: None, names: str, found: str) -> None:
     assert resolve_ring_address(flags(ring_instance_interface_names=names)).host == found
 
 
-def test_an_interface_that_is_not_there_is_named_with_those_that_are(host: None) -> None:
+def test_missing_interface_error_lists_available_interfaces(host: None) -> None:
     with pytest.raises(ConfigInvalid, match=r"-ring.instance-interface-names: .*'eth7'.*eth0, eth1"):
         detect_local_address(["eth7"])
 
@@ -89,7 +89,7 @@ def test_interfaces_without_an_address_are_an_error_with_a_remedy(host: None) ->
         detect_local_address(["bare"])
 
 
-def test_a_host_with_nothing_but_loopback_uses_that_and_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loopback_only_host_uses_loopback_and_logs_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ifaddr, "get_adapters", lambda: [adapter("lo", "127.0.0.1", "::1")])
     address = resolve_ring_address(flags())
     assert address.bind == ("127.0.0.1", 7946)
@@ -111,7 +111,7 @@ def test_a_host_with_nothing_but_loopback_uses_that_and_says_so(monkeypatch: pyt
         ({}, {"advertise-port": 7001}, ("192.0.2.10", 7946), ("192.0.2.10", 7001)),
     ],
 )
-def test_flags_decide_where_to_listen_and_what_to_tell(
+def test_flags_set_bind_and_advertise_addresses(
     host: None, given: dict[str, Any], memberlist: dict[str, Any], bind: tuple[str, int], advertised: tuple[str, int]
 ) -> None:
     address = resolve_ring_address(flags(memberlist, **given))
@@ -119,7 +119,7 @@ def test_flags_decide_where_to_listen_and_what_to_tell(
     assert address.get_advertised_address(address.bind) == advertised
 
 
-def test_the_others_are_told_the_port_that_was_bound() -> None:
+def test_bound_port_is_advertised() -> None:
     assert RingAddress(bind=("127.0.0.1", 0), host="127.0.0.1").get_advertised_address(("127.0.0.1", 4711)) == (
         "127.0.0.1",
         4711,
@@ -135,12 +135,12 @@ def test_the_others_are_told_the_port_that_was_bound() -> None:
         ({}, {"bind-addr": ("10.0.0.1", "10.0.0.2")}, "-ring.memberlist.bind-addr"),
     ],
 )
-def test_what_is_no_address_is_refused_by_the_flags_name(
+def test_invalid_address_error_names_the_flag(
     host: None, given: dict[str, Any], memberlist: dict[str, Any], flag: str
 ) -> None:
     with pytest.raises(ConfigInvalid) as caught:
         resolve_ring_address(flags(memberlist, **given))
-    assert [complaint.where for complaint in caught.value.validation_errors] == [flag]
+    assert [validation_error.where for validation_error in caught.value.validation_errors] == [flag]
 
 
 # --- where the others are ----------------------------------------------------------------------------------------
@@ -162,22 +162,22 @@ def test_what_is_no_address_is_refused_by_the_flags_name(
         ("dnssrvnoa+_gossip._tcp.example.com", Seed(SeedLookup.SERVICE, "_gossip._tcp.example.com", 0)),
     ],
 )
-def test_a_member_to_join_is_read(text: str, seed: Seed) -> None:
+def test_seed_is_parsed(text: str, seed: Seed) -> None:
     assert parse_seed(text) == seed
 
 
 @pytest.mark.parametrize("text", ["", ":7946", "node1:0", "node1:99999", "a b", "[node1]:1", "a:b:c", "dnssrv+", "x:"])
-def test_what_is_no_member_to_join_is_refused_with_a_remedy(text: str) -> None:
+def test_invalid_seed_is_rejected_with_advice(text: str) -> None:
     with pytest.raises(ValueError, match=r"write ip:port|is not an IP address|must be followed by the name"):
         parse_seed(text)
 
 
-def test_both_flags_are_read_and_every_complaint_is_made_at_once() -> None:
+def test_both_seed_flags_are_parsed_and_all_errors_reported() -> None:
     seeds = parse_seeds_from_flags(flags({"join": ("10.0.0.3", "10.0.0.1")}, ring_join_members="10.0.0.1, node2:1,,"))
     assert list(map(str, seeds)) == ["10.0.0.1:7946", "dns+node2:1", "10.0.0.3:7946"]
     with pytest.raises(ConfigInvalid) as caught:
         parse_seeds_from_flags(flags({"join": ("b:0",)}, ring_join_members="a:0"))
-    assert [complaint.where for complaint in caught.value.validation_errors] == [
+    assert [validation_error.where for validation_error in caught.value.validation_errors] == [
         "-ring.join-members",
         "-ring.memberlist.join",
     ]
@@ -188,15 +188,17 @@ def test_names_of_nodes_are_guessed_to_be_names_of_hosts() -> None:
 
 
 async def test_literal_addresses_need_no_lookup_and_other_families_are_left_out() -> None:
-    found = await SeedResolver("192.0.2.1").resolve_addresses(map(parse_seed, ["10.0.0.1:1", "[::1]:2", "10.0.0.1:1"]))
-    assert found == [("10.0.0.1", 1)]
+    addresses = await SeedResolver("192.0.2.1").resolve_addresses(
+        map(parse_seed, ["10.0.0.1:1", "[::1]:2", "10.0.0.1:1"])
+    )
+    assert addresses == [("10.0.0.1", 1)]
 
 
-async def test_names_are_looked_up_as_the_host_does_it() -> None:
+async def test_names_are_resolved_by_system_resolver() -> None:
     assert await SeedResolver("127.0.0.1").resolve_addresses([parse_seed("localhost:99")]) == [("127.0.0.1", 99)]
 
 
-async def test_srv_records_give_hosts_and_ports_and_one_that_is_gone_keeps_no_other_out(
+async def test_srv_records_yield_hosts_and_ports_despite_unresolvable_target(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def resolve(name: str, *_: object, lifetime: float) -> list[Any]:
@@ -215,12 +217,12 @@ async def test_srv_records_give_hosts_and_ports_and_one_that_is_gone_keeps_no_ot
     monkeypatch.setattr(dns.asyncresolver, "resolve", resolve)
     monkeypatch.setattr(trio.socket, "getaddrinfo", getaddrinfo)
     with structlog.testing.capture_logs() as logs:
-        found = await SeedResolver("127.0.0.1").resolve_addresses([parse_seed("dnssrv+_gossip._tcp.example.com")])
-    assert sorted(found) == [("127.0.0.1", 7001), ("127.0.0.1", 7003)]
+        addresses = await SeedResolver("127.0.0.1").resolve_addresses([parse_seed("dnssrv+_gossip._tcp.example.com")])
+    assert sorted(addresses) == [("127.0.0.1", 7001), ("127.0.0.1", 7003)]
     assert [log["member"] for log in logs] == ["dns+gone:7002"]
 
 
-async def test_a_name_that_does_not_resolve_is_said_once_and_keeps_nobody_else_out(
+async def test_unresolvable_seed_is_logged_once_and_does_not_block_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def unknown(*_: object, **__: object) -> None:
@@ -235,7 +237,7 @@ async def test_a_name_that_does_not_resolve_is_said_once_and_keeps_nobody_else_o
     assert [log["member"] for log in logs] == ["dns+nowhere:1"]
 
 
-async def test_a_server_that_is_silent_costs_a_bounded_time(
+async def test_unresponsive_dns_server_times_out(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
     async def silent(*_: object, **__: object) -> None:
@@ -259,8 +261,8 @@ async def test_an_srv_name_without_records_is_no_error(monkeypatch: pytest.Monke
 
 def test_a_node_finds_the_others_and_itself_in_the_configuration(host: None) -> None:
     members = ("203.0.113.9:7946", "203.0.113.10:7946")
-    found = apply_ring_members_to_flags(flags(), members)
-    assert (found.ring_join_members, found.ring_instance_addr) == (",".join(members), "203.0.113.10")
+    updated_flags = apply_ring_members_to_flags(flags(), members)
+    assert (updated_flags.ring_join_members, updated_flags.ring_instance_addr) == (",".join(members), "203.0.113.10")
     assert (
         apply_ring_members_to_flags(flags(ring_instance_addr="192.0.2.10"), members).ring_instance_addr == "192.0.2.10"
     )

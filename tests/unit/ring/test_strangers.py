@@ -1,4 +1,4 @@
-"""Two clusters with different storages and one key, which meet."""
+"""Tests for two clusters that share a gossip key but use different storage."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_only_clusters_with_storages_that_are_known_to_differ_exclude_each_other
     assert there.strip_origin_header_untrusted(here.add_origin_header(b"vote")) == (None if excludes else b"vote")
 
 
-def test_payloads_name_their_origin_once_all_members_read_that() -> None:
+def test_payloads_carry_origin_once_all_members_support_it() -> None:
     belonging = ClusterIdentity(lambda _: None)
     belonging.join_cluster_of_watermark(StorageWatermark(identity=StorageIdentity(id="ours")))
     old, new = (Member(name="n", address=("", 1), meta=encode_meta("", origin)) for origin in (UNKNOWN_ORIGIN, OURS))
@@ -55,7 +55,7 @@ def test_payloads_name_their_origin_once_all_members_read_that() -> None:
     assert belonging.add_origin_header(b"vote") != b"vote"
 
 
-def test_strangers_are_forgotten_once_they_are_gone() -> None:
+def test_foreign_nodes_are_forgotten_once_gone() -> None:
     belonging = ClusterIdentity(lambda _: None)
     belonging.join_cluster_of_watermark(StorageWatermark(identity=StorageIdentity(id="ours")))
     stranger = Member(name="n", address=("10.0.0.9", 1), meta=encode_meta("", THEIRS))
@@ -69,14 +69,14 @@ async def running(world: World, names: Sequence[str]) -> Running:
     nodes = [world.nodes[name] for name in names]
     leader = await world.agreed(*nodes)
     for node in nodes:
-        assert {one["name"] for one in node.ring.describe_members() if one["state"] == "ACTIVE"} == {*names}
+        assert {member["name"] for member in node.ring.describe_members() if member["state"] == "ACTIVE"} == {*names}
         assert {key for key, _ in node.ring.items("certificate/")} == {f"certificate/{names[0]}"}
         assert node.ring.storage.error is None
     return leader
 
 
-def test_two_clusters_that_meet_go_on_as_before() -> None:
-    async def story(world: World) -> None:
+def test_two_clusters_that_meet_are_unaffected() -> None:
+    async def scenario(world: World) -> None:
         other = MemoryFence(delay=0.01, place="elsewhere")
         other.fence, other.version = FenceRecord(term=9, holder="n4", voters=("n4",)), 1
         await world.cluster(4)
@@ -97,8 +97,8 @@ def test_two_clusters_that_meet_go_on_as_before() -> None:
         assert [leader.ring.election.leader_term() for leader in leaders] == terms
         for names, others in (clusters, clusters[::-1]):
             for name in names:
-                [told] = (await check_foreign_cluster_nodes(world.nodes[name].ring)).values()
-                assert [one in told for one in (*names, *others)] == [False] * 3 + [True] * 3
+                [alert] = (await check_foreign_cluster_nodes(world.nodes[name].ring)).values()
+                assert [node_name in alert for node_name in (*names, *others)] == [False] * 3 + [True] * 3
 
         for node in [node for node in world.nodes.values() if node.name in {"n2", "n6"}]:
             again = await restart(world, node, node.fences, joins=range(1, 7))
@@ -109,4 +109,4 @@ def test_two_clusters_that_meet_go_on_as_before() -> None:
         for names in clusters:
             await running(world, names)
 
-    virtually(story)
+    virtually(scenario)

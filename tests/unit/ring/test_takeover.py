@@ -1,4 +1,4 @@
-"""Clusters that lost their majority, or all their nodes, and find their way back without a person."""
+"""Tests for automatic recovery of clusters that lost their majority or all their nodes."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ async def cluster(world: World, size: int) -> None:
 
 
 @pytest.mark.parametrize("order", [("n1", "n2", "n3"), ("n3", "n1", "n2"), ("n2", "n3", "n1")])
-def test_after_an_orderly_stop_of_all_nodes_any_of_them_leads_at_once(order: tuple[str, ...]) -> None:
-    async def story(world: World) -> None:
+def test_any_node_leads_immediately_after_graceful_stop_of_all_nodes(order: tuple[str, ...]) -> None:
+    async def scenario(world: World) -> None:
         await cluster(world, 3)
         await stop(world, *order)
         assert world.fences.fence is not None
@@ -37,11 +37,11 @@ def test_after_an_orderly_stop_of_all_nodes_any_of_them_leads_at_once(order: tup
         first = await world.start(int(order[0][1:]))
         await until(first.ring.is_leader, 2)
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_nodes_that_are_stopped_together_leave_a_cluster_that_any_of_them_brings_back_at_once() -> None:
-    async def story(world: World) -> None:
+def test_any_node_recovers_cluster_after_simultaneous_stop() -> None:
+    async def scenario(world: World) -> None:
         await cluster(world, 3)
         nodes = [world.nodes.pop(name) for name in tuple(world.nodes)]
         for node in nodes:
@@ -51,12 +51,12 @@ def test_nodes_that_are_stopped_together_leave_a_cluster_that_any_of_them_brings
         again = await world.start(2)
         await until(again.ring.is_leader, 2)
 
-    virtually(story)
+    virtually(scenario)
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])
-def test_the_last_node_takes_over_and_says_when(size: int) -> None:
-    async def story(world: World) -> None:
+def test_last_node_takes_over_and_reports_when(size: int) -> None:
+    async def scenario(world: World) -> None:
         await cluster(world, size)
         *gone, last = sorted(world.nodes.values(), key=lambda node: node.ring.is_leader())
         if size == 1:  # a container that has another name after a crash
@@ -65,17 +65,17 @@ def test_the_last_node_takes_over_and_says_when(size: int) -> None:
         for node in gone:
             world.kill(node)
         await trio.sleep(30)
-        why = last.ring.explain_why_not_writable()
-        assert isinstance(why, NoQuorum)
-        assert "no leader has answered for" in str(why)
-        assert "takes over in" in str(why)
+        reason = last.ring.explain_why_not_writable()
+        assert isinstance(reason, NoQuorum)
+        assert "no leader has answered for" in str(reason)
+        assert "takes over in" in str(reason)
         await until(last.ring.is_leader, TAKEN_OVER - 30)
 
-    virtually(story)
+    virtually(scenario)
 
 
 def test_the_last_node_takes_over_even_if_the_first_leader_died_at_once() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         nodes = [await world.start(number) for number in (1, 2, 3)]
         leader = await until(lambda: next((node for node in nodes if node.ring.is_leader()), None), 20)
         *gone, last = sorted(nodes, key=lambda node: node is not leader)
@@ -83,31 +83,31 @@ def test_the_last_node_takes_over_even_if_the_first_leader_died_at_once() -> Non
             world.kill(node)
         await until(last.ring.is_leader, TAKEN_OVER)
 
-    virtually(story)
+    virtually(scenario)
 
 
 def test_a_minority_stays_read_only_as_long_as_a_majority_has_a_leader() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await cluster(world, 3)
         leader = await world.agreed()
         lone = next(node for node in world.nodes.values() if node is not leader)
         world.network.partition({lone.host}, {node.host for node in world.nodes.values() if node is not lone})
-        told = []
+        reasons = []
         for _ in range(120):
             await trio.sleep(1)
             assert not lone.ring.is_leader()
-            told.append(
+            reasons.append(
                 f"'{leader.name}' is the leader according to storage" in str(lone.ring.explain_why_not_writable())
             )
-        assert all(told[30:]), "".join("01"[one] for one in told)
+        assert all(reasons[30:]), "".join("01"[reason] for reason in reasons)
         assert leader.ring.is_leader()
         assert {fence.holder for fence in world.fences.history} == {leader.name}
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_leader_that_has_lost_the_others_never_says_that_it_can_not_reach_itself() -> None:
-    async def story(world: World) -> None:
+def test_isolated_leader_never_reports_itself_unreachable() -> None:
+    async def scenario(world: World) -> None:
         await cluster(world, 3)
         leader = await world.agreed()
         for node in world.followers():
@@ -117,19 +117,19 @@ def test_a_leader_that_has_lost_the_others_never_says_that_it_can_not_reach_itse
             assert "can't be reached from this node" not in str(leader.ring.explain_why_not_writable())
             await trio.sleep(1)
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_node_that_only_lacks_the_way_to_the_leader_knows_who_that_is() -> None:
-    async def story(world: World) -> None:
+def test_node_cut_off_from_leader_knows_the_leader_name() -> None:
+    async def scenario(world: World) -> None:
         await cluster(world, 3)
         leader = await world.agreed()
         apart, between = (node for node in world.nodes.values() if node is not leader)
         world.network.partition({leader.host}, {apart.host})
         await trio.sleep(30)
-        why = apart.ring.explain_why_not_writable()
-        assert isinstance(why, NotLeader)
-        assert (why.leader, str(why)) == (
+        reason = apart.ring.explain_why_not_writable()
+        assert isinstance(reason, NotLeader)
+        assert (reason.leader, str(reason)) == (
             leader.name,
             f"'{leader.name}' is the leader according to storage, but can't be reached from this node; "
             "check the network between the nodes",
@@ -141,11 +141,11 @@ def test_a_node_that_only_lacks_the_way_to_the_leader_knows_who_that_is() -> Non
         await until(lambda: apart.ring.get_leader_name() == leader.name, 20)
         assert apart.ring.get_statistics()["leader_elsewhere"] is None
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_nobody_takes_over_from_a_leader_that_may_not_object() -> None:
-    async def story(world: World) -> None:
+def test_no_takeover_from_leader_that_cannot_object() -> None:
+    async def scenario(world: World) -> None:
         await world.cluster(2, max_readable_format=formats.LEADER_HEARTBEATS - 1)
         for node in tuple(world.nodes.values()):
             world.kill(node)
@@ -154,4 +154,4 @@ def test_nobody_takes_over_from_a_leader_that_may_not_object() -> None:
         assert not node.ring.is_leader()
         assert "takes over" not in str(node.ring.explain_why_not_writable())
 
-    virtually(story)
+    virtually(scenario)

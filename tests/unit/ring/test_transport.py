@@ -1,4 +1,4 @@
-"""The ring's sockets, and the network in memory that stands in for them."""
+"""Tests for the ring's socket transport and its in-memory replacement."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def echo(stream: trio.abc.Stream, peer: Address) -> None:
     await stream.send_all(await stream.receive_some(100) + peer[0].encode())
 
 
-async def test_a_packet_arrives_whole_and_says_where_it_came_from(pair: Pair) -> None:
+async def test_packet_arrives_intact_with_source_address(pair: Pair) -> None:
     here, there = pair
     longest = bytes(60_000)
     here.send(there.address, longest)
@@ -78,14 +78,14 @@ async def test_a_handler_that_raises_closes_its_connection_and_nothing_else(pair
 
     here, there = pair
     async with serving(there, fail_first):
-        for said, answer in ((b"fail", b""), (b"well", b"still here")):
+        for request, answer in ((b"fail", b""), (b"well", b"still here")):
             async with await here.dial(there.address) as stream:
-                await stream.send_all(said)
+                await stream.send_all(request)
                 assert await stream.receive_some(100) == answer
     assert there.traffic.streams_failed == 1
 
 
-async def test_a_peer_that_says_nothing_is_hung_up_on(pair: Pair) -> None:
+async def test_silent_peer_is_disconnected(pair: Pair) -> None:
     here, there = pair
     async with serving(there, echo, patience=0.05), await here.dial(there.address) as stream:
         assert await stream.receive_some(100) == b""
@@ -154,12 +154,12 @@ async def test_datagrams_and_connections_share_a_port_that_is_free_for_both(monk
         assert here.address == (LOOPBACK, attempts[1])
 
 
-async def test_a_port_that_was_asked_for_and_is_taken_is_an_error() -> None:
+async def test_configured_port_in_use_is_an_error() -> None:
     with UdpTcpTransport.bind(LOOPBACK, 0) as here, pytest.raises(OSError, match="in use"):
         UdpTcpTransport.bind(*here.address)
 
 
-async def test_it_listens_on_ipv6_too() -> None:
+async def test_transport_listens_on_ipv6() -> None:
     try:
         here = UdpTcpTransport.bind("::1", 0)
     except OSError:
@@ -249,7 +249,7 @@ def test_groups_of_a_partition_only_talk_among_themselves() -> None:
     virtually(body)
 
 
-def test_an_end_that_has_closed_neither_sends_nor_receives() -> None:
+def test_closed_transport_neither_sends_nor_receives() -> None:
     async def body(network: MemoryNetwork) -> None:
         here, there = network.transport("a"), network.transport("b")
         here.close()

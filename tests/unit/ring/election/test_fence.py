@@ -37,7 +37,7 @@ def test_a_record_is_readable_as_a_certificate_without_contents() -> None:
     assert certificate_from_json(fence_to_json(FENCE)).id.owner == ".acme-manager"
 
 
-def test_its_key_lies_where_no_certificate_and_no_order_can() -> None:
+def test_fence_key_cannot_collide_with_certificates_or_orders() -> None:
     key = keys.FENCE.build_path("/certificates/")
     assert key == "certificates/.acme-manager/fence"
     assert keys.parse_certificate_path("certificates", key) is None
@@ -66,7 +66,7 @@ def test_a_damaged_record_is_refused_by_the_name_of_the_field(field: str, value:
         fence_from_json(fence_to_json(FENCE) | {field: value})
 
 
-def test_whoever_is_well_and_has_been_here_longest_is_first_in_line() -> None:
+def test_longest_running_healthy_node_is_first_successor() -> None:
     line = [
         ElectionPeer(name="c", joined_at=1),
         ElectionPeer(name="a", joined_at=2, status=MemberStatus.SUSPECT),

@@ -35,7 +35,7 @@ def test_a_node_that_finds_no_record_founds_the_ring_at_once_and_alone() -> None
     assert script.last_word("node1") == "node1"
 
 
-def test_of_three_that_start_together_one_founds_the_ring_and_takes_the_others_in_one_by_one() -> None:
+def test_one_of_three_new_nodes_founds_ring_and_adds_others_one_by_one() -> None:
     script = Script(THREE)
     script.run(5)
     lists = [effect.fence.voters for _, _, effect in script.log if isinstance(effect, WriteFence)]
@@ -43,7 +43,7 @@ def test_of_three_that_start_together_one_founds_the_ring_and_takes_the_others_i
     assert {script.last_word(name) for name in THREE} == {script.leader()}
 
 
-def test_the_list_keeps_the_time_of_its_term_when_it_changes() -> None:
+def test_voter_change_keeps_term_start_time() -> None:
     core = ElectionStateMachine(CONFIG, "node1", random.Random(1), 0)
     assert core.tick(0) == [ReadFence()]
     (write,) = core.on_fence_read(None, 0, 0)
@@ -81,7 +81,7 @@ def test_the_successor_whom_a_dead_leader_named_leads_as_soon_as_the_last_promis
     assert leader_of(script) == min({*THREE} - {lost})
 
 
-def test_nobody_replaces_a_leader_who_is_well() -> None:
+def test_healthy_leader_is_not_replaced() -> None:
     script = three()
     leader = leader_of(script)
     for name in THREE:
@@ -108,7 +108,7 @@ def test_a_leader_that_lost_the_majority_stops_before_others_may_elect() -> None
     assert script.voters() == tuple(THREE)
 
 
-def test_a_paused_leader_knows_by_arithmetic_alone_that_it_leads_no_more() -> None:
+def test_paused_leader_detects_lease_expiry_from_clock_alone() -> None:
     script = three()
     core = script.cores[leader_of(script)]
     assert core.get_leader_term(script.now) == 1
@@ -116,7 +116,7 @@ def test_a_paused_leader_knows_by_arithmetic_alone_that_it_leads_no_more() -> No
     assert core.get_leader_name(script.now + CONFIG.lease) is None
 
 
-def test_late_answers_do_not_bring_back_a_lease_that_ran_out_unnoticed() -> None:
+def test_late_replies_do_not_revive_expired_lease() -> None:
     script = three()
     name = leader_of(script)
     core, woken = script.cores[name], script.now + CONFIG.lease
@@ -147,7 +147,7 @@ def test_a_winner_whose_lease_ran_out_while_it_wrote_the_record_does_not_lead() 
     assert leader_of(script) in {*THREE} - {lost}
 
 
-def test_a_winner_finds_out_that_somebody_else_wrote_the_record_first_and_starts_again() -> None:
+def test_winner_restarts_election_when_another_node_wrote_fence_first() -> None:
     script = three()
     script.stop(leader_of(script))
     outcomes = [FenceWriteOutcome.STALE]
@@ -180,7 +180,7 @@ def test_a_release_that_got_lost_is_repeated() -> None:
     assert script.leader() in others
 
 
-def test_who_stops_wants_no_term_any_more_but_votes() -> None:
+def test_resigning_node_votes_but_does_not_campaign() -> None:
     script = Script(["node1", "node2"])
     script.run(5)
     leader = leader_of(script)
@@ -253,7 +253,7 @@ def test_a_forced_node_becomes_the_only_voter_after_one_lease() -> None:
     assert script.fence == FenceRecord(term=5, holder="node2", voters=("node2",))
 
 
-def test_a_forced_node_leaves_a_leader_alone_who_is_there_after_all() -> None:
+def test_forced_node_does_not_replace_existing_leader() -> None:
     script = three()
     leader = leader_of(script)
     other = next(name for name in THREE if name != leader)
@@ -264,7 +264,7 @@ def test_a_forced_node_leaves_a_leader_alone_who_is_there_after_all() -> None:
     assert script.fence.term == 1
 
 
-def test_storage_that_is_away_lets_nobody_become_leader_and_everything_resumes_by_itself() -> None:
+def test_storage_outage_blocks_election_and_recovers_automatically() -> None:
     script = three()
     script.away = True
     script.stop(leader_of(script))
@@ -275,7 +275,7 @@ def test_storage_that_is_away_lets_nobody_become_leader_and_everything_resumes_b
     assert script.leader() is not None
 
 
-def test_a_leader_without_storage_makes_room_after_a_while() -> None:
+def test_leader_without_storage_steps_down_after_timeout() -> None:
     script = three()
     script.away = True
     script.run(CONFIG.storage_outage_timeout + CONFIG.fence_heartbeat_interval)
@@ -315,7 +315,7 @@ def test_a_record_that_vanished_is_written_anew_by_a_majority_of_the_last_voters
     assert script.voters() == tuple(THREE)
 
 
-def test_a_change_of_the_list_with_unknown_outcome_is_repeated_until_it_is_known() -> None:
+def test_voter_change_with_unknown_outcome_is_retried() -> None:
     script = Script(["node1", "node2"])
     script.down.add("node2")
     script.run(1)
@@ -334,7 +334,7 @@ def test_a_change_of_the_list_with_unknown_outcome_is_repeated_until_it_is_known
     assert script.losses() == []
 
 
-def test_while_a_change_is_on_its_way_the_lease_must_run_over_both_lists() -> None:
+def test_pending_voter_change_requires_lease_from_both_lists() -> None:
     script = Script(["node1", "node2"])
     script.down.add("node2")
     script.run(1)
@@ -346,7 +346,7 @@ def test_while_a_change_is_on_its_way_the_lease_must_run_over_both_lists() -> No
     assert script.losses() == ["the lease expired"]
 
 
-def test_a_trial_binds_nobody_and_a_vote_does() -> None:
+def test_pre_vote_makes_no_promise_but_vote_does() -> None:
     core = ElectionStateMachine(CONFIG, "node1", random.Random(1), -10)
     for trial, number in ((True, 1), (True, 2), (False, 3)):
         (sent,) = core.handle_message("node2", VoteRequest(5, 1, number, trial), 0)
@@ -359,7 +359,7 @@ def test_a_trial_binds_nobody_and_a_vote_does() -> None:
     )
 
 
-def test_every_node_is_told_once_who_leads_and_that_nobody_does() -> None:
+def test_each_leader_change_is_reported_once_per_node() -> None:
     core = ElectionStateMachine(CONFIG, "node1", random.Random(1), 0)
     assert core.handle_message("node2", LeaseRenewalRequest(3, 8, 1), 0)[0] == LeaderChanged("node2", 3)
     assert not any(
@@ -379,7 +379,7 @@ def test_after_a_tick_the_next_one_is_due_later() -> None:
             assert script.cores[name].next_deadline() > script.now
 
 
-def test_who_waits_for_storage_has_nothing_due() -> None:
+def test_node_waiting_for_storage_has_no_deadline() -> None:
     core = ElectionStateMachine(CONFIG, "node1", random.Random(1), 5)
     assert core.next_deadline() == 5
     assert core.tick(5) == [ReadFence()]
@@ -391,14 +391,16 @@ def asked_for_votes(core: ElectionStateMachine) -> list[Effect]:
     assert core.tick(0) == [ReadFence()]
     trial = core.on_fence_read(FenceRecord(term=4, holder="node2", voters=tuple(THREE)), 7, 0)
     assert [send.to for send in trial] == ["node2", "node3"]
-    asked = trial[0].message
+    request = trial[0].message
     return core.handle_message(
-        "node2", VoteReply(0, asked.boot_id, asked.request_number, pre_vote=True, granted=True, highest_known_term=4), 0
+        "node2",
+        VoteReply(0, request.boot_id, request.request_number, pre_vote=True, granted=True, highest_known_term=4),
+        0,
     )
 
 
 @pytest.mark.parametrize("stopped", [False, True])
-def test_voters_that_gave_a_vote_in_vain_are_released(stopped: bool) -> None:
+def test_voters_of_failed_candidacy_are_released(stopped: bool) -> None:
     core = ElectionStateMachine(CONFIG, "node1", random.Random(1), -CONFIG.lease)
     life = asked_for_votes(core)[0].message.boot_id
     assert core.next_deadline() == CONFIG.resend_interval
@@ -411,7 +413,7 @@ def test_voters_that_gave_a_vote_in_vain_are_released(stopped: bool) -> None:
         assert core.tick(core.next_deadline()) == [ReadFence()]
 
 
-def test_the_last_node_that_stops_says_that_nobody_leads_and_no_other_does() -> None:
+def test_only_last_stopping_node_marks_fence_vacant() -> None:
     core = ElectionStateMachine(CONFIG, "node1", random.Random(1), 0)
     core.tick(0)
     (write,) = core.on_fence_read(None, 0, 0)
@@ -429,7 +431,7 @@ def test_the_last_node_that_stops_says_that_nobody_leads_and_no_other_does() -> 
         assert core.build_vacancy_write(replace(fence, voters=("node1", "node2", alive)), 1) is None
 
 
-def test_a_node_without_a_majority_knows_who_writes_the_record_or_when_it_takes_over() -> None:
+def test_minority_node_knows_fence_writer_or_takeover_time() -> None:
     core, fence = (
         ElectionStateMachine(CONFIG, "node9", random.Random(1), -CONFIG.lease),
         FenceRecord(term=4, holder="node1", voters=("node1",)),

@@ -1,4 +1,4 @@
-"""What a single node does about each thing that it hears, to the message and to the second."""
+"""Tests for the exact messages and deadlines with which a single node reacts to each event."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def node(name: str = "node1") -> ElectionStateMachine:
     """A node that has been up for long enough to vote, at time 0."""
     core = ElectionStateMachine(CONFIG, name, Chance(1), -CONFIG.lease)
     members = ["node0", *THREE]  # the first is no voter
-    core.update_members([ElectionPeer(name=one, joined_at=place) for place, one in enumerate(members)], 0)
+    core.update_members([ElectionPeer(name=member, joined_at=place) for place, member in enumerate(members)], 0)
     return core
 
 
@@ -81,14 +81,14 @@ def founder() -> tuple[ElectionStateMachine, int]:
         lambda core, now: core.resign(now),
     ],
 )
-def test_whatever_wakes_a_leader_it_first_knows_that_it_leads_no_more(
+def test_any_event_after_a_pause_first_ends_expired_leadership(
     event: Callable[[ElectionStateMachine, float], list[Effect]], slept: float, reason: str
 ) -> None:
     core, _ = founder()
     assert event(core, slept)[:2] == [LostLeadership(1, reason), LeaderChanged(None, 1)]
 
 
-def test_a_leader_gives_way_to_a_higher_term_that_a_node_with_its_storage_knows_of() -> None:
+def test_leader_steps_down_for_higher_term_from_node_with_same_storage() -> None:
     core, life = founder()
     for reply in (
         LeaseRenewalReply(1, life, 1, granted=False, established_term=1),
@@ -107,7 +107,7 @@ def test_a_leader_gives_way_to_a_higher_term_that_a_node_with_its_storage_knows_
     assert core.on_fence_read(FENCE, 1, now) == [WriteFence(replace(FENCE, term=10), 1)]
 
 
-def test_who_stops_says_so_ten_times_unless_another_node_leads() -> None:
+def test_resigning_leader_sends_ten_releases_unless_another_node_leads() -> None:
     for heard in (False, True):
         core, life = founder()
         release = SendElectionMessage("node2", LeaseRelease(1, life, ""))
@@ -163,7 +163,7 @@ def test_the_named_successor_tries_at_once_and_others_later(
         assert core.tick(core.next_deadline())[-1] == ReadFence()
 
 
-def test_each_attempt_in_vain_makes_the_pause_longer_and_so_does_a_later_place_in_line() -> None:
+def test_candidacy_delay_grows_with_failed_attempts_and_rank() -> None:
     for place, name in enumerate(THREE):
         core, pauses = node(name), list[float]()
         for _ in range(6):
@@ -209,21 +209,24 @@ def test_an_older_record_is_believed_only_if_storage_was_replaced(replaced: bool
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_who_has_a_majority_writes_the_record_and_then_tells_everyone(seed: int) -> None:
+def test_winner_writes_fence_and_then_notifies_all_nodes(seed: int) -> None:
     core = ElectionStateMachine(CONFIG, "node1", random.Random(seed), -CONFIG.lease)
     core.tick(0)
-    asked = core.on_fence_read(VOTERS, 7, 0)
+    effects = core.on_fence_read(VOTERS, 7, 0)
     for term, trial in ((0, True), (5, False)):
-        message = asked[0].message
+        message = effects[0].message
         assert parse_election_message_untrusted(encode_election_message("node1", message)) == ("node1", message)
-        asked = core.handle_message(
+        effects = core.handle_message(
             "node2",
             VoteReply(term, message.boot_id, message.request_number, trial, granted=True, highest_known_term=4),
             0,
         )
-    assert asked == [WriteFence(FenceRecord(term=5, holder="node1", voters=tuple(THREE)), 7)]
-    leads, told, *renewals = core.on_fence_written(asked[0], FenceWriteOutcome.OK, 0)
-    assert (leads, told) == (BecameLeader(5, CONFIG.compute_trusted_seconds(CONFIG.lease)), LeaderChanged("node1", 5))
+    assert effects == [WriteFence(FenceRecord(term=5, holder="node1", voters=tuple(THREE)), 7)]
+    leads, leader_changed, *renewals = core.on_fence_written(effects[0], FenceWriteOutcome.OK, 0)
+    assert (leads, leader_changed) == (
+        BecameLeader(5, CONFIG.compute_trusted_seconds(CONFIG.lease)),
+        LeaderChanged("node1", 5),
+    )
     assert [send.to for send in renewals] == ["node2", "node3"]
 
 
@@ -235,7 +238,7 @@ def test_a_founder_whose_record_was_refused_tries_again_later() -> None:
     assert core.next_deadline() == pytest.approx(CONFIG.candidacy_stagger)
 
 
-def test_a_leader_writes_its_record_again_over_another_version_and_makes_way_for_a_higher_term() -> None:
+def test_leader_rewrites_fence_over_other_version_and_yields_to_higher_term() -> None:
     core, _ = founder()
     assert (core.get_leader_name(1), core.fence) == ("node1", FENCE)
     effects = list[Effect]()

@@ -20,7 +20,7 @@ def followers(script: Script) -> list[str]:
     return [name for name in script.up() if name != script.leader()]
 
 
-def test_a_crash_during_a_planned_stop_is_overcome_as_soon_as_the_stopped_node_is_back() -> None:
+def test_crash_during_planned_stop_recovers_when_stopped_node_returns() -> None:
     script = three()
     stopped, crashed = followers(script)
     leave(script, stopped)
@@ -67,7 +67,7 @@ def test_a_voter_that_was_stopped_can_be_forgotten_at_once() -> None:
     assert stopped not in script.voters()
 
 
-def test_of_four_voters_one_that_is_stopped_is_removed_at_once_so_that_two_are_enough() -> None:
+def test_stopped_voter_of_four_is_removed_immediately_so_two_suffice() -> None:
     script = Script([*THREE, "node4"])
     script.run(10)
     stopped, crashed, _ = followers(script)
@@ -80,7 +80,7 @@ def test_of_four_voters_one_that_is_stopped_is_removed_at_once_so_that_two_are_e
 
 
 @pytest.mark.parametrize("order", [[0, 1], [1, 2], [2, 0]])
-def test_the_last_of_three_leads_on_when_the_others_have_been_stopped_one_after_another(order: list[int]) -> None:
+def test_last_of_three_keeps_leading_after_others_stop_in_turn(order: list[int]) -> None:
     script = three()
     for index in order:
         leave(script, THREE[index])
@@ -102,7 +102,7 @@ def test_two_of_three_that_are_stopped_together_are_removed_before_their_promise
     assert script.losses() == []
 
 
-def test_all_stop_one_after_another_and_the_last_one_brings_the_others_back() -> None:
+def test_last_stopped_node_recovers_cluster_after_sequential_stop() -> None:
     script = three()
     for name in THREE[:-1]:
         leave(script, name)
@@ -118,7 +118,7 @@ def test_all_stop_one_after_another_and_the_last_one_brings_the_others_back() ->
     assert script.voters() == tuple(THREE)
 
 
-def test_a_rolling_restart_leaves_the_list_alone() -> None:
+def test_rolling_restart_keeps_voter_list() -> None:
     script = three()
     for name in THREE:
         leave(script, name)

@@ -34,7 +34,7 @@ def replace_leaders(script: Script) -> None:
         script.run(10)
 
 
-def test_the_leader_writes_its_record_again_and_leads_on() -> None:
+def test_leader_rewrites_fence_and_keeps_leading() -> None:
     script = restored(three())
     leader = leader_of(script)
     script.run(NOTICED)
@@ -53,7 +53,7 @@ def test_the_list_of_voters_changes_again() -> None:
     assert script.voters() == tuple(THREE)
 
 
-def test_a_change_whose_outcome_was_unknown_is_made_after_all() -> None:
+def test_voter_change_with_unknown_outcome_is_completed() -> None:
     script = three()
     script.write = lambda write: FenceWriteOutcome.UNKNOWN
     script.start("node4")

@@ -1,4 +1,4 @@
-"""What a node does that can reach no majority, and what others do about it."""
+"""Tests for takeover by a node that cannot reach a majority, and for the reactions of the other nodes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def left_alone(name: str = "node9") -> Script:
 
 
 @pytest.mark.parametrize("name", ["node9", "node2"])
-def test_who_is_alone_with_storage_takes_over_as_the_only_voter(name: str) -> None:
+def test_isolated_node_with_storage_takes_over_as_sole_voter(name: str) -> None:
     script = left_alone(name)
     script.run(2 * CONFIG.storage_outage_timeout)
     assert script.leader() is None
@@ -41,7 +41,7 @@ def test_who_is_alone_with_storage_takes_over_as_the_only_voter(name: str) -> No
     assert script.fence == FenceRecord(term=5, holder=name, voters=(name,))
 
 
-def test_whoever_writes_the_record_now_and_then_is_never_replaced() -> None:
+def test_node_that_keeps_writing_fence_is_never_replaced() -> None:
     script = left_alone()
     for _ in range(30):
         script.run(CONFIG.storage_outage_timeout)

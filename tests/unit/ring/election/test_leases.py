@@ -51,69 +51,69 @@ def test_a_voter_that_has_just_started_grants_nothing_but_renews() -> None:
     assert fresh.grant_vote(LeaderClaim(3, "a", 1), 5.9)
 
 
-def test_the_only_voter_there_is_need_not_wait_for_itself() -> None:
+def test_sole_voter_skips_startup_wait() -> None:
     assert LeaseVoter(CONFIG, 0).grant_vote(A1, 0, is_sole_voter=True)
 
 
-def test_nobody_else_gets_a_vote_while_a_promise_runs() -> None:
-    one = voter()
-    assert one.grant_vote(A1, 0)
-    assert not one.would_grant_vote(B2, 2.99)
-    assert not one.grant_vote(B2, 2.99)
-    assert one.grant_vote(B2, 3)
+def test_active_promise_blocks_other_votes() -> None:
+    lease_voter = voter()
+    assert lease_voter.grant_vote(A1, 0)
+    assert not lease_voter.would_grant_vote(B2, 2.99)
+    assert not lease_voter.grant_vote(B2, 2.99)
+    assert lease_voter.grant_vote(B2, 3)
 
 
 def test_a_term_is_granted_once_even_when_the_promise_is_over() -> None:
-    one = voter()
-    assert one.grant_vote(A1, 0)
-    assert not one.grant_vote(B1, 4)
-    assert not one.grant_vote(A1, 4)
-    assert one.highest_known_term == 1
+    lease_voter = voter()
+    assert lease_voter.grant_vote(A1, 0)
+    assert not lease_voter.grant_vote(B1, 4)
+    assert not lease_voter.grant_vote(A1, 4)
+    assert lease_voter.highest_known_term == 1
 
 
 def test_a_request_that_comes_twice_prolongs_the_promise() -> None:
-    one = voter()
-    assert one.grant_vote(A1, 0)
-    assert one.grant_vote(A1, 2)
-    assert one.get_promised_claim(4.9) == A1
+    lease_voter = voter()
+    assert lease_voter.grant_vote(A1, 0)
+    assert lease_voter.grant_vote(A1, 2)
+    assert lease_voter.get_promised_claim(4.9) == A1
 
 
-def test_another_life_of_the_same_name_is_another_claim() -> None:
-    one = voter()
-    assert one.would_grant_vote(A1, 0)
-    assert one.grant_vote(A1, 0)
-    assert one.would_grant_vote(A2, 1)
-    assert not one.would_grant_vote(LeaderClaim(2, "a", 2), 1)
-    assert not one.grant_vote(LeaderClaim(1, "a", 2), 1)
-    assert not one.grant_vote(LeaderClaim(2, "a", 2), 1)
+def test_different_boot_id_is_a_different_claim() -> None:
+    lease_voter = voter()
+    assert lease_voter.would_grant_vote(A1, 0)
+    assert lease_voter.grant_vote(A1, 0)
+    assert lease_voter.would_grant_vote(A2, 1)
+    assert not lease_voter.would_grant_vote(LeaderClaim(2, "a", 2), 1)
+    assert not lease_voter.grant_vote(LeaderClaim(1, "a", 2), 1)
+    assert not lease_voter.grant_vote(LeaderClaim(2, "a", 2), 1)
 
 
 def test_a_released_promise_frees_the_voter_at_once_but_not_the_term() -> None:
-    one = voter()
-    assert one.grant_vote(A1, 0)
-    assert not one.release_promise(B1, 1)
-    assert one.get_promised_claim(1) == A1
-    assert one.release_promise(A1, 1)
-    assert not one.grant_vote(B1, 1)
-    assert one.grant_vote(B2, 1)
+    lease_voter = voter()
+    assert lease_voter.grant_vote(A1, 0)
+    assert not lease_voter.release_promise(B1, 1)
+    assert lease_voter.get_promised_claim(1) == A1
+    assert lease_voter.release_promise(A1, 1)
+    assert not lease_voter.grant_vote(B1, 1)
+    assert lease_voter.grant_vote(B2, 1)
 
 
-def test_a_late_renewal_of_a_released_term_binds_nobody() -> None:
-    one = voter()
-    assert one.renew_lease(A1, 0, CONFIG.lease)
-    assert one.release_promise(A1, 1)
-    assert not one.renew_lease(A1, 1, CONFIG.lease)
-    assert one.get_promised_claim(1) is None
+def test_late_renewal_of_released_term_is_refused() -> None:
+    lease_voter = voter()
+    assert lease_voter.renew_lease(A1, 0, CONFIG.lease)
+    assert lease_voter.release_promise(A1, 1)
+    assert not lease_voter.renew_lease(A1, 1, CONFIG.lease)
+    assert lease_voter.get_promised_claim(1) is None
 
 
 def test_a_leader_of_a_higher_term_takes_over_a_promise_and_one_of_a_lower_term_does_not() -> None:
-    one = voter()
-    assert one.grant_vote(A2, 0)
-    assert not one.renew_lease(B1, 1, CONFIG.lease)
-    assert not one.renew_lease(B2, 1, CONFIG.lease)
-    assert one.renew_lease(B3, 1, CONFIG.lease)
-    assert not one.renew_lease(A2, 1, CONFIG.lease)
-    assert not one.renew_lease(A2, 10, CONFIG.lease)
+    lease_voter = voter()
+    assert lease_voter.grant_vote(A2, 0)
+    assert not lease_voter.renew_lease(B1, 1, CONFIG.lease)
+    assert not lease_voter.renew_lease(B2, 1, CONFIG.lease)
+    assert lease_voter.renew_lease(B3, 1, CONFIG.lease)
+    assert not lease_voter.renew_lease(A2, 1, CONFIG.lease)
+    assert not lease_voter.renew_lease(A2, 10, CONFIG.lease)
 
 
 CLAIMS = st.sampled_from([LeaderClaim(term, name, life) for term in range(1, 5) for name in "ab" for life in (1, 2)])
@@ -122,27 +122,25 @@ STEPS = st.lists(st.tuples(st.sampled_from(["grant", "renew", "release"]), CLAIM
 
 @given(STEPS)
 def test_a_vote_never_breaks_a_promise_that_runs(steps: list[tuple[str, LeaderClaim, float]]) -> None:
-    one, now = voter(), 0.0
+    lease_voter, now = voter(), 0.0
     votes: list[LeaderClaim] = []
     for what, claim, passed in steps:
         now += passed
-        before = one.get_promised_claim(now)
-        if what == "grant" and one.grant_vote(claim, now):
+        before = lease_voter.get_promised_claim(now)
+        if what == "grant" and lease_voter.grant_vote(claim, now):
             assert before in {None, claim}
             votes += [claim] if before is None else []
-        elif what == "renew" and one.renew_lease(claim, now, CONFIG.lease):
+        elif what == "renew" and lease_voter.renew_lease(claim, now, CONFIG.lease):
             assert before is None or before == claim or before.term < claim.term
         elif what == "release":
-            one.release_promise(claim, now)
-            assert one.get_promised_claim(now) == (None if before == claim else before)
-        assert one.get_promised_claim(now + CONFIG.lease) is None
+            lease_voter.release_promise(claim, now)
+            assert lease_voter.get_promised_claim(now) == (None if before == claim else before)
+        assert lease_voter.get_promised_claim(now + CONFIG.lease) is None
     assert [claim.term for claim in votes] == sorted({claim.term for claim in votes})
 
 
 @given(st.floats(0.1, 60), st.floats(-0.05, 0.05), st.floats(-0.05, 0.05))
-def test_a_holder_gives_up_before_a_voter_lets_go_however_their_clocks_drift(
-    lease: float, slow: float, fast: float
-) -> None:
+def test_lease_expires_before_promise_under_any_clock_drift(lease: float, slow: float, fast: float) -> None:
     config = LeaseConfig(lease=lease)
     for promise in (config.lease, config.renewal_promise_seconds):
         assert config.compute_trusted_seconds(promise) / (1 + slow) < promise / (1 + fast)
@@ -153,21 +151,21 @@ def test_two_renewals_in_a_row_may_be_lost_and_the_third_may_take_a_quarter_of_a
     assert CONFIG.compute_trusted_seconds(CONFIG.renewal_promise_seconds) > 3 * CONFIG.renew_interval + 0.25
 
 
-def test_a_promise_lasts_as_long_as_the_leader_asks_and_never_ends_an_earlier_longer_one() -> None:
-    one = voter()
-    assert one.grant_vote(A1, 0)
-    assert one.renew_lease(A1, 0.5, 2)
-    assert one.promise_expires_at == CONFIG.lease
-    assert one.renew_lease(A1, 2, 2)
-    assert one.promise_expires_at == 4
-    assert one.renew_lease(A2, 3, 0.5)
-    assert one.promise_expires_at == 3.5
+def test_promise_has_requested_length_and_never_shortens_earlier_promise() -> None:
+    lease_voter = voter()
+    assert lease_voter.grant_vote(A1, 0)
+    assert lease_voter.renew_lease(A1, 0.5, 2)
+    assert lease_voter.promise_expires_at == CONFIG.lease
+    assert lease_voter.renew_lease(A1, 2, 2)
+    assert lease_voter.promise_expires_at == 4
+    assert lease_voter.renew_lease(A2, 3, 0.5)
+    assert lease_voter.promise_expires_at == 3.5
 
 
-def test_nobody_gets_a_promise_for_longer_than_a_voter_waits_after_its_start() -> None:
-    one = voter()
-    assert not one.renew_lease(A1, 0, CONFIG.lease + 0.001)
-    assert one.get_promised_claim(0) is None
+def test_promise_longer_than_startup_wait_is_refused() -> None:
+    lease_voter = voter()
+    assert not lease_voter.renew_lease(A1, 0, CONFIG.lease + 0.001)
+    assert lease_voter.get_promised_claim(0) is None
 
 
 @given(st.integers(1, 9))
@@ -175,10 +173,10 @@ def test_two_majorities_have_a_member_in_common_also_when_the_lists_differ_by_on
     names = range(voters + 1)
     old = [set(chosen) for chosen in combinations(names[:-1], majority_size(voters))]
     new = [set(chosen) for chosen in combinations(names, majority_size(voters + 1))]
-    assert all(one & other for one in old for other in [*old, *new])
+    assert all(name & other for name in old for other in [*old, *new])
 
 
-def test_a_lease_ends_when_a_majority_no_longer_stands_behind_it() -> None:
+def test_lease_expires_without_majority_of_promises() -> None:
     lease = LeaderLease(CONFIG, CONFIG.lease)
     first = lease.register_request(10)
     assert lease.get_majority_expiry("abc") == -math.inf
@@ -195,13 +193,13 @@ def test_a_lease_ends_when_a_majority_no_longer_stands_behind_it() -> None:
     assert lease.get_majority_expiry("abc") == 11 + lease.trusted_seconds
 
 
-def test_an_answer_to_a_question_that_was_never_asked_counts_for_nothing() -> None:
+def test_reply_to_unknown_request_is_ignored() -> None:
     lease = LeaderLease(CONFIG, CONFIG.lease)
     lease.record_promise("a", 5)
     assert lease.get_majority_expiry("a") == -math.inf
 
 
-def test_an_answer_that_comes_after_its_promise_has_ended_counts_for_nothing() -> None:
+def test_reply_after_promise_expiry_is_ignored() -> None:
     lease = LeaderLease(CONFIG, CONFIG.lease)
     first = lease.register_request(0)
     lease.register_request(lease.trusted_seconds)
@@ -209,7 +207,7 @@ def test_an_answer_that_comes_after_its_promise_has_ended_counts_for_nothing() -
     assert lease.get_promise_start("a") == -math.inf
 
 
-def test_an_answer_counts_from_when_its_question_was_sent() -> None:
+def test_promise_counts_from_request_time() -> None:
     lease = LeaderLease(CONFIG, CONFIG.lease)
     first = lease.register_request(0)
     lease.register_request(1)

@@ -33,7 +33,7 @@ MESSAGES = st.one_of(
 
 
 @given(NAMES, MESSAGES)
-def test_what_is_sent_is_what_arrives(sender: str, message: Message) -> None:
+def test_messages_round_trip(sender: str, message: Message) -> None:
     assert parse_election_message_untrusted(encode_election_message(sender, message)) == (sender, message)
 
 
@@ -44,7 +44,7 @@ def test_a_message_fits_into_any_packet() -> None:
     assert len(encode_election_message("n" * 63, MOST)) < 200
 
 
-def test_what_is_larger_than_any_node_says_is_a_bad_packet() -> None:
+def test_oversized_fields_are_a_bad_packet() -> None:
     longest = "n" * 255
     for message in (MOST, LeaseRelease(1, 2, longest), LeaseRenewalRequest(1, 2, 3, successor=longest)):
         assert parse_election_message_untrusted(encode_election_message(longest, message)) == (longest, message)
@@ -73,7 +73,7 @@ def test_what_is_larger_than_any_node_says_is_a_bad_packet() -> None:
         (LeaseRelease(1, 2, "a"), [5, 1, 2, "a"]),
     ],
 )
-def test_the_first_release_reads_our_messages_and_we_read_its(ours: Message, sent: list[object]) -> None:
+def test_messages_are_compatible_with_first_release(ours: Message, sent: list[object]) -> None:
     assert parse_election_message_untrusted(msgspec.msgpack.encode(("node1", sent))) == ("node1", ours)
     assert (
         msgspec.msgpack.decode(encode_election_message("node1", ours))[1][: len(sent)] == sent
@@ -109,6 +109,6 @@ def test_damaged_bytes_are_a_message_or_a_bad_packet(sender: str, message: Messa
         b"\x92\xa1\xff\x90",
     ],
 )
-def test_nonsense_is_a_bad_packet(body: bytes) -> None:
+def test_malformed_message_is_a_bad_packet(body: bytes) -> None:
     with pytest.raises(BadPacket):
         parse_election_message_untrusted(body)

@@ -1,4 +1,4 @@
-"""How long a node waits that finds nobody else writing the record."""
+"""Tests for how long a node waits before a takeover when no other node writes the fence record."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LATELY = 2 * CONFIG.takeover_quiet_period
 SLOWEST = CONFIG.storage_outage_timeout * (1 + CONFIG.drift) / (1 - CONFIG.drift)
 
 
-def test_a_record_that_stays_the_same_may_be_claimed_after_a_while() -> None:
+def test_unchanged_fence_can_be_claimed_after_quiet_period() -> None:
     takeover = TakeoverTracker(config=CONFIG)
     assert not takeover.can_claim(1e9)  # it has read nothing yet
     for now in (5.0, 7.0):
@@ -25,7 +25,7 @@ def test_a_record_that_stays_the_same_may_be_claimed_after_a_while() -> None:
     assert not takeover.can_claim(20)
 
 
-def test_who_writes_the_record_twice_within_a_short_time_is_a_rival_until_it_stops() -> None:
+def test_node_writing_fence_twice_in_short_time_is_rival_until_it_stops() -> None:
     takeover = TakeoverTracker(config=CONFIG)
     takeover.record_read_version(1, 0)
     assert not takeover.has_rival_writer(0)
@@ -42,7 +42,7 @@ def test_who_writes_the_record_twice_within_a_short_time_is_a_rival_until_it_sto
 
 
 @given(st.lists(st.tuples(st.floats(0, 20), st.floats(0, 5)), min_size=1, max_size=9), st.floats(0, 60))
-def test_it_takes_over_once_every_leader_has_stopped_twice_over_and_says_when(
+def test_takeover_waits_twice_the_leader_timeout_and_reports_remaining_time(
     claims: list[tuple[float, float]], later: float
 ) -> None:
     takeover, now, gaps = TakeoverTracker(config=CONFIG), 0.0, list[float]()

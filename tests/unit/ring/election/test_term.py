@@ -36,7 +36,7 @@ def members(**changes: Any) -> dict[str, ElectionPeer]:
     return {name: ElectionPeer(name=name, **fact) for name, fact in facts.items() if fact is not None}
 
 
-def test_all_are_asked_for_a_renewal_and_those_who_do_not_answer_again() -> None:
+def test_renewal_is_sent_to_all_and_resent_to_silent_nodes() -> None:
     term, voter = led(), LeaseVoter(CONFIG, 0)
     peers = members(node3={"status": MemberStatus.DEAD}, node4={}, serf={"capable": False})
 
@@ -64,7 +64,7 @@ def test_all_are_asked_for_a_renewal_and_those_who_do_not_answer_again() -> None
     assert asked(now + 2 * CONFIG.resend_interval).keys() == {"node4"}
 
 
-def test_who_leads_alone_has_nobody_to_ask_again() -> None:
+def test_sole_leader_resends_no_renewals() -> None:
     term = led(("node1",))
     assert term.build_due_renewals(LeaseVoter(CONFIG, 0), {}, BEGAN) == []
     assert term.next_deadline() == BEGAN + CONFIG.renew_interval
@@ -90,14 +90,12 @@ def test_who_leads_alone_has_nobody_to_ask_again() -> None:
         ({"node2": {"status": MemberStatus.LEFT}, "node4": {}}, 0, "1234"),
     ],
 )
-def test_the_list_changes_by_one_name_that_can_go_or_come(
-    changes: dict[str, Any], passed: float, voters: str | None
-) -> None:
+def test_voter_list_changes_by_one_eligible_name(changes: dict[str, Any], passed: float, voters: str | None) -> None:
     term = led()
     number = term.lease.register_request(BEGAN)
     for name in (*THREE, "node4"):
         term.lease.record_promise(name, number)
-    expected = tuple(f"node{one}" for one in voters) if voters else None
+    expected = tuple(f"node{digit}" for digit in voters) if voters else None
     assert term.propose_next_voter_list(members(**changes), BEGAN + passed) == expected
 
 
@@ -124,9 +122,9 @@ def test_a_voter_is_dead_once_it_was_gone_for_long_or_is_forgotten(known: bool) 
     assert voters(BEGAN) == ("node1", "node2")
 
 
-def test_the_record_is_written_as_a_sign_of_life_and_sooner_after_a_failure() -> None:
+def test_fence_heartbeat_is_written_and_retried_sooner_after_failure() -> None:
     term, before = led(), led().fence
-    shown, due = term.fence, BEGAN + CONFIG.fence_heartbeat_interval
+    fence, due = term.fence, BEGAN + CONFIG.fence_heartbeat_interval
     assert term.start_due_fence_write(members(), due - 0.1) is None
     write = term.start_due_fence_write(members(), due)
     assert write == WriteFence(before, 7)
@@ -139,7 +137,7 @@ def test_the_record_is_written_as_a_sign_of_life_and_sooner_after_a_failure() ->
     assert term.start_due_fence_write(members(), due) == write
     assert not term.handle_write_outcome(write, FenceWriteOutcome.OK, due + 2)
     assert (term.version, term.pending_write, term.written_at) == (8, None, due)
-    assert term.fence is shown  # nobody need be told
+    assert term.fence is fence  # nobody need be told
     assert not term.handle_write_outcome(write, FenceWriteOutcome.OK, due + 2)
     assert term.version == 8
     assert term.storage_deadline == due + CONFIG.storage_outage_timeout
@@ -147,7 +145,7 @@ def test_the_record_is_written_as_a_sign_of_life_and_sooner_after_a_failure() ->
     assert term.start_due_fence_write(members(), due + CONFIG.fence_heartbeat_interval) == WriteFence(before, 8)
 
 
-def test_a_change_of_the_list_is_written_again_until_storage_has_it() -> None:
+def test_voter_change_is_retried_until_stored() -> None:
     term, peers, now = led(), members(node4={}), BEGAN
     number = term.lease.register_request(BEGAN)
     for name in peers:

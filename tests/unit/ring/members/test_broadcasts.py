@@ -19,11 +19,11 @@ def broadcasts(**knobs: int) -> GossipQueues:
 
 def texts(packet: bytes) -> list[str]:
     messages = parse_packet_untrusted(packet)
-    assert all(isinstance(one, User) for one in messages)
-    return [one.payload.decode().rstrip(".") for one in messages if isinstance(one, User)]
+    assert all(isinstance(parsed, User) for parsed in messages)
+    return [parsed.payload.decode().rstrip(".") for parsed in messages if isinstance(parsed, User)]
 
 
-def test_each_message_is_sent_so_many_times_and_no_more() -> None:
+def test_each_message_is_sent_up_to_retransmit_limit() -> None:
     queues = broadcasts()
     queues.user.put("k", message("x"))
     assert [queues.build_packets(1, 3) for _ in range(5)] == [[message("x")]] * 3 + [[]] * 2
@@ -45,14 +45,14 @@ def test_the_least_sent_come_first_then_the_largest_then_the_newest() -> None:
     assert order == ["newer", "older", "small", "sent"]
 
 
-def test_what_does_not_fit_gives_way_to_what_does() -> None:
+def test_oversized_message_yields_to_messages_that_fit() -> None:
     queues = broadcasts(max_packet_bytes=100)
     for key, size in (("a", 60), ("b", 50), ("c", 20)):
         queues.user.put(key, message(key, size))
     assert [texts(packet) for packet in queues.build_packets(9, 9)] == [["a", "c"], ["b"]]
 
 
-def test_a_newer_message_takes_the_place_of_the_older_of_its_key_and_starts_anew() -> None:
+def test_newer_message_replaces_same_key_and_resets_send_count() -> None:
     queues = broadcasts()
     queues.members.put("k", message("old"))
     queues.build_packets(1, 9)
@@ -72,7 +72,7 @@ def test_members_come_first_and_others_fill_the_rest() -> None:
     assert texts(queues.build_packets(1, 9)[0]) == ["1", "user"]
 
 
-def test_a_storm_of_members_does_not_stop_the_others() -> None:
+def test_member_message_flood_does_not_starve_user_messages() -> None:
     queues = broadcasts(max_packet_bytes=60)
     queues.user.put("user", message("user", 10))
     for number in range(50):
@@ -90,7 +90,7 @@ def test_one_receiver_gets_a_message_once() -> None:
     assert all(len(packet) <= 1400 for packet in packets)
 
 
-def test_a_compound_has_no_more_parts_than_its_count_can_say() -> None:
+def test_compound_part_count_is_bounded() -> None:
     queues = broadcasts(max_packet_bytes=60_000, max_user_messages=1000)
     for number in range(600):
         queues.user.put(str(number), message(str(number)))
@@ -105,7 +105,7 @@ def test_packets_fill_their_budget_exactly(budget: int, lengths: list[int]) -> N
     assert [len(packet) for packet in queues.build_packets(9, 9)] == lengths
 
 
-def test_what_is_longer_than_a_packet_travels_alone() -> None:
+def test_message_longer_than_packet_is_sent_alone() -> None:
     queues = broadcasts()
     queues.user.put("long", message("long", 5000))
     queues.user.put("short", message("short"))
@@ -113,7 +113,7 @@ def test_what_is_longer_than_a_packet_travels_alone() -> None:
     assert texts(queues.build_packets(1, 9, message("ack"))[0]) == ["ack", "short"]
 
 
-def test_news_along_with_an_answer_count_as_sent_and_keep_to_the_budget() -> None:
+def test_piggybacked_messages_count_as_sent_and_respect_budget() -> None:
     queues = broadcasts(max_packet_bytes=100)
     for number in range(9):
         queues.user.put(str(number), message(str(number), 30))
@@ -123,7 +123,7 @@ def test_news_along_with_an_answer_count_as_sent_and_keep_to_the_budget() -> Non
     assert len(queues.user) == 9 - len(texts(packet)[1:])
 
 
-def test_a_full_queue_drops_what_was_sent_most_and_counts_it() -> None:
+def test_full_queue_drops_most_sent_message_and_counts_it() -> None:
     queue = BroadcastQueue(3)
     for key in ("twice", "once", "never"):
         queue.put(key, message(key))
@@ -145,7 +145,7 @@ def test_replacing_in_a_full_queue_drops_nothing() -> None:
     assert (len(queue), queue.dropped) == (2, 0)
 
 
-def test_bytes_are_those_of_the_messages_that_wait() -> None:
+def test_byte_count_matches_queued_messages() -> None:
     queue = BroadcastQueue(50)
     rng = random.Random(1)
     for number in range(200):

@@ -49,21 +49,21 @@ def test_a_member_without_an_incarnation_is_not_let_in() -> None:
 
 
 @pytest.mark.parametrize("incarnation", [0, 1])
-def test_old_news_of_a_live_member_changes_nothing(incarnation: int) -> None:
+def test_stale_alive_message_changes_nothing(incarnation: int) -> None:
     ring = knowing(1)
     assert ring.handle_message(alive(incarnation=incarnation, meta=b"other"), THERE, 1.0) == []
     assert member(ring).meta == b""
     assert queued(ring) == []
 
 
-def test_newer_meta_is_taken_and_told() -> None:
+def test_newer_metadata_is_applied_and_reported() -> None:
     ring = knowing(1)
     [change] = ring.handle_message(alive(incarnation=2, meta=b"new"), THERE, 1.0)
     assert change == MemberStatusChanged(member(ring), MemberStatus.ALIVE)
     assert (member(ring).meta, member(ring).since) == (b"new", 0.0)
 
 
-def test_a_mere_new_incarnation_is_passed_on_without_a_word_to_the_layers_above() -> None:
+def test_new_incarnation_alone_is_gossiped_without_event() -> None:
     ring = knowing(1)
     assert ring.handle_message(alive(incarnation=2), THERE, 1.0) == []
     assert queued(ring) == [alive(incarnation=2)]
@@ -84,20 +84,20 @@ def test_a_mere_new_incarnation_is_passed_on_without_a_word_to_the_layers_above(
         ),
     ],
 )
-def test_a_member_that_we_could_not_talk_to_is_refused(vsn: bytes, why: str) -> None:
+def test_member_with_incompatible_protocol_is_rejected(vsn: bytes, why: str) -> None:
     ring = core()
     assert ring.handle_message(alive(vsn=vsn), THERE, 0.0) == [MemberClaimRejected("b", why, THERE)]
     assert status(ring) is None
 
 
 @pytest.mark.parametrize("vsn", [bytes((1, 5, 5, 0, 7, 0)), bytes((1, 2, 2, 0, 0, 0)), bytes((2, 255, 2, 0, 255, 0))])
-def test_other_ranges_of_versions_are_welcome_where_they_overlap(vsn: bytes) -> None:
+def test_overlapping_version_ranges_are_accepted(vsn: bytes) -> None:
     ring = core()
     ring.handle_message(alive(vsn=vsn), THERE, 0.0)
     assert member(ring).vsn == vsn
 
 
-def test_a_node_that_speaks_as_serf_does_takes_serf_in_and_not_its_own_kind() -> None:
+def test_node_with_serf_versions_accepts_serf_and_rejects_default_nodes() -> None:
     ring = core(delegate_version=5)
     assert ring.list_push_pull_members()[0].vsn == bytes((1, 5, 2, 2, 5, 5))
     ring.handle_message(alive("serf", vsn=bytes((1, 5, 2, 2, 5, 5))), THERE, 0.0)
@@ -106,18 +106,18 @@ def test_a_node_that_speaks_as_serf_does_takes_serf_in_and_not_its_own_kind() ->
 
 
 @pytest.mark.parametrize("kind", [alive, suspect, dead])
-def test_an_incarnation_that_would_leave_no_room_to_refute_is_not_believed(kind: type) -> None:
+def test_incarnation_too_high_to_refute_is_ignored(kind: type) -> None:
     ring = knowing(1)
     for node in ("a", "b"):
         ring.handle_message(kind(node=node, incarnation=MAX_INCARNATION + 1), THERE, 0.0)
-    assert [one.incarnation for one in ring.list_members()] == [1, 1]
+    assert [listed.incarnation for listed in ring.list_members()] == [1, 1]
 
 
 # --- whose name it is ---
 
 
 @pytest.mark.parametrize("state", [MemberStatus.ALIVE, MemberStatus.SUSPECT])
-def test_a_name_in_use_is_not_given_away(state: MemberStatus) -> None:
+def test_name_in_use_cannot_be_taken(state: MemberStatus) -> None:
     ring = knowing(1)
     if state is MemberStatus.SUSPECT:
         ring.handle_message(suspect(), ELSEWHERE, 0.0)
@@ -134,7 +134,7 @@ def test_the_name_of_a_member_that_left_may_be_taken_at_once() -> None:
     assert (status(ring), member(ring).address) == (MemberStatus.ALIVE, ELSEWHERE)
 
 
-def test_the_name_of_a_dead_member_may_be_taken_at_once_unless_told_otherwise() -> None:
+def test_dead_member_name_is_reusable_immediately_unless_configured() -> None:
     for knobs, later, expected in (
         ({}, 0.0, ELSEWHERE),
         ({"dead_reclaim": 9.0}, 8.0, THERE),
@@ -146,7 +146,7 @@ def test_the_name_of_a_dead_member_may_be_taken_at_once_unless_told_otherwise() 
         assert member(ring).address == expected
 
 
-def test_who_takes_a_name_with_an_old_incarnation_is_told_the_one_to_beat() -> None:
+def test_node_reusing_name_with_old_incarnation_is_sent_current_one() -> None:
     ring = knowing(1)
     ring.handle_message(dead(incarnation=7), ELSEWHERE, 0.0)
     effects = ring.handle_message(alive(address=ELSEWHERE), ELSEWHERE, 0.0)
@@ -165,7 +165,7 @@ def test_a_second_node_with_our_name_does_not_make_us_raise_our_incarnation() ->
 
 
 @pytest.mark.parametrize("message", [suspect("x"), dead("x")])
-def test_bad_news_of_an_unknown_member_is_nothing(message: object) -> None:
+def test_accusation_of_unknown_member_is_ignored(message: object) -> None:
     ring = core()
     quiet(ring)
     assert ring.handle_message(message, THERE, 0.0) == []  # type: ignore[arg-type]
@@ -173,7 +173,7 @@ def test_bad_news_of_an_unknown_member_is_nothing(message: object) -> None:
 
 
 @pytest.mark.parametrize("kind", [suspect, dead])
-def test_bad_news_of_an_earlier_incarnation_is_nothing(kind: type) -> None:
+def test_accusation_of_earlier_incarnation_is_ignored(kind: type) -> None:
     ring = knowing(1)
     ring.handle_message(alive(incarnation=3), THERE, 0.0)
     quiet(ring)
@@ -212,7 +212,7 @@ def test_a_refuted_suspicion_is_over() -> None:
     assert ring._state.timers.get_due_time(("suspicion", "b")) is None
 
 
-def test_life_at_the_suspected_incarnation_refutes_nothing() -> None:
+def test_alive_at_suspected_incarnation_does_not_refute() -> None:
     ring = knowing(1)
     ring.handle_message(suspect(), ELSEWHERE, 0.0)
     ring.handle_message(alive(), THERE, 1.0)
@@ -220,7 +220,7 @@ def test_life_at_the_suspected_incarnation_refutes_nothing() -> None:
 
 
 @pytest.mark.parametrize(("by", "expected"), [("c", MemberStatus.DEAD), ("b", MemberStatus.LEFT)])
-def test_who_says_so_himself_has_left(by: str, expected: MemberStatus) -> None:
+def test_self_reported_death_means_left(by: str, expected: MemberStatus) -> None:
     ring = knowing(1)
     [change] = ring.handle_message(dead(by=by), ELSEWHERE, 2.0)
     assert change == MemberStatusChanged(member(ring), MemberStatus.ALIVE)
@@ -228,7 +228,7 @@ def test_who_says_so_himself_has_left(by: str, expected: MemberStatus) -> None:
     assert ring.handle_message(dead(by="d"), ELSEWHERE, 3.0) == []
 
 
-def test_a_goodbye_that_comes_after_the_news_of_a_death_still_counts() -> None:
+def test_leave_message_after_death_still_counts() -> None:
     ring = knowing(1)
     ring.handle_message(dead(), ELSEWHERE, 0.0)
     ring.handle_message(dead(by="b"), THERE, 0.0)
@@ -236,7 +236,7 @@ def test_a_goodbye_that_comes_after_the_news_of_a_death_still_counts() -> None:
 
 
 @pytest.mark.parametrize("by", ["c", "b"])
-def test_who_shows_an_old_claim_of_life_for_the_dead_is_told_so(by: str) -> None:
+def test_stale_alive_for_dead_member_is_answered_with_its_death(by: str) -> None:
     ring = knowing(1)
     ring.handle_message(dead(by=by), ELSEWHERE, 0.0)
     effects = ring.handle_message(alive(), THERE, 1.0)
@@ -244,7 +244,7 @@ def test_who_shows_an_old_claim_of_life_for_the_dead_is_told_so(by: str) -> None
     assert status(ring) is not MemberStatus.ALIVE
 
 
-def test_a_member_that_comes_back_from_the_dead_is_visited() -> None:
+def test_revived_member_triggers_state_exchange() -> None:
     ring = knowing(1)
     ring.handle_message(dead(), ELSEWHERE, 0.0)
     effects = ring.handle_message(alive(incarnation=2), THERE, 5.0)
@@ -258,7 +258,7 @@ def test_a_member_that_comes_back_from_the_dead_is_visited() -> None:
 
 
 @pytest.mark.parametrize("message", [suspect("a"), dead("a"), dead("a", by="a"), alive("a", address=HERE, meta=b"no")])
-def test_what_is_wrong_about_us_is_refuted_to_all_and_to_who_said_it(message: object) -> None:
+def test_false_claim_about_local_node_is_refuted_to_all_and_to_sender(message: object) -> None:
     ring = core()
     effects = ring.handle_message(message, THERE, 0.0)  # type: ignore[arg-type]
     [refutation] = sent(effects, THERE)
@@ -274,7 +274,7 @@ def test_a_refutation_beats_the_accusation_it_answers() -> None:
     assert member(ring, "a").incarnation == 42
 
 
-def test_what_is_right_about_us_is_not_refuted() -> None:
+def test_correct_claim_about_local_node_is_not_refuted() -> None:
     ring = core(meta=b"")
     assert ring.handle_message(alive("a", address=HERE), THERE, 0.0) == []
     assert (member(ring, "a").incarnation, ring.health_score) == (1, 0)
@@ -289,7 +289,7 @@ def test_a_late_accusation_is_answered_without_a_new_incarnation() -> None:
     assert (again.incarnation, member(ring, "a").incarnation, ring.health_score) == (2, 2, 1)
 
 
-def test_new_meta_is_announced_under_a_new_incarnation_and_the_same_is_not() -> None:
+def test_only_changed_metadata_is_announced_with_new_incarnation() -> None:
     ring = core()
     quiet(ring)
     [change] = ring.update_meta(b"changed", 1.0)
@@ -301,7 +301,7 @@ def test_new_meta_is_announced_under_a_new_incarnation_and_the_same_is_not() -> 
 # --- leaving ---
 
 
-def test_leaving_is_over_when_the_goodbye_has_been_sent_often_enough() -> None:
+def test_leave_completes_after_enough_retransmits() -> None:
     ring = knowing(3)
     assert not ring.has_left()
     ring.leave(0.0)
@@ -312,13 +312,13 @@ def test_leaving_is_over_when_the_goodbye_has_been_sent_often_enough() -> None:
     assert ring.has_left()
 
 
-def test_leaving_a_ring_of_one_is_over_at_once() -> None:
+def test_leaving_single_node_ring_completes_immediately() -> None:
     ring = core()
     ring.leave(0.0)
     assert ring.has_left()
 
 
-def test_who_leaves_refutes_and_probes_no_more() -> None:
+def test_leaving_node_stops_refuting_and_probing() -> None:
     ring = knowing(2)
     ring.leave(0.0)
     for message in (suspect("a"), dead("a"), alive("a", incarnation=5, address=HERE)):
@@ -332,7 +332,7 @@ def test_who_leaves_refutes_and_probes_no_more() -> None:
 # --- forgetting ---
 
 
-def test_a_dead_member_can_be_made_one_that_left() -> None:
+def test_dead_member_can_be_marked_as_left() -> None:
     ring = knowing(1)
     ring.handle_message(dead(), ELSEWHERE, 0.0)
     [change] = ring.forget_dead_member("b", 1.0)
@@ -341,13 +341,13 @@ def test_a_dead_member_can_be_made_one_that_left() -> None:
 
 
 @pytest.mark.parametrize("name", ["a", "b", "nobody"])
-def test_who_is_not_dead_is_not_forgotten(name: str) -> None:
+def test_only_dead_members_can_be_forgotten(name: str) -> None:
     ring = knowing(1)
     assert ring.forget_dead_member(name, 1.0) == []
     assert status(ring) is MemberStatus.ALIVE
 
 
-def test_the_dead_are_listed_for_a_day_and_who_left_for_five_minutes() -> None:
+def test_dead_members_are_listed_for_a_day_and_departed_for_five_minutes() -> None:
     ring = knowing(2, probe_interval=5.0, call_interval=600.0)  # a day of every second takes seconds
     ring.handle_message(dead("b"), ELSEWHERE, 0.0)
     ring.handle_message(dead("c", by="c"), ELSEWHERE, 0.0)
@@ -355,14 +355,14 @@ def test_the_dead_are_listed_for_a_day_and_who_left_for_five_minutes() -> None:
     for now in (299, 301, 24 * 3600 - 9, 24 * 3600 + 9):
         ring.tick(ring.next_deadline())
         run(ring, ring._now, now - ring._now)
-        times[now] = {one.name for one in ring.list_members()} - {"a"}
+        times[now] = {listed.name for listed in ring.list_members()} - {"a"}
     assert times == {299: {"b", "c"}, 301: {"b"}, 24 * 3600 - 9: {"b"}, 24 * 3600 + 9: set()}
 
 
 # --- user messages and garbage ---
 
 
-def test_a_user_message_is_handed_up() -> None:
+def test_user_message_is_delivered() -> None:
     ring = core()
     assert ring.handle_message(User(b"\x01x"), THERE, 0.0) == [UserMessageReceived(b"\x01x", THERE)]
 
@@ -388,13 +388,13 @@ def test_a_user_message_that_no_datagram_holds_is_refused() -> None:
     assert ring.statistics()["membership"]["user_refused"] == 1
 
 
-def test_who_is_alone_keeps_no_news() -> None:
+def test_single_node_queues_no_gossip() -> None:
     ring = core()
     assert ring.broadcast("key", b"x", 0.0)
     assert ring.statistics()["queue"]["length"] == 1  # that we are here
 
 
-def test_names_from_nowhere_do_not_fill_the_memory() -> None:
+def test_unknown_names_use_bounded_memory() -> None:
     ring = core(max_members=10)
     for number in range(50):
         ring.handle_message(alive(f"n{number}", address=("10.1.0.1", number + 1)), THERE, 0.0)
@@ -403,17 +403,17 @@ def test_names_from_nowhere_do_not_fill_the_memory() -> None:
     assert ring.statistics()["queue"]["length"] <= 10
 
 
-def test_the_longest_gone_make_room_for_the_living() -> None:
+def test_longest_dead_members_are_evicted_for_live_members() -> None:
     ring = core(max_members=3)
     for node, now in (("b", 0.0), ("c", 40.0)):
         ring.handle_message(alive(node), THERE, now)
         ring.handle_message(dead(node), THERE, now)
         run(ring, now, 40.0)  # then it is buried
     ring.handle_message(alive("d"), THERE, 80.0)
-    assert {one.name for one in ring.list_members()} == {"a", "c", "d"}
+    assert {listed.name for listed in ring.list_members()} == {"a", "c", "d"}
 
 
-def test_statistics_say_who_is_there_and_what_waits() -> None:
+def test_statistics_report_members_and_queues() -> None:
     ring = knowing(3)
     ring.handle_message(suspect("b"), ELSEWHERE, 0.0)
     ring.handle_message(dead("c", by="d"), ELSEWHERE, 0.0)
@@ -442,7 +442,7 @@ def test_a_node_of_another_cluster_is_no_member_whatever_its_name_is() -> None:
     assert ring.list_push_pull_members()[0].incarnation == 2  # nothing to refute
 
 
-def test_a_member_that_has_changed_over_to_another_cluster_has_left() -> None:
+def test_member_that_moved_to_another_cluster_counts_as_left() -> None:
     ring = knowing(5)
     ring.update_meta(OURS, 0.0)
     changed, met = ring.handle_message(alive(incarnation=1, meta=THEIRS), THERE, 1.0)

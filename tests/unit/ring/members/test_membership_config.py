@@ -8,7 +8,7 @@ from acme_manager.config.flags import Flags
 from acme_manager.ring.config import RingConfig
 
 
-def test_flags_left_alone_mean_the_defaults() -> None:
+def test_unset_flags_use_defaults() -> None:
     assert RingConfig.from_flags(Flags()) == RingConfig()
 
 
@@ -39,7 +39,7 @@ def test_flags_are_obeyed() -> None:
     ("knobs", "room"),
     [({}, 1371), ({"label": "prod"}, 1365), ({"label": "ä"}, 1367)],
 )
-def test_what_is_wrapped_around_a_packet_leaves_less_room_for_messages(knobs: dict[str, Any], room: int) -> None:
+def test_envelope_overhead_reduces_packet_budget(knobs: dict[str, Any], room: int) -> None:
     assert RingConfig(**knobs).payload_budget == room
 
 
@@ -51,5 +51,5 @@ def test_a_message_is_sent_more_often_in_a_larger_ring_and_eight_times_at_least(
 
 
 @pytest.mark.parametrize(("version", "vsn"), [(0, (1, 5, 2, 0, 0, 0)), (5, (1, 5, 2, 2, 5, 5))])
-def test_our_versions_are_always_six(version: int, vsn: tuple[int, ...]) -> None:
+def test_version_vector_has_six_entries(version: int, vsn: tuple[int, ...]) -> None:
     assert RingConfig(delegate_version=version).vsn == bytes(vsn)

@@ -14,7 +14,7 @@ class Script:
         self.timers.schedule(key, when, lambda now: self.done.append((key, now)))
 
 
-def test_what_is_due_is_done_once_in_order_of_time() -> None:
+def test_due_timers_fire_once_in_time_order() -> None:
     script = Script()
     for key, when in (("late", 3.0), ("early", 1.0), ("future", 9.0), ("middle", 2.0)):
         script.set(key, when)
@@ -24,7 +24,7 @@ def test_what_is_due_is_done_once_in_order_of_time() -> None:
     assert script.timers.next_deadline() == 9.0
 
 
-def test_setting_a_key_again_moves_it() -> None:
+def test_scheduling_a_key_again_reschedules_it() -> None:
     script = Script()
     script.set("k", 1.0)
     script.set("k", 5.0)
@@ -34,7 +34,7 @@ def test_setting_a_key_again_moves_it() -> None:
     assert script.timers.get_due_time("k") == 5.0
 
 
-def test_what_is_cancelled_is_not_done() -> None:
+def test_cancelled_timer_does_not_fire() -> None:
     script = Script()
     script.set("k", 1.0)
     script.timers.cancel("k")
@@ -43,7 +43,7 @@ def test_what_is_cancelled_is_not_done() -> None:
     assert (script.done, script.timers.next_deadline()) == ([], float("inf"))
 
 
-def test_an_action_may_cancel_and_move_what_is_due_with_it() -> None:
+def test_action_can_cancel_and_reschedule_other_due_timers() -> None:
     script = Script()
 
     def interfere(_now: float) -> None:
@@ -71,7 +71,7 @@ def test_an_action_that_sets_itself_again_does_not_run_for_ever() -> None:
     assert runs == [1.0]
 
 
-def test_what_is_overdue_can_be_moved_and_the_rest_stays() -> None:
+def test_only_overdue_timers_are_postponed() -> None:
     script = Script()
     for key, when in (("b", 2.0), ("a", 1.0), ("c", 11.0)):
         script.set(key, when)

@@ -39,14 +39,17 @@ def visits(ring: SwimMembership, start: float, seconds: float) -> list[tuple[flo
 # --- merging ---
 
 
-def test_the_state_we_send_is_what_we_hold() -> None:
+def test_sent_state_matches_local_state() -> None:
     ring = knowing(1)
     ring.handle_message(dead(by="b"), THERE, 0.0)
-    held = [(one.name, one.address, one.meta, one.status) for one in ring.list_push_pull_members()]
+    held = [
+        (node_state.name, node_state.address, node_state.meta, node_state.status)
+        for node_state in ring.list_push_pull_members()
+    ]
     assert held == [("a", HERE, b"ours", MemberStatus.ALIVE), ("b", THERE, b"", MemberStatus.LEFT)]
 
 
-def test_a_peer_s_living_are_taken_in_and_passed_on() -> None:
+def test_live_members_in_peer_state_are_added_and_gossiped() -> None:
     ring = core()
     effects = ring.merge_remote_state([push("b"), push("c", address=ELSEWHERE)], 0.0, join=False)
     assert effects == [MemberStatusChanged(member(ring, "b"), None), MemberStatusChanged(member(ring, "c"), None)]
@@ -54,26 +57,26 @@ def test_a_peer_s_living_are_taken_in_and_passed_on() -> None:
 
 
 @pytest.mark.parametrize("said", [MemberStatus.DEAD, MemberStatus.SUSPECT])
-def test_a_death_that_a_peer_knows_of_is_a_suspicion_here(said: MemberStatus) -> None:
+def test_dead_member_in_peer_state_becomes_suspect(said: MemberStatus) -> None:
     ring = knowing(1)
     ring.merge_remote_state([push(status=said)], 0.0, join=False)
     assert status(ring) is MemberStatus.SUSPECT
 
 
-def test_who_left_by_a_peer_s_account_has_left() -> None:
+def test_departed_member_in_peer_state_is_marked_left() -> None:
     ring = knowing(1)
     ring.merge_remote_state([push(status=MemberStatus.LEFT)], 0.0, join=False)
     assert (status(ring), queued(ring)) == (MemberStatus.LEFT, [dead(by="b")])
 
 
 @pytest.mark.parametrize("said", [MemberStatus.DEAD, MemberStatus.SUSPECT, MemberStatus.LEFT])
-def test_an_earlier_life_of_ours_in_a_peer_s_state_is_outlived(said: MemberStatus) -> None:
+def test_own_earlier_incarnation_in_peer_state_is_superseded(said: MemberStatus) -> None:
     ring = core()
     ring.merge_remote_state([push("a", incarnation=6, status=said, address=HERE)], 0.0, join=True)
     assert (status(ring, "a"), member(ring, "a").incarnation) == (MemberStatus.ALIVE, 7)
 
 
-def test_an_earlier_life_of_ours_at_another_address_is_asked_after_until_it_is_dead() -> None:
+def test_own_earlier_incarnation_at_another_address_is_probed_until_dead() -> None:
     ring = knowing(1)
     effects = ring.merge_remote_state([push("a", incarnation=6, address=ELSEWHERE)], 0.0, join=False)
     assert [type(effect) for effect in effects] == [MemberClaimRejected]
@@ -95,7 +98,7 @@ def test_after_a_join_the_state_is_exchanged_again_soon() -> None:
     assert [when for when, _ in visits(ring, 0.0, 4.5)] == [4.0]
 
 
-def test_a_peer_whose_ring_we_do_not_fit_is_an_error_that_says_what_to_do() -> None:
+def test_incompatible_peer_state_raises_error_with_advice() -> None:
     ring = core()
     with pytest.raises(
         IncompatibleProtocol, match=r"'b' and its peers .* delegate version 5 .* -ring.memberlist.delegate-v"
@@ -104,14 +107,14 @@ def test_a_peer_whose_ring_we_do_not_fit_is_an_error_that_says_what_to_do() -> N
     assert len(ring.list_members()) == 1
 
 
-def test_one_odd_node_does_not_keep_the_others_out() -> None:
+def test_one_incompatible_node_does_not_block_others() -> None:
     ring = core()
     effects = ring.merge_remote_state([push("b", vsn=SERF), push("c")], 0.0, join=True)
     assert isinstance(effects[0], MemberClaimRejected)
     assert (status(ring, "b"), status(ring, "c")) == (None, MemberStatus.ALIVE)
 
 
-def test_an_empty_state_is_one_that_fits() -> None:
+def test_empty_state_is_compatible() -> None:
     assert core().merge_remote_state([], 0.0, join=True) == []
 
 
@@ -123,11 +126,11 @@ def test_a_larger_ring_exchanges_its_state_less_often(members: int, every: float
     assert core()._state.config.scaled_push_pull_interval(members) == every
 
 
-def test_one_live_member_at_a_time_is_visited() -> None:
+def test_state_is_exchanged_with_one_live_member_at_a_time() -> None:
     ring = knowing(1)
-    found = visits(ring, 0.0, 90.0)
-    assert {visit for _, visit in found} == {StartPushPull(THERE, "b")}
-    times = [when for when, _ in found]
+    exchanges = visits(ring, 0.0, 90.0)
+    assert {visit for _, visit in exchanges} == {StartPushPull(THERE, "b")}
+    times = [when for when, _ in exchanges]
     assert len(times) == 3
     assert [second - first for first, second in itertools.pairwise(times)] == pytest.approx([30, 30])
 
@@ -141,28 +144,28 @@ def test_the_regular_exchange_can_be_turned_off() -> None:
 # --- seeds ---
 
 
-def test_seeds_are_asked_at_once_and_again_with_growing_pauses_until_somebody_is_there() -> None:
+def test_seeds_are_contacted_immediately_and_retried_with_backoff() -> None:
     ring = core()
     ring.set_seeds([THERE, HERE], 0.0)
-    asked = visits(ring, 0.0, 400)
-    assert {visit for _, visit in asked} == {StartPushPull(THERE, "", join=True)}  # not ourselves
-    times = [when for when, _ in asked]
+    exchanges = visits(ring, 0.0, 400)
+    assert {visit for _, visit in exchanges} == {StartPushPull(THERE, "", join=True)}  # not ourselves
+    times = [when for when, _ in exchanges]
     pauses = [second - first for first, second in itertools.pairwise(times)]
     assert times[0] == 0.0
     for pause, expected in zip(pauses, (1, 2, 4, 8, 16, 32, 60, 60), strict=False):
         assert 0.8 * expected <= pause <= 1.2 * expected
 
 
-def test_a_seed_that_is_missing_is_asked_again_every_minute_and_one_that_is_there_is_not() -> None:
+def test_only_missing_seeds_are_retried_every_minute() -> None:
     ring = core(push_pull_interval=0)
     ring.merge_remote_state([push("b")], 0.0, join=False)
     ring.set_seeds([THERE, ELSEWHERE], 0.0)
-    asked = visits(ring, 0.0, 299.0)
-    assert {visit for _, visit in asked} == {StartPushPull(ELSEWHERE, "", join=True)}
-    assert 5 <= len(asked) <= 7
+    exchanges = visits(ring, 0.0, 299.0)
+    assert {visit for _, visit in exchanges} == {StartPushPull(ELSEWHERE, "", join=True)}
+    assert 5 <= len(exchanges) <= 7
 
 
-def test_joining_again_can_be_turned_off_but_not_for_who_is_alone() -> None:
+def test_rejoin_can_be_disabled_except_for_isolated_node() -> None:
     ring = core(rejoin_interval=0, push_pull_interval=0)
     ring.merge_remote_state([push("b")], 0.0, join=False)
     ring.set_seeds([THERE, ELSEWHERE], 0.0)
@@ -171,7 +174,7 @@ def test_joining_again_can_be_turned_off_but_not_for_who_is_alone() -> None:
     assert {visit.to for _, visit in visits(ring, 3.0, 100.0)} == {THERE, ELSEWHERE}
 
 
-def test_seeds_that_stay_the_same_start_nothing_new() -> None:
+def test_unchanged_seeds_trigger_no_join() -> None:
     ring = core()
     ring.set_seeds([THERE], 0.0)
     visits(ring, 0.0, 200.0)
@@ -185,7 +188,7 @@ def test_seeds_that_stay_the_same_start_nothing_new() -> None:
 # --- the dead ---
 
 
-def test_the_dead_are_visited_about_every_half_minute_for_a_day() -> None:
+def test_dead_members_are_contacted_every_half_minute_for_a_day() -> None:
     ring = knowing(1, push_pull_interval=0, probe_interval=60.0)
     ring.handle_message(dead(), ELSEWHERE, 0.0)
     quiet(ring)
@@ -194,7 +197,7 @@ def test_the_dead_are_visited_about_every_half_minute_for_a_day() -> None:
     assert 24 * 3600 - 500 < times[-1] <= 24 * 3600 + 60
 
 
-def test_the_dead_are_told_so_every_few_seconds_and_who_left_is_left_alone() -> None:
+def test_dead_members_are_notified_every_few_seconds_but_departed_are_not() -> None:
     ring = knowing(2, push_pull_interval=0)
     ring.handle_message(dead("b"), ELSEWHERE, 0.0)
     ring.handle_message(dead("c", by="c"), ELSEWHERE, 0.0)
@@ -204,11 +207,11 @@ def test_the_dead_are_told_so_every_few_seconds_and_who_left_is_left_alone() -> 
     assert sent(effects, address(1)) == []
 
 
-def test_a_name_from_the_graveyard_comes_back_only_under_a_newer_incarnation() -> None:
+def test_purged_name_returns_only_with_newer_incarnation() -> None:
     ring = knowing(1)
     ring.handle_message(dead(by="b"), THERE, 0.0)
     run(ring, 0.0, 100.0)
-    assert [one.name for one in ring.list_push_pull_members()] == ["a"]  # it is buried
+    assert [node_state.name for node_state in ring.list_push_pull_members()] == ["a"]  # it is buried
     effects = ring.handle_message(alive(), ELSEWHERE, 100.0)
     assert sent(effects, THERE) == [dead(by="b")]
     assert queued(ring) == [dead(by="b")]  # for those who forgot it and believe the old claim
@@ -219,7 +222,7 @@ def test_a_name_from_the_graveyard_comes_back_only_under_a_newer_incarnation() -
 # --- gossip ---
 
 
-def test_the_newly_dead_hear_gossip_for_half_a_minute_and_who_left_does_not() -> None:
+def test_newly_dead_members_get_gossip_for_half_a_minute_but_departed_do_not() -> None:
     ring = knowing(2, call_interval=1e9, push_pull_interval=0)
     ring.handle_message(dead("b"), ELSEWHERE, 0.0)
     ring.handle_message(dead("c", by="c"), ELSEWHERE, 0.0)
@@ -231,7 +234,7 @@ def test_the_newly_dead_hear_gossip_for_half_a_minute_and_who_left_does_not() ->
     assert [effect for _, effect in run(ring, 33.0, 3.0) if sent([effect])] == []
 
 
-def test_without_news_there_is_no_gossip() -> None:
+def test_empty_queue_sends_no_gossip() -> None:
     ring = knowing(3)
     assert ring._state.timers.get_due_time("gossip") is None
     ring.update_meta(b"news", 1.0)

@@ -51,7 +51,7 @@ def silent(**knobs: float) -> SwimMembership:
 # --- probing ---
 
 
-def test_everybody_is_probed_once_in_a_round() -> None:
+def test_every_member_is_probed_once_per_round() -> None:
     ring = silent()
     for _ in range(3):
         targets = []
@@ -62,7 +62,7 @@ def test_everybody_is_probed_once_in_a_round() -> None:
         assert sorted(targets) == ["b", "c", "d", "e"]
 
 
-def test_an_answered_probe_makes_us_healthier_and_the_next_follows_after_the_interval() -> None:
+def test_acknowledged_probe_improves_health_and_next_follows_interval() -> None:
     ring = silent()
     ring.handle_message(suspect("a"), THERE, 0.0)
     quiet(ring)
@@ -75,7 +75,7 @@ def test_an_answered_probe_makes_us_healthier_and_the_next_follows_after_the_int
     assert second - now == pytest.approx(2.0)  # the score was 1 when the first began
 
 
-def test_who_does_not_answer_in_time_is_asked_through_others_and_over_tcp() -> None:
+def test_probe_timeout_triggers_indirect_and_tcp_probes() -> None:
     ring = silent()
     now, ping, _ = probed(ring)
     later, effects = step(ring)
@@ -88,7 +88,7 @@ def test_who_does_not_answer_in_time_is_asked_through_others_and_over_tcp() -> N
     assert effects[-1] == SendTcpPing(target.address, target.name, ping.sequence, now + 1.0)
 
 
-def test_an_answer_through_a_relay_is_an_answer() -> None:
+def test_relayed_ack_completes_probe() -> None:
     ring = silent()
     now, ping, _ = probed(ring)
     step(ring)
@@ -97,7 +97,7 @@ def test_an_answer_through_a_relay_is_an_answer() -> None:
     assert (status(ring, ping.node), ring.health_score) == (MemberStatus.ALIVE, 0)
 
 
-def test_an_answer_over_tcp_is_an_answer_and_counted() -> None:
+def test_tcp_ack_completes_probe_and_is_counted() -> None:
     ring = silent()
     now, ping, _ = probed(ring)
     step(ring)
@@ -109,7 +109,7 @@ def test_an_answer_over_tcp_is_an_answer_and_counted() -> None:
     assert (counts["probes_by_tcp"], counts["probes_failed"]) == (1, 0)
 
 
-def test_an_answer_to_another_question_is_none() -> None:
+def test_ack_with_wrong_sequence_is_ignored() -> None:
     ring = silent()
     now, ping, _ = probed(ring)
     ring.handle_message(Ack(sequence=ping.sequence - 1), THERE, now)
@@ -119,7 +119,7 @@ def test_an_answer_to_another_question_is_none() -> None:
 
 
 @pytest.mark.parametrize(("nacks", "score"), [(0, 3), (1, 2), (3, 0), (7, 0)])
-def test_relays_that_stay_silent_too_speak_against_us(nacks: int, score: int) -> None:
+def test_silent_relays_worsen_local_health(nacks: int, score: int) -> None:
     ring = silent()
     now, ping, _ = probed(ring)
     step(ring)
@@ -139,7 +139,7 @@ def test_without_relays_a_failure_costs_one_point() -> None:
     assert (status(ring), ring.health_score) == (MemberStatus.SUSPECT, 1)
 
 
-def test_a_suspect_hears_with_the_ping_what_is_said_of_it() -> None:
+def test_ping_to_suspect_carries_the_suspicion() -> None:
     ring = knowing(1, push_pull_interval=0)
     ring.handle_message(suspect(), ELSEWHERE, 0.0)
     quiet(ring)
@@ -147,7 +147,7 @@ def test_a_suspect_hears_with_the_ping_what_is_said_of_it() -> None:
     assert sent(effects) == [ping, suspect(by="a")]
 
 
-def test_a_life_claimed_during_the_probe_is_not_accused() -> None:
+def test_member_that_reasserts_alive_during_probe_is_not_suspected() -> None:
     ring = knowing(1, push_pull_interval=0)
     now, _, _ = probed(ring)
     ring.handle_message(alive(incarnation=2), THERE, now)
@@ -158,7 +158,7 @@ def test_a_life_claimed_during_the_probe_is_not_accused() -> None:
 
 
 @pytest.mark.parametrize("by", ["b", "c"])
-def test_the_gone_are_not_probed(by: str) -> None:
+def test_dead_and_departed_members_are_not_probed(by: str) -> None:
     ring = knowing(1, push_pull_interval=0)
     ring.handle_message(dead(by=by), ELSEWHERE, 0.0)
     quiet(ring)
@@ -177,32 +177,32 @@ def test_an_unhealthy_node_probes_less_often_and_its_score_has_a_limit() -> None
     assert second - first == pytest.approx(8.0)
 
 
-def test_a_process_that_stood_still_judges_nobody_by_it() -> None:
+def test_local_process_stall_causes_no_suspicion() -> None:
     ring = silent()
     ring.handle_message(suspect("b"), ELSEWHERE, 0.0)
     now, ping, _ = probed(ring)
     woken = now + 120
     ring.tick(woken)
-    assert {one.status for one in ring.list_members()} == {MemberStatus.ALIVE, MemberStatus.SUSPECT}
+    assert {listed.status for listed in ring.list_members()} == {MemberStatus.ALIVE, MemberStatus.SUSPECT}
     assert (ring.statistics()["membership"]["pauses"], ring.health_score) == (1, 1)
     ring.handle_message(Ack(sequence=ping.sequence), THERE, woken)  # it had been waiting in the socket
     ring.handle_message(alive("b", 2, address(0)), THERE, woken)
     run(ring, woken, 1.4)
-    assert {one.status for one in ring.list_members()} == {MemberStatus.ALIVE}
+    assert {listed.status for listed in ring.list_members()} == {MemberStatus.ALIVE}
 
 
 # --- answering ---
 
 
 @pytest.mark.parametrize("node", ["", "a"])
-def test_a_ping_for_us_is_answered_to_where_it_came_from(node: str) -> None:
+def test_ping_is_acknowledged_to_its_source(node: str) -> None:
     ring = core()
     quiet(ring)
     effects = ring.handle_message(Ping(sequence=7, node=node), THERE, 0.0)
     assert sent(effects, THERE) == [Ack(sequence=7)]
 
 
-def test_a_ping_for_another_is_not_answered() -> None:
+def test_ping_for_another_node_is_ignored() -> None:
     assert core().handle_message(Ping(sequence=7, node="x"), THERE, 0.0) == []
 
 

@@ -17,7 +17,7 @@ from acme_manager.ring.members.rules import SuspicionTimer, compute_suspicion_ti
         (10, 5.0, 20.0, 120.0),
     ],
 )
-def test_the_wait_is_between_memberlist_s_bounds(members: int, interval: float, low: float, high: float) -> None:
+def test_suspicion_timeout_is_within_memberlist_bounds(members: int, interval: float, low: float, high: float) -> None:
     suspicion = SuspicionTimer(RingConfig(probe_interval=interval), member_count=members, accuser="x", now=100.0)
     assert suspicion.deadline == pytest.approx(100 + high)
     assert suspicion.add_confirmation("y")
@@ -26,14 +26,14 @@ def test_the_wait_is_between_memberlist_s_bounds(members: int, interval: float, 
 
 
 @pytest.mark.parametrize("members", [1, 2, 3])
-def test_where_too_few_could_confirm_the_wait_is_short_at_once(members: int) -> None:
+def test_suspicion_timeout_is_minimal_with_too_few_confirmers(members: int) -> None:
     suspicion = SuspicionTimer(RingConfig(probe_interval=5.0), member_count=members, accuser="x", now=0.0)
     assert suspicion.deadline == 20.0
     assert not suspicion.add_confirmation("y")
     assert suspicion.deadline == 20.0
 
 
-def test_an_accuser_counts_once_and_only_so_many_as_are_wanted() -> None:
+def test_each_accuser_counts_once_up_to_expected_confirmations() -> None:
     suspicion = SuspicionTimer(RingConfig(), member_count=9, accuser="x", now=0.0)
     assert [suspicion.add_confirmation(accuser) for accuser in ("x", "y", "y", "z", "w")] == [
         False,
@@ -52,7 +52,7 @@ def test_each_confirmation_shortens_the_wait(confirmations: int, wanted: int, ex
     assert compute_suspicion_timeout(confirmations, wanted, 4.0, 24.0) == pytest.approx(expected)
 
 
-def test_who_could_not_hear_waits_anew_and_keeps_the_accusers() -> None:
+def test_restarted_suspicion_resets_timeout_and_keeps_accusers() -> None:
     suspicion = SuspicionTimer(RingConfig(), member_count=9, accuser="x", now=0.0)
     suspicion.add_confirmation("y")
     suspicion.add_confirmation("z")

@@ -17,7 +17,7 @@ ENVELOPES = [
 
 @pytest.mark.parametrize("envelope", ENVELOPES)
 @pytest.mark.parametrize("payload", [b"", b"payload", b"\xf4"], ids=str)
-def test_what_is_wrapped_can_be_unwrapped(envelope: GossipEnvelope, payload: bytes) -> None:
+def test_wrap_and_unwrap_round_trip(envelope: GossipEnvelope, payload: bytes) -> None:
     if payload == b"\xf4" and envelope == GossipEnvelope():
         return  # no message begins with the byte that begins a label
     packet = envelope.wrap_packet(payload)
@@ -40,7 +40,7 @@ def test_only_the_same_label_and_key_unwrap_a_packet(theirs: GossipEnvelope, our
             ours.unwrap_packet_untrusted(packet)
 
 
-def test_a_label_that_was_exchanged_on_the_way_is_noticed() -> None:
+def test_tampered_label_is_detected() -> None:
     sealed = GossipEnvelope(label=b"prod", keyring=KEYRING).wrap_packet(b"payload")[6:]
     with pytest.raises(BadPacket, match="this node does not use"):
         GossipEnvelope(label=b"test", keyring=KEYRING).unwrap_packet_untrusted(b"\xf4\x04test" + sealed)
@@ -70,7 +70,7 @@ KEYS = [bytes([number]) * size for number, size in enumerate((16, 24, 32), start
 
 @pytest.mark.parametrize("key", KEYS, ids=len)
 @pytest.mark.parametrize("text", [b"", b"text", bytes(100_000)], ids=len)
-def test_what_is_sealed_can_be_opened(key: bytes, text: bytes) -> None:
+def test_encrypt_and_decrypt_round_trip(key: bytes, text: bytes) -> None:
     sealed = Keyring(key).encrypt(text, b"label")
     assert len(sealed) == len(text) + ENCRYPTION_OVERHEAD_BYTES
     assert sealed[0] == 1
@@ -82,18 +82,18 @@ def test_no_nonce_is_used_twice() -> None:
     assert len({keyring.encrypt(b"", b"")[1:13] for _ in range(1000)}) == 1000
 
 
-def test_keys_are_changed_by_adding_the_new_one_moving_it_to_the_front_and_dropping_the_old_one() -> None:
+def test_key_rotation_adds_promotes_and_drops_keys() -> None:
     for old, new in [(KEYS[0], KEYS[1]), (None, KEYS[0])]:
         stages = [GossipEnvelope(keyring=Keyring(*keys)) for keys in ((old,), (old, new), (new, old), (new,))]
-        for one, another in [*pairwise(stages), *pairwise(reversed(stages))]:
+        for first, second in [*pairwise(stages), *pairwise(reversed(stages))]:
             for text in (b"text", b"\0" * 40, b"\1" * 40):  # encrypted bytes may begin like these
-                assert another.unwrap_packet_untrusted(one.wrap_packet(text)) == text
+                assert second.unwrap_packet_untrusted(first.wrap_packet(text)) == text
         with pytest.raises(BadPacket, match="encrypted"):
             stages[-1].unwrap_packet_untrusted(stages[0].wrap_packet(b"text"))
 
 
 @pytest.mark.parametrize("associated", [b"", b"label", b"\x0a\0\0\0\x21label"])
-def test_other_associated_bytes_do_not_open_it(associated: bytes) -> None:
+def test_wrong_associated_data_fails_decryption(associated: bytes) -> None:
     sealed = Keyring(KEYS[0]).encrypt(b"text", b"other")
     with pytest.raises(BadPacket, match="this node does not use"):
         Keyring(KEYS[0]).decrypt_untrusted(sealed, associated)
@@ -110,7 +110,7 @@ def test_any_changed_bit_is_noticed() -> None:
 
 
 @pytest.mark.parametrize("blob", [b"", b"\1", bytes(28), b"\2" + bytes(40), b"\x0c" + bytes(40)])
-def test_what_is_too_short_or_not_encrypted_is_refused(blob: bytes) -> None:
+def test_short_or_unencrypted_payload_is_rejected(blob: bytes) -> None:
     with pytest.raises(BadPacket, match="encrypted"):
         Keyring(KEYS[0]).decrypt_untrusted(blob, b"")
 
@@ -125,6 +125,6 @@ def test_keys_are_never_shown() -> None:
     assert repr(Keyring(KEYS[0], KEYS[1])) == str(Keyring(KEYS[0], KEYS[1])) == "<Keyring of 2>"
 
 
-def test_a_keyring_does_not_change() -> None:
+def test_keyring_is_immutable() -> None:
     with pytest.raises(AttributeError):
         Keyring(KEYS[0])._ciphers = ()  # type: ignore[misc]

@@ -12,18 +12,18 @@ from tests.fuzz.compress import CLEAR, END, bomb, codes, lzw
 _MEGABYTE = 1 << 20
 
 
-def test_what_go_writes_for_nothing_is_nothing() -> None:
+def test_go_encoding_of_empty_input_decodes_to_empty() -> None:
     assert lzw(b"").hex() == "000302"
     assert decompress_untrusted(bytes.fromhex("000302"), 0) == b""
 
 
 @pytest.mark.parametrize("data", [b"a", b"a" * 5000, b"ab" * 5000, bytes(range(256)) * 3], ids=len)
-def test_small_and_repetitive_data_comes_back(data: bytes) -> None:
+def test_small_and_repetitive_data_round_trips(data: bytes) -> None:
     assert decompress_untrusted(lzw(data), len(data)) == data
 
 
 @pytest.mark.parametrize("clear_when_full", [True, False])
-def test_data_that_fills_the_table_comes_back(clear_when_full: bool) -> None:
+def test_data_that_fills_the_table_round_trips(clear_when_full: bool) -> None:
     data = random.Random(1).randbytes(20_000) + bytes(20_000) + b"member of the ring" * 1000
     assert decompress_untrusted(lzw(data, clear_when_full=clear_when_full), len(data)) == data
 
@@ -39,12 +39,12 @@ def test_the_width_grows_at_the_readers_next_code() -> None:
     assert decompress_untrusted(codes([CLEAR, *literals, 511, END]), 1000) == bytes(literals) + bytes([253, 254])
 
 
-def test_a_clear_may_come_at_any_time_or_not_at_all() -> None:
+def test_clear_code_is_optional_and_allowed_anywhere() -> None:
     assert decompress_untrusted(codes([65, CLEAR, CLEAR, 66, CLEAR, END]), 10) == b"AB"
     assert decompress_untrusted(codes([65, 66, END]), 10) == b"AB"
 
 
-def test_what_comes_after_the_end_is_ignored() -> None:
+def test_bytes_after_end_code_are_ignored() -> None:
     assert decompress_untrusted(lzw(b"data") + b"more", 10) == b"data"
 
 
@@ -52,7 +52,7 @@ def test_what_comes_after_the_end_is_ignored() -> None:
     "nonsense",
     [[CLEAR, 258, END], [CLEAR, 65, 259, END], [300, END], [CLEAR, 65, 66, CLEAR, 258, END]],
 )
-def test_a_code_that_has_no_meaning_yet_is_refused(nonsense: list[int]) -> None:
+def test_undefined_code_is_rejected(nonsense: list[int]) -> None:
     with pytest.raises(BadPacket, match="an undefined code"):
         decompress_untrusted(codes(nonsense), 1000)
 
@@ -83,5 +83,5 @@ def test_a_bomb_takes_no_more_memory_than_its_limit_and_the_table() -> None:
         tracemalloc.stop()
 
 
-def test_a_bomb_within_the_limit_is_data() -> None:
+def test_highly_compressed_data_within_limit_is_accepted() -> None:
     assert decompress_untrusted(bomb(_MEGABYTE), 2 * _MEGABYTE).strip(b"\0") == b""

@@ -53,12 +53,12 @@ def _by_hand(parts: Sequence[bytes]) -> bytes:
 
 
 @pytest.mark.parametrize("vector", PACKETS, ids=lambda vector: vector.name)
-def test_a_packet_from_a_live_peer_says_what_it_said(vector: Vector) -> None:
+def test_recorded_packet_is_parsed(vector: Vector) -> None:
     assert parse_packet_untrusted(vector.envelope.unwrap_packet_untrusted(vector.octets)) == vector.messages
 
 
 @pytest.mark.parametrize("vector", PACKETS, ids=lambda vector: vector.name)
-def test_we_write_the_same_bytes_as_a_live_peer(vector: Vector) -> None:
+def test_encoded_packet_matches_recorded_bytes(vector: Vector) -> None:
     ours = encode_compound_packet([encode_message(message) for message in vector.messages])
     theirs = vector.envelope.unwrap_packet_untrusted(vector.octets)
     assert theirs in (ours, with_crc(ours))
@@ -116,7 +116,7 @@ def test_a_sequence_that_is_no_32_bit_number_is_refused(value: object) -> None:
         ("Vsn", VSN[:5]),
     ],
 )
-def test_a_node_with_an_impossible_field_is_refused_by_the_fields_name(field: str, value: object) -> None:
+def test_invalid_node_field_is_named_in_error(field: str, value: object) -> None:
     with pytest.raises(BadPacket, match=field):
         _alive(**{field: value})
 
@@ -129,19 +129,19 @@ def test_a_flag_may_be_a_number() -> None:
         parse_packet_untrusted(_raw(MessageType.INDIRECT_PING, fields | {"Nack": 2}))
 
 
-def test_addresses_are_ipv4_also_when_dressed_as_ipv6_or_they_are_ipv6() -> None:
+def test_ipv4_mapped_addresses_are_parsed_as_ipv4() -> None:
     assert _alive(Addr=b"\0" * 10 + b"\xff\xff\x0a\0\0\1").address == ("10.0.0.1", 7946)
     ipv6 = _alive(Addr=b"\x20\x01\x0d\xb8" + b"\0" * 11 + b"\1")
     assert ipv6.address == ("2001:db8::1", 7946)
     assert parse_packet_untrusted(encode_message(ipv6)) == [ipv6]
 
 
-def test_an_answer_goes_elsewhere_only_if_address_and_port_are_both_given() -> None:
+def test_reply_address_needs_both_host_and_port() -> None:
     for fields in ({"SourceAddr": b"\x0a\0\0\1"}, {"SourcePort": 7946}):
         assert parse_packet_untrusted(_raw(MessageType.PING, {"SeqNo": 1} | fields)) == [Ping(sequence=1)]
 
 
-def test_six_versions_are_written_or_nothing_and_longer_ones_are_cut() -> None:
+def test_version_vector_has_six_entries_or_none_and_is_truncated() -> None:
     for vsn in (b"", VSN[:5], VSN + b"\0"):
         with pytest.raises(ValueError, match="instead of 6"):
             encode_message(AliveMessage(incarnation=1, node="n", address=("127.0.0.1", 1), vsn=vsn))
@@ -160,7 +160,7 @@ def test_six_versions_are_written_or_nothing_and_longer_ones_are_cut() -> None:
         AliveMessage(incarnation=1, node="n", address=("127.0.0.1", 1), meta=b"m" * 513, vsn=VSN),
     ],
 )
-def test_what_a_peer_could_not_read_is_not_written(
+def test_message_unreadable_by_peers_is_not_encoded(
     message: AliveMessage | Ack | Nack | SuspectMessage | DeadMessage,
 ) -> None:
     with pytest.raises(ValueError, match=r"bytes|bits|address"):
@@ -181,7 +181,7 @@ def test_what_a_peer_could_not_read_is_not_written(
         bytes([MessageType.ACK]) + b"\xdd\xff\xff\xff\xff",
     ],
 )
-def test_what_is_no_msgpack_map_is_refused(packet: bytes) -> None:
+def test_body_that_is_not_a_msgpack_map_is_rejected(packet: bytes) -> None:
     with pytest.raises(BadPacket, match=r"msgpack|too early|a message is missing"):
         parse_packet_untrusted(packet)
 
@@ -200,7 +200,7 @@ def test_types_that_are_unknown_or_belong_elsewhere_are_refused(kind: int) -> No
         parse_packet_untrusted(compressed(message))
 
 
-def test_lists_that_announce_more_than_they_have_take_no_memory() -> None:
+def test_overstated_list_length_allocates_no_memory() -> None:
     nested = bytes([MessageType.ACK]) + b"\xdd\x00\x00\xff\xff" * 500
     tracemalloc.start()
     try:
@@ -238,7 +238,7 @@ def test_compression_may_be_around_a_compound_inside_one_and_under_a_checksum() 
     assert parse_packet_untrusted(_by_hand([compressed(encode_message(ack)), pair])) == [ack, ack, nack]
 
 
-def test_an_algorithm_that_we_do_not_know_is_named() -> None:
+def test_unknown_compression_algorithm_is_named() -> None:
     with pytest.raises(BadPacket, match="an unknown algorithm: 1"):
         parse_packet_untrusted(compressed(b"\x08", algorithm=1))
 
@@ -250,7 +250,7 @@ def test_a_compound_whose_lengths_do_not_add_up_is_refused_as_a_whole() -> None:
             parse_packet_untrusted(bad)
 
 
-def test_a_bad_part_does_not_cost_its_neighbours() -> None:
+def test_bad_part_does_not_discard_other_parts() -> None:
     ack = encode_message(Ack(sequence=1))
     odd = _raw(MessageType.ALIVE, ALIVE | {"Node": b"\xff"})
     first, second, third, last = parse_packet_untrusted(_by_hand([ack, odd, b"", ack]))
@@ -280,7 +280,7 @@ def test_messages_are_bounded() -> None:
             parse_packet_untrusted(excess)
 
 
-def test_all_that_is_compressed_in_a_packet_shares_one_bound() -> None:
+def test_compressed_parts_share_one_size_limit() -> None:
     half = compressed(b"\x08" + bytes(MAX_DECOMPRESSED_BYTES // 2))
     assert len(parse_packet_untrusted(half)) == 1
     messages = parse_packet_untrusted(_by_hand([half, half, half]))
@@ -294,5 +294,5 @@ def test_after_a_part_that_can_not_be_decompressed_no_other_is() -> None:
     assert [type(message) for message in messages] == [UnreadableCompoundPart, UnreadableCompoundPart, User]
 
 
-def test_neither_contents_nor_payloads_are_shown() -> None:
+def test_repr_hides_contents_and_payloads() -> None:
     assert "secret" not in repr([User(b"secret"), Ack(sequence=1, payload=b"secret")])

@@ -52,7 +52,7 @@ def _packed(kind: MessageType, *parts: object) -> bytes:
 
 @pytest.mark.parametrize("vector", STREAMS, ids=lambda vector: vector.name)
 @pytest.mark.parametrize("size", [1, 7, 65_536])
-def test_a_stream_from_a_live_peer_says_what_it_said_however_it_is_cut(vector: Vector, size: int) -> None:
+def test_recorded_stream_is_parsed_however_it_is_split(vector: Vector, size: int) -> None:
     reader = StreamMessageParser(vector.envelope, from_initiator=False)
     cuts = [vector.octets[at : at + size] for at in range(0, len(vector.octets), size)]
     answers = [reader.feed_untrusted(cut) for cut in cuts]
@@ -60,7 +60,7 @@ def test_a_stream_from_a_live_peer_says_what_it_said_however_it_is_cut(vector: V
 
 
 @pytest.mark.parametrize("vector", STREAMS, ids=lambda vector: vector.name)
-def test_we_write_the_same_bytes_as_a_live_peer(vector: Vector) -> None:
+def test_encoded_stream_matches_recorded_bytes(vector: Vector) -> None:
     theirs, keyring = vector.octets, vector.envelope.keyring
     if keyring.encrypts:
         theirs = keyring.decrypt_untrusted(theirs[5:], theirs[:5] + vector.envelope.label)
@@ -73,7 +73,7 @@ def test_we_write_the_same_bytes_as_a_live_peer(vector: Vector) -> None:
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
 @pytest.mark.parametrize("envelope", [PLAIN, GossipEnvelope(label=b"prod"), SEALED], ids=["plain", "label", "sealed"])
-def test_questions_and_answers_come_through(message: StreamMessage, envelope: GossipEnvelope) -> None:
+def test_requests_and_replies_round_trip(message: StreamMessage, envelope: GossipEnvelope) -> None:
     plain = encode_stream_message(message)
     server = StreamMessageParser(envelope, from_initiator=True)
     assert server.feed_untrusted(envelope.wrap_stream(plain)) == message
@@ -81,13 +81,13 @@ def test_questions_and_answers_come_through(message: StreamMessage, envelope: Go
     assert _read(answer, envelope, dialled=False) == message
 
 
-def test_what_comes_after_the_message_is_left_alone() -> None:
+def test_trailing_bytes_are_not_consumed() -> None:
     reader = StreamMessageParser(PLAIN, from_initiator=True)
     assert reader.feed_untrusted(encode_message(Ack(sequence=1)) + b"rest") == Ack(sequence=1)
     assert reader.feed_untrusted(b"more") == Ack(sequence=1)
 
 
-def test_an_incomplete_message_is_none_yet() -> None:
+def test_incomplete_message_returns_none() -> None:
     octets = SEALED.wrap_stream(encode_stream_message(MESSAGES[1]))
     reader = StreamMessageParser(SEALED, from_initiator=True)
     assert reader.feed_untrusted(octets[:-1]) is None
@@ -100,7 +100,7 @@ def test_compression_is_read_plain_and_under_encryption() -> None:
         assert _read(envelope.wrap_stream(compressed(encode_stream_message(MESSAGES[1]))), envelope) == MESSAGES[1]
 
 
-def test_a_node_that_can_not_be_read_is_left_out_and_counted() -> None:
+def test_unreadable_node_is_skipped_and_counted() -> None:
     good, header = _node(1), {"Nodes": 2, "UserStateLen": 1, "Join": False}
     odd = {"Name": b"\xff", "Addr": b"\x7f\0\0\1", "Port": 1, "Vsn": VSN}
     nodes = encode_stream_message(PushPull([good]))
@@ -120,7 +120,7 @@ def test_another_label_or_none_is_refused() -> None:
         _read(b"\xf4\0" + octets)
 
 
-def test_the_answer_is_sealed_for_the_label_of_the_question_while_labels_change() -> None:
+def test_reply_is_encrypted_for_request_label_during_label_change() -> None:
     old = GossipEnvelope(label=b"old", keyring=SEALED.keyring)
     new = GossipEnvelope(label=b"new", keyring=SEALED.keyring, accepts_any_label=True)
     server = StreamMessageParser(new, from_initiator=True)
@@ -129,7 +129,7 @@ def test_the_answer_is_sealed_for_the_label_of_the_question_while_labels_change(
     assert _read(answer, old, dialled=False) == Ack(sequence=1)
 
 
-def test_encryption_on_one_side_only_is_called_by_its_name() -> None:
+def test_one_sided_encryption_is_named_in_error() -> None:
     octets = encode_stream_message(Ack(sequence=1))
     unlabelled = GossipEnvelope(keyring=SEALED.keyring)
     with pytest.raises(BadPacket, match="this node does not use"):
@@ -187,7 +187,7 @@ def test_a_sealed_length_beyond_the_limit_is_refused_before_the_bytes_come() -> 
     ],
     ids=bytes.hex,
 )
-def test_nonsense_is_refused(octets: bytes) -> None:
+def test_malformed_stream_is_rejected(octets: bytes) -> None:
     with pytest.raises(BadPacket):
         _read(octets)
 
@@ -199,7 +199,7 @@ def test_a_map_that_never_ends_is_refused_while_it_is_small() -> None:
         reader.feed_untrusted(b"\0")
 
 
-def test_a_stream_that_is_longer_than_any_may_be_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_stream_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "MAX_PLAINTEXT_BYTES", 10_000)
     reader = StreamMessageParser(PLAIN, from_initiator=True)
     header = _packed(MessageType.USER, {"UserMsgLen": 20_000})
@@ -207,7 +207,7 @@ def test_a_stream_that_is_longer_than_any_may_be_is_refused(monkeypatch: pytest.
         reader.feed_untrusted(header + bytes(30_000))
 
 
-def test_bombs_in_streams_take_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_decompression_bombs_use_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "MAX_PLAINTEXT_BYTES", 2 * MEGABYTE)
     nodes = _packed(MessageType.PUSH_PULL, {"Nodes": 65_536}) + b"\x81\xa1x\0" * 65_000
     lists = _packed(MessageType.USER) + b"\xdc\x00\x40" * 600_000
@@ -233,7 +233,7 @@ def test_a_reader_that_is_dropped_frees_its_bytes_at_once() -> None:
         tracemalloc.stop()
 
 
-def test_large_states_are_read_in_time_that_is_proportional_to_them() -> None:
+def test_large_states_are_parsed_in_linear_time() -> None:
     octets = encode_stream_message(PushPull([_node(number) for number in range(20_000)], bytes(10 * MEGABYTE)))
     reader = StreamMessageParser(PLAIN, from_initiator=True)
     began = time.process_time()

@@ -27,7 +27,7 @@ def written(value: bytes, start: int = 1) -> list[SharedMapEntry]:
 
 
 @pytest.mark.parametrize("size", [0, 1, MAX_VALUE_BYTES, MAX_VALUE_BYTES + 1, 5 * MAX_VALUE_BYTES])
-def test_a_value_of_any_size_is_put_together_again(size: int) -> None:
+def test_value_of_any_size_is_reassembled(size: int) -> None:
     value = b"x" * size
     entries = {entry.key: entry.value for entry in written(value)}
     assert len(entries) == 1 + (size > MAX_VALUE_BYTES) * -(-size // MAX_VALUE_BYTES)
@@ -36,34 +36,34 @@ def test_a_value_of_any_size_is_put_together_again(size: int) -> None:
     assert join_value_parts(raw, entries.get) == value
 
 
-def test_in_whatever_order_the_parts_arrive_watchers_see_the_whole_value_once() -> None:
+def test_watchers_see_complete_value_once_in_any_part_order() -> None:
     value = b"a" * MAX_VALUE_BYTES + b"b" * MAX_VALUE_BYTES + b"c"
     for order in itertools.permutations(written(value)):
         copy: dict[str, bytes | None] = {}
-        arrivals, told = LargeValueAssembler(copy.get), []
+        arrivals, notifications = LargeValueAssembler(copy.get), []
         for entry in order:
             copy[entry.key] = entry.value
-            told += arrivals.assemble_changed_values([entry])
-        assert told == [(KEY, value)]
+            notifications += arrivals.assemble_changed_values([entry])
+        assert notifications == [(KEY, value)]
 
 
-def test_a_value_that_is_replaced_before_it_was_complete_never_shows() -> None:
+def test_value_replaced_before_completion_is_never_visible() -> None:
     old, new = written(b"o" * MAX_VALUE_BYTES * 2), written(b"n" * MAX_VALUE_BYTES * 2, start=10)
     copy: dict[str, bytes | None] = {}
-    arrivals, told = LargeValueAssembler(copy.get), []
+    arrivals, notifications = LargeValueAssembler(copy.get), []
     for entry in [old[-1], old[0], new[-1], *new[:-1], old[1]]:
         copy[entry.key] = entry.value
-        told += arrivals.assemble_changed_values([entry])
-    assert told
-    assert {value for _, value in told} == {b"n" * MAX_VALUE_BYTES * 2}
+        notifications += arrivals.assemble_changed_values([entry])
+    assert notifications
+    assert {value for _, value in notifications} == {b"n" * MAX_VALUE_BYTES * 2}
 
 
-def test_parts_without_a_value_are_found() -> None:
+def test_orphaned_parts_are_found() -> None:
     left, used = written(b"o" * MAX_VALUE_BYTES * 2)[:-1], written(b"n" * MAX_VALUE_BYTES * 2)
     items = [(entry.key, entry.value or b"") for entry in (*left, *used)]
     assert find_orphaned_part_keys(items) == sorted(entry.key for entry in left)
 
 
 @pytest.mark.parametrize("raw", [b"\0parts ", b"\0parts x", b"\0parts x y", b"\0parts \xff 99999999999"])
-def test_a_header_that_nobody_wrote_has_no_parts(raw: bytes) -> None:
+def test_unknown_header_has_no_parts(raw: bytes) -> None:
     assert list_part_keys(raw) == []

@@ -1,4 +1,4 @@
-"""The replicated map: reading, writing, stamps and forgetting."""
+"""Tests for the replicated map: reads, writes, stamps and tombstone expiry."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.parts.copies import everything, filled, write
 DAY = TOMBSTONE_TTL_SECONDS
 
 
-def test_what_is_written_is_read_until_it_is_removed() -> None:
+def test_written_value_is_readable_until_removed() -> None:
     copy = ReplicatedMap()
     assert copy.get("certificate/a") is None
     write(copy, "certificate/a", b"1")
@@ -48,7 +48,7 @@ def test_what_is_written_is_read_until_it_is_removed() -> None:
     assert len(copy) == 2
 
 
-def test_items_may_be_gone_through_while_the_map_changes() -> None:
+def test_items_can_be_iterated_while_map_changes() -> None:
     copy = filled(3)
     for key, value in copy.items():
         assert value
@@ -66,7 +66,7 @@ def test_every_change_and_only_a_change_raises_the_version() -> None:
     assert copy.version > version
 
 
-def test_a_leader_stamps_above_all_that_it_has_seen() -> None:
+def test_leader_stamp_exceeds_all_seen_stamps() -> None:
     copy = ReplicatedMap()
     copy.merge_entries(
         [SharedMapEntry("certificate/a", Stamp(3, 70), b""), SharedMapEntry("member/n/url", Stamp(9, 900), b"")], 0.0
@@ -85,7 +85,7 @@ def test_a_leader_whose_term_is_over_can_not_stamp() -> None:
         copy.next_leader_stamp(2)
 
 
-def test_a_member_stamps_above_its_earlier_lives() -> None:
+def test_member_stamp_exceeds_stamps_from_before_restart() -> None:
     copy, key = ReplicatedMap(), "member/n/url"
     assert copy.next_member_stamp(key, 5) == Stamp(5, 1)
     copy.put(key, b"1", Stamp(5, 1), 0.0)
@@ -94,7 +94,7 @@ def test_a_member_stamps_above_its_earlier_lives() -> None:
     assert copy.next_member_stamp(key, 4) == Stamp(5, 2)
 
 
-def test_a_write_that_would_lose_is_a_mistake() -> None:
+def test_write_with_losing_stamp_is_an_error() -> None:
     copy = ReplicatedMap()
     copy.put("certificate/a", b"1", Stamp(2, 1), 0.0)
     with pytest.raises(ValueError, match="older than what is known"):
@@ -104,7 +104,7 @@ def test_a_write_that_would_lose_is_a_mistake() -> None:
     assert copy.get("certificate/a") == b"1"
 
 
-def test_a_deletion_of_something_unknown_keeps_it_out_when_it_comes_late() -> None:
+def test_deletion_of_unknown_key_blocks_late_write() -> None:
     here, there = ReplicatedMap(), ReplicatedMap()
     late = write(there, "certificate/a", b"1")
     deletion = write(there, "certificate/a", None)
@@ -116,7 +116,7 @@ def test_a_deletion_of_something_unknown_keeps_it_out_when_it_comes_late() -> No
 @pytest.mark.parametrize(
     ("winner", "loser"), [(None, b"z"), (b"b", b"a"), (b"aa", b"a")], ids=["deletion", "larger", "longer"]
 )
-def test_when_a_stamp_was_given_twice_all_decide_alike(winner: bytes | None, loser: bytes | None) -> None:
+def test_duplicate_stamp_is_resolved_deterministically(winner: bytes | None, loser: bytes | None) -> None:
     pair = [SharedMapEntry("certificate/a", Stamp(1, 1), value) for value in (winner, loser)]
     for order in (pair, pair[::-1]):
         copy = ReplicatedMap()
@@ -135,7 +135,7 @@ def _with_deletions(*times: float) -> ReplicatedMap:
     return copy
 
 
-def test_a_leader_forgets_deletions_when_they_are_a_day_old() -> None:
+def test_leader_purges_tombstones_after_a_day() -> None:
     copy = _with_deletions(0.0, 60.0)
     assert copy.purge_expired_tombstones(DAY - 1, is_reconciled_leader=True) == 0
     assert copy.purge_expired_tombstones(DAY, is_reconciled_leader=True) == 1
@@ -145,13 +145,13 @@ def test_a_leader_forgets_deletions_when_they_are_a_day_old() -> None:
     assert (len(copy), copy.horizon) == (0, Stamp(1, 4))
 
 
-def test_nobody_else_forgets_a_deletion_of_the_leader() -> None:
+def test_followers_do_not_purge_leader_tombstones() -> None:
     copy = _with_deletions(0.0)
     assert copy.purge_expired_tombstones(30 * DAY, is_reconciled_leader=False) == 0
     assert (len(copy), copy.horizon) == (1, ZERO_STAMP)
 
 
-def test_one_round_of_forgetting_is_bounded() -> None:
+def test_tombstone_purge_round_is_bounded() -> None:
     copy = _with_deletions(*[0.0] * 10)
     assert [copy.purge_expired_tombstones(DAY, is_reconciled_leader=True, limit=4) for _ in range(4)] == [4, 4, 2, 0]
 
@@ -175,7 +175,7 @@ def test_writing_a_deleted_key_again_ends_its_tombstone() -> None:
     assert copy.purge_expired_tombstones(DAY + 20, is_reconciled_leader=True) == 1
 
 
-def test_below_the_horizon_an_unknown_entry_is_believed_only_from_a_node_that_has_it_too() -> None:
+def test_unknown_entry_below_horizon_is_accepted_only_from_node_with_same_horizon() -> None:
     copy = _with_deletions(0.0)
     copy.purge_expired_tombstones(DAY, is_reconciled_leader=True)
     old = SharedMapEntry("certificate/x", Stamp(1, 1), b"old")
@@ -197,7 +197,7 @@ def test_below_the_horizon_a_known_entry_is_still_replaced_by_a_newer_one() -> N
     )
 
 
-def test_deletions_of_facts_are_forgotten_by_each_node_and_change_no_digest() -> None:
+def test_fact_tombstones_are_purged_locally_without_changing_digest() -> None:
     copy, key = ReplicatedMap(), "member/n/url"
     empty = copy.compute_root_hash()
     copy.put(key, b"1", Stamp(1, 1), 0.0)
@@ -210,7 +210,7 @@ def test_deletions_of_facts_are_forgotten_by_each_node_and_change_no_digest() ->
     assert (len(copy), copy.horizon) == (0, ZERO_STAMP)
 
 
-def test_what_is_dropped_leaves_no_trace_and_watchers_hear_of_it() -> None:
+def test_dropped_entry_leaves_no_trace_and_notifies_watchers() -> None:
     copy = ReplicatedMap()
     empty = copy.compute_root_hash()
     live = write(copy, "certificate/a", b"1")
@@ -220,7 +220,7 @@ def test_what_is_dropped_leaves_no_trace_and_watchers_hear_of_it() -> None:
     assert (len(copy), copy.compute_root_hash()) == (0, empty)
 
 
-def test_the_sizes_by_kind_are_those_of_what_is_there() -> None:
+def test_sizes_by_kind_match_stored_entries() -> None:
     copy = ReplicatedMap()
     for key in ("certificate/a", "certificate/b", "token/a", "complete"):
         write(copy, key, b"1")
@@ -252,16 +252,16 @@ _entries = st.builds(SharedMapEntry, _texts, _stamps, st.none() | st.binary(max_
 
 
 @given(st.lists(_entries, max_size=30))
-def test_entries_are_read_back_as_they_were(entries: list[SharedMapEntry]) -> None:
+def test_entries_round_trip(entries: list[SharedMapEntry]) -> None:
     assert parse_map_message_untrusted(ENTRIES_DECODER, encode_map_message(entries)) == entries
 
 
 @given(_entries)
-def test_the_size_of_an_entry_is_never_less_than_what_it_takes(entry: SharedMapEntry) -> None:
+def test_entry_size_is_never_underestimated(entry: SharedMapEntry) -> None:
     assert len(msgspec.msgpack.encode(entry)) <= entry.max_encoded_bytes
 
 
-def test_a_deletion_is_told_from_an_empty_value() -> None:
+def test_deletion_is_distinct_from_empty_value() -> None:
     entries = [SharedMapEntry("certificate/a", Stamp(1, 2), None), SharedMapEntry("certificate/b", Stamp(1, 3), b"")]
     assert [entry.value for entry in parse_map_message_untrusted(ENTRIES_DECODER, encode_map_message(entries))] == [
         None,
@@ -303,12 +303,12 @@ def _body(key: object = "certificate/a", stamp: object = (1, 2), value: object =
         b"\x90" + b" " * MAX_MESSAGE_BYTES,
     ],
 )
-def test_what_is_not_a_list_of_entries_is_refused(body: bytes) -> None:
+def test_invalid_entry_list_is_rejected(body: bytes) -> None:
     with pytest.raises(BadPacket, match="not about the shared map"):
         parse_map_message_untrusted(ENTRIES_DECODER, body)
 
 
-def test_the_largest_entry_that_may_be_passes() -> None:
+def test_largest_allowed_entry_is_accepted() -> None:
     largest = SharedMapEntry("é" * (MAX_KEY_BYTES // 2), Stamp(2**53 - 1, 2**53 - 1), b"x" * MAX_VALUE_BYTES)
     assert parse_map_message_untrusted(ENTRIES_DECODER, encode_map_message([largest])) == [largest]
 
@@ -316,15 +316,13 @@ def test_the_largest_entry_that_may_be_passes() -> None:
 @pytest.mark.parametrize(
     ("key", "value"), [("", b""), ("k" * 513, b""), ("é" * 257, None), ("\ud800", b""), ("k", b"x" * 65537)]
 )
-def test_no_entry_can_be_made_that_others_would_refuse(key: str, value: bytes | None) -> None:
+def test_entry_that_peers_would_reject_cannot_be_created(key: str, value: bytes | None) -> None:
     with pytest.raises(ValueError, match=r"bytes|surrogates"):
         SharedMapEntry(key, Stamp(1, 1), value)
 
 
 @given(st.lists(_entries, max_size=3), st.data())
-def test_a_damaged_packet_is_read_or_refused_and_nothing_else(
-    entries: list[SharedMapEntry], data: st.DataObject
-) -> None:
+def test_damaged_packet_is_parsed_or_rejected(entries: list[SharedMapEntry], data: st.DataObject) -> None:
     body = bytearray(msgspec.msgpack.encode(entries))
     for _ in range(data.draw(st.integers(1, 4))):
         at = data.draw(st.integers(0, len(body) - 1))
@@ -363,15 +361,15 @@ def test_the_order_of_changes_does_not_matter() -> None:
         SharedMapEntry("certificate/a", Stamp(1, 2), None),
     ],
 )
-def test_any_other_entry_has_another_digest(other: SharedMapEntry) -> None:
+def test_different_entries_have_different_digests(other: SharedMapEntry) -> None:
     assert _digest(other).compute_root_hash(ZERO_STAMP) != _digest(_ENTRY).compute_root_hash(ZERO_STAMP)
 
 
-def test_another_horizon_makes_another_root() -> None:
+def test_root_hash_depends_on_horizon() -> None:
     assert _digest(_ENTRY).compute_root_hash(ZERO_STAMP) != _digest(_ENTRY).compute_root_hash(Stamp(0, 1))
 
 
-def test_the_difference_names_the_bucket_and_says_who_has_nothing_there() -> None:
+def test_digest_difference_names_bucket_and_empty_side() -> None:
     full, empty = _digest(_ENTRY).encode_bucket_sums(), _digest().encode_bucket_sums()
     assert len(full) == BUCKET_SUMS_BYTES
     assert list(find_differing_buckets(full, full)) == []

@@ -1,4 +1,4 @@
-"""Delta sync: what it moves, what it refuses, and that it ends."""
+"""Tests for delta sync: transferred entries, rejected messages and termination."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sync_module, "MAX_ENTRIES_PER_MESSAGE", 3)
 
 
-def test_a_node_that_has_nothing_gets_small_entries_a_few_at_a_time() -> None:
+def test_empty_node_receives_small_entries_in_batches() -> None:
     here, there = filled(3000, 4), ReplicatedMap()
     reply, _ = answer_sync_request(here, DeltaSyncInitiator().start(there), 0.0)
     assert isinstance(reply, BucketListingReply)
@@ -60,38 +60,38 @@ def test_a_node_that_has_nothing_gets_small_entries_a_few_at_a_time() -> None:
 
 
 def _twins(count: int) -> tuple[ReplicatedMap, ReplicatedMap]:
-    one, other = filled(count, 60), ReplicatedMap()
-    other.merge_entries(everything(one), 0.0)
-    return one, other
+    first, second = filled(count, 60), ReplicatedMap()
+    second.merge_entries(everything(first), 0.0)
+    return first, second
 
 
 def test_a_summary_is_small_and_says_whether_two_copies_are_equal() -> None:
-    one, other = _twins(100)
-    body = encode_map_message(summarize_map(one))
+    first, second = _twins(100)
+    body = encode_map_message(summarize_map(first))
     assert len(body) <= 49
     assert (
         parse_map_message_untrusted(SUMMARY_DECODER, body)
-        == summarize_map(one)
-        == SharedMapSummary(other.compute_root_hash(), 100, Stamp(1, 100))
+        == summarize_map(first)
+        == SharedMapSummary(second.compute_root_hash(), 100, Stamp(1, 100))
     )
-    write(other, "token/a", b"")
-    assert parse_map_message_untrusted(SUMMARY_DECODER, body).root != other.compute_root_hash()
+    write(second, "token/a", b"")
+    assert parse_map_message_untrusted(SUMMARY_DECODER, body).root != second.compute_root_hash()
     assert len(encode_map_message(SharedMapSummary(bytes(8), 2**53 - 1, Stamp(2**53 - 1, 2**53 - 1)))) <= 49
 
 
-def test_equal_copies_have_nothing_to_say() -> None:
+def test_equal_copies_exchange_nothing() -> None:
     traffic = sync(*_twins(500))
     assert (traffic.requests, traffic.here, traffic.there) == (1, [], [])
     assert traffic.moved < BUCKET_SUMS_BYTES + 100
 
 
-def test_only_what_differs_moves_and_in_both_directions() -> None:
-    one, other = _twins(2000)
-    mine = [write(one, "token/mine", b"m" * 100), write(one, "certificate/deleted", None)]
-    keys = [key for key, _ in one.items("certificate/")][:5]
-    theirs = [write(other, key, b"newer", term=2) for key in keys]
-    traffic = sync(one, other)
-    assert_equal(one, other)
+def test_only_differences_are_transferred_in_both_directions() -> None:
+    first, second = _twins(2000)
+    mine = [write(first, "token/mine", b"m" * 100), write(first, "certificate/deleted", None)]
+    keys = [key for key, _ in first.items("certificate/")][:5]
+    theirs = [write(second, key, b"newer", term=2) for key in keys]
+    traffic = sync(first, second)
+    assert_equal(first, second)
     assert sorted(traffic.here, key=lambda entry: entry.stamp) == theirs
     assert sorted(traffic.there, key=lambda entry: entry.stamp) == mine
     assert traffic.moved < BUCKET_SUMS_BYTES + 8 * 2000 / 256 * 100
@@ -112,64 +112,64 @@ def test_an_empty_node_gets_everything_in_bounded_messages(starter: str) -> None
 
 
 def test_large_differences_come_in_steps_and_a_broken_sync_loses_nothing(small_batches: None) -> None:
-    one, other = _twins(300)
-    for key, _ in list(one.items())[::3]:
-        write(one, key, b"n" * 50, term=2)
-    for key, _ in list(other.items())[1::3]:
-        write(other, key, None, term=3)
+    first, second = _twins(300)
+    for key, _ in list(first.items())[::3]:
+        write(first, key, b"n" * 50, term=2)
+    for key, _ in list(second.items())[1::3]:
+        write(second, key, None, term=3)
     for number in range(50):
-        write(other, f"challenge/{number}", b"x" * 100, term=4)
-    moved = sync(one, other, cut_after=7)
+        write(second, f"challenge/{number}", b"x" * 100, term=4)
+    moved = sync(first, second, cut_after=7)
     assert moved.here or moved.there
-    traffic = sync(one, other)
+    traffic = sync(first, second)
     assert traffic.requests > 20
     assert traffic.largest < BUCKET_SUMS_BYTES + 1500
-    assert_equal(one, other)
+    assert_equal(first, second)
 
 
 def test_a_bucket_larger_than_a_message_is_compared_in_parts(small_batches: None) -> None:
     names = (name for name in map("certificate/{}".format, range(100_000)) if hash_key_to_bucket(name) == 7)
-    one, other = ReplicatedMap(), ReplicatedMap()
+    first, second = ReplicatedMap(), ReplicatedMap()
     for number, name in zip(range(60), names, strict=False):
-        write(one if number % 2 else other, name, b"x", term=number + 1)
-    traffic = sync(one, other)
-    assert_equal(one, other)
-    assert len(one) == 60
+        write(first if number % 2 else second, name, b"x", term=number + 1)
+    traffic = sync(first, second)
+    assert_equal(first, second)
+    assert len(first) == 60
     assert traffic.largest < BUCKET_SUMS_BYTES + 1500
 
 
 def test_a_write_in_the_middle_of_a_sync_is_kept_and_found_by_the_next(small_batches: None) -> None:
-    one, other = _twins(0)
+    first, second = _twins(0)
     for number in range(40):
-        write(other, f"certificate/{number}", b"x")
+        write(second, f"certificate/{number}", b"x")
     course = DeltaSyncInitiator()
-    request = course.start(one)
+    request = course.start(first)
     for step in range(1000):
-        reply, _ = answer_sync_request(other, request, 0.0)
-        one.put(f"member/mine/{step}", b"", Stamp(1, step), 0.0)
-        write(other, f"certificate/{step % 40}", b"%d" % step, term=3)
-        one.merge_entries([write(other, "leader", b"%d" % step, term=3)], 0.0)
-        further, _ = course.handle_reply(one, reply, 0.0)
+        reply, _ = answer_sync_request(second, request, 0.0)
+        first.put(f"member/mine/{step}", b"", Stamp(1, step), 0.0)
+        write(second, f"certificate/{step % 40}", b"%d" % step, term=3)
+        first.merge_entries([write(second, "leader", b"%d" % step, term=3)], 0.0)
+        further, _ = course.handle_reply(first, reply, 0.0)
         if further is None:
             break
         request = further
     else:
         pytest.fail("a sync has not ended")
-    sync(one, other)
-    assert_equal(one, other)
+    sync(first, second)
+    assert_equal(first, second)
 
 
-def test_a_stamp_that_was_given_twice_is_noticed_and_decided() -> None:
-    one, other = _twins(50)
-    one.put("token/a", b"1", Stamp(7, 100), 0.0)
-    other.put("token/a", b"2", Stamp(7, 100), 0.0)
-    one.put("token/b", b"1", Stamp(7, 101), 0.0)
-    other.put("token/b", None, Stamp(7, 101), 0.0)
-    one.put("token/c", b"2", Stamp(7, 102), 0.0)
-    other.put("token/c", b"1", Stamp(7, 102), 0.0)
-    sync(one, other)
-    assert_equal(one, other)
-    assert (one.get("token/a"), one.get("token/b"), one.get("token/c")) == (b"2", None, b"2")
+def test_duplicate_stamp_is_detected_and_resolved() -> None:
+    first, second = _twins(50)
+    first.put("token/a", b"1", Stamp(7, 100), 0.0)
+    second.put("token/a", b"2", Stamp(7, 100), 0.0)
+    first.put("token/b", b"1", Stamp(7, 101), 0.0)
+    second.put("token/b", None, Stamp(7, 101), 0.0)
+    first.put("token/c", b"2", Stamp(7, 102), 0.0)
+    second.put("token/c", b"1", Stamp(7, 102), 0.0)
+    sync(first, second)
+    assert_equal(first, second)
+    assert (first.get("token/a"), first.get("token/b"), first.get("token/c")) == (b"2", None, b"2")
 
 
 # --- the horizon
@@ -184,7 +184,7 @@ def _after_a_deletion() -> tuple[ReplicatedMap, ReplicatedMap]:
     return leader, away
 
 
-def test_a_node_that_was_away_is_told_what_is_gone_and_takes_the_horizon_over(small_batches: None) -> None:
+def test_returning_node_learns_deletions_and_adopts_horizon(small_batches: None) -> None:
     leader, away = _after_a_deletion()
     traffic = sync(away, leader, DAY)
     assert_equal(leader, away)
@@ -192,7 +192,7 @@ def test_a_node_that_was_away_is_told_what_is_gone_and_takes_the_horizon_over(sm
     assert traffic.there == []
 
 
-def test_a_leader_that_asks_a_node_that_was_away_takes_nothing_old_and_does_not_ask_for_it() -> None:
+def test_leader_neither_requests_nor_accepts_stale_entries_from_returning_node() -> None:
     leader, away = _after_a_deletion()
     before = set(everything(leader))
     traffic = sync(leader, away, DAY)
@@ -201,7 +201,7 @@ def test_a_leader_that_asks_a_node_that_was_away_takes_nothing_old_and_does_not_
     assert set(everything(leader)) == before
 
 
-def test_a_node_below_the_horizon_keeps_what_is_newer_and_drops_what_is_older() -> None:
+def test_node_below_horizon_keeps_newer_and_drops_older_entries() -> None:
     leader, away = _after_a_deletion()
     above = away.merge_entries(
         [SharedMapEntry("token/new", Stamp(2, 99), b""), SharedMapEntry("token/lost", Stamp(1, 20), b"")], DAY
@@ -224,7 +224,7 @@ def test_a_sync_in_parts_drops_nothing_that_was_not_compared(small_batches: None
     assert_equal(leader, away)
 
 
-def test_a_node_that_is_not_equal_yet_does_not_take_the_horizon_over() -> None:
+def test_diverged_node_does_not_adopt_horizon() -> None:
     leader, away = _after_a_deletion()
     course = DeltaSyncInitiator()
     request = course.start(away)
@@ -242,7 +242,7 @@ def test_a_node_that_is_not_equal_yet_does_not_take_the_horizon_over() -> None:
     assert_equal(leader, away)
 
 
-def test_a_change_while_the_answer_was_under_way_puts_the_horizon_off() -> None:
+def test_change_during_reply_postpones_horizon() -> None:
     leader, away = _after_a_deletion()
     course = DeltaSyncInitiator()
     reply, _ = answer_sync_request(leader, course.start(away), DAY)
@@ -256,7 +256,7 @@ def test_a_change_while_the_answer_was_under_way_puts_the_horizon_off() -> None:
     assert away.get("certificate/old") is None
 
 
-def test_a_deletion_is_kept_until_the_horizon_that_makes_up_for_it_is_taken_over() -> None:
+def test_tombstone_is_kept_until_covering_horizon_is_adopted() -> None:
     leader, away = _after_a_deletion()
     key = next(key for key, _ in away.items() if leader.get(key) is None)
     away.merge_entries(
@@ -278,14 +278,14 @@ def test_a_deletion_is_kept_until_the_horizon_that_makes_up_for_it_is_taken_over
 
 @pytest.mark.parametrize("count", [10, 1000])
 def test_nodes_below_one_horizon_complete_each_other(count: int) -> None:
-    one, other = _twins(count)
-    for copy in (one, other):
+    first, second = _twins(count)
+    for copy in (first, second):
         copy.adopt_horizon(Stamp(1, count))
-    one.purge_entries(everything(one)[:2])
-    other.purge_entries(everything(other)[5:7])
-    sync(one, other)
-    assert_equal(one, other)
-    assert len(one) == count
+    first.purge_entries(everything(first)[:2])
+    second.purge_entries(everything(second)[5:7])
+    sync(first, second)
+    assert_equal(first, second)
+    assert len(first) == count
 
 
 # --- facts
@@ -297,28 +297,28 @@ def test_a_removed_fact_is_removed_everywhere_and_its_tombstone_does_not_go_roun
     bucket = (
         name for name in map("token/{}".format, range(10_000)) if hash_key_to_bucket(name) == hash_key_to_bucket(key)
     )
-    one, other, new = ReplicatedMap(), ReplicatedMap(), ReplicatedMap()
-    other.merge_entries([one.put(key, b"x", Stamp(1, 1), 0.0)], 0.0)
-    other.put(key, None, Stamp(1, 2), 0.0)
-    write(one, next(bucket), b"")
+    first, second, new = ReplicatedMap(), ReplicatedMap(), ReplicatedMap()
+    second.merge_entries([first.put(key, b"x", Stamp(1, 1), 0.0)], 0.0)
+    second.put(key, None, Stamp(1, 2), 0.0)
+    write(first, next(bucket), b"")
     if new_node_has == "something":
         write(new, next(bucket), b"")
-    for pair in ((one, other), (new, one), (other, new)):
+    for pair in ((first, second), (new, first), (second, new)):
         sync(*pair)
-    assert one.get(key) is None
+    assert first.get(key) is None
     assert new.get_entry(key) is None
-    assert_equal(one, other, new)
+    assert_equal(first, second, new)
 
 
 @pytest.mark.parametrize("turned", [False, True])
 def test_a_removed_fact_reaches_a_node_that_has_nothing_else(turned: bool) -> None:
     key = "member/gone/url"
-    one, other = ReplicatedMap(), ReplicatedMap()
-    other.merge_entries([one.put(key, b"x", Stamp(1, 1), 0.0)], 0.0)
-    other.put(key, None, Stamp(1, 2), 0.0)
-    pair = (other, one) if turned else (one, other)
+    first, second = ReplicatedMap(), ReplicatedMap()
+    second.merge_entries([first.put(key, b"x", Stamp(1, 1), 0.0)], 0.0)
+    second.put(key, None, Stamp(1, 2), 0.0)
+    pair = (second, first) if turned else (first, second)
     assert [entry.key for traffic in [sync(*pair)] for entry in traffic.here + traffic.there] == [key]
-    assert_equal(one, other)
+    assert_equal(first, second)
     assert sync(*pair).requests == 1
 
 
@@ -332,7 +332,7 @@ def test_a_removed_fact_reaches_a_node_that_has_nothing_else(turned: bool) -> No
         BucketListingReply(ZERO_STAMP, [], [], [], START_POSITION),
     ],
 )
-def test_a_reply_to_another_question_or_without_progress_ends_the_sync(
+def test_mismatched_or_stalled_reply_ends_sync(
     reply: BucketListingReply | ExchangeEntriesReply,
 ) -> None:
     copy, course = filled(3), DeltaSyncInitiator()
@@ -342,7 +342,7 @@ def test_a_reply_to_another_question_or_without_progress_ends_the_sync(
 
 
 @pytest.mark.parametrize("served", [0, 4])
-def test_a_delivery_must_serve_some_of_what_was_wanted(served: int) -> None:
+def test_delivery_must_contain_a_requested_key(served: int) -> None:
     copy, peer, course = ReplicatedMap(), filled(3), DeltaSyncInitiator()
     write(copy, "token/a", b"")
     peer.merge_entries([], 0.0)
@@ -357,7 +357,7 @@ def test_a_delivery_must_serve_some_of_what_was_wanted(served: int) -> None:
         course.handle_reply(copy, ExchangeEntriesReply(ZERO_STAMP, [], served), 0.0)
 
 
-def test_a_peer_that_never_comes_to_an_end_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sync_with_endless_peer_is_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sync_module, "MAX_REQUESTS_PER_SYNC", 50)
     copy, course = filled(3), DeltaSyncInitiator()
     course.start(copy)
@@ -367,7 +367,7 @@ def test_a_peer_that_never_comes_to_an_end_is_left(monkeypatch: pytest.MonkeyPat
         course.handle_reply(copy, BucketListingReply(ZERO_STAMP, [], [], [], SyncPosition(1, "x")), 0.0)
 
 
-def test_a_key_that_is_gone_when_it_is_asked_for_is_no_error() -> None:
+def test_requesting_a_vanished_key_is_no_error() -> None:
     reply, _ = answer_sync_request(ReplicatedMap(), ExchangeEntriesRequest(ZERO_STAMP, [], ["certificate/a"]), 0.0)
     assert reply == ExchangeEntriesReply(ZERO_STAMP, [], 1)
 
@@ -390,7 +390,7 @@ def _messages() -> Iterator[bytes]:
 
 
 @given(st.sampled_from(list(_messages())), st.data())
-def test_a_damaged_message_is_read_or_refused_and_nothing_else(message: bytes, data: st.DataObject) -> None:
+def test_damaged_message_is_parsed_or_rejected(message: bytes, data: st.DataObject) -> None:
     body = bytearray(message)
     for _ in range(data.draw(st.integers(1, 4))):
         at = data.draw(st.integers(0, min(len(body) - 1, 40)) | st.integers(0, len(body) - 1))
@@ -403,7 +403,7 @@ def test_a_damaged_message_is_read_or_refused_and_nothing_else(message: bytes, d
 
 
 @given(st.binary(max_size=60))
-def test_noise_is_refused_and_nothing_else(body: bytes) -> None:
+def test_random_bytes_are_rejected(body: bytes) -> None:
     for decoder in (SUMMARY_DECODER, REQUEST_DECODER, REPLY_DECODER):
         try:
             parse_map_message_untrusted(decoder, body)
@@ -432,5 +432,5 @@ def test_a_message_that_is_too_long_is_not_even_read() -> None:
         parse_map_message_untrusted(REPLY_DECODER, bytes(MAX_MESSAGE_BYTES + 1))
 
 
-def test_the_end_of_a_comparison_lies_behind_every_key() -> None:
+def test_comparison_end_sorts_after_every_key() -> None:
     assert START_POSITION < SyncPosition(0, "a") < SyncPosition(0, "b") < SyncPosition(255, "\U0010ffff") < END_POSITION

@@ -1,4 +1,4 @@
-"""Nodes of a ring that find another storage than the one they had, or an older state of it."""
+"""Tests for nodes that find a different storage than before, or an older state of their storage."""
 
 from __future__ import annotations
 
@@ -58,8 +58,8 @@ def troubles(world: World) -> dict[str, str]:
     return {name: str(node.ring.storage.error or "") for name, node in world.nodes.items()}
 
 
-def test_a_node_that_has_tokens_elsewhere_in_the_same_storage_never_leads() -> None:
-    async def story(world: World) -> None:
+def test_node_with_different_token_path_never_leads() -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         await world.agreed()
         elsewhere = copy.copy(world.fences)
@@ -67,17 +67,17 @@ def test_a_node_that_has_tokens_elsewhere_in_the_same_storage_never_leads() -> N
         node = await restart(world, world.followers()[0], elsewhere)
         await until(lambda: node.ring.storage.error, NOTICED)
         assert "storage.vault.token_prefix" in str(node.ring.storage.error)
-        for other in [one for one in world.nodes.values() if one is not node]:
+        for other in [running for running in world.nodes.values() if running is not node]:
             world.kill(other)
         await trio.sleep(300)
         assert not node.ring.is_leader()
 
-    virtually(story)
+    virtually(scenario)
 
 
 @pytest.mark.parametrize("kind", ["empty", "a copy", "a copy that lacks something", "of another cluster"])
-def test_nodes_restarted_one_by_one_with_another_storage_change_nothing_until_told(kind: str) -> None:
-    async def story(world: World) -> None:
+def test_rolling_restart_with_different_storage_changes_nothing_until_accepted(kind: str) -> None:
+    async def scenario(world: World) -> None:
         nodes = await world.cluster()
         leader = await world.agreed()
         leader.ring.put("certificate/a", b"1")
@@ -102,10 +102,10 @@ def test_nodes_restarted_one_by_one_with_another_storage_change_nothing_until_to
         await trio.sleep(30)
         assert (other.version, other.identity_version) == before
         assert not any(node.ring.get_leader_name() for node in world.nodes.values())
-        for said in troubles(world).values():
-            assert "the new one" not in said
-            assert "memory" not in said  # everybody may read it
-            assert f"the cluster's (identity {world.fences.identity.id})" in said
+        for error in troubles(world).values():
+            assert "the new one" not in error
+            assert "memory" not in error  # everybody may read it
+            assert f"the cluster's (identity {world.fences.identity.id})" in error
 
         await restarted.ring.storage.adopt_storage()
         new = await world.agreed(within=30)
@@ -117,11 +117,11 @@ def test_nodes_restarted_one_by_one_with_another_storage_change_nothing_until_to
         late = await restart(world, world.followers()[0], world.fences)
         await until(lambda: late.ring.storage.error, NOTICED)  # the old one is no longer the cluster's
 
-    virtually(story)
+    virtually(scenario)
 
 
 def test_nodes_of_another_cluster_come_back_and_go_without_a_vote() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         nodes, other = await world.cluster(), MemoryFence(delay=0.01)
         other.identity, other.identity_version = StorageIdentity(id="lost"), 7
         other.fence, other.version = FenceRecord(term=9, holder="n4", voters=("n4", "n5", "n6")), 40
@@ -130,8 +130,8 @@ def test_nodes_of_another_cluster_come_back_and_go_without_a_vote() -> None:
         term = leader.ring.election.leader_term()
         await until(lambda: all(node.ring.storage.error for node in strangers), NOTICED)
         await trio.sleep(SOON)
-        told = {member["name"]: member for member in leader.ring.describe_members()}
-        assert ["trouble" in told[node.name] for node in strangers] == [True] * 3
+        members = {member["name"]: member for member in leader.ring.describe_members()}
+        assert ["trouble" in members[node.name] for node in strangers] == [True] * 3
         for node in strangers:
             world.kill(node)
         await trio.sleep(SOON)
@@ -139,11 +139,11 @@ def test_nodes_of_another_cluster_come_back_and_go_without_a_vote() -> None:
         assert {name for fence in world.fences.history for name in fence.voters} == {node.name for node in nodes}
         await until(lambda: not any("trouble" in member for member in leader.ring.describe_members()), NOTICED)
 
-    virtually(story)
+    virtually(scenario)
 
 
 def test_another_storage_is_accepted_after_the_last_node_with_the_old_one_was_stopped() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         nodes, other = await world.cluster(), MemoryFence(delay=0.01)
         leader = await world.agreed()
         for node in nodes:
@@ -159,11 +159,11 @@ def test_another_storage_is_accepted_after_the_last_node_with_the_old_one_was_st
         await until(lambda: not any(troubles(world).values()) and len(restarted.ring.describe_members()), NOTICED)
         assert await world.agreed() is restarted
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_standby_of_storage_that_is_behind_passes_neither_for_a_copy_nor_for_a_snapshot() -> None:
-    async def story(world: World) -> None:
+def test_lagging_storage_standby_is_not_mistaken_for_copy_or_snapshot() -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         await world.agreed()
         with capture_logs() as logs:
@@ -172,13 +172,13 @@ def test_a_standby_of_storage_that_is_behind_passes_neither_for_a_copy_nor_for_a
                 await change_something(world)
                 await trio.sleep(SOON)
                 await node.ring.storage.require_usable()
-        assert [one for one in logs if one["log_level"] in {"warning", "error"} and "storage" in str(one)] == []
+        assert [entry for entry in logs if entry["log_level"] in {"warning", "error"} and "storage" in str(entry)] == []
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_no_storage_is_accepted_while_somebody_leads() -> None:
-    async def story(world: World) -> None:
+def test_storage_cannot_be_accepted_while_a_leader_exists() -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         leader = await world.agreed()
         with pytest.raises(Conflict, match="already"):
@@ -195,11 +195,11 @@ def test_no_storage_is_accepted_while_somebody_leads() -> None:
             await stranger.ring.storage.adopt_storage()
         assert isinstance(stranger.ring.explain_why_not_writable(), WrongStorage)
 
-    virtually(story)
+    virtually(scenario)
 
 
 def test_a_node_that_is_forced_to_be_the_only_voter_can_accept_another_storage() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         left, *others = await world.cluster(5)
         await trio.sleep(SOON)
         for node in others:
@@ -210,11 +210,11 @@ def test_a_node_that_is_forced_to_be_the_only_voter_can_accept_another_storage()
         await forced.ring.storage.adopt_storage()
         assert await world.agreed(within=30) is forced
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_leader_whose_storage_is_emptied_stops_and_nobody_begins_anew() -> None:
-    async def story(world: World) -> None:
+def test_emptied_storage_stops_leader_and_founds_no_new_cluster() -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         await trio.sleep(SOON)
         restore(world.fences, MemoryFence())
@@ -223,13 +223,13 @@ def test_a_leader_whose_storage_is_emptied_stops_and_nobody_begins_anew() -> Non
         await trio.sleep(60)
         assert (world.fences.fence, world.fences.identity) == (None, None)
 
-    virtually(story)
+    virtually(scenario)
 
 
 @pytest.mark.parametrize("dies", [False, True])
 @pytest.mark.parametrize("before_identity", [False, True])
-def test_an_older_state_of_the_same_storage_is_noticed_and_led_on_from(dies: bool, before_identity: bool) -> None:
-    async def story(world: World) -> None:
+def test_storage_rollback_is_detected_and_leadership_continues(dies: bool, before_identity: bool) -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         await trio.sleep(SOON)
         old = snapshot(world.fences)
@@ -255,11 +255,11 @@ def test_an_older_state_of_the_same_storage_is_noticed_and_led_on_from(dies: boo
         assert not await leader.ring.storage.is_rolled_back()
         assert not any(troubles(world).values())
 
-    virtually(story)
+    virtually(scenario)
 
 
 def test_a_change_that_is_lost_before_the_leader_has_noted_it_is_missed() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         leader = await world.agreed()
         await trio.sleep(SOON)
@@ -281,16 +281,16 @@ def test_a_change_that_is_lost_before_the_leader_has_noted_it_is_missed() -> Non
         assert not await leader.ring.storage.is_rolled_back()
         assert await world.agreed() is leader
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_note_that_is_written_only_after_storage_went_back_hides_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_identity_write_after_rollback_does_not_hide_it(monkeypatch: pytest.MonkeyPatch) -> None:
     storage, write = {"a"}, MemoryFence.write_identity
 
     async def has() -> bool:
         return "a" in storage
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         leader = await world.agreed()
         await trio.sleep(SOON)
@@ -308,11 +308,11 @@ def test_a_note_that_is_written_only_after_storage_went_back_hides_nothing(monke
             await leader.ring.storage.wait_for_rollback()
         assert not storage
 
-    virtually(story)
+    virtually(scenario)
 
 
 def test_records_that_come_and_go_are_not_missed() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         leader, there = await world.agreed(), set[str]()
         await trio.sleep(SOON)
@@ -326,13 +326,13 @@ def test_records_that_come_and_go_are_not_missed() -> None:
                 there ^= {key}
                 leader.ring.storage.record_write(key, partial(is_there, key, key in there))
                 await trio.sleep(0.02)
-        assert [one for one in logs if "older state" in one["event"]] == []
+        assert [entry for entry in logs if "older state" in entry["event"]] == []
 
-    virtually(story)
+    virtually(scenario)
 
 
 def test_an_upgraded_ring_identifies_its_storage_once_a_new_node_leads(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         old = await world.start(1)
 
         async def nothing() -> None:
@@ -355,11 +355,11 @@ def test_an_upgraded_ring_identifies_its_storage_once_a_new_node_leads(monkeypat
         await until(lambda: world.fences.identity, SOON)
         assert not any(troubles(world).values())
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_storage_in_which_nothing_happens_costs_three_reads_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(world: World) -> None:
+def test_idle_storage_costs_three_reads_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(world: World) -> None:
         nodes = await world.cluster()
         await trio.sleep(60)
         version, reads = world.fences.identity_version, 0
@@ -375,35 +375,35 @@ def test_storage_in_which_nothing_happens_costs_three_reads_a_minute(monkeypatch
         assert world.fences.identity_version == version
         assert reads <= 9 * len(nodes)
 
-    virtually(story)
+    virtually(scenario)
 
 
 def test_a_deleted_identity_is_written_again_and_stays_the_same() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         await trio.sleep(SOON)
         identity = world.fences.identity
         world.fences.identity = None
         await until(lambda: world.fences.identity == identity, NOTICED)
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_storage_that_is_refused_is_told_in_one_line() -> None:
-    async def story(world: World) -> None:
+def test_rejected_storage_is_logged_in_one_line() -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         with capture_logs() as logs:
             stranger = await restart(world, world.followers()[0], MemoryFence(place="elsewhere"))
             await trio.sleep(120)
-        said = [entry for entry in logs if "elsewhere" in str(entry)]
-        assert [entry["error"] for entry in said] == [str(stranger.ring.storage.error)]
-        assert (said[0]["storage"], said[0]["storage_of_cluster"]) == ("elsewhere", "memory")
+        log_entries = [entry for entry in logs if "elsewhere" in str(entry)]
+        assert [entry["error"] for entry in log_entries] == [str(stranger.ring.storage.error)]
+        assert (log_entries[0]["storage"], log_entries[0]["storage_of_cluster"]) == ("elsewhere", "memory")
 
-    virtually(story)
+    virtually(scenario)
 
 
 def test_storage_is_used_only_once_it_is_known_to_be_the_clusters(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         read = MemoryFence.read_identity
 
         async def damaged(_fences: MemoryFence) -> object:
@@ -419,11 +419,11 @@ def test_storage_is_used_only_once_it_is_known_to_be_the_clusters(monkeypatch: p
         await until(node.ring.is_leader, SOON)
         await node.ring.storage.require_usable()
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_nobody_leads_while_storage_is_being_restored_from_a_backup() -> None:
-    async def story(world: World) -> None:
+def test_no_node_leads_during_restore_from_backup() -> None:
+    async def scenario(world: World) -> None:
         world.fences.identity = StorageIdentity(id="new", restoring="a backup")
         world.fences.identity_version = 1
         node = await world.start(1)
@@ -435,11 +435,11 @@ def test_nobody_leads_while_storage_is_being_restored_from_a_backup() -> None:
         await until(node.ring.is_leader, NOTICED)
         assert world.fences.identity.id == "new"
 
-    virtually(story)
+    virtually(scenario)
 
 
-def test_a_look_costs_the_same_however_much_has_changed() -> None:
-    async def story(world: World) -> None:
+def test_storage_check_cost_is_independent_of_change_count() -> None:
+    async def scenario(world: World) -> None:
         await world.cluster()
         leader, read = await world.agreed(), list[str]()
         await trio.sleep(SOON)
@@ -453,4 +453,4 @@ def test_a_look_costs_the_same_however_much_has_changed() -> None:
             await trio.sleep(0.01)
         assert 5 <= len(read) <= 50
 
-    virtually(story)
+    virtually(scenario)

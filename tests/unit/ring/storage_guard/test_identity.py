@@ -71,27 +71,27 @@ JOINED = StorageVerificationState(identity=OURS, version=5, version_at_join=5, t
         ),
     ],
 )
-def test_a_look_tells_what_storage_is(
+def test_identity_check_classifies_storage(
     view: StorageVerificationState, mark: StorageWatermark | None, standing: StorageStatus
 ) -> None:
-    found = view.after_watermark_check(mark, None, None, is_leader=False)
-    assert found.status is standing
-    assert bool(found.explain_why_unusable(mark, max_readable_format=9)) == (
+    checked = view.after_watermark_check(mark, None, None, is_leader=False)
+    assert checked.status is standing
+    assert bool(checked.explain_why_unusable(mark, max_readable_format=9)) == (
         standing in {StorageStatus.COPY, StorageStatus.OTHER}
     )
 
 
 def test_storage_that_has_shown_a_later_record_is_no_copy() -> None:
     later = replace(MARK, version=6)
-    known = replace(JOINED, version=6).after_watermark_check(later, None, None, is_leader=False)
-    assert known.is_proven_original
+    checked = replace(JOINED, version=6).after_watermark_check(later, None, None, is_leader=False)
+    assert checked.is_proven_original
     assert (
-        replace(known, version=5).after_watermark_check(later, None, None, is_leader=False).status
+        replace(checked, version=5).after_watermark_check(later, None, None, is_leader=False).status
         is StorageStatus.RESTORED
     )
 
 
-def test_an_older_state_lasts_until_a_leader_has_seen_to_it() -> None:
+def test_rollback_state_lasts_until_leader_handles_it() -> None:
     lost = replace(JOINED, is_proven_original=True).after_watermark_check(
         MARK, FENCE, None, is_leader=True, writes_lost=True
     )
@@ -112,7 +112,7 @@ def test_an_older_state_lasts_until_a_leader_has_seen_to_it() -> None:
     )
 
 
-def test_storage_that_was_accepted_is_another_one_until_that_is_written_there() -> None:
+def test_accepted_storage_counts_as_different_until_identity_is_written() -> None:
     moved = replace(JOINED, identity=OTHERS).after_storage_adopted(MARK)
     assert moved.is_switching_storage
     assert moved.after_watermark_check(MARK, FENCE, None, is_leader=True).status is StorageStatus.ACCEPTED
@@ -126,6 +126,6 @@ def test_storage_that_was_accepted_is_another_one_until_that_is_written_there() 
         (replace(OURS, restoring="b1"), "storage is being restored from a backup"),
     ],
 )
-def test_nobody_uses_records_that_are_too_new_or_incomplete(identity: StorageIdentity, words: str) -> None:
+def test_too_new_or_incomplete_records_are_not_used(identity: StorageIdentity, words: str) -> None:
     assert words in replace(JOINED, identity=identity).explain_why_unusable(MARK, max_readable_format=9)
     assert JOINED.explain_why_unusable(MARK, max_readable_format=9) == ""
