@@ -32,7 +32,7 @@ class _FixedClock:
 
 @contextmanager
 def held(part: AbstractAsyncContextManager[Part]) -> Iterator[Part]:
-    """A server for several tests. An event loop in a thread holds it: each test has a loop of its own."""
+    """Keep a server running across tests, on an event loop in a thread, since each test has its own loop."""
     started: Queue[tuple[Part, Callable[[], None]] | None] = Queue()
 
     async def hold() -> None:
@@ -45,13 +45,13 @@ def held(part: AbstractAsyncContextManager[Part]) -> Iterator[Part]:
             started.put(None)
 
     with ThreadPoolExecutor(1) as thread:
-        ended = thread.submit(trio.run, hold)
-        found = started.get(timeout=60)
-        if found is not None:
-            server, stop = found
+        future = thread.submit(trio.run, hold)
+        running = started.get(timeout=60)
+        if running is not None:
+            server, stop = running
             yield server
             stop()
-        ended.result(timeout=60)
+        future.result(timeout=60)
 
 
 @asynccontextmanager

@@ -1,4 +1,4 @@
-"""What every adapter of ports.DnsProvider keeps to."""
+"""Contract tests for every adapter of the DnsProvider port."""
 
 from __future__ import annotations
 
@@ -30,37 +30,38 @@ NAME = "_acme-challenge.www.example.test"
 
 @attrs.frozen
 class Zone:
-    """A provider, and a look at what it wrote."""
+    """A DNS provider, and a function that reads back its TXT records."""
 
     provider: DnsProvider
     values: Callable[[str], Awaitable[set[str]]]
-    many: int = 30  # changes at once
+    many: int = 30  # concurrent changes
 
 
 @pytest.fixture(params=["memory", "rfc2136 on BIND", "rfc2136 on Knot", "pdns", "cloudflare", "httpreq", "exec"])
 async def zone(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Zone]:
     async with AsyncExitStack() as stack:
-        enter, which = stack.enter_async_context, request.param
-        if which == "memory":
+        enter = stack.enter_async_context
+        provider_name = request.param
+        if provider_name == "memory":
             memory = MemoryProvider()
 
             async def values(name: str) -> set[str]:
-                return {value for its_name, value in memory.records if its_name == name}
+                return {value for record_name, value in memory.records if record_name == name}
 
             yield Zone(memory, values)
-        elif which == "pdns":
+        elif provider_name == "pdns":
             power = await enter(powerdns(tmp_path, [ZONE]))
             yield Zone(_shipped("pdns", {"PDNS_API_URL": power.url, "PDNS_API_KEY": power.key}, power.at), power.txt, 4)
-        elif which == "rfc2136 on Knot":
+        elif provider_name == "rfc2136 on Knot":
             dns = await enter(knot(tmp_path, [ZONE]))
             yield Zone(Rfc2136DnsProvider(read_rfc2136_settings(environ(dns))), dns.txt)
         else:
             dns = await enter(bind(tmp_path, {ZONE: "zonesub TXT"}))
-            if which == "rfc2136 on BIND":
+            if provider_name == "rfc2136 on BIND":
                 yield Zone(Rfc2136DnsProvider(read_rfc2136_settings(environ(dns))), dns.txt)
             else:
-                variables = await enter(in_front_of(dns, which, tmp_path))
-                yield Zone(_shipped(which, variables, dns.at), dns.txt, 4)
+                variables = await enter(in_front_of(dns, provider_name, tmp_path))
+                yield Zone(_shipped(provider_name, variables, dns.at), dns.txt, 4)
 
 
 def _shipped(name: str, variables: Mapping[str, str], at: Address) -> DnsProvider:
@@ -70,7 +71,7 @@ def _shipped(name: str, variables: Mapping[str, str], at: Address) -> DnsProvide
     return provider
 
 
-async def test_a_value_is_there_once_it_was_put_and_gone_once_it_was_removed_however_often(zone: Zone) -> None:
+async def test_put_and_remove_are_idempotent(zone: Zone) -> None:
     for _ in range(2):
         await zone.provider.put_txt(NAME, "one")
         assert await zone.values(NAME) == {"one"}
@@ -87,14 +88,14 @@ async def test_other_values_of_the_name_stay(zone: Zone) -> None:
     assert await zone.values(NAME) == {"theirs"}
 
 
-async def test_many_at_once_do_not_hinder_each_other(zone: Zone) -> None:
-    pace = DnsProviderRateLimiter()  # a provider may refuse some of them for the moment
+async def test_concurrent_changes_all_succeed(zone: Zone) -> None:
+    rate_limiter = DnsProviderRateLimiter()  # a provider may reject some changes temporarily
 
     async def put(value: str) -> None:
-        await pace.run_change_with_retries(partial(zone.provider.put_txt, NAME, value), 60)
+        await rate_limiter.run_change_with_retries(partial(zone.provider.put_txt, NAME, value), 60)
 
     async def remove(value: str) -> None:
-        await pace.run_change_with_retries(partial(zone.provider.remove_txt, NAME, value), 60)
+        await rate_limiter.run_change_with_retries(partial(zone.provider.remove_txt, NAME, value), 60)
 
     values = [f"value-{number}" for number in range(zone.many)]
     await map_concurrently(put, values)

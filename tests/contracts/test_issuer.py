@@ -1,4 +1,4 @@
-"""What every adapter of ports.Issuer keeps to: ACME on a real CA, vault-pki on a real engine, and the one in memory."""
+"""Contract tests for the Issuer port: ACME on a real CA, vault-pki on a real engine, and the in-memory CA."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.parts.pebble import pebble
 
 @attrs.define
 class Diary:
-    """A solver that the CA needn't look at, and everything that an issuer told, in order."""
+    """A solver that publishes nothing, and records its calls and the issuer's progress in order."""
 
     type: str = "dns-01"
     lines: list[str] = attrs.field(factory=list)
@@ -40,7 +40,7 @@ class Diary:
 
     async def plan_records(self, challenges: Sequence[Challenge]) -> Sequence[ChallengeRecord]:
         self.lines.append("plan")
-        return [{"name": one.identifier.value, "token": one.token} for one in challenges]
+        return [{"name": challenge.identifier.value, "token": challenge.token} for challenge in challenges]
 
     @asynccontextmanager
     async def present(self, records: Sequence[ChallengeRecord]) -> AsyncIterator[Sequence[ChallengeRecord]]:
@@ -99,33 +99,36 @@ async def url_scheme(issuer):
 
 
 async def test_the_chain_begins_with_a_leaf_for_the_key_and_the_names(issuer: Issuer) -> None:
-    request, diary = make_request("a.example.test", "b.example.test"), Diary()
-    issued = await obtain(issuer, request, diary, placed=diary.on_placed, step=diary.on_step)
+    request = make_request("a.example.test", "b.example.test")
+    solver = Diary()
+    issued = await obtain(issuer, request, solver, placed=solver.on_placed, step=solver.on_step)
     assert leaf_matches_csr_key(issued.chain, request.csr)
     assert set(parse_leaf_certificate(issued.chain).names) == set(request.identifiers)
     assert issued.chain.count("BEGIN CERTIFICATE") >= 2
     assert issued.url.startswith(await url_scheme(issuer))
 
 
-async def test_an_order_is_told_before_anything_of_it_is_visible(issuer: Issuer) -> None:
-    diary = Diary()
-    await obtain(issuer, make_request("a.example.test"), diary, placed=diary.on_placed, step=diary.on_step)
-    told = [line for line in diary.lines if line in {"plan", "placed", "present", "take away", IssuanceStep.ISSUED}]
-    (order,) = diary.placed
+async def test_order_is_reported_before_challenges_are_presented(issuer: Issuer) -> None:
+    solver = Diary()
+    await obtain(issuer, make_request("a.example.test"), solver, placed=solver.on_placed, step=solver.on_step)
+    events = [line for line in solver.lines if line in {"plan", "placed", "present", "take away", IssuanceStep.ISSUED}]
+    (order,) = solver.placed
     assert order.url.startswith(await url_scheme(issuer))
-    if (await issuer.fetch_metadata()).private_ca:  # it asks for no proof
-        assert (told, order.traces) == (["placed", IssuanceStep.ISSUED], ())
+    if (await issuer.fetch_metadata()).private_ca:  # a private CA has no challenges
+        assert (events, order.traces) == (["placed", IssuanceStep.ISSUED], ())
         return
-    assert told[:3] == ["plan", "placed", "present"]
-    assert "take away" in told
+    assert events[:3] == ["plan", "placed", "present"]
+    assert "take away" in events
     assert [trace["name"] for trace in order.traces] == ["a.example.test"]
 
 
-async def test_an_order_that_another_process_placed_is_taken_up_and_cleaned_up_after(issuer: Issuer) -> None:
+async def test_order_of_another_process_is_resumed_and_cleaned_up(issuer: Issuer) -> None:
     class Died(Exception):
         pass
 
-    request, first, second = make_request("a.example.test"), Diary(), Diary()
+    request = make_request("a.example.test")
+    first = Diary()
+    second = Diary()
 
     async def die(order: PlacedOrder) -> None:
         await first.on_placed(order)
@@ -136,56 +139,62 @@ async def test_an_order_that_another_process_placed_is_taken_up_and_cleaned_up_a
     (order,) = first.placed
     issued = await obtain(issuer, request, second, placed=second.on_placed, step=second.on_step, resume=order)
     assert leaf_matches_csr_key(issued.chain, request.csr)
-    if not (await issuer.fetch_metadata()).private_ca:  # that keeps no orders, and leaves nothing to clean up
-        assert {one.url for one in second.placed} <= {order.url}
+    if not (await issuer.fetch_metadata()).private_ca:  # a private CA has no orders to resume or clean up
+        assert {placed.url for placed in second.placed} <= {order.url}
         assert "take away" in second.lines
 
 
 async def test_a_finished_order_gives_the_same_certificate_again(issuer: Issuer) -> None:
-    request, diary, again = make_request("a.example.test"), Diary(), Diary()
-    issued = await obtain(issuer, request, diary, placed=diary.on_placed, step=diary.on_step)
-    (order,) = diary.placed
-    repeated = await obtain(issuer, request, again, placed=again.on_placed, step=again.on_step, resume=order)
-    if (await issuer.fetch_metadata()).private_ca:  # it keeps no orders, and signs the same request again
+    request = make_request("a.example.test")
+    solver = Diary()
+    second_solver = Diary()
+    issued = await obtain(issuer, request, solver, placed=solver.on_placed, step=solver.on_step)
+    (order,) = solver.placed
+    repeated = await obtain(
+        issuer, request, second_solver, placed=second_solver.on_placed, step=second_solver.on_step, resume=order
+    )
+    if (await issuer.fetch_metadata()).private_ca:  # a private CA stores no orders and signs the CSR again
         assert leaf_matches_csr_key(repeated.chain, request.csr)
         assert parse_leaf_certificate(repeated.chain).names == parse_leaf_certificate(issued.chain).names
     else:
         assert repeated == issued
 
 
-async def test_an_order_may_name_a_certificate_that_it_replaces_whatever_the_ca_makes_of_that(issuer: Issuer) -> None:
-    diary = Diary()
-    first = await obtain(issuer, make_request("a.example.test"), diary, placed=diary.on_placed, step=diary.on_step)
+async def test_order_with_replaces_succeeds_even_if_already_replaced(issuer: Issuer) -> None:
+    solver = Diary()
+    first = await obtain(issuer, make_request("a.example.test"), solver, placed=solver.on_placed, step=solver.on_step)
     for _ in range(2):  # the second time it has been replaced already
         request = make_request("a.example.test", replaces=first.chain)
-        issued = await obtain(issuer, request, diary, placed=diary.on_placed, step=diary.on_step)
+        issued = await obtain(issuer, request, solver, placed=solver.on_placed, step=solver.on_step)
         assert leaf_matches_csr_key(issued.chain, request.csr)
 
 
-async def test_a_ca_says_who_we_are_and_whether_it_can_be_asked_about_renewal(issuer: Issuer) -> None:
-    diary = Diary()
-    issued = await obtain(issuer, make_request("a.example.test"), diary, placed=diary.on_placed, step=diary.on_step)
-    facts = await issuer.fetch_metadata()
-    assert facts == await issuer.fetch_metadata()
-    assert facts.account.startswith(await url_scheme(issuer))
+async def test_metadata_reports_account_and_ari_support(issuer: Issuer) -> None:
+    solver = Diary()
+    issued = await obtain(issuer, make_request("a.example.test"), solver, placed=solver.on_placed, step=solver.on_step)
+    metadata = await issuer.fetch_metadata()
+    assert metadata == await issuer.fetch_metadata()
+    assert metadata.account.startswith(await url_scheme(issuer))
     info = await issuer.fetch_renewal_info(compute_ari_certificate_id(issued.chain))
-    assert info is None or (facts.renewal_info and info.start < info.end)
+    assert info is None or (metadata.renewal_info and info.start < info.end)
     assert await issuer.fetch_renewal_info(compute_ari_certificate_id(make_foreign_leaf())) is None
 
 
 async def test_a_certificate_is_revoked_with_its_own_key_and_with_no_other(issuer: Issuer) -> None:
-    diary, key, other = Diary(), generate_private_key(KeyType.EC256), generate_private_key(KeyType.EC256)
+    solver = Diary()
+    key = generate_private_key(KeyType.EC256)
+    other = generate_private_key(KeyType.EC256)
     request = make_request("a.example.test", key=key)
-    issued = await obtain(issuer, request, diary, placed=diary.on_placed, step=diary.on_step)
+    issued = await obtain(issuer, request, solver, placed=solver.on_placed, step=solver.on_step)
     with pytest.raises(IssuanceFailed, match="does not belong to the certificate"):
         await issuer.revoke_certificate(issued.chain, 1, private_key=key_to_pem(other))
     await issuer.revoke_certificate(issued.chain, 1, private_key=key_to_pem(key))
     await issuer.revoke_certificate(issued.chain, 1, private_key=key_to_pem(key))
 
 
-async def test_revoking_twice_is_as_good_as_once(issuer: Issuer) -> None:
-    diary = Diary()
-    issued = await obtain(issuer, make_request("a.example.test"), diary, placed=diary.on_placed, step=diary.on_step)
+async def test_revocation_is_idempotent(issuer: Issuer) -> None:
+    solver = Diary()
+    issued = await obtain(issuer, make_request("a.example.test"), solver, placed=solver.on_placed, step=solver.on_step)
     assert await issuer.revoke_certificate(issued.chain, 4) is True
     assert await issuer.revoke_certificate(issued.chain, 4) is False
     await issuer.check_account()

@@ -1,4 +1,4 @@
-"""What every adapter of ports.SharedMap and ports.Cluster keeps to, seen from the node that leads."""
+"""Contract tests for every adapter of the SharedMap and Cluster ports, run on the leader."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def node(
             yield ring
 
 
-async def test_what_was_put_is_read_until_it_is_removed(node: SingleNode | Ring) -> None:
+async def test_value_is_readable_until_removed(node: SingleNode | Ring) -> None:
     node.put("certificate/a", b"1")
     node.put("certificate/b", b"2")
     node.put("token/a", b"3")
@@ -54,50 +54,51 @@ async def test_what_was_put_is_read_until_it_is_removed(node: SingleNode | Ring)
     assert list(node.items("certificate/")) == [("certificate/b", b"2")]
 
 
-async def test_a_watcher_is_told_what_is_there_and_then_every_change_before_put_returns(
+async def test_watcher_receives_existing_entries_and_then_changes_synchronously(
     node: SingleNode | Ring,
 ) -> None:
-    told: list[tuple[str, bytes | None]] = []
+    changes: list[tuple[str, bytes | None]] = []
     node.put("certificate/a", b"1")
-    with node.watch("certificate/", lambda key, value: told.append((key, value))):
-        assert told == [("certificate/a", b"1")]
+    with node.watch("certificate/", lambda key, value: changes.append((key, value))):
+        assert changes == [("certificate/a", b"1")]
         node.put("token/x", b"-")
         node.put("certificate/b", b"2")
         node.remove("certificate/a")
-        assert told[1:] == [("certificate/b", b"2"), ("certificate/a", None)]
+        assert changes[1:] == [("certificate/b", b"2"), ("certificate/a", None)]
     node.put("certificate/c", b"3")
-    assert len(told) == 3
+    assert len(changes) == 3
 
 
-async def test_many_values_are_written_like_single_ones(node: SingleNode | Ring) -> None:
-    told: list[tuple[str, bytes | None]] = []
+async def test_put_all_behaves_like_separate_puts(node: SingleNode | Ring) -> None:
+    changes: list[tuple[str, bytes | None]] = []
     node.put("certificate/a", b"1" * 1_000_000)
-    with node.watch("certificate/", lambda key, value: told.append((key, value))):
+    with node.watch("certificate/", lambda key, value: changes.append((key, value))):
         values = {"certificate/a": b"2", "certificate/b": b"3" * 1_000_000, "certificate/c": b"4"}
         node.put_all(values)
         node.put_all(values)  # nothing is new
-        assert sorted(told[1:]) == sorted(node.items("certificate/")) == list(values.items())
+        assert sorted(changes[1:]) == sorted(node.items("certificate/")) == list(values.items())
         node.remove("certificate/b")
         assert not isinstance(node, Ring) or not find_orphaned_part_keys(node.replica.local_map.items())
 
 
-async def test_a_value_of_a_megabyte_is_one_value(node: SingleNode | Ring) -> None:
-    large, larger = b"1" * 1_000_000, b"2" * 1_200_000
-    told: list[tuple[str, bytes | None]] = []
-    with node.watch("certificate/", lambda key, value: told.append((key, value))):
+async def test_megabyte_value_appears_as_a_single_entry(node: SingleNode | Ring) -> None:
+    large = b"1" * 1_000_000
+    larger = b"2" * 1_200_000
+    changes: list[tuple[str, bytes | None]] = []
+    with node.watch("certificate/", lambda key, value: changes.append((key, value))):
         node.put("certificate/a", large)
         node.put("certificate/a", larger)
-        assert told == [("certificate/a", large), ("certificate/a", larger)]
+        assert changes == [("certificate/a", large), ("certificate/a", larger)]
         assert node.get("certificate/a") == larger
-        assert [one for one in node.items("") if not one[0].startswith(("member/", "ring/"))] == [
+        assert [entry for entry in node.items("") if not entry[0].startswith(("member/", "ring/"))] == [
             ("certificate/a", larger)
         ]
         node.remove("certificate/a")
-    assert told[2:] == [("certificate/a", None)]
+    assert changes[2:] == [("certificate/a", None)]
     assert list(node.items("certificate/")) == []
 
 
-async def test_the_leader_knows_that_it_leads_and_has_its_own_writes(node: SingleNode | Ring) -> None:
+async def test_leader_confirms_leadership_and_sees_its_own_writes(node: SingleNode | Ring) -> None:
     assert node.is_leader()
     assert node.get_leader_name() == node.name == "n1"
     await node.confirm_leadership()
@@ -107,6 +108,6 @@ async def test_the_leader_knows_that_it_leads_and_has_its_own_writes(node: Singl
     assert [(member["name"], member["state"]) for member in node.describe_members()] == [("n1", "ACTIVE")]
 
 
-async def test_nobody_can_give_up_a_member_that_does_not_exist(node: SingleNode | Ring) -> None:
+async def test_forgetting_an_unknown_member_raises_not_found(node: SingleNode | Ring) -> None:
     with pytest.raises(NotFound):
         node.forget_member("n9")

@@ -1,4 +1,4 @@
-"""What every adapter of ports.Solver keeps to."""
+"""Contract tests for every adapter of the ChallengeSolver port."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ Getter = Callable[[str], Awaitable[str | None]]
 
 @attrs.frozen
 class Stage:
-    """A solver, and what the world sees of a challenge."""
+    """A solver, and a function that checks whether a CA could see a challenge response."""
 
     solver: ChallengeSolver
     visible: Callable[[Challenge], Awaitable[bool]]
@@ -59,7 +59,7 @@ async def kvring(_folder: Path) -> AsyncIterator[Stage]:
 async def tls_alpn(_folder: Path) -> AsyncIterator[Stage]:
     tls = TlsAlpnSolver(SingleNode(), lambda: True)
 
-    async def shown(challenge: Challenge) -> bool:
+    async def is_served(challenge: Challenge) -> bool:
         try:
             certificate = load_pem_x509_certificate(await tls.get_validation_certificate(challenge.identifier.value))
         except ChallengeNotFound:
@@ -68,7 +68,7 @@ async def tls_alpn(_folder: Path) -> AsyncIterator[Stage]:
         digest = hashlib.sha256(challenge.key_authorization.encode()).digest()
         return proof.critical and proof.value.public_bytes().endswith(digest)
 
-    yield Stage(tls, shown)
+    yield Stage(tls, is_served)
 
 
 def stored(name: str, config: HttpStoreConfig, environ: Mapping[str, str], get: Getter) -> Stage:
@@ -85,9 +85,9 @@ async def webroot(folder: Path) -> AsyncIterator[Stage]:
         root.mkdir()
 
     async def read(path: str) -> str | None:
-        there = {(root / path).read_text() if (root / path).exists() else None for root in roots}
-        assert len(there) == 1
-        return there.pop()
+        contents = {(root / path).read_text() if (root / path).exists() else None for root in roots}
+        assert len(contents) == 1
+        return contents.pop()
 
     yield stored("webroot", WebrootConfig(roots=roots), {}, read)
     assert [file for root in roots for file in root.rglob("*") if file.is_file()] == []
@@ -130,26 +130,26 @@ def opened(request: pytest.FixtureRequest, tmp_path: Path) -> AbstractAsyncConte
 
 @pytest.fixture
 async def stage(opened: AbstractAsyncContextManager[Stage]) -> AsyncIterator[Stage]:
-    async with opened as made:
-        yield made
+    async with opened as harness:
+        yield harness
 
 
-async def test_nothing_is_visible_before_or_after_the_block_and_everything_inside(stage: Stage) -> None:
+async def test_challenges_are_visible_only_inside_the_present_block(stage: Stage) -> None:
     challenges = [stage.challenge("a", "one"), stage.challenge("b", "two")]
-    traces = await stage.solver.plan_records(challenges)
-    assert [await stage.visible(one) for one in challenges] == [False, False]
-    async with stage.solver.present(traces):
-        assert [await stage.visible(one) for one in challenges] == [True, True]
-    assert [await stage.visible(one) for one in challenges] == [False, False]
+    records = await stage.solver.plan_records(challenges)
+    assert [await stage.visible(challenge) for challenge in challenges] == [False, False]
+    async with stage.solver.present(records):
+        assert [await stage.visible(challenge) for challenge in challenges] == [True, True]
+    assert [await stage.visible(challenge) for challenge in challenges] == [False, False]
 
 
 @pytest.mark.parametrize("how", ["error", "cancelled"])
-async def test_nothing_stays_however_the_block_ends(stage: Stage, how: str) -> None:
+async def test_challenge_is_removed_after_error_or_cancellation(stage: Stage, how: str) -> None:
     challenge = stage.challenge("a", "one")
-    traces = await stage.solver.plan_records([challenge])
+    records = await stage.solver.plan_records([challenge])
 
     async def use() -> None:
-        async with stage.solver.present(traces):
+        async with stage.solver.present(records):
             if how == "error":
                 raise LookupError
             scope.cancel()
@@ -164,10 +164,11 @@ async def test_nothing_stays_however_the_block_ends(stage: Stage, how: str) -> N
     assert not await stage.visible(challenge)
 
 
-async def test_two_challenges_for_one_name_do_not_take_each_other_away(stage: Stage) -> None:
+async def test_two_challenges_for_one_name_coexist(stage: Stage) -> None:
     if stage.solver.type == "tls-alpn-01":
         pytest.skip("they take turns: tests/unit/services/issuers/test_solvers.py")
-    first, second = stage.challenge("a", "one"), stage.challenge("a", "two")
+    first = stage.challenge("a", "one")
+    second = stage.challenge("a", "two")
     async with stage.solver.present(await stage.solver.plan_records([first])):
         async with stage.solver.present(await stage.solver.plan_records([second])):
             assert await stage.visible(first)
@@ -175,12 +176,12 @@ async def test_two_challenges_for_one_name_do_not_take_each_other_away(stage: St
         assert await stage.visible(first)
 
 
-async def test_traces_that_were_stored_are_enough_to_clean_up_and_may_be_removed_twice(stage: Stage) -> None:
+async def test_stored_records_suffice_for_idempotent_cleanup(stage: Stage) -> None:
     challenge = stage.challenge("a", "one")
-    traces = [dict(trace) for trace in await stage.solver.plan_records([challenge])]
-    assert all(isinstance(text, str) for trace in traces for text in [*trace, *trace.values()])
-    async with stage.solver.present(traces):
+    records = [dict(record) for record in await stage.solver.plan_records([challenge])]
+    assert all(isinstance(text, str) for record in records for text in [*record, *record.values()])
+    async with stage.solver.present(records):
         pass
-    await stage.solver.remove_records(traces)
-    await stage.solver.remove_records(traces)
+    await stage.solver.remove_records(records)
+    await stage.solver.remove_records(records)
     assert not await stage.visible(challenge)

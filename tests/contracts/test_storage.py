@@ -1,4 +1,4 @@
-"""What every adapter of ports.Storage keeps to."""
+"""Contract tests for every adapter of the Storage port."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ async def test_a_key_that_was_never_written_has_version_0_and_no_value(storage: 
     assert list(await storage.list_versions(f"{folder}/never")) == []
 
 
-async def test_what_was_written_is_read_back_with_types(storage: Storage, folder: str) -> None:
+async def test_values_round_trip_with_their_types(storage: Storage, folder: str) -> None:
     value = {"text": "ü\n", "number": 3, "large": 1_770_635_341_123, "flag": True, "list": ["a", 1], "map": {"x": {}}}
     assert await storage.put(f"{folder}/types", value, expected=0) == 1
     assert await storage.get(f"{folder}/types") == VersionedValue(value, 1)
 
 
-async def test_a_writer_that_read_an_old_version_is_turned_away(storage: Storage, folder: str) -> None:
+async def test_write_with_stale_version_is_rejected(storage: Storage, folder: str) -> None:
     key = f"{folder}/contested"
     await storage.put(key, {"n": 1}, expected=0)
     await storage.put(key, {"n": 2}, expected=1)
@@ -54,15 +54,13 @@ async def test_a_writer_that_read_an_old_version_is_turned_away(storage: Storage
     assert await storage.get(key) == VersionedValue({"n": 2}, 2)
 
 
-async def test_writing_what_is_there_already_from_a_stale_version_is_a_conflict_too(
-    storage: Storage, folder: str
-) -> None:
+async def test_stale_write_of_an_identical_value_is_rejected(storage: Storage, folder: str) -> None:
     await storage.put(f"{folder}/same", {"n": 1}, expected=0)
     with pytest.raises(StaleVersion):
         await storage.put(f"{folder}/same", {"n": 1}, expected=0)
 
 
-async def test_one_of_many_writers_with_the_same_expectation_wins(storage: Storage, folder: str) -> None:
+async def test_exactly_one_concurrent_check_and_set_succeeds(storage: Storage, folder: str) -> None:
     won: list[int] = []
     lost: list[int] = []
 
@@ -87,38 +85,38 @@ async def test_older_versions_stay_readable(storage: Storage, folder: str) -> No
     assert await storage.get(f"{folder}/history", 3) == VersionedValue({"n": 2}, 3)
     assert await storage.get(f"{folder}/history", 4) == VersionedValue(None, 0)
     versions = await storage.list_versions(f"{folder}/history")
-    assert [(one.version, one.deleted, one.destroyed) for one in versions] == [
+    assert [(info.version, info.deleted, info.destroyed) for info in versions] == [
         (1, False, False),
         (2, False, False),
         (3, False, False),
     ]
-    assert all(one.created.utcoffset() == timedelta(0) for one in versions)
-    assert (await storage.get(f"{folder}/history", 0)).version == len(versions)  # as if none was asked for
+    assert all(info.created.utcoffset() == timedelta(0) for info in versions)
+    assert (await storage.get(f"{folder}/history", 0)).version == len(versions)  # 0 means the newest version
 
 
 async def test_the_newest_ten_versions_are_kept(storage: Storage, folder: str) -> None:
     for n in range(12):
         await storage.put(f"{folder}/long", {"n": n}, expected=n)
-    assert [one.version for one in await storage.list_versions(f"{folder}/long")] == list(range(3, 13))
+    assert [info.version for info in await storage.list_versions(f"{folder}/long")] == list(range(3, 13))
     assert await storage.get(f"{folder}/long", 2) == VersionedValue(None, 0)
     assert await storage.get(f"{folder}/long", 3) == VersionedValue({"n": 2}, 3)
 
 
-async def test_deletion_hides_the_newest_version_and_counting_goes_on(storage: Storage, folder: str) -> None:
+async def test_delete_hides_the_newest_version_and_version_numbers_continue(storage: Storage, folder: str) -> None:
     key = f"{folder}/deleted"
     await storage.put(key, {"n": 1}, expected=0)
     await storage.put(key, {"n": 2}, expected=1)
     await storage.delete(key)
     assert await storage.get(key) == VersionedValue(None, 2)
     assert await storage.get(key, 1) == VersionedValue({"n": 1}, 1)
-    assert [one.deleted for one in await storage.list_versions(key)] == [False, True]
+    assert [info.deleted for info in await storage.list_versions(key)] == [False, True]
     with pytest.raises(StaleVersion):
         await storage.put(key, {"n": 3}, expected=0)
     assert await storage.put(key, {"n": 3}, expected=2) == 3
     assert await storage.get(key) == VersionedValue({"n": 3}, 3)
 
 
-async def test_a_deletion_can_be_taken_back_unless_the_version_is_destroyed(storage: Storage, folder: str) -> None:
+async def test_undelete_restores_a_version_unless_it_is_destroyed(storage: Storage, folder: str) -> None:
     key = f"{folder}/undeleted"
     await storage.put(key, {"n": 1}, expected=0)
     await storage.put(key, {"n": 2}, expected=1)
@@ -126,7 +124,7 @@ async def test_a_deletion_can_be_taken_back_unless_the_version_is_destroyed(stor
     await storage.undelete(key, 2)
     await storage.undelete(key, 7)
     assert await storage.get(key) == VersionedValue({"n": 2}, 2)
-    assert [one.deleted for one in await storage.list_versions(key)] == [False, False]
+    assert [info.deleted for info in await storage.list_versions(key)] == [False, False]
     await storage.delete(key)
     await storage.destroy_versions(key, [2])
     await storage.undelete(key, 2)
@@ -144,13 +142,13 @@ async def test_destroyed_versions_are_gone_and_the_others_stay(storage: Storage,
     assert await storage.get(key, 1) == VersionedValue(None, 1)
     assert await storage.get(key) == VersionedValue(None, 3)
     assert await storage.get(key, 2) == VersionedValue({"n": 1}, 2)
-    assert [one.destroyed for one in await storage.list_versions(key)] == [True, False, True]
+    assert [info.destroyed for info in await storage.list_versions(key)] == [True, False, True]
     await storage.delete(key)
-    assert [one.deleted for one in await storage.list_versions(key)] == [False, False, False]
+    assert [info.deleted for info in await storage.list_versions(key)] == [False, False, False]
     assert await storage.put(key, {"n": 3}, expected=3) == 4
 
 
-async def test_a_purged_key_is_as_if_it_had_never_been(storage: Storage, folder: str) -> None:
+async def test_purge_removes_the_key_and_its_history(storage: Storage, folder: str) -> None:
     key = f"{folder}/purged"
     await storage.put(key, {"n": 1}, expected=0)
     await storage.put(key, {"n": 2}, expected=1)
@@ -161,7 +159,7 @@ async def test_a_purged_key_is_as_if_it_had_never_been(storage: Storage, folder:
     assert await storage.put(key, {"n": 1}, expected=0) == 1
 
 
-async def test_removing_what_is_not_there_is_no_error(storage: Storage, folder: str) -> None:
+async def test_removing_a_missing_key_succeeds(storage: Storage, folder: str) -> None:
     await storage.delete(f"{folder}/nothing")
     await storage.destroy_versions(f"{folder}/nothing", [1, 2])
     await storage.purge(f"{folder}/nothing")
@@ -208,7 +206,7 @@ async def test_odd_names_are_kept_as_they_are(storage: Storage, folder: str) -> 
 @pytest.mark.parametrize(
     "path", ["", "/", "a//b", "../up", "a/../b", "./a", "a/", "/a", "nul\0", "line\nbreak", "\u202e"]
 )
-async def test_paths_that_would_mean_something_else_are_refused(storage: Storage, folder: str, path: str) -> None:
+async def test_ambiguous_paths_are_rejected(storage: Storage, folder: str, path: str) -> None:
     key = path if not path or path.startswith("/") else f"{folder}/{path}"
     attempts: list[Any] = [
         lambda: storage.get(key),
@@ -224,7 +222,7 @@ async def test_paths_that_would_mean_something_else_are_refused(storage: Storage
             await attempt()
 
 
-async def test_200_writers_at_once_all_succeed(storage: Storage, folder: str) -> None:
+async def test_200_concurrent_writers_all_succeed(storage: Storage, folder: str) -> None:
     keys = [f"{folder}/{n % 7}/{n:03}" for n in range(200)]
 
     async def write(key: str) -> None:
@@ -242,12 +240,10 @@ async def test_a_value_of_half_a_megabyte_is_kept(storage: Storage, folder: str)
     assert (await storage.get(f"{folder}/big")).value == value
 
 
-async def test_changing_a_value_after_writing_or_reading_it_changes_nothing_in_the_store(
-    storage: Storage, folder: str
-) -> None:
+async def test_mutating_a_written_or_read_value_does_not_affect_storage(storage: Storage, folder: str) -> None:
     value: dict[str, Any] = {"list": [1]}
     await storage.put(f"{folder}/copy", value, expected=0)
     value["list"].append(2)
-    found: Mapping[str, Any] = (await storage.get(f"{folder}/copy")).value or {}
-    found["list"].append(3)
+    stored: Mapping[str, Any] = (await storage.get(f"{folder}/copy")).value or {}
+    stored["list"].append(3)
     assert (await storage.get(f"{folder}/copy")).value == {"list": [1]}

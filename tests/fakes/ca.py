@@ -27,7 +27,7 @@ from acme_manager.ports.issuance import IssuedChain, IssuerMetadata, OrderReques
 
 
 class MemoryCa:
-    """Issues at once unless held: `before` is awaited ahead of each step, with the step's name."""
+    """Issues immediately. To delay or fail a step, pass `before`, which is awaited with the name of each step."""
 
     def __init__(self, before: Callable[[str], Awaitable[None]] | None = None) -> None:
         self.placed: list[PlacedOrder] = []
@@ -38,9 +38,9 @@ class MemoryCa:
         self.requests: list[OrderRequest] = []
         self.now: Callable[[], datetime] = lambda: datetime(2026, 11, 24, 12, tzinfo=UTC)
         self.lifetime = timedelta(days=90)
-        self.own_end = datetime(2050, 1, 1, tzinfo=UTC)  # of the certificate that signs
-        self.backdated = timedelta()  # how long before it is issued a certificate is valid
-        self.crl_url = ""  # that certificates name
+        self.own_end = datetime(2050, 1, 1, tzinfo=UTC)  # expiry of the signing certificate
+        self.backdated = timedelta()  # how long notBefore precedes the time of issuance
+        self.crl_url = ""  # the CRL distribution point in issued certificates
         self.purposes: list[x509.ObjectIdentifier] = []
         self.next_serial: Callable[[], int] = x509.random_serial_number
         self.said = IssuerMetadata(renewal_info=True, account="https://ca.test/account/1")
@@ -78,7 +78,8 @@ class MemoryCa:
         self, order: CaOrder, request: OrderRequest, challenge_type: str, deadline: float
     ) -> Sequence[Challenge]:
         return [
-            Challenge(one, challenge_type, f"token-{order.url[-1]}-{one.base}", "auth") for one in request.identifiers
+            Challenge(identifier, challenge_type, f"token-{order.url[-1]}-{identifier.base}", "auth")
+            for identifier in request.identifiers
         ]
 
     async def answer_challenges(self, order: CaOrder, challenges: Sequence[Challenge], deadline: float) -> CaOrder:
@@ -121,7 +122,7 @@ class MemoryCa:
 
     def has_revoked(self, certificate: str) -> bool:
         leaf = x509.load_pem_x509_certificate(certificate.encode())
-        return any(x509.load_pem_x509_certificate(one.encode()) == leaf for one, _ in self.revoked)
+        return any(x509.load_pem_x509_certificate(revoked_pem.encode()) == leaf for revoked_pem, _ in self.revoked)
 
     async def fetch_renewal_info(self, certificate_id: str, deadline: float = math.inf) -> RenewalInfo | None:
         await self._before("renewal info")
@@ -132,15 +133,15 @@ class MemoryCa:
         return self.said
 
     async def fetch_trust_bundle(self) -> TrustBundle:
-        """As a CA of the house, beside another one."""
-        lists = MemoryCa().crl(), self.crl(*(one for one, _ in self.revoked))
-        found = [x509.load_der_x509_crl(one).public_bytes(Encoding.PEM).decode() for one in lists]
-        return TrustBundle(roots="", revoked="".join(found))
+        """Return a trust bundle with the CRLs of this private CA and of a second CA."""
+        crls = MemoryCa().crl(), self.crl(*(revoked_pem for revoked_pem, _ in self.revoked))
+        crl_pems = [x509.load_der_x509_crl(crl).public_bytes(Encoding.PEM).decode() for crl in crls]
+        return TrustBundle(roots="", revoked="".join(crl_pems))
 
     def crl(
         self, *revoked: str, age: timedelta = timedelta(), reason: x509.ReasonFlags = x509.ReasonFlags.superseded
     ) -> bytes:
-        """A CRL for a week, with these PEM leaves."""
+        """Return a DER CRL that is valid for a week and lists the given PEM certificates."""
         now = self.now() - age
         builder = x509.CertificateRevocationListBuilder().issuer_name(self.name)
         builder = builder.last_update(now).next_update(now + timedelta(days=7))
@@ -155,8 +156,10 @@ class MemoryCa:
         csr = load_der_csr(request.csr)
         start = self.now()
         names = [
-            x509.DNSName(one.value) if one.type is IdentifierType.DNS else x509.IPAddress(ip_address(one.value))
-            for one in request.identifiers
+            x509.DNSName(identifier.value)
+            if identifier.type is IdentifierType.DNS
+            else x509.IPAddress(ip_address(identifier.value))
+            for identifier in request.identifiers
         ]
         leaf = (
             x509.CertificateBuilder()
@@ -172,8 +175,10 @@ class MemoryCa:
         if self.purposes:
             leaf = leaf.add_extension(x509.ExtendedKeyUsage(self.purposes), critical=False)
         if self.crl_url:
-            place = x509.DistributionPoint([x509.UniformResourceIdentifier(self.crl_url)], None, None, None)
-            leaf = leaf.add_extension(x509.CRLDistributionPoints([place]), critical=False)
+            distribution_point = x509.DistributionPoint(
+                [x509.UniformResourceIdentifier(self.crl_url)], None, None, None
+            )
+            leaf = leaf.add_extension(x509.CRLDistributionPoints([distribution_point]), critical=False)
         root = (
             x509.CertificateBuilder()
             .subject_name(self.name)
@@ -185,7 +190,7 @@ class MemoryCa:
             .sign(self._key, hashes.SHA256())
         )
         signed = leaf.sign(self._key, hashes.SHA256())
-        return "".join(one.public_bytes(Encoding.PEM).decode() for one in (signed, root))
+        return "".join(certificate.public_bytes(Encoding.PEM).decode() for certificate in (signed, root))
 
 
 def fits(private_key: str, leaf: x509.Certificate) -> bool:

@@ -1,4 +1,4 @@
-"""Trio's clock without waiting."""
+"""A virtual Trio clock that skips waits, but lets threads and other processes finish their work first."""
 
 from __future__ import annotations
 
@@ -13,23 +13,25 @@ import trio
 from trio._core._run import GLOBAL_RUN_CONTEXT
 from trio.testing import MockClock
 
-_BEGINNING = 1_000_003.0  # like the real one, not at 0: what mistakes a time for a duration is found out
-_REST, _WITH_THREADS = 0.0005, 0.005  # seconds for which other processes, and threads, may answer before the time jumps
-_working: dict[object, int] = {}  # the ids of threads that have work of Trio's; 0 until one has begun
+_BEGINNING = 1_000_003.0  # nonzero like the real clock, to expose code that confuses a time with a duration
+# Seconds that other processes and threads get to respond before the clock jumps.
+_REST = 0.0005
+_WITH_THREADS = 0.005
+_working: dict[object, int] = {}  # native thread id of each of Trio's thread jobs; 0 until the job starts
 _start = trio._threads.start_thread_soon
 
 
 def _start_noted(work: Callable[[], Any], deliver: Callable[[Any], object], name: str | None = None) -> None:
-    one = object()
-    _working[one] = 0
+    job = object()
+    _working[job] = 0
 
     def work_noted() -> Any:
-        _working[one] = threading.get_native_id()
+        _working[job] = threading.get_native_id()
         return work()
 
     def deliver_noted(result: Any) -> None:
         deliver(result)
-        del _working[one]
+        del _working[job]
 
     _start(work_noted, deliver_noted, name)
 
@@ -38,7 +40,7 @@ trio._threads.start_thread_soon = _start_noted
 
 
 def virtual_clock(*, jumps: bool = True, rate: float = 0.0) -> MockClock:
-    """Begin a clock that jumps once all tasks wait, or one that stands still or runs, and is told to jump."""
+    """Create a clock that jumps when all tasks wait, or a stopped or running clock that the test advances."""
     clock = MockClock(rate, *((0.0,) if jumps and not rate else ()))
     clock._autojump = partial(_jump, clock)  # type: ignore[method-assign]
     clock.jump(_BEGINNING)
@@ -46,20 +48,22 @@ def virtual_clock(*, jumps: bool = True, rate: float = 0.0) -> MockClock:
 
 
 def _jump(clock: MockClock) -> None:
-    """Jump to the next deadline, as trio does. Only where threads or other processes may be at work, rest before it."""
+    """Jump to the next deadline like Trio, after a grace period if threads or other processes may be working."""
     runner = GLOBAL_RUN_CONTEXT.runner  # trio's statistics would go through all sockets and tasks for as much
     sockets = len(runner.io_manager._registered)
-    rest = _WITH_THREADS if _working else _REST if sockets > 1 else 0.0  # one wakes trio itself
+    grace_seconds = (
+        _WITH_THREADS if _working else _REST if sockets > 1 else 0.0
+    )  # one socket is Trio's own wakeup socket
     before = _computed()
-    answers, _, _ = select.select([runner.io_manager._epoll], [], [], rest)
-    if answers or None in (after := _computed()) or after != before:
+    readable, _, _ = select.select([runner.io_manager._epoll], [], [], grace_seconds)
+    if readable or None in (after := _computed()) or after != before:
         return  # trio soon calls this again
     if 0 < (pause := runner.deadlines.next_deadline() - clock.current_time()) < float("inf"):
         clock.jump(pause)
 
 
 def _computed() -> list[str | None]:
-    """For how long each thread has run; None for one that wants a processor or the disk and may be kept waiting."""
+    """Return each thread's CPU time, or None for a thread that is runnable or waiting for the disk."""
     return [_run_time(Path(f"/proc/self/task/{thread}")) if thread else None for thread in tuple(_working.values())]
 
 
@@ -69,5 +73,5 @@ def _run_time(thread: Path) -> str | None:
 
 
 def elapsed() -> float:
-    """The seconds since such a clock began."""
+    """Return the seconds since the virtual clock started."""
     return trio.current_time() - _BEGINNING

@@ -1,4 +1,4 @@
-"""A CSR that asks for more than the server's own ones do."""
+"""A CSR that requests more extensions than the CSRs that the server generates."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 
 def for_clients(name: str = "example.com") -> x509.CertificateSigningRequest:
-    """Return one for a certificate that can identify a client, too."""
+    """Return a CSR for both server and client authentication."""
     usages = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
     builder = x509.CertificateSigningRequestBuilder(x509.Name([]))
     builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(name)]), critical=True)

@@ -1,4 +1,4 @@
-"""DNS in a dict, behind the questions that Lookup answers."""
+"""An in-memory DnsLookup whose records are in a dict."""
 
 from __future__ import annotations
 
@@ -23,22 +23,25 @@ from acme_manager.errors import DnsFailed
 
 
 class MemoryLookup(DnsLookup):
-    """`records` is {"name TYPE": values}; a name in `failing` can't be looked up, one in `silent` is not answered;
-    resolvers reject the signatures of one in `bogus`."""
+    """Resolves names from `records`, which has the form {"name TYPE": values}.
+
+    Lookups fail for names in `failing`, hang for names in `silent`, and fail DNSSEC validation for names in `bogus`.
+    """
 
     def __init__(self, records: Mapping[str, Sequence[str]], zones: Sequence[str] = ()) -> None:
         super().__init__(DnsConfig())
-        self.records_of, self.zones = dict(records), zones
+        self.records_of = dict(records)
+        self.zones = zones
         self.failing: set[str] = set()
         self.silent: set[str] = set()
         self.bogus: set[str] = set()
         self.asked: list[str] = []
 
     async def fetch_records(self, name: str, record_type: RdataType) -> ResolvedRecords:
-        end = await self.follow(name)
-        self.asked.append(f"{end} {type_text(record_type)}")
-        texts = self.records_of.get(f"{end} {type_text(record_type)}", ())
-        return ResolvedRecords(end, tuple(dns.rdata.from_text(IN, record_type, text) for text in texts))
+        target = await self.follow(name)
+        self.asked.append(f"{target} {type_text(record_type)}")
+        texts = self.records_of.get(f"{target} {type_text(record_type)}", ())
+        return ResolvedRecords(target, tuple(dns.rdata.from_text(IN, record_type, text) for text in texts))
 
     async def fetch_records_from_resolvers(self, name: str, record_type: RdataType) -> tuple[dns.rdata.Rdata, ...]:
         return (await self.fetch_records(name, record_type)).data
@@ -63,7 +66,7 @@ class MemoryLookup(DnsLookup):
             raise DnsFailed("the resolver rejects the DNSSEC signatures", cause="dnssec")
 
     async def find_authoritative_servers(self, name: str) -> tuple[DnsServer, ...]:
-        """None: the real method would ask the resolvers of this machine."""
+        """Return no servers: the real method would query this machine's resolvers."""
         await trio.lowlevel.checkpoint()
         return ()
 

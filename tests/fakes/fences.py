@@ -1,4 +1,4 @@
-"""The records of the ring in memory, for clusters within one process."""
+"""In-memory fence and storage identity records, for clusters within one process."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ class MemoryFence:
     """
 
     def __init__(self, delay: float = 0.0, place: str = "memory") -> None:
-        self.delay, self.location, self.token_path, self.away = delay, place, "tokens", False
+        self.delay = delay
+        self.location = place
+        self.token_path = "tokens"
+        self.away = False
         self.fence: FenceRecord | None = None
         self.version = 0
         self.identity: StorageIdentity | None = None

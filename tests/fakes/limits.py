@@ -1,7 +1,7 @@
-"""A CA's side of its rate limits, as Let's Encrypt describes them (https://letsencrypt.org/docs/rate-limits/).
+"""Simulates a CA's rate limits as Let's Encrypt describes them (https://letsencrypt.org/docs/rate-limits/).
 
-It shares no code with the server: token buckets in whole numbers, which know nothing of theoretical arrival times.
-Orders are counted when they arrive, certificates when they are issued. It finds out by itself what is a renewal.
+The simulation shares no code with the server: it uses integer token buckets instead of theoretical arrival times.
+Orders are counted on arrival, and certificates on issuance. Renewals are detected from the set of names.
 """
 
 from __future__ import annotations
@@ -13,13 +13,14 @@ import attrs
 
 from acme_manager.errors import AcmeProblemDocument, IssuerRateLimited
 
-HOUR, DAY = timedelta(hours=1), timedelta(days=1)
+HOUR = timedelta(hours=1)
+DAY = timedelta(days=1)
 _MICROSECOND = timedelta(microseconds=1)
 
 
 @attrs.define
 class TokenBucket:
-    """Exact: `level` counts in tokens times the microseconds of the period."""
+    """An exact token bucket: `level` is the number of tokens times the period in microseconds."""
 
     size: int
     period: timedelta
@@ -34,12 +35,12 @@ class TokenBucket:
         return self.period // _MICROSECOND
 
     def missing(self, at: datetime) -> timedelta:
-        """How long until there is a token."""
+        """Return the time until a token is available."""
         self._refill(at)
         return max(0, -((self.level - self._cost) // self.size)) * _MICROSECOND
 
     def take(self, at: datetime) -> None:
-        """Take one, if there is one."""
+        """Consume a token if one is available."""
         if not self.missing(at):
             self.level -= self._cost
 
@@ -51,14 +52,14 @@ class TokenBucket:
 
 @attrs.define(kw_only=True)
 class Gate:
-    """What is in front of a CA: takes `rate` requests per second and `burst` at once, and refuses the next.
+    """A CA's load balancer: accepts `rate` requests per second with bursts of `burst`, and rejects the rest.
 
-    Each keeps one of the CA's cores busy.
+    Each accepted request occupies one of the CA's cores.
     """
 
     rate: float
     burst: float
-    retry_after: float = 0.0  # 0: it doesn't say
+    retry_after: float = 0.0  # 0: no Retry-After header
     cores: int = 100
     work: float = 0.02  # seconds
     refused: int = 0
@@ -69,7 +70,8 @@ class Gate:
 
     def answer(self, now: float) -> tuple[bool, float]:
         """Return whether a request is accepted, and how long the answer takes."""
-        self._left, self._at = min(self.burst, self._left + (now - self._at) * self.rate), now
+        self._left = min(self.burst, self._left + (now - self._at) * self.rate)
+        self._at = now
         if self._left < 1:
             self.refused += 1
             return False, 0.03
@@ -80,12 +82,12 @@ class Gate:
 
 
 def last_two_labels(name: str) -> str:
-    """The registered domain, of names below suffixes of one label."""
+    """Return the registered domain, assuming a public suffix of one label."""
     return ".".join(name.split(".")[-2:])
 
 
 class LetsEncrypt:
-    """Says no to what is too much, and keeps count of how often it had to."""
+    """Rejects orders that exceed a rate limit, and records each rejection."""
 
     def __init__(self, registered: Callable[[str], str] = last_two_labels) -> None:
         self.refusals: list[str] = []
@@ -97,20 +99,20 @@ class LetsEncrypt:
 
     def new_order(self, names: Collection[str], at: datetime, *, replaces: bool = False) -> None:
         """Take an order. Raises IssuerRateLimited as the client would, with Retry-After."""
-        wanted = frozenset(names)
-        paused = sorted(_bases(wanted) & self._shut_out)
+        name_set = frozenset(names)
+        paused = sorted(_bases(name_set) & self._shut_out)
         if paused:
             self._refuse(
                 f"Your account is temporarily prevented from requesting certificates for {', '.join(paused)}.", DAY
             )
         if not replaces:
-            self._check(wanted, at)
-            if wanted not in self._issued:
+            self._check(name_set, at)
+            if name_set not in self._issued:
                 self._bucket("orders", "", 300, 3 * HOUR, at).take(at)
         self.orders += 1
 
     def failed(self, name: str, at: datetime) -> None:
-        """A validation has failed. Too many without a success, and the name is shut out until a person intervenes."""
+        """Record a failed validation. Too many consecutive failures pause the name until it is unpaused manually."""
         base = name.removeprefix("*.")
         self._bucket("failures", base, 5, HOUR, at).take(at)
         in_a_row = self._bucket("in a row", base, 1152, 1152 * DAY, at)
@@ -119,14 +121,14 @@ class LetsEncrypt:
         in_a_row.take(at)
 
     def issued(self, names: Collection[str], at: datetime) -> None:
-        """A certificate has been issued."""
-        wanted = frozenset(names)
-        if wanted not in self._issued:
-            for domain in {self._registered(name) for name in wanted}:
+        """Record an issued certificate."""
+        name_set = frozenset(names)
+        if name_set not in self._issued:
+            for domain in {self._registered(name) for name in name_set}:
                 self._bucket("domain", domain, 50, 7 * DAY, at).take(at)
-        self._bucket("set", wanted, 5, 7 * DAY, at).take(at)
-        self._issued.add(wanted)
-        for name in _bases(wanted):
+        self._bucket("set", name_set, 5, 7 * DAY, at).take(at)
+        self._issued.add(name_set)
+        for name in _bases(name_set):
             self._buckets.pop(("in a row", name), None)
 
     def _check(self, wanted: frozenset[str], at: datetime) -> None:
@@ -156,9 +158,9 @@ class LetsEncrypt:
 
     def _refuse(self, detail: str, retry: timedelta) -> None:
         self.refusals.append(detail)
-        said = f"{detail}, retry after some time: see https://letsencrypt.org/docs/rate-limits/"
-        problem = AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", said, 429)
-        raise IssuerRateLimited(said, problem, retry.total_seconds())
+        message = f"{detail}, retry after some time: see https://letsencrypt.org/docs/rate-limits/"
+        problem = AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", message, 429)
+        raise IssuerRateLimited(message, problem, retry.total_seconds())
 
 
 def _bases(names: Collection[str]) -> set[str]:

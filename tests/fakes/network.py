@@ -37,9 +37,9 @@ class MemoryNetwork:
 
     def transport(self, host: str, port: int = 7946) -> MemoryTransport:
         """Create a transport. An older one with the same address is dead from now on."""
-        end = MemoryTransport(self, (host, port))
-        self._ends[end.address] = end
-        return end
+        transport = MemoryTransport(self, (host, port))
+        self._ends[transport.address] = transport
+        return transport
 
     def cut(self, source: str, to: str) -> None:
         """Lose everything sent from one host to another; connections between them stall."""
@@ -75,11 +75,11 @@ class MemoryNetwork:
 
     def carry(self, source: Address, to: Address, datagram: bytes) -> None:
         """Deliver a packet, lose it, or deliver it twice."""
-        end = self._ends.get(to)
-        if end is None or self.is_cut(source, to) or self._rng.random() < self.weather.loss:
+        receiver = self._ends.get(to)
+        if receiver is None or self.is_cut(source, to) or self._rng.random() < self.weather.loss:
             return
         for _ in range(2 if self._rng.random() < self.weather.duplication else 1):
-            end.deliver(datagram, source, trio.current_time() + self._delay())
+            receiver.deliver(datagram, source, trio.current_time() + self._delay())
 
     def _delay(self) -> float:
         return self.weather.delay + self._rng.random() * self.weather.jitter
@@ -132,14 +132,14 @@ class MemoryTransport:
 
     async def dial(self, to: Address) -> trio.abc.Stream:
         await self._network.way(self.address, to)
-        end = self._network.end(to)
-        if end is None:
+        receiver = self._network.end(to)
+        if receiver is None:
             raise ConnectionRefusedError(f"nobody listens at {to}")
         self.traffic.streams_out += 1
         ours, theirs = memory_stream_pair()
         self._lengthen(ours.send_stream, self.address, to)
         self._lengthen(theirs.send_stream, to, self.address)
-        await end.accept(theirs, self.address)
+        await receiver.accept(theirs, self.address)
         return ours
 
     def _lengthen(self, sends: MemorySendStream, source: Address, to: Address) -> None:

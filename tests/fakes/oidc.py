@@ -17,7 +17,8 @@ from joserfc.jwk import ECKey, Key
 from joserfc.jws import JWSRegistry
 
 ISSUER = "https://login.example/realm"
-CLIENT_ID, CLIENT_SECRET = "acme manager", "a secret: with+signs"
+CLIENT_ID = "acme manager"
+CLIENT_SECRET = "a secret: with+signs"
 REDIRECT_URI = "https://acme.example/ui/login-callback"
 NOW = datetime(2026, 11, 24, 12, 0, 0, tzinfo=UTC)
 
@@ -33,29 +34,27 @@ def _new_key(kid: str) -> ECKey:
 
 @attrs.define
 class FakeProvider(httpx.AsyncBaseTransport):
-    """Answers like a provider. Whoever follows the link of `authorize` is alice, who has logged in already.
+    """A fake identity provider whose `authorize` treats every user as alice, already logged in.
 
-    The fields are the switches: a test changes what it wants to be wrong.
+    Tests change the fields to inject faults.
     """
 
     key: Key = attrs.field(factory=lambda: _new_key("first"))
     published: list[Key] | None = None  # None: `key`
     alg: str = "ES256"
-    header: dict[str, Any] = attrs.field(factory=dict)  # more for the head of ID tokens
-    claims: dict[str, Any] = attrs.field(factory=dict)  # more for ID tokens; None takes one away
+    header: dict[str, Any] = attrs.field(factory=dict)  # extra header fields of ID tokens
+    claims: dict[str, Any] = attrs.field(factory=dict)  # extra claims of ID tokens; None removes a claim
     userinfo: dict[str, Any] = attrs.field(factory=lambda: {"sub": "alice-1", "groups": ["from-userinfo"]})
-    metadata: dict[str, Any] = attrs.field(factory=dict)  # more for the discovery document
-    answers: dict[str, httpx.Response | Exception] = attrs.field(
-        factory=dict
-    )  # instead of its own, by the last of a path
+    metadata: dict[str, Any] = attrs.field(factory=dict)  # extra fields of the discovery document
+    answers: dict[str, httpx.Response | Exception] = attrs.field(factory=dict)  # canned responses, by last path segment
     delay: float = 0.0  # seconds before each answer
     public: bool = False  # the client has no secret
-    registered_for: str = ""  # the only way in which the client may authenticate
+    registered_for: str = ""  # the only client authentication method that is accepted
     requests: list[httpx.Request] = attrs.field(factory=list)
     _codes: dict[str, dict[str, str]] = attrs.field(factory=dict)
 
     def authorize(self, url: str) -> str:
-        """Follow the link that somebody is sent to; the code that they come back with."""
+        """Follow an authorization URL and return the authorization code."""
         query = {name: values[0] for name, values in parse_qs(httpx.URL(url).query.decode()).items()}
         assert query["response_type"] == "code"
         assert query["code_challenge_method"] == "S256"
@@ -66,26 +65,26 @@ class FakeProvider(httpx.AsyncBaseTransport):
         return code
 
     def asked(self, last: str) -> list[httpx.Request]:
-        """The requests so far, by the last part of their path."""
+        """Return the requests received so far whose last path segment is `last`."""
         return [request for request in self.requests if request.url.path.endswith(f"/{last}")]
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         await request.aread()
         self.requests.append(request)
         await trio.sleep(self.delay)
-        last = request.url.path.rpartition("/")[2]
-        if last in self.answers:
-            answer = self.answers[last]
-            if isinstance(answer, Exception):
-                raise answer
-            return _unread(answer)
+        endpoint = request.url.path.rpartition("/")[2]
+        if endpoint in self.answers:
+            response = self.answers[endpoint]
+            if isinstance(response, Exception):
+                raise response
+            return _unread(response)
         pages = {
             "openid-configuration": self._discovery,
             "keys": self._keys,
             "userinfo": self._userinfo,
             "token": self._token,
         }
-        return _unread(pages[last](request))
+        return _unread(pages[endpoint](request))
 
     def _discovery(self, request: httpx.Request) -> httpx.Response:
         urls = {
@@ -95,8 +94,8 @@ class FakeProvider(httpx.AsyncBaseTransport):
             "userinfo_endpoint": "userinfo",
             "end_session_endpoint": "logout",
         }
-        found = {"issuer": ISSUER, **{name: f"{ISSUER}/{path}" for name, path in urls.items()}, **self.metadata}
-        return httpx.Response(200, json=found)
+        document = {"issuer": ISSUER, **{name: f"{ISSUER}/{path}" for name, path in urls.items()}, **self.metadata}
+        return httpx.Response(200, json=document)
 
     def _keys(self, request: httpx.Request) -> httpx.Response:
         keys = [self.key] if self.published is None else self.published
@@ -110,12 +109,14 @@ class FakeProvider(httpx.AsyncBaseTransport):
         form = {name: values[0] for name, values in parse_qs(request.content.decode()).items()}
         if not self._authenticated(request, form):
             return httpx.Response(401, json={"error": "invalid_client"})
-        asked = self._codes.pop(form["code"], None)
-        if asked is None or asked["code_challenge"] != _s256(form["code_verifier"]):
+        authorization = self._codes.pop(form["code"], None)
+        if authorization is None or authorization["code_challenge"] != _s256(form["code_verifier"]):
             description = f"no such code: {form['code']} with {form['code_verifier']}"
             return httpx.Response(400, json={"error": "invalid_grant", "error_description": description})
-        assert form["redirect_uri"] == asked["redirect_uri"]
-        return httpx.Response(200, json={"access_token": "access-token", "id_token": self.id_token(asked["nonce"])})
+        assert form["redirect_uri"] == authorization["redirect_uri"]
+        return httpx.Response(
+            200, json={"access_token": "access-token", "id_token": self.id_token(authorization["nonce"])}
+        )
 
     def _authenticated(self, request: httpx.Request, form: Mapping[str, str]) -> bool:
         if self.public:
@@ -147,7 +148,7 @@ class FakeProvider(httpx.AsyncBaseTransport):
 
 
 def _unread(answer: httpx.Response) -> httpx.Response:
-    """As it comes from the network."""
+    """Return a copy of the response with an unread body, as a network transport would."""
     return httpx.Response(answer.status_code, headers=answer.headers, stream=httpx.ByteStream(answer.content))
 
 

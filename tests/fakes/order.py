@@ -1,4 +1,4 @@
-"""An order of which only a test knows: it tells what happens to it, and its callers wait until the test's deadline."""
+"""A fake active order that reports its progress to callbacks and uses the test's deadline."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def obtain(
     resume: PlacedOrder | None = None,
     client_lost: bool = False,
 ) -> IssuedChain:
-    """Have a CA issue a certificate, and hear how that goes."""
+    """Obtain a certificate from an issuer, reporting progress to the callbacks."""
     config = getattr(issuer, "config", None)
     certificate_timeout = config.certificate_timeout if config else CERTIFICATE_TIMEOUT
     order = FakeOrder(request, certificate_timeout, placed, step, late, client_lost)

@@ -27,7 +27,7 @@ ROOT_FINGERPRINT = x509.load_pem_x509_certificate(_CA.root.encode()).fingerprint
 
 
 class RootOnlyEngine:
-    """Shows its root and its CRL, and denies everything else."""
+    """A PKI engine that serves its root and its CRL, and denies all other requests."""
 
     async def send_request(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
         match method, path:

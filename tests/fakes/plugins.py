@@ -14,7 +14,7 @@ from acme_manager.util.clock import SystemClock
 
 
 def plugin(folder: Path, body: str, name: str = "p", *, first: str = "#!/bin/sh", **settings: Any) -> Plugin:
-    """A plugin with this body, in a file that has its name."""
+    """Write a script with the given body to `folder / name`, and return its plugin configuration."""
     path = folder / name
     path.write_text(f"{first}\n{body}\n")
     path.chmod(0o755)
@@ -23,5 +23,5 @@ def plugin(folder: Path, body: str, name: str = "p", *, first: str = "#!/bin/sh"
 
 
 def plugin_runner() -> PluginRunner:
-    """One whose metrics nobody looks at."""
+    """Return a plugin runner with a throwaway metrics registry."""
     return PluginRunner(PluginMetrics(CollectorRegistry()), SystemClock())

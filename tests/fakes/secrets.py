@@ -1,4 +1,4 @@
-"""Secrets as storage has them, of certificates of any age: no CA would issue them."""
+"""Builds stored certificate secrets of any age, which a real CA would not issue."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _serials = itertools.count(0xA0)
 
 
 def pem(left: timedelta, life: timedelta = 90 * DAY, *, now: datetime) -> str:
-    """A certificate that has so much time left."""
+    """Return a PEM certificate that expires `left` after `now`."""
     return (
         x509.CertificateBuilder()
         .subject_name(x509.Name([]))
@@ -38,17 +38,17 @@ def pem(left: timedelta, life: timedelta = 90 * DAY, *, now: datetime) -> str:
 
 
 def secret(days: float, *, now: datetime, **facts: Any) -> dict[str, Any]:
-    """What storage has of a certificate with so many days left."""
+    """Return the stored secret of a certificate that expires in `days` days."""
     cert = facts.pop("cert", None) or pem(days * DAY, now=now)
-    found = parse_leaf_certificate(cert)
+    leaf = parse_leaf_certificate(cert)
     certificate = Certificate(
         **{
             "owner": "alice",
             "issuer": "test",
             "domain": "www.example.com",
-            "expires": format_go_time(found.not_after),
-            "renewal_date": format_go_time(found.not_after - 25 * DAY),
-            "serial": found.serial,
+            "expires": format_go_time(leaf.not_after),
+            "renewal_date": format_go_time(leaf.not_after - 25 * DAY),
+            "serial": leaf.serial,
             **facts,
         }
     )

@@ -14,7 +14,7 @@ from acme_manager.ring.shared_map.store import MapChangeCallback, PrefixWatchers
 
 
 class SingleStorage:
-    """StorageGuard of a node that has nobody to compare with."""
+    """The StorageGuard of a node that has no peers to compare its storage with."""
 
     def __init__(self) -> None:
         self.error: WrongStorage | None = None
@@ -45,7 +45,7 @@ class SingleNode:
     def __init__(self, name: str = "alone") -> None:
         self.name = name
         self.leading = True
-        self.tls: bool | None = None  # as the others are told
+        self.tls: bool | None = None  # the value advertised to other nodes
         self.storage = SingleStorage()
         self._entries: dict[str, bytes] = {}
         self._watchers = PrefixWatchers()
@@ -137,12 +137,14 @@ class SingleNode:
 
 
 class Seat(SingleNode):
-    """A node's place in a cluster whose nodes have one map."""
+    """A member of a fake cluster whose nodes share one map."""
 
     def __init__(self, name: str, shared: SingleNode, *, leads: bool = False) -> None:
         super().__init__(name)
-        self.leading, self._shared = leads, shared
-        self._entries, self._watchers = shared._entries, shared._watchers
+        self.leading = leads
+        self._shared = shared
+        self._entries = shared._entries
+        self._watchers = shared._watchers
 
     def _set(self, key: str, value: bytes | None) -> None:
         self._shared._set(key, value)

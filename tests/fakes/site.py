@@ -1,4 +1,4 @@
-"""Sites that share their routes: to add them takes a third of the time of most tests that have one."""
+"""Builds web applications that share their routes, because registering routes takes a third of a typical test's time."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ _known: dict[str, Any] = {}
 
 
 def build_site(*given: Any) -> QuartTrio:
-    """Build one as the program does, and give it the routes of the first."""
+    """Build a web application as the server does, reusing the routes of the first application built."""
     if not _known:
         first = site.WebApplication(*given)
         _known.update({name: getattr(first, name) for name in _ROUTES})
         return first
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ApiApplication, "register_blueprint", lambda *_: None)
-        another = site.WebApplication(*given)
-    vars(another).update(_known)
-    return another
+        application = site.WebApplication(*given)
+    vars(application).update(_known)
+    return application

@@ -23,27 +23,28 @@ class _Version:
 
 
 class MemoryStorage:
-    """Storage that lasts as long as the object. Like Vault, it keeps the newest `kept` versions of each key.
+    """In-memory storage that, like Vault, retains the newest `kept` versions of each key.
 
-    `fail_next` has errors that the next calls raise instead of doing anything, one each, in order. While `down` is set,
-    every call raises it. Of the keys in `behind`, `get` does not show the newest version until
-    `get_consistent` is called, as through a standby.
+    The next calls raise the errors in `fail_next`, one per call, and have no effect. While `down` is set, every call
+    raises that error. For keys in `behind`, `get` hides the newest version until `get_consistent` is called, like a
+    lagging standby.
     """
 
     def __init__(self, clock: Clock, kept: int = 10) -> None:
-        self._clock, self._kept = clock, kept
-        self._histories: dict[str, list[_Version]] = {}  # all versions, of which the newest are there
+        self._clock = clock
+        self._kept = kept
+        self._histories: dict[str, list[_Version]] = {}  # all versions; only the newest are readable
         self.fail_next: list[Exception] = []
         self.down: Exception | None = None
         self.behind: set[str] = set()
 
     async def get(self, key: str, version: int | None = None) -> VersionedValue:
         history = await self._history(key)
-        wanted = version or len(history) - (key in self.behind)  # Vault takes 0 for the newest one
-        if not max(1, len(history) - self._kept + 1) <= wanted <= len(history):
+        number = version or len(history) - (key in self.behind)  # in Vault, 0 means the newest version
+        if not max(1, len(history) - self._kept + 1) <= number <= len(history):
             return VersionedValue(None, 0)
-        found = history[wanted - 1]
-        return VersionedValue(None if found.info.deleted else copy.deepcopy(found.value), wanted)
+        entry = history[number - 1]
+        return VersionedValue(None if entry.info.deleted else copy.deepcopy(entry.value), number)
 
     async def get_consistent(self, key: str, *, max_age: float = 0.0) -> VersionedValue:
         self.behind.clear()
@@ -63,9 +64,9 @@ class MemoryStorage:
             newest.info = replace(newest.info, deleted=not newest.info.destroyed)
 
     async def undelete(self, key: str, version: int) -> None:
-        for found in await self._history(key):
-            if found.info.version == version:
-                found.info = replace(found.info, deleted=False)
+        for entry in await self._history(key):
+            if entry.info.version == version:
+                entry.info = replace(entry.info, deleted=False)
 
     async def list(self, prefix: str, *, skip: str = "") -> Sequence[str]:
         await self._checkpoint()
@@ -81,7 +82,8 @@ class MemoryStorage:
     async def destroy_versions(self, key: str, versions: Sequence[int]) -> None:
         for version in await self._history(key):
             if version.info.version in versions:
-                version.info, version.value = replace(version.info, destroyed=True), None
+                version.info = replace(version.info, destroyed=True)
+                version.value = None
 
     async def purge(self, key: str) -> None:
         await self._history(key)

@@ -1,4 +1,4 @@
-"""A name server in memory: the zones of a test, with the wildcards of RFC 4592, behind Lookup's single queries."""
+"""An in-memory name server that answers DnsLookup's queries from a test's zones, with RFC 4592 wildcards."""
 
 from __future__ import annotations
 
@@ -45,34 +45,40 @@ class ServedLookup(DnsLookup):
         server_count: int = 1,
         validated: bool = True,
     ) -> Message:
-        wanted = dns.name.from_text(name)
-        answer = dns.message.make_response(dns.message.make_query(wanted, kind))
-        answer.flags |= AA
-        if recurse and validated and any(wanted.is_subdomain(dns.name.from_text(one)) for one in self.bogus):
-            answer.set_rcode(SERVFAIL)
-            answer.use_edns(options=[EDEOption(EDECode.SIGNATURE_EXPIRED)])
-            return answer
+        query_name = dns.name.from_text(name)
+        response = dns.message.make_response(dns.message.make_query(query_name, kind))
+        response.flags |= AA
+        if (
+            recurse
+            and validated
+            and any(query_name.is_subdomain(dns.name.from_text(bogus_zone)) for bogus_zone in self.bogus)
+        ):
+            response.set_rcode(SERVFAIL)
+            response.use_edns(options=[EDEOption(EDECode.SIGNATURE_EXPIRED)])
+            return response
         if recurse and name in self.failing:
-            answer.set_rcode(SERVFAIL)
-            return answer
-        origin = max((one for one in self._content if wanted.is_subdomain(one)), key=len, default=None)
+            response.set_rcode(SERVFAIL)
+            return response
+        origin = max(
+            (zone_name for zone_name in self._content if query_name.is_subdomain(zone_name)), key=len, default=None
+        )
         if origin is None:
-            return answer
+            return response
         zone = self._content[origin]
-        node = zone.get_node(_source(zone, wanted))
-        found = node and (node.get_rdataset(IN, CNAME) or node.get_rdataset(IN, kind))
-        if found:
-            answer.answer.append(dns.rrset.from_rdata_list(wanted, found.ttl, list(found)))
+        node = zone.get_node(_source(zone, query_name))
+        rdataset = node and (node.get_rdataset(IN, CNAME) or node.get_rdataset(IN, kind))
+        if rdataset:
+            response.answer.append(dns.rrset.from_rdata_list(query_name, rdataset.ttl, list(rdataset)))
         else:
-            answer.authority.append(zone.get_rrset(origin, SOA))
-        return answer
+            response.authority.append(zone.get_rrset(origin, SOA))
+        return response
 
 
 def _source(zone: dns.zone.Zone, name: dns.name.Name) -> dns.name.Name:
     """The name itself if it exists, else the wildcard at its closest encloser, which may not exist."""
-    for at in (name, *_above(name)):
-        if any(one.is_subdomain(at) for one in zone):
-            return at if at == name else dns.name.from_text("*", at)
+    for ancestor in (name, *_above(name)):
+        if any(owner.is_subdomain(ancestor) for owner in zone):
+            return ancestor if ancestor == name else dns.name.from_text("*", ancestor)
     return name
 
 

@@ -1,4 +1,4 @@
-"""Plant small faults in a core, one after the other, and tell which test notices each: scripts/mutants CORE."""
+"""Mutation testing: inject small faults one at a time and report which test detects each (scripts/mutants CORE)."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ ACCEPTED = Path(__file__).with_name("accepted.txt")
 
 @attrs.frozen
 class Core:
-    """Folders or files with code, and the quick tests of all that is in them."""
+    """The source folders or files to mutate, and the fast tests that cover them."""
 
     code: Sequence[str]
     tests: Sequence[str]
 
 
 def laws(core: str) -> Sequence[str]:
-    """Those that import something of a package."""
+    """Return the property test files that import from a package."""
     files = sorted((ROOT / "tests/laws").glob("test_*.py"))
     return [str(file.relative_to(ROOT)) for file in files if f"from acme_manager.{core}" in file.read_text()]
 
@@ -42,26 +42,26 @@ CORES = {
     "orders": Core(
         ["services/orders"],
         [
-            *(f"tests/unit/services/{one}" for one in ("orders", "certificates", "bulk_operations", "leader")),
+            *(f"tests/unit/services/{name}" for name in ("orders", "certificates", "bulk_operations", "leader")),
             *(f"tests/unit/services/{name}" for name in ("certificate_store", "revocation")),
             *("tests/unit/issuance", "tests/unit/services/test_formats.py", "tests/unit/dns/test_rate_limiter.py"),
-            *(f"tests/unit/acme_server/test_{one}.py" for one in ("orders", "revocation")),
+            *(f"tests/unit/acme_server/test_{name}.py" for name in ("orders", "revocation")),
         ],
     ),
 }
 
 
 def main() -> int:
-    """Run until all faults are through; 1 if one was not noticed, 2 if the tests fail anyway."""
+    """Test all sampled faults. Return 1 if a fault survived, and 2 if the tests fail without a fault."""
     parser = argparse.ArgumentParser(prog="scripts/mutants", description=__doc__)
     parser.add_argument("core", choices=CORES)
     parser.add_argument("--number", type=int, default=25, help="how many (default: %(default)s)")
     parser.add_argument("--seed", type=int, default=random.randrange(10_000), help="plant those of an earlier run")
-    given = parser.parse_args()
-    print(f"seed {given.seed}", flush=True)
-    drawn = draw(CORES[given.core], given.number, random.Random(given.seed))
+    args = parser.parse_args()
+    print(f"seed {args.seed}", flush=True)
+    drawn = draw(CORES[args.core], args.number, random.Random(args.seed))
     run = Run(ROOT, drawn)
-    pytest.main([*OPTIONS, *CORES[given.core].tests], plugins=[run])
+    pytest.main([*OPTIONS, *CORES[args.core].tests], plugins=[run])
     if not run.complete:
         return 2
     print(f"{len(drawn) - len(run.missed)} of {len(drawn)} were noticed.")
@@ -75,12 +75,12 @@ def main() -> int:
 
 
 def draw(core: Core, number: int, chance: random.Random) -> list[Fault]:
-    """Draw faults that were not accepted, of all kinds alike and in different lines."""
+    """Sample faults that are not in accepted.txt, evenly across kinds and at most one per line."""
     accepted = {line.partition("  # ")[0] for line in ACCEPTED.read_text(encoding="utf-8").splitlines()}
     kinds: dict[str, list[Fault]] = {}
     for folder in core.code:
-        place = ROOT / "acme_manager" / folder
-        for file in sorted(place.rglob("*.py")) or [place]:
+        path = ROOT / "acme_manager" / folder
+        for file in sorted(path.rglob("*.py")) or [path]:
             for fault in faults(ROOT, file.relative_to(ROOT)):
                 if fault.name not in accepted:
                     kinds.setdefault(fault.kind, []).append(fault)

@@ -1,4 +1,4 @@
-"""Small faults that can be planted in code: a comparison turned round, a step left out, a number one too large."""
+"""Generates mutations of source code, such as an inverted comparison, an omitted call or an off-by-one number."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ _OPPOSITES: _Table = {
     ast.Add: ast.Sub,
     ast.And: ast.Or,
 }
-_OTHERS: _Table = {**_OPPOSITES, **{other: one for one, other in _OPPOSITES.items()}}
+_OTHERS: _Table = {**_OPPOSITES, **{opposite: operator for operator, opposite in _OPPOSITES.items()}}
 _EDGES: _Table = {ast.Lt: ast.LtE, ast.LtE: ast.Lt, ast.Gt: ast.GtE, ast.GtE: ast.Gt}
 FUNCTIONS = ast.FunctionDef | ast.AsyncFunctionDef
-_SILENT = {"annotation", "returns", "decorator_list"}  # parts of the code in which no fault shows
+_SILENT = {"annotation", "returns", "decorator_list"}  # AST fields whose mutation has no effect
 
 
 @attrs.frozen
 class Fault:
-    """Some code of a file, and what is there instead."""
+    """A span of code in a file, and its replacement."""
 
     file: Path
     kind: str
@@ -41,16 +41,16 @@ class Fault:
 
     @property
     def name(self) -> str:
-        """What identifies it wherever the code moves within its file."""
+        """An identifier that stays the same when the code moves within its file."""
         return " ".join(f"{self.file}: {self.before} => {self.after}".split())
 
     def planted(self, code: bytes) -> bytes:
-        """The file with it."""
+        """Return the file's content with this fault applied."""
         return code[: self._start] + self.after.encode() + code[self._end :]
 
 
 def faults(root: Path, file: Path) -> Iterator[Fault]:
-    """Yield all that can be planted in a file."""
+    """Yield every fault that can be injected into a file."""
     code = (root / file).read_bytes()
     lines = [0]
     for line in code.splitlines(keepends=True):
@@ -67,8 +67,8 @@ def faults(root: Path, file: Path) -> Iterator[Fault]:
 
 
 def first_line(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
-    """As its code object has it: that of its first decorator, if there is any."""
-    return min(one.lineno for one in (function, *function.decorator_list))
+    """Return the first line as the code object records it: the line of the first decorator, if any."""
+    return min(node.lineno for node in (function, *function.decorator_list))
 
 
 def _is(text: str, node: ast.expr) -> bool:
@@ -82,10 +82,10 @@ def _nodes(node: ast.AST, function: int = 0) -> Iterator[tuple[ast.AST, int]]:
     if isinstance(node, FUNCTIONS) and not function:
         function = first_line(node)
     for name, value in ast.iter_fields(node):
-        for one in value if isinstance(value, list) else [value]:
-            if isinstance(one, ast.AST) and name not in _SILENT:
-                yield one, function
-                yield from _nodes(one, function)
+        for child in value if isinstance(value, list) else [value]:
+            if isinstance(child, ast.AST) and name not in _SILENT:
+                yield child, function
+                yield from _nodes(child, function)
 
 
 def _changes(node: Any) -> Iterator[tuple[str, Any, ast.AST]]:

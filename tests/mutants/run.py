@@ -1,7 +1,7 @@
-"""One run of pytest for all faults: whatever it does with its tests, it does in forks of itself.
+"""Tests all faults in one pytest session, running the tests in forked processes.
 
-The first forks run them all without any fault, and note which functions each calls. So every other one, with a fault
-in a function, runs only those that can notice it. A fault outside of functions takes a new process.
+The first forks run all tests without a fault and record the functions that each test calls. Each later fork has a fault
+in one function, and runs only the tests that call it. A fault outside a function needs a new process.
 """
 
 from __future__ import annotations
@@ -32,15 +32,19 @@ from tests.mutants.faults import FUNCTIONS, Fault, first_line
 
 OPTIONS = ["-qqxs", "--tb=no", "-p", "no:cacheprovider"]
 _AT_ONCE = os.cpu_count() or 1
-_CLOSEST = 20  # tests that run first, where others mean to import much more
+_CLOSEST = 20  # tests that run first, because collecting the rest imports much more
 _T = TypeVar("_T")
 
 
 class Run:
-    """A plugin of pytest, to be made before our code is imported. A function is named by its file and first line."""
+    """A pytest plugin that runs the mutation tests. Create it before acme_manager is imported.
+
+    Functions are identified by file and first line.
+    """
 
     def __init__(self, root: Path, drawn: Sequence[Fault]) -> None:
-        self._root, self._drawn = root, drawn
+        self._root = root
+        self._drawn = drawn
         self.missed: list[Fault] = []
         self.complete = False
         self._failed = ""
@@ -57,7 +61,7 @@ class Run:
         SourceFileLoader.get_code = get_code  # type: ignore[assignment, method-assign]
 
     def _compiled(self, path: str) -> CodeType:
-        """Compile a module, and have each of its functions note that it is called."""
+        """Compile a module, instrumenting each function to record its calls."""
         tree = ast.parse(Path(path).read_bytes())
         for node in ast.walk(tree):
             if isinstance(node, FUNCTIONS):
@@ -74,7 +78,7 @@ class Run:
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, object, object]:
-        """Note what a test calls, and its fixtures, also where the result of an earlier call would do."""
+        """Record the functions that a test and its fixtures call. Caches are cleared so that they hide no call."""
         for cache in self._caches:
             cache.cache_clear()
         try:
@@ -83,31 +87,31 @@ class Run:
             self._credit(item.nodeid)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        """Note which test fails."""
+        """Record the failed test."""
         if report.failed:
             self._failed = report.nodeid
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
-        """Run all tests, then for each fault some."""
+        """Run all tests once, then the relevant tests for each fault."""
         if session.testsfailed:
             return True
         self._credit("")  # what runs when a module is imported
         self._caches = _caches()
         began = time.monotonic()
         parts = [session.items[number::_AT_ONCE] for number in range(_AT_ONCE)]
-        for _, noted in _in_forks(functools.partial(self._noted, session), parts):
-            failed, calls = noted or ("they have been killed", {})
+        for _, result in _in_forks(functools.partial(self._noted, session), parts):
+            failed, calls = result or ("they have been killed", {})
             if failed:
                 print("Tests fail without any fault:", failed)
                 return True
             self._calls |= calls
-        patience = 60 + 3 * int(time.monotonic() - began)  # seconds: a fault may make a test endless
+        timeout = 60 + 3 * int(time.monotonic() - began)  # seconds: a fault may make a test endless
         noticed = functools.partial(self._noticed, session, self._functions())
-        for fault, who in _in_forks(noticed, self._drawn, patience):
-            by = "a test that never ends" if who is None else who
-            print(f"{by or 'NOBODY'}\n    {fault.file}:{fault.line}: {fault.before} => {fault.after}", flush=True)
-            if not by:
+        for fault, failed_test in _in_forks(noticed, self._drawn, timeout):
+            detector = "a test that never ends" if failed_test is None else failed_test
+            print(f"{detector or 'NOBODY'}\n    {fault.file}:{fault.line}: {fault.before} => {fault.after}", flush=True)
+            if not detector:
                 self.missed.append(fault)
         self.complete = True
         return True
@@ -122,62 +126,74 @@ class Run:
         return self._failed
 
     def _functions(self) -> Mapping[str, Sequence[FunctionType]]:
-        found: dict[str, list[FunctionType]] = {}
-        for one in _objects(FunctionType):
-            found.setdefault(self._place(one.__code__.co_filename, one.__code__.co_firstlineno), []).append(one)
-        return found
+        functions: dict[str, list[FunctionType]] = {}
+        for function in _objects(FunctionType):
+            functions.setdefault(
+                self._place(function.__code__.co_filename, function.__code__.co_firstlineno), []
+            ).append(function)
+        return functions
 
     def _noticed(self, session: pytest.Session, functions: Mapping[str, Sequence[FunctionType]], fault: Fault) -> str:
-        """Return who notices a fault; the first tests are those that call little else."""
-        file, place = self._root / fault.file, f"{fault.file}:{fault.function}"
+        """Return the test or lint error that detects a fault. Tests with the fewest calls run first."""
+        file = self._root / fault.file
+        place = f"{fault.file}:{fault.function}"
         planted = fault.planted(file.read_bytes())
-        if by := _unused(planted):
-            return by
+        if lint_error := _unused(planted):
+            return lint_error
         code = compile(planted, file, "exec", dont_inherit=True)
-        new = next((one for one in _inside(code) if one.co_firstlineno == fault.function), None)
-        there = functions.get(place, ())
-        if new is None or place in self._calls[""] or any(one.__code__.co_freevars != new.co_freevars for one in there):
+        new = next((nested for nested in _inside(code) if nested.co_firstlineno == fault.function), None)
+        targets = functions.get(place, ())
+        if (
+            new is None
+            or place in self._calls[""]
+            or any(target.__code__.co_freevars != new.co_freevars for target in targets)
+        ):
             return self._noticed_anew(fault, planted)
 
-        for one in there:
-            one.__code__ = new
-        session.items = [one for one in session.items if place in self._calls[one.nodeid]]
-        session.items.sort(key=lambda one: len(self._calls[one.nodeid]))
+        for target in targets:
+            target.__code__ = new
+        session.items = [item for item in session.items if place in self._calls[item.nodeid]]
+        session.items.sort(key=lambda item: len(self._calls[item.nodeid]))
         return self._tested(session)
 
     def _noticed_anew(self, fault: Fault, planted: bytes) -> str:
-        """Return who notices a fault in what runs at an import: a test of that module, or of one that imports it."""
-        package, name = ".".join(fault.file.parent.parts), fault.file.stem
+        """Return the test that detects a fault in import-time code, among tests of the module and its importers."""
+        package = ".".join(fault.file.parent.parts)
+        name = fault.file.stem
         imports = (f"from {package}.{name} import", f"from {package} import")
         files = {str(fault.file)} | {
             str(file.relative_to(self._root))
             for file in (self._root / "acme_manager").rglob("*.py")
-            if any(one in file.read_text(encoding="utf-8") for one in imports)
+            if any(statement in file.read_text(encoding="utf-8") for statement in imports)
         }
-        calls = {test: {one.partition(":")[0] for one in called} for test, called in self._calls.items() if test}
+        calls = {
+            test: {location.partition(":")[0] for location in called} for test, called in self._calls.items() if test
+        }
         always = set.intersection(*calls.values())  # by fixtures
-        # A test that calls nothing else looks at what there is after an import.
-        able = [test for test, called in calls.items() if called <= always or called & files]
-        able.sort(key=lambda test: len(self._calls[test]))
+        # A test that calls nothing beyond the fixtures inspects module-level state.
+        candidates = [test for test, called in calls.items() if called <= always or called & files]
+        candidates.sort(key=lambda test: len(self._calls[test]))
         with tempfile.TemporaryDirectory() as folder:
             copy = shutil.copytree(self._root, Path(folder) / "copy")
             (copy / fault.file).write_bytes(planted)
-            parts = filter(None, (able[:_CLOSEST], able[_CLOSEST:]))
+            parts = filter(None, (candidates[:_CLOSEST], candidates[_CLOSEST:]))
             return next(filter(None, (_failure(copy, tests) for tests in parts)), "")
 
 
 def _objects(kind: type[_T]) -> Sequence[_T]:
-    gc.unfreeze()  # what is frozen is not among them
-    found = [one for one in gc.get_objects() if isinstance(one, kind)]
+    gc.unfreeze()  # get_objects() omits frozen objects
+    instances = [candidate for candidate in gc.get_objects() if isinstance(candidate, kind)]
     gc.freeze()
-    return found
+    return instances
 
 
 def _caches() -> Sequence[Any]:
-    """Return what remembers results of our functions, except for a list that takes long to read."""
-    found: Sequence[Any] = _objects(type(functools.cache(len)))
-    kept = {"_public_suffixes", "_registries"}
-    return [one for one in found if one.__module__.startswith("acme_manager.") and one.__name__ not in kept]
+    """Return the project's function caches, except those of lists that are slow to load."""
+    caches: Sequence[Any] = _objects(type(functools.cache(len)))
+    excluded = {"_public_suffixes", "_registries"}
+    return [
+        cache for cache in caches if cache.__module__.startswith("acme_manager.") and cache.__name__ not in excluded
+    ]
 
 
 def _failure(copy: Path, tests: Sequence[str]) -> str:
@@ -190,45 +206,45 @@ def _failure(copy: Path, tests: Sequence[str]) -> str:
 
 
 def _in_forks(work: Callable[[_T], Any], about: Iterable[_T], patience: int = 0) -> Iterator[tuple[_T, Any]]:
-    """Call a function in forks of this process, a few at once, and yield each argument with what was returned.
+    """Call a function in a few concurrent forks, and yield each argument with its result.
 
-    That is None if it took longer than `patience` in seconds, unless that is 0.
+    The result is None if the call took longer than `timeout` seconds. A timeout of 0 means no limit.
     """
     running = dict[int, tuple[_T, Path]]()
 
-    def ended() -> tuple[_T, Any]:
-        one, said = running.pop(os.wait()[0])
-        return one, json.loads(said.read_text(encoding="utf-8")) if said.exists() else None
+    def wait_for_child() -> tuple[_T, Any]:
+        argument, result_file = running.pop(os.wait()[0])
+        return argument, json.loads(result_file.read_text(encoding="utf-8")) if result_file.exists() else None
 
-    for one in about:
+    for argument in about:
         if len(running) == _AT_ONCE:
-            yield ended()
-        said = Path(tempfile.mkdtemp()) / "said"
+            yield wait_for_child()
+        result_file = Path(tempfile.mkdtemp()) / "said"
         if child := os.fork():
-            running[child] = one, said
+            running[child] = argument, result_file
             continue
         try:
             signal.alarm(patience)
             nowhere = os.open(os.devnull, os.O_WRONLY)
             os.dup2(nowhere, 1)
             os.dup2(nowhere, 2)
-            said.write_text(json.dumps(work(one)), encoding="utf-8")
+            result_file.write_text(json.dumps(work(argument)), encoding="utf-8")
         finally:
             os._exit(0)
     while running:
-        yield ended()
+        yield wait_for_child()
 
 
 def _inside(code: CodeType) -> Iterator[CodeType]:
-    """All functions in a module, the outer ones first."""
-    for one in code.co_consts:
-        if isinstance(one, CodeType):
-            yield one
-            yield from _inside(one)
+    """Yield the code objects of all functions in a module, outermost first."""
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield constant
+            yield from _inside(constant)
 
 
 def _unused(code: bytes) -> str:
-    """Return what the linter says of a name that nothing uses any more, such as an error that is no longer logged."""
+    """Return the linter's first finding, such as the unused name of an error that is no longer logged."""
     command = [sys.executable, "-m", "ruff", "check", "--isolated", "--select=F", "--output-format=concise", "--quiet"]
     run = subprocess.run([*command, "-"], check=False, stdout=subprocess.PIPE, input=code)
     return run.stdout.decode().partition("\n")[0]

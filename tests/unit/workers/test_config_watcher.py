@@ -32,7 +32,7 @@ BROKEN = ConfigInvalid("config.yml", [ValidationError("issuer", "is empty"), Val
 
 @attrs.define
 class Reluctant:
-    """A part that is not ready for a change as long as `trouble` is set."""
+    """A component whose reconfiguration can be delayed or made to fail."""
 
     trouble: Exception | None = None
     patience: float = 0.0
@@ -46,22 +46,24 @@ class Reluctant:
 
 
 class Stage:
-    """A watcher of files that say what `files` says, whichever of the two looks of a round it is."""
+    """A ConfigWatcher whose reads return the entries of `files` in order, repeating the last entry."""
 
     def __init__(self, *configs: Config | ConfigInvalid) -> None:
         self.files = list(configs)
-        self.settings, self.part = Settings(FIRST), Reluctant()
-        self.registry, self.asked = CollectorRegistry(), WakeupEvent()
+        self.settings = Settings(FIRST)
+        self.part = Reluctant()
+        self.registry = CollectorRegistry()
+        self.asked = WakeupEvent()
         self.watcher = ConfigWatcher(self.settings, self._read, [self.part], self.registry, self.asked, audit_on())
 
     def _read(self) -> Config:
-        found = self.files.pop(0) if len(self.files) > 1 else self.files[0]
-        if isinstance(found, ConfigInvalid):
-            raise found
-        return found
+        config = self.files.pop(0) if len(self.files) > 1 else self.files[0]
+        if isinstance(config, ConfigInvalid):
+            raise config
+        return config
 
     async def look(self, config: Config | ConfigInvalid | None = None) -> list[str]:
-        """One round; what it logged."""
+        """Run one check for changes and return its log messages."""
         if config is not None:
             self.files = [config]
         with structlog.testing.capture_logs() as logged:
@@ -80,160 +82,162 @@ class Stage:
         return self.shown("reload"), self.shown("error"), self.shown("restart_required")
 
 
-async def test_a_change_is_applied_and_told_without_its_secrets(autojump_clock: trio.testing.MockClock) -> None:
-    stage = Stage(FIRST)
-    started = stage.shown("last_reload_timestamp_seconds") or 0
+async def test_change_is_applied_and_logged_without_secrets(autojump_clock: trio.testing.MockClock) -> None:
+    harness = Stage(FIRST)
+    started = harness.shown("last_reload_timestamp_seconds") or 0
     assert started > 0
-    assert await stage.look() == []
-    assert (stage.figures(), stage.shown("hash")) == ((0, 0, 0), 0xA)
-    assert stage.shown("last_reload_timestamp_seconds") == started
-    told = "configuration applied common.cert_timeout: 240 -> 60; issuer.le.hmac: changed"
-    # What is still wrong is said again: people may take it for corrected.
-    still, applied = await stage.look(SECOND)
-    assert (still.partition(" common")[0], applied) == ("nobody can log in as an administrator", told)
-    (audited,) = stage.audited
+    assert await harness.look() == []
+    assert (harness.figures(), harness.shown("hash")) == ((0, 0, 0), 0xA)
+    assert harness.shown("last_reload_timestamp_seconds") == started
+    expected = "configuration applied common.cert_timeout: 240 -> 60; issuer.le.hmac: changed"
+    # Remaining warnings are repeated, so that administrators don't assume that they are fixed.
+    warning, applied = await harness.look(SECOND)
+    assert (warning.partition(" common")[0], applied) == ("nobody can log in as an administrator", expected)
+    (audited,) = harness.audited
     assert (audited["action"], audited["actor"]) == ("config.reload", "system")
     assert (audited["detail"], "error" in audited) == ("common.cert_timeout, issuer.le.hmac", False)
-    assert stage.settings.config is SECOND
-    assert (stage.figures(), stage.shown("hash")) == ((1, 0, 0), 0xB)
-    assert (stage.shown("last_reload_timestamp_seconds") or 0) > started
-    assert await stage.look(SECOND) == []
-    assert stage.figures() == (1, 0, 0)
+    assert harness.settings.config is SECOND
+    assert (harness.figures(), harness.shown("hash")) == ((1, 0, 0), 0xB)
+    assert (harness.shown("last_reload_timestamp_seconds") or 0) > started
+    assert await harness.look(SECOND) == []
+    assert harness.figures() == (1, 0, 0)
 
 
-async def test_files_that_can_not_be_read_change_nothing_and_are_complained_of_once(
+async def test_invalid_config_is_not_applied_and_is_logged_once(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    stage = Stage(FIRST)
-    told = [
+    harness = Stage(FIRST)
+    expected = [
         "configuration not applied, keeping the old one until this error is fixed issuer is empty",
         "configuration not applied, keeping the old one until this error is fixed common is wrong",
     ]
-    assert await stage.look(BROKEN) == told
-    assert await stage.look(BROKEN) == []
-    assert (stage.settings.config, stage.figures()) == (FIRST, (0, 1, 0))
-    stage.asked.notify()
-    assert await stage.look(BROKEN) == told
-    assert (await stage.look(FIRST))[0] == "configuration in use matches the files"
-    assert stage.figures() == (0, 0, 0)
+    assert await harness.look(BROKEN) == expected
+    assert await harness.look(BROKEN) == []
+    assert (harness.settings.config, harness.figures()) == (FIRST, (0, 1, 0))
+    harness.asked.notify()
+    assert await harness.look(BROKEN) == expected
+    assert (await harness.look(FIRST))[0] == "configuration in use matches the files"
+    assert harness.figures() == (0, 0, 0)
 
 
 @pytest.mark.parametrize("patience", [0.0, 61.0])
-async def test_a_part_that_is_not_ready_keeps_all_others_back_until_it_is(
+async def test_reload_waits_until_every_component_is_ready(
     patience: float, autojump_clock: trio.testing.MockClock
 ) -> None:
-    stage = Stage(FIRST)
-    stage.part.trouble = ConfigInvalid("config", [ValidationError("storage.vault", "the new login fails")])
-    stage.part.patience = patience
-    why = (
+    harness = Stage(FIRST)
+    harness.part.trouble = ConfigInvalid("config", [ValidationError("storage.vault", "the new login fails")])
+    harness.part.patience = patience
+    reason = (
         "this node could not apply the new configuration within 60 s"
         if patience
         else "storage.vault the new login fails"
     )
-    *_, line = await stage.look(SECOND)
-    assert line.split() == f"configuration not applied, keeping the old one until this error is fixed {why}".split()
-    assert (stage.settings.config, stage.figures()) == (FIRST, (0, 1, 0))
-    stage.part.trouble, stage.part.patience = None, 0.0
-    *_, line = await stage.look()
+    *_, line = await harness.look(SECOND)
+    assert line.split() == f"configuration not applied, keeping the old one until this error is fixed {reason}".split()
+    assert (harness.settings.config, harness.figures()) == (FIRST, (0, 1, 0))
+    harness.part.trouble = None
+    harness.part.patience = 0.0
+    *_, line = await harness.look()
     assert line.startswith("configuration applied")
-    assert stage.figures() == (1, 0, 0)
+    assert harness.figures() == (1, 0, 0)
 
 
-async def test_what_needs_a_restart_holds_the_whole_change_back(autojump_clock: trio.testing.MockClock) -> None:
-    stage = Stage(FIRST)
+async def test_setting_that_needs_a_restart_blocks_the_whole_reload(autojump_clock: trio.testing.MockClock) -> None:
+    harness = Stage(FIRST)
     moved = attrs.evolve(SECOND, vault=attrs.evolve(VAULT, url="https://other", secret_id="t"))
-    (line,) = await stage.look(moved)
+    (line,) = await harness.look(moved)
     assert line.endswith("to apply the changes storage.vault.url: https://vault -> https://other")
-    assert await stage.look() == []
-    assert (stage.settings.config, stage.figures(), stage.shown("hash")) == (FIRST, (0, 0, 1), 0xA)
-    await stage.look(BROKEN)
-    assert stage.figures() == (0, 1, 0)
-    await stage.look(FIRST)
-    assert stage.figures() == (0, 0, 0)
+    assert await harness.look() == []
+    assert (harness.settings.config, harness.figures(), harness.shown("hash")) == (FIRST, (0, 0, 1), 0xA)
+    await harness.look(BROKEN)
+    assert harness.figures() == (0, 1, 0)
+    await harness.look(FIRST)
+    assert harness.figures() == (0, 0, 0)
 
 
-async def test_a_file_that_is_being_written_is_left_alone_until_the_next_look(
+async def test_partially_written_file_is_skipped_until_the_next_check(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     half = attrs.evolve(SECOND, issuers={})
-    stage = Stage(half, SECOND)
-    assert await stage.look() == [
+    harness = Stage(half, SECOND)
+    assert await harness.look() == [
         "configuration is still being written, reading it again at the next check for changes"
     ]
-    assert (stage.settings.config, stage.figures()) == (FIRST, (0, 0, 0))
-    stage.files = [BROKEN, SECOND]
-    await stage.look()
-    assert stage.figures() == (0, 0, 0)
-    await stage.look(SECOND)
-    assert stage.settings.config is SECOND
+    assert (harness.settings.config, harness.figures()) == (FIRST, (0, 0, 0))
+    harness.files = [BROKEN, SECOND]
+    await harness.look()
+    assert harness.figures() == (0, 0, 0)
+    await harness.look(SECOND)
+    assert harness.settings.config is SECOND
 
 
-async def test_another_comment_in_the_file_is_no_change_but_another_file(
+async def test_comment_change_updates_the_hash_without_a_reload(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    stage = Stage(attrs.evolve(FIRST, digest="00000000000c" + 52 * "f"))
-    assert await stage.look() == []
-    assert (stage.figures(), stage.shown("hash")) == ((0, 0, 0), 0xC)
+    harness = Stage(attrs.evolve(FIRST, digest="00000000000c" + 52 * "f"))
+    assert await harness.look() == []
+    assert (harness.figures(), harness.shown("hash")) == ((0, 0, 0), 0xC)
 
 
-async def test_a_defect_in_a_part_is_shown_as_an_error_of_the_configuration(
+async def test_component_exception_sets_the_config_error_metric(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    stage = Stage(SECOND)
-    stage.part.trouble = RuntimeError("boom")
+    harness = Stage(SECOND)
+    harness.part.trouble = RuntimeError("boom")
     with pytest.raises(RuntimeError):
-        await stage.look()
-    assert (stage.settings.config, stage.figures()) == (FIRST, (0, 1, 0))
+        await harness.look()
+    assert (harness.settings.config, harness.figures()) == (FIRST, (0, 1, 0))
 
 
-async def test_whoever_asks_gets_an_answer() -> None:
-    stage = Stage(FIRST)
-    stage.asked.notify()
-    answer, wrong = await stage.look()
-    assert answer == "configuration in use matches the files"
-    assert wrong.startswith("nobody can log in as an administrator")  # as before
-    assert await stage.look() == []
+async def test_requested_reload_logs_a_result_even_without_changes() -> None:
+    harness = Stage(FIRST)
+    harness.asked.notify()
+    result, warning = await harness.look()
+    assert result == "configuration in use matches the files"
+    assert warning.startswith("nobody can log in as an administrator")  # as before
+    assert await harness.look() == []
 
 
-async def test_whoever_asks_while_a_file_is_being_written_has_the_answer_of_the_next_look(
+async def test_reload_requested_during_a_write_is_answered_by_the_next_check(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    stage = Stage(attrs.evolve(SECOND, issuers={}), SECOND)
-    stage.asked.notify()
-    assert [await stage.watcher.check_and_apply_changes() for _ in range(3)] == [False, True, False]
+    harness = Stage(attrs.evolve(SECOND, issuers={}), SECOND)
+    harness.asked.notify()
+    assert [await harness.watcher.check_and_apply_changes() for _ in range(3)] == [False, True, False]
 
 
-async def test_pages_are_told_what_is_wrong_with_the_files_until_it_is_mended(
+async def test_settings_expose_reload_errors_until_they_are_fixed(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    stage = Stage(FIRST)
-    settings = stage.settings
-    await stage.look(BROKEN)
+    harness = Stage(FIRST)
+    settings = harness.settings
+    await harness.look(BROKEN)
     assert (settings.reload_error, settings.pending_restart) == ("issuer: is empty; common: is wrong", "")
-    await stage.look(attrs.evolve(FIRST, vault=attrs.evolve(VAULT, url="https://other")))
+    await harness.look(attrs.evolve(FIRST, vault=attrs.evolve(VAULT, url="https://other")))
     assert (settings.reload_error, settings.pending_restart) == (
         "",
         "storage.vault.url: https://vault -> https://other",
     )
-    await stage.look(FIRST)
+    await harness.look(FIRST)
     assert (settings.reload_error, settings.pending_restart) == ("", "")
 
 
-async def test_the_loss_of_the_last_api_key_is_said_loudly_and_once(autojump_clock: None) -> None:
-    stage = Stage(FIRST)
+async def test_removing_the_last_api_key_warns_once(autojump_clock: None) -> None:
+    harness = Stage(FIRST)
     with_key = attrs.evolve(FIRST, common=CommonConfig(api_key_hash="1" * 64))
-    assert await stage.look(with_key) == ["configuration applied common.api_key_hash: changed"]
-    assert stage.shown("locked_out") == 0
-    first, _ = await stage.look(FIRST)
+    assert await harness.look(with_key) == ["configuration applied common.api_key_hash: changed"]
+    assert harness.shown("locked_out") == 0
+    first, _ = await harness.look(FIRST)
     assert first.startswith("nobody can log in as an administrator common.api_keys is missing")
-    assert stage.shown("locked_out") == 1
-    assert await stage.look() == []
+    assert harness.shown("locked_out") == 1
+    assert await harness.look() == []
 
 
-async def test_a_node_whose_file_has_a_replaced_key_counts_as_one_with_the_same_file(autojump_clock: None) -> None:
-    stage, hashes = Stage(FIRST), list[float | None]()
-    stage.settings.replaced_keys = {"1" * 64: ApiKeyReplacement("2" * 64, 0)}
+async def test_config_hash_is_equal_for_a_replaced_api_key_and_its_replacement(autojump_clock: None) -> None:
+    harness = Stage(FIRST)
+    hashes = list[float | None]()
+    harness.settings.replaced_keys = {"1" * 64: ApiKeyReplacement("2" * 64, 0)}
     for key in "123":
-        await stage.look(attrs.evolve(FIRST, common=CommonConfig(api_key_hash=key * 64)))
-        hashes.append(stage.shown("hash"))
+        await harness.look(attrs.evolve(FIRST, common=CommonConfig(api_key_hash=key * 64)))
+        hashes.append(harness.shown("hash"))
     assert hashes[0] == hashes[1] != hashes[2]

@@ -15,7 +15,7 @@ from tests.bench import machine
 from tests.bench.event_loop import longest_steps
 
 
-async def test_a_task_that_does_not_let_others_run_shows(autojump_clock: trio.testing.MockClock) -> None:
+async def test_blocked_event_loop_is_measured_and_logged(autojump_clock: trio.testing.MockClock) -> None:
     registry = CollectorRegistry()
     delays = Histogram("delay", "Of the event loop", buckets=(0.005, 1.0), registry=registry)
 
@@ -38,31 +38,31 @@ async def test_a_task_that_does_not_let_others_run_shows(autojump_clock: trio.te
     ]
 
 
-async def test_what_a_node_knows_is_not_searched_for_garbage(autojump_clock: trio.testing.MockClock) -> None:
+async def test_loaded_state_is_frozen_out_of_garbage_collection(autojump_clock: trio.testing.MockClock) -> None:
     loaded = trio.Event()
     records = [[number] for number in range(1000)]
 
-    def searched() -> int:
-        known = set(map(id, records))
-        return sum(id(one) in known for one in gc.get_objects())
+    def count_tracked_records() -> int:
+        record_ids = set(map(id, records))
+        return sum(id(tracked) in record_ids for tracked in gc.get_objects())
 
     try:
         async with run_in_background(lambda: freeze_gc_periodically(loaded)):
             await trio.sleep(3600)
-            assert searched() == 1000
+            assert count_tracked_records() == 1000
             loaded.set()
             await trio.sleep(3600)
-            assert searched() == 0
+            assert count_tracked_records() == 0
             records += [[number] for number in range(10)]
-            assert searched() == 10
+            assert count_tracked_records() == 10
             await trio.sleep(86400)
-            assert searched() == 0
+            assert count_tracked_records() == 0
     finally:
         gc.unfreeze()
 
 
 _LIMIT = 0.05  # seconds of CPU on the machine of docs/internals/performance.md
-_RUNS = 3  # a virtual machine may be slow for a moment, which counts as CPU time; what holds the loop does so each time
+_RUNS = 3  # a VM stall counts as CPU time, but only code that really blocks the loop is slow in every run
 
 
 @pytest.mark.parametrize("certificates", [1000, pytest.param(100_000, marks=pytest.mark.long)])
@@ -70,10 +70,10 @@ def test_nothing_holds_the_event_loop_for_long(certificates: int) -> None:
     shortest: dict[str, tuple[float, str]] = {}
     for _ in range(_RUNS):
         limit = _LIMIT * max(1.0, machine.slowness())
-        for what, holds in trio.run(longest_steps, certificates).items():
-            seen = holds.longest, holds.task
-            shortest[what] = min(shortest.get(what, seen), seen)
-        slow = {what: seen for what, seen in shortest.items() if seen[0] > limit}
+        for scenario, holds in trio.run(longest_steps, certificates).items():
+            measurement = holds.longest, holds.task
+            shortest[scenario] = min(shortest.get(scenario, measurement), measurement)
+        slow = {scenario: measurement for scenario, measurement in shortest.items() if measurement[0] > limit}
         if not slow:
             return
     raise AssertionError(f"held for more than {limit:.3f} s: {slow}")

@@ -17,15 +17,15 @@ from tests.unit.services.world import open_world, worker_runs
 
 
 async def test_a_leader_waits_a_while_and_then_cleans_up_each_interval(autojump_clock: trio.testing.MockClock) -> None:
-    async with open_cleaning() as it:
-        await put(it.storage, WEB, secret(5), secret(60))
-        async with run_in_background(lambda: it.cleanup(1)):
+    async with open_cleaning() as harness:
+        await put(harness.storage, WEB, secret(5), secret(60))
+        async with run_in_background(lambda: harness.cleanup(1)):
             await trio.sleep(59)
-            assert it.revoked == []
+            assert harness.revoked == []
             await trio.sleep(2)
-            assert (len(it.revoked), await it.destroyed()) == (1, [])
+            assert (len(harness.revoked), await harness.destroyed()) == (1, [])
             await trio.sleep(3600)
-            assert await it.destroyed() == [1]
+            assert await harness.destroyed() == [1]
 
 
 @pytest.mark.parametrize(
@@ -37,21 +37,22 @@ async def test_a_leader_waits_a_while_and_then_cleans_up_each_interval(autojump_
         (-timedelta(days=9), 3600),  # a clock that was set back
     ],
 )
-async def test_a_new_leader_keeps_to_the_pace_of_the_last_one(ago: timedelta, waits: float) -> None:
-    async with open_cleaning() as it:
-        it.world.cluster.put("cleanup", str(to_unix_milliseconds(it.clock.at - ago)).encode())
-        assert it.cleanup.initial_delay_seconds() == waits
+async def test_new_leader_continues_the_previous_cleanup_schedule(ago: timedelta, waits: float) -> None:
+    async with open_cleaning() as harness:
+        harness.world.cluster.put("cleanup", str(to_unix_milliseconds(harness.clock.at - ago)).encode())
+        assert harness.cleanup.initial_delay_seconds() == waits
 
 
-async def test_after_a_start_from_the_picture_deletions_are_remembered_until_all_secrets_were_compared(
+async def test_deletions_are_retained_after_a_snapshot_start_until_reconciliation_ends(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
     monkeypatch.setattr("acme_manager.services.state.index_snapshot._MIN_CHANGES_WHEN_IDLE", 1)
-    storage, compared = await with_picture(), list[int]()
+    storage = await with_picture()
+    compared = list[int]()
     await storage.purge("certificates/alice/n1")
     get = storage.get
 
-    async def slowly(key: str, version: int | None = None) -> VersionedValue:
+    async def slow_get(key: str, version: int | None = None) -> VersionedValue:
         await trio.sleep(1)
         return await get(key, version)
 
@@ -70,14 +71,14 @@ async def test_after_a_start_from_the_picture_deletions_are_remembered_until_all
             async with run_in_background(lambda: leader(5)):
                 await world.state.loaded.wait()
                 assert (len(world.state.certificates), compared) == (20, [])
-                monkeypatch.setattr(storage, "get", slowly)
+                monkeypatch.setattr(storage, "get", slow_get)
                 await trio.sleep(10)
-                (told,) = runs.latest_runs()
-                assert told.under_way
-                assert told.figures["certificates in total"] == 20
+                (run,) = runs.latest_runs()
+                assert run.under_way
+                assert run.figures["certificates in total"] == 20
                 await trio.sleep(120)
                 assert (len(world.state.certificates), compared) == (19, [5])
-                (told,) = runs.latest_runs()
-                assert not told.under_way
-                assert told.figures["certificates that differed"] == 1
-        assert [one["first"] for one in logs if one["event"].startswith("storage differed")] == ["alice/n1"]
+                (run,) = runs.latest_runs()
+                assert not run.under_way
+                assert run.figures["certificates that differed"] == 1
+        assert [entry["first"] for entry in logs if entry["event"].startswith("storage differed")] == ["alice/n1"]

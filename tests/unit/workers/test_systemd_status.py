@@ -12,7 +12,7 @@ from tests.unit.services.world import settings_with
 
 
 class Told(SystemdNotifier):
-    """Keeps what systemd would be told, with the second in which that was."""
+    """Records each systemd notification with the second in which it was sent."""
 
     def __init__(self) -> None:
         super().__init__({})
@@ -22,35 +22,38 @@ class Told(SystemdNotifier):
         self.lines.append((int(elapsed()), " ".join(lines)))
 
 
-async def test_a_node_without_storage_keeps_its_start_alive_and_says_what_it_waits_for(
+async def test_node_without_storage_extends_the_start_timeout_and_reports_why(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    wrong: dict[str, str | None] = {"state": "nothing has been read yet", "storage": "Vault is sealed"}
+    errors: dict[str, str | None] = {"state": "nothing has been read yet", "storage": "Vault is sealed"}
 
     async def state() -> str | None:
-        return wrong["state"]
+        return errors["state"]
 
     async def others() -> HealthResults:
-        return {"storage": wrong["storage"]}
+        return {"storage": errors["storage"]}
 
-    systemd, health, settings = Told(), NodeHealthChecker({"state": state}, [others]), settings_with(CommonConfig())
+    systemd = Told()
+    health = NodeHealthChecker({"state": state}, [others])
+    settings = settings_with(CommonConfig())
     await health.refresh()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(report_status_to_systemd, systemd, health, settings)
         await trio.sleep(300)
-        waiting = [one for one in systemd.lines if "EXTEND_TIMEOUT_USEC=60000000" in one[1]]
+        waiting = [line for line in systemd.lines if "EXTEND_TIMEOUT_USEC=60000000" in line[1]]
         assert systemd.lines == waiting
         assert {second for second, _ in waiting} >= set(range(299))
         assert waiting[-1][1].startswith(
             "STATUS=not ready yet: state: nothing has been read yet; storage: Vault is sealed"
         )
-        wrong["state"] = wrong["storage"] = None
+        errors["state"] = errors["storage"] = None
         await health.refresh()
         await trio.sleep(1)
-        wrong["storage"] = "Vault is sealed"
+        errors["storage"] = "Vault is sealed"
         await health.refresh()
         await trio.sleep(5)
-        wrong["storage"], settings.reload_error = None, "common: is wrong"
+        errors["storage"] = None
+        settings.reload_error = "common: is wrong"
         await health.refresh()
         await trio.sleep(5)
         nursery.cancel_scope.cancel()
@@ -61,7 +64,7 @@ async def test_a_node_without_storage_keeps_its_start_alive_and_says_what_it_wai
     ]
 
 
-async def test_checks_that_never_end_do_not_hold_up_the_messages(autojump_clock: trio.testing.MockClock) -> None:
+async def test_hanging_health_checks_do_not_block_notifications(autojump_clock: trio.testing.MockClock) -> None:
     async def never() -> str | None:
         await trio.sleep_forever()
         raise AssertionError
