@@ -1,4 +1,4 @@
-"""The API behind a real socket: of a node in memory, or of a leader that only writes down what it is asked."""
+"""Serves the API on a real socket, backed by an in-memory node or by a fake leader that records requests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from acme_manager.errors import ChallengeNotFound, NotLeader, Unavailable
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.world import Api, open_api
 
-SOON = 60.0  # seconds; by then it must have happened, on a busy machine too
+SOON = 60.0  # seconds; a timeout that is generous enough for a busy machine
 
 
 @attrs.frozen(kw_only=True)
@@ -38,7 +38,7 @@ class Serving:
         return self.url.partition("//")[2]
 
     async def connect(self) -> trio.SocketStream:
-        """A bare connection, which ends with the server."""
+        """Open a raw TCP connection that is closed when the server stops."""
         host, _, port = self.address.rpartition(":")
         self.streams.append(await trio.open_tcp_stream(host, int(port)))
         return self.streams[-1]
@@ -48,7 +48,7 @@ class Serving:
 
 
 async def no_names(asked: str) -> bytes:
-    """What a server answers tls-alpn-01 with that is validating nothing."""
+    """Raise ChallengeNotFound, like a server without a pending tls-alpn-01 challenge."""
     raise ChallengeNotFound(asked)
 
 
@@ -112,7 +112,7 @@ async def open_server(
 
 
 class Follower(SingleNode):
-    """A cluster in which another node leads, or none does: `url` None."""
+    """A cluster in which another node is the leader, or no node if `url` is None."""
 
     def __init__(self, url: str | None = None, why: Unavailable | None = None) -> None:
         super().__init__("node-a")
@@ -137,7 +137,7 @@ class Follower(SingleNode):
 
 
 class Recorder:
-    """A leader that writes down what it is asked, and answers what it is told to."""
+    """A fake leader that records requests and returns a configurable response."""
 
     def __init__(self, answer: Callable[[], Awaitable[Response]] | None = None) -> None:
         self.scopes: list[Any] = []

@@ -1,4 +1,4 @@
-"""tls-alpn-01 at the listener: what a CA sees, and what everybody else sees at the same time."""
+"""Tests tls-alpn-01 on the listener, for a validating CA and for ordinary clients."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def certificates(asked: str) -> bytes:
 
 @asynccontextmanager
 async def open_tls(folder: Path, limits: ConnectionTimeouts | None = None) -> AsyncIterator[tuple[Serving, bytes]]:
-    """A server, and the certificate of its own."""
+    """Yield a TLS server and its regular certificate in DER form."""
     ca = trustme.CA()
     leaf = ca.issue_cert(NAME)
     chain, key, clients = folder / "chain.pem", folder / "key.pem", folder / "ca.pem"
@@ -52,7 +52,7 @@ async def open_tls(folder: Path, limits: ConnectionTimeouts | None = None) -> As
 async def shown(
     address: str, name: str | None, protocols: tuple[str, ...], *, pieces: int = 1
 ) -> tuple[bytes | None, str | None]:
-    """The certificate that a client is shown, and the protocol that was agreed upon."""
+    """Return the certificate that the server presents and the negotiated ALPN protocol."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(list(protocols))
@@ -68,59 +68,59 @@ async def shown(
                     break
                 data = sent.read()
                 size = -(-len(data) // pieces) or 1
-                for at in range(0, len(data), size):
-                    await stream.send_all(data[at : at + size])
+                for offset in range(0, len(data), size):
+                    await stream.send_all(data[offset : offset + size])
                     await trio.sleep(0.001 if pieces > 1 else 0)
-                answer = await stream.receive_some()
-                if not answer:
+                reply = await stream.receive_some()
+                if not reply:
                     raise trio.BrokenResourceError("closed")
-                received.write(answer)
+                received.write(reply)
             await stream.send_all(sent.read())
             return tls.getpeercert(binary_form=True), tls.selected_alpn_protocol()
 
 
-async def test_a_ca_is_shown_the_proof_and_nobody_else_is(tmp_path: Path) -> None:
-    async with open_tls(tmp_path) as (server, own):
+async def test_challenge_certificate_is_presented_only_for_acme_protocol(tmp_path: Path) -> None:
+    async with open_tls(tmp_path) as (server, server_certificate):
         for name in (NAME, "192.0.2.1", "2001:db8::1"):
             identifier = parse_identifier(name)
             der, protocol = await shown(server.address, sni_name_for_identifier(identifier), ACME)
             assert (protocol, der is not None) == ("acme-tls/1", True)
             certificate = x509.load_der_x509_certificate(der or b"")
             names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-            assert [str(one.value) for one in names] == [name]
-            proof = certificate.extensions.get_extension_for_oid(x509.ObjectIdentifier("1.3.6.1.5.5.7.1.31"))
+            assert [str(san.value) for san in names] == [name]
+            acme_extension = certificate.extensions.get_extension_for_oid(x509.ObjectIdentifier("1.3.6.1.5.5.7.1.31"))
             digest = hashlib.sha256(ANSWER.encode()).digest()
-            assert (proof.critical, proof.value.public_bytes()) == (True, b"\x04\x20" + digest)
+            assert (acme_extension.critical, acme_extension.value.public_bytes()) == (True, b"\x04\x20" + digest)
         for protocols in (("h2", "http/1.1"), ("http/1.1",), ("acme-tls/1", "h2")):
             der, protocol = await shown(server.address, NAME, protocols)
-            assert der == own
+            assert der == server_certificate
             assert protocol in {"h2", "http/1.1"}
 
 
-async def test_a_greeting_in_many_pieces_is_understood(tmp_path: Path) -> None:
-    async with open_tls(tmp_path) as (server, own):
-        assert (await shown(server.address, NAME, ("h2",), pieces=30))[0] == own
+async def test_fragmented_client_hello_is_parsed(tmp_path: Path) -> None:
+    async with open_tls(tmp_path) as (server, server_certificate):
+        assert (await shown(server.address, NAME, ("h2",), pieces=30))[0] == server_certificate
         der, _ = await shown(server.address, NAME, ACME, pieces=30)
-        assert der not in {own, None}
+        assert der not in {server_certificate, None}
 
 
 @pytest.mark.parametrize("name", ["other.example.com", None])
-async def test_without_a_challenge_for_the_name_the_connection_ends(tmp_path: Path, name: str | None) -> None:
+async def test_connection_closes_without_challenge_for_name(tmp_path: Path, name: str | None) -> None:
     async with open_tls(tmp_path) as (server, _):
         with pytest.raises(trio.BrokenResourceError):
             await shown(server.address, name, ACME)
 
 
-async def test_who_says_nothing_is_not_waited_for(tmp_path: Path) -> None:
+async def test_silent_client_times_out(tmp_path: Path) -> None:
     async with open_tls(tmp_path, ConnectionTimeouts(header=0.2)) as (server, _):
-        for begun in (b"", b"\x16\x03\x01\x02\x00\x01"):
+        for partial_hello in (b"", b"\x16\x03\x01\x02\x00\x01"):
             stream = await server.connect()
-            await stream.send_all(begun)
+            await stream.send_all(partial_hello)
             with trio.fail_after(SOON):
                 assert await stream.receive_some() == b""
 
 
-async def test_a_listener_of_its_own_speaks_nothing_else(tmp_path: Path) -> None:
+async def test_dedicated_listener_accepts_only_acme_protocol(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
     flags = Flags(tls_alpn_address=address)
     async with open_api() as api, serving(api.app, flags, validation=certificates):

@@ -50,58 +50,56 @@ def below(path: str, base: str, headers: dict[str, str]) -> Any:
 
 @pytest.mark.parametrize("headers", PROXIED)
 @pytest.mark.parametrize("path", ["", "/acme", "/a/b"])
-async def test_through_a_proxy_they_lead_back_for_who_resolves_them_and_who_adds_them(
-    path: str, headers: dict[str, str]
-) -> None:
+async def test_response_urls_work_behind_proxy_when_resolved_or_appended(path: str, headers: dict[str, str]) -> None:
     async with open_filled() as server, below(path, server.url, headers) as client:
-        begun = await client.post(RENEW.removeprefix("/"), json={"names": ["a.example"]}, headers=ADMIN)
-        for told in (begun.headers["Location"], urljoin(f"{server.url}{path}{RENEW}", begun.headers["Location"])):
-            assert (await client.get(told, headers=ADMIN)).json()["id"] == begun.json()["id"]
+        started = await client.post(RENEW.removeprefix("/"), json={"names": ["a.example"]}, headers=ADMIN)
+        for link in (started.headers["Location"], urljoin(f"{server.url}{path}{RENEW}", started.headers["Location"])):
+            assert (await client.get(link, headers=ADMIN)).json()["id"] == started.json()["id"]
         for resolve in (True, False):
-            at, seen = f"{server.url}{path}/api/v1/certificate/metadata?limit=1", []
-            while at:
-                page = await client.get(at, headers=server.api.token())
-                seen += [one["domain"] for one in page.json()]
-                told = page.links.get("next", {}).get("url", "")
-                at = urljoin(at, told) if resolve and told else told
-                assert at.count("/api/v1/") < 3
+            page_url, seen = f"{server.url}{path}/api/v1/certificate/metadata?limit=1", []
+            while page_url:
+                page = await client.get(page_url, headers=server.api.token())
+                seen += [certificate["domain"] for certificate in page.json()]
+                link = page.links.get("next", {}).get("url", "")
+                page_url = urljoin(page_url, link) if resolve and link else link
+                assert page_url.count("/api/v1/") < 3
             assert seen == ["a.example", "b.example", "c.example"]
-        described = await client.get("swagger/doc.json")
-        assert urljoin(f"{server.url}{path}/swagger/doc.json", described.json()["servers"][0]["url"]) == str(
+        openapi = await client.get("swagger/doc.json")
+        assert urljoin(f"{server.url}{path}/swagger/doc.json", openapi.json()["servers"][0]["url"]) == str(
             client.base_url
         )
 
 
-async def test_without_one_they_are_what_they_have_always_been() -> None:
+async def test_response_urls_are_absolute_paths_without_proxy() -> None:
     async with open_filled() as server, server.client() as client:
         services = server.api.services
         for headers in ({}, {"X-Forwarded-For": "192.0.2.7"}):
-            begun = await client.post(RENEW, json={"names": ["a.example"]}, headers=ADMIN | headers)
-            assert begun.headers["Location"] == f"/api/v1/operations/{begun.json()['id']}"
+            started = await client.post(RENEW, json={"names": ["a.example"]}, headers=ADMIN | headers)
+            assert started.headers["Location"] == f"/api/v1/operations/{started.json()['id']}"
             listed = await client.get("/api/v1/certificate/metadata?limit=1", headers=server.api.token() | headers)
             assert listed.links["next"]["url"].startswith("/api/v1/certificate/metadata?limit=1&offset=1&after=")
             assert "servers" not in (await client.get("/swagger/doc.json", headers=headers)).json()
-            # Now it is known that no proxy has the server below a path.
+            # This external URL rules out a proxy with a path prefix.
             ui = UiConfig(external_url="https://acme.example.com")
             services.settings.apply_config(attrs.evolve(services.settings.config, ui=ui))
 
 
 @pytest.mark.parametrize("asked", ["/acme", "/acme/"])
-async def test_the_address_of_a_path_leads_to_the_pages_also_without_its_slash(asked: str) -> None:
+async def test_prefix_without_trailing_slash_redirects_to_ui(asked: str) -> None:
     """As below Traefik's `StripPrefix`, and nginx's `location /acme`."""
     async with open_server() as server:
-        outside = f"{server.url}/acme"
-        config = attrs.evolve(server.api.services.settings.config, ui=UiConfig(external_url=outside))
+        external_url = f"{server.url}/acme"
+        config = attrs.evolve(server.api.services.settings.config, ui=UiConfig(external_url=external_url))
         server.api.services.settings.apply_config(config)
         async with server.client() as client:
-            led = await client.get("/", headers=PROXIED[0])
-            assert urljoin(f"{server.url}{asked}", led.headers["Location"]) == f"{outside}/ui/"
-            assert (await client.get("/")).headers["Location"] == "ui/"  # who knows the node's own address
+            redirect = await client.get("/", headers=PROXIED[0])
+            assert urljoin(f"{server.url}{asked}", redirect.headers["Location"]) == f"{external_url}/ui/"
+            assert (await client.get("/")).headers["Location"] == "ui/"  # direct access to the node
 
 
 @pytest.mark.parametrize("path", ["/acme/ui/", "/a/b/api/v1/token/self", "/acme/swagger"])
-async def test_a_proxy_that_leaves_the_path_in_is_named_as_the_cause(path: str) -> None:
+async def test_not_found_error_names_unstripped_proxy_prefix(path: str) -> None:
     async with open_server() as server, server.client() as client:
-        told = (await client.get(path, headers=PROXIED[0])).json()
-        assert (told["status"], told["type"]) == (404, "/problems/no-such-page")
-        assert "must strip the prefix" in told["detail"]
+        problem = (await client.get(path, headers=PROXIED[0])).json()
+        assert (problem["status"], problem["type"]) == (404, "/problems/no-such-page")
+        assert "must strip the prefix" in problem["detail"]

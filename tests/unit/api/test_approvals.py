@@ -29,8 +29,8 @@ async def test_request_is_pending_until_it_is_approved():
         assert (await api.client.post(f"{APPROVALS}/{request_id}/approve", headers=shop)).status_code == 403
         for action, status in (("deny", "denied"), ("approve", "approved")):
             assert (await api.client.post(f"{APPROVALS}/{request_id}/{action}", headers=pay)).status_code == 200
-            shown = await (await api.client.get(f"{APPROVALS}/{request_id}", headers=shop)).get_json()
-            assert shown["status"] == shown["decisions"][0]["status"] == status
+            approval = await (await api.client.get(f"{APPROVALS}/{request_id}", headers=shop)).get_json()
+            assert approval["status"] == approval["decisions"][0]["status"] == status
         assert await (await api.client.post(APPROVALS, json=WANTED, headers=shop)).get_json() == []
         assert (await api.client.post(CERTIFICATE, json=WANTED, headers=shop)).status_code == 201
         assert (await api.client.post(f"{APPROVALS}/{request_id}/withdraw", headers=ADMIN)).status_code == 200
@@ -68,8 +68,8 @@ async def test_question_routes_keep_working():
         assert await (await api.client.get(QUESTION, headers=shop)).get_json() == []
         for route in (QUESTION, APPROVALS):
             assert (await api.client.get(route, headers=api.token(Scope.UPDATE, username="pay"))).status_code == 403
-        answer = {"owner": "shop", "name": NAME}
-        assert (await api.client.post(QUESTION, json=answer | {"agree": True}, headers=shop)).status_code == 404
+        decision = {"owner": "shop", "name": NAME}
+        assert (await api.client.post(QUESTION, json=decision | {"agree": True}, headers=shop)).status_code == 404
         for agree, status in ((False, "denied"), (True, "approved"), (False, "withdrawn")):
-            assert (await api.client.post(QUESTION, json=answer | {"agree": agree}, headers=pay)).status_code == 204
+            assert (await api.client.post(QUESTION, json=decision | {"agree": agree}, headers=pay)).status_code == 204
             assert [request.status for request in api.services.approvals.list_requests()] == [status]

@@ -10,19 +10,19 @@ from tests.unit.services.world import ALICE, wish
 WHERE = "/api/v1/certificate/attempts?issuer=test&domain=example.com"
 
 
-async def test_an_owner_sees_the_attempts_at_a_certificate_by_either_identity() -> None:
+async def test_owner_reads_attempts_by_domain_or_name() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         await api.world.certificates.request(ALICE, wish(name="web"))
-        for where in (WHERE, WHERE.replace("example.com", "EXAMPLE.com"), "/api/v1/certificate/attempts?name=web"):
-            response = await api.client.get(where, headers=api.token())
+        for url in (WHERE, WHERE.replace("example.com", "EXAMPLE.com"), "/api/v1/certificate/attempts?name=web"):
+            response = await api.client.get(url, headers=api.token())
             (attempt,) = await response.get_json()
             assert response.status_code == 200
             assert (attempt["outcome"], attempt["issuer"], attempt["reason"]) == ("issued", "test", "requested")
             assert attempt["steps"][-1]["step"] == "stored"
 
 
-async def test_a_request_that_failed_is_shown_though_there_is_no_certificate() -> None:
+async def test_failed_attempt_is_listed_without_certificate() -> None:
     async def refuse(_step: str) -> None:
         raise IssuanceFailed("no", AcmeProblemDocument("urn:ietf:params:acme:error:caa", "CAA forbids it"))
 
@@ -34,7 +34,7 @@ async def test_a_request_that_failed_is_shown_though_there_is_no_certificate() -
     assert attempt["problem"] == "CAA forbids it (urn:ietf:params:acme:error:caa)"
 
 
-async def test_others_and_those_without_the_scope_see_nothing() -> None:
+async def test_attempts_require_ownership_and_read_scope() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         assert (await api.client.get(WHERE, headers=api.token(username="bob"))).status_code == 404

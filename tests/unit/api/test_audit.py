@@ -40,19 +40,19 @@ EXEMPT = {
     "ui_certificate_changes.check",
     "ui_certificate_changes.check_update",
 }
-"""Those that check, preview or read something, or take an agent's report."""
+"""Endpoints that only check, preview or read, or that receive an agent's report."""
 
 
 @asynccontextmanager
 async def audited(api: Api) -> AsyncIterator[None]:
-    """Have the node do for the log what a leader does."""
+    """Run the leader's audit log task in the background."""
     async with run_in_background(lambda: api.world.audit(1)):
         await trio.testing.wait_all_tasks_blocked()
         yield
 
 
 def actions(api: Api) -> dict[str, str]:
-    """What each route is called in the log, by endpoint."""
+    """Return the audit action of each route, by endpoint."""
     named = {name: getattr(view, "acme_manager_action", "") for name, view in api.app.view_functions.items()}
     return {name: action for name, action in named.items() if action}
 
@@ -64,9 +64,9 @@ async def open_audited() -> AsyncIterator[Api]:
 
 
 async def entries(api: Api, query: str = "", headers: dict[str, str] = ADMIN) -> list[dict[str, Any]]:
-    answered = await api.client.get(f"/api/v1/audit{query}", headers=headers)
-    assert answered.status_code == 200, await answered.get_data()
-    record = await answered.get_json()
+    response = await api.client.get(f"/api/v1/audit{query}", headers=headers)
+    assert response.status_code == 200, await response.get_data()
+    record = await response.get_json()
     return list(record["entries"])
 
 
@@ -74,13 +74,13 @@ def brief(entry: dict[str, Any]) -> tuple[Any, ...]:
     return entry["action"], entry.get("actor", ""), entry.get("object", ""), entry["status"]
 
 
-async def test_every_route_that_changes_something_has_a_name_in_the_log_or_is_exempt() -> None:
+async def test_every_mutating_route_has_audit_action_or_is_exempt() -> None:
     async with open_api() as api:
         changing = {rule.endpoint for rule in api.app.url_map.iter_rules() if (rule.methods or set()) & CHANGING}
         assert changing - actions(api).keys() == EXEMPT
 
 
-async def test_who_did_what_to_what_is_noted() -> None:
+async def test_entries_record_actor_action_and_object() -> None:
     async with open_audited() as api:
         bearer, client = api.token(), api.client
         await client.post("/api/v1/certificate", json=BODY, headers=bearer | {"X-Request-ID": "first"})
@@ -93,14 +93,14 @@ async def test_who_did_what_to_what_is_noted() -> None:
         await client.post("/api/v1/operations/1/pause", headers=ADMIN)
         await client.delete("/api/v1/certificate/test/a.example?revoke=true", headers=bearer)
         await client.delete("/api/v1/certificate/test/a.example", headers=bearer)
-        made = await client.post("/api/v1/token", json={"username": "bob", "scope": ["read"]}, headers=ADMIN)
-        id = (await made.get_json())["id"]
+        created = await client.post("/api/v1/token", json={"username": "bob", "scope": ["read"]}, headers=ADMIN)
+        id = (await created.get_json())["id"]
         await client.delete(f"/api/v1/token/{id}", headers=ADMIN)
         await client.post("/ring", data=b"forget=node-9", headers=ADMIN)
         await client.get("/api/v1/certificate/metadata", headers=bearer)
 
-        key, actor, found = "alice/test/a.example", "token t-alice-", await entries(api)
-        assert [brief(one) for one in reversed(found)] == [
+        key, actor, recorded = "alice/test/a.example", "token t-alice-", await entries(api)
+        assert [brief(entry) for entry in reversed(recorded)] == [
             ("certificate.request", actor, key, 201),
             ("certificate.update", actor, key, 200),
             ("certificate.renew", actor, key, 200),
@@ -112,7 +112,7 @@ async def test_who_did_what_to_what_is_noted() -> None:
             ("token.revoke", "API key", id, 204),
             ("ring.forget", "API key", "node-9", 404),
         ]
-        assert {name: value for name, value in found[-1].items() if name != "source"} == {
+        assert {name: value for name, value in recorded[-1].items() if name != "source"} == {
             "number": 1,
             "at": "2026-11-24T12:00:00.000Z",
             "action": "certificate.request",
@@ -123,19 +123,19 @@ async def test_who_did_what_to_what_is_noted() -> None:
             "request_id": "first",
             "node": "alone",
         }
-        assert "there is no member 'node-9'" in found[0]["error"]
+        assert "there is no member 'node-9'" in recorded[0]["error"]
 
 
-async def test_a_credential_in_the_wrong_field_is_refused_and_kept_nowhere() -> None:
+async def test_credential_in_wrong_field_is_rejected_and_not_recorded() -> None:
     api_key, code = "an-api-key-of-some-length", InvitationCode.generate().text
     common = CommonConfig(api_keys=(ApiKey(hash=hash_secret(api_key), purpose="Anna"),))
     async with open_api(common=common) as api, audited(api):
-        admin, wanted = {"X-API-Key": api_key}, {"username": "alice", "scope": ["create"]}
-        bearer = (await (await api.client.post("/api/v1/token", json=wanted, headers=admin)).get_json())["token"]
+        admin, token_params = {"X-API-Key": api_key}, {"username": "alice", "scope": ["create"]}
+        bearer = (await (await api.client.post("/api/v1/token", json=token_params, headers=admin)).get_json())["token"]
         _, secret = decode_bearer_token(bearer)
         for pasted in (api_key, bearer, secret, code):
-            answer = await api.client.post("/api/v1/token", json=wanted | {"username": pasted}, headers=admin)
-            assert (answer.status_code, "'username'" in (await answer.get_json())["detail"]) == (400, True)
+            response = await api.client.post("/api/v1/token", json=token_params | {"username": pasted}, headers=admin)
+            assert (response.status_code, "'username'" in (await response.get_json())["detail"]) == (400, True)
             for field in ({"name": pasted}, {"labels": f"key={pasted}"}):
                 body, headers = BODY | field, {"Authorization": f"Bearer {bearer}"}
                 assert (await api.client.post("/api/v1/certificate", json=body, headers=headers)).status_code == 400
@@ -143,24 +143,28 @@ async def test_a_credential_in_the_wrong_field_is_refused_and_kept_nowhere() -> 
             assert pasted not in (await (await api.client.get("/metrics")).get_data(as_text=True))
 
 
-async def test_entries_say_who_by_purpose_and_what_has_changed() -> None:
+async def test_entries_include_credential_purpose_and_changes() -> None:
     keys = (ApiKey(hash=hash_secret("bobs"), purpose="Bob, phone"), ApiKey(hash=hash_secret("admin"), purpose="Anna"))
     async with open_api(common=CommonConfig(api_keys=keys)) as api, audited(api):
-        wanted = {"username": "alice", "scope": ["create", "update"], "purpose": " pipeline "}
-        made = await (await api.client.post("/api/v1/token", json=wanted, headers={"X-API-Key": "bobs"})).get_json()
-        bearer = {"Authorization": f"Bearer {made['token']}"}
+        token_params = {"username": "alice", "scope": ["create", "update"], "purpose": " pipeline "}
+        created = await (
+            await api.client.post("/api/v1/token", json=token_params, headers={"X-API-Key": "bobs"})
+        ).get_json()
+        bearer = {"Authorization": f"Bearer {created['token']}"}
         await api.client.post("/api/v1/certificate", json=BODY | {"labels": "env=test"}, headers=bearer)
         await api.client.put("/api/v1/certificate", json=BODY | {"labels": "cost=42,env=prod"}, headers=bearer)
         more = BODY | {"san": "b.example", "labels": "cost=42,env=prod"}
         await api.client.put("/api/v1/certificate", json=more, headers=bearer)
-        limited = {"id": made["id"], "username": "alice", "scope": ["read"], "domains": ["*.example"]}
-        _, secret = decode_bearer_token(made["token"])
+        limited = {"id": created["id"], "username": "alice", "scope": ["read"], "domains": ["*.example"]}
+        _, secret = decode_bearer_token(created["token"])
         pasted = await api.client.put("/api/v1/token", json=limited | {"purpose": f"Carl {secret}"}, headers=ADMIN)
         assert "contains an API key, a token or an enrollment code" in (await pasted.get_json())["detail"]
         await api.client.put("/api/v1/token", json=limited | {"purpose": "Carl"}, headers=ADMIN)
-        await api.client.delete(f"/api/v1/token/{made['id']}", headers=ADMIN)
-        found = [(one["action"], one["purpose"], one.get("detail", "")) for one in reversed(await entries(api))]
-        assert found == [
+        await api.client.delete(f"/api/v1/token/{created['id']}", headers=ADMIN)
+        recorded = [
+            (entry["action"], entry["purpose"], entry.get("detail", "")) for entry in reversed(await entries(api))
+        ]
+        assert recorded == [
             ("token.create", "Bob, phone", "owner: alice; purpose: pipeline; scope: create update"),
             ("certificate.request", "pipeline", ""),
             ("certificate.update", "pipeline", "labels: +cost=42 +env=prod -env=test"),
@@ -172,13 +176,13 @@ async def test_entries_say_who_by_purpose_and_what_has_changed() -> None:
         assert len(await entries(api, "?q=PHONE")) == 1
 
 
-async def test_owners_see_their_own_entries_and_the_key_shows_all() -> None:
+async def test_owners_see_own_entries_and_api_key_sees_all() -> None:
     async with open_audited() as api:
         alice, bob = api.token(), api.token(Scope.CREATE, username="bob")
         for headers in (alice, bob):
             await api.client.post("/api/v1/certificate", json=BODY, headers=headers)
-        assert [one["owner"] for one in await entries(api)] == ["bob", "alice"]
-        assert [one["owner"] for one in await entries(api, headers=alice)] == ["alice"]
+        assert [entry["owner"] for entry in await entries(api)] == ["bob", "alice"]
+        assert [entry["owner"] for entry in await entries(api, headers=alice)] == ["alice"]
         assert await entries(api, "?q=bob", headers=alice) == []
         assert len(await entries(api, "?q=BOB&action=certificate&actor=t-bob&object=a.example")) == 1
         assert await entries(api, "?since=2026-11-24T12:00:01Z") == []
@@ -203,42 +207,42 @@ async def test_owners_see_their_own_entries_and_the_key_shows_all() -> None:
         ("cursor=x", "cursor"),
     ],
 )
-async def test_a_query_that_can_not_be_read_names_the_field(query: str, named: str) -> None:
+async def test_invalid_query_error_names_field(query: str, named: str) -> None:
     async with open_api() as api:
-        answered = await api.client.get(f"/api/v1/audit?{query}", headers=ADMIN)
-        assert answered.status_code == 400
-        assert (await answered.get_json())["complaints"][0]["field"] == named
+        response = await api.client.get(f"/api/v1/audit?{query}", headers=ADMIN)
+        assert response.status_code == 400
+        assert (await response.get_json())["complaints"][0]["field"] == named
 
 
-async def test_refused_attempts_are_entries_but_a_flood_is_one() -> None:
+async def test_repeated_rejections_are_recorded_once() -> None:
     async with open_audited() as api:
         for number in range(50):
             await api.client.post("/api/v1/token", json={}, headers={"X-API-Key": f"guess-{number}"})
         await api.client.post("/api/v1/certificate", json=BODY, headers=api.token(Scope.READ))
-        found = await entries(api)
-        assert [brief(one) for one in found] == [
+        recorded = await entries(api)
+        assert [brief(entry) for entry in recorded] == [
             ("certificate.request", "token t-alice-read", "alice/test/a.example", 403),
             ("token.create", "", "", 401),
         ]
-        assert found[0]["error"] == "invalid scope, missing 'create' scope"
+        assert recorded[0]["error"] == "invalid scope, missing 'create' scope"
 
 
 @pytest.mark.parametrize("leads", [True, False])
-async def test_a_guess_at_an_api_key_is_told_by_every_node_also_if_it_would_only_read(*, leads: bool) -> None:
+async def test_invalid_api_key_on_read_is_logged_by_every_node(*, leads: bool) -> None:
     async with open_api() as api:
         api.world.cluster.leading = leads
         with structlog.testing.capture_logs() as logged:
             for path in ("/api/v1/token", "/api/v1/issuers"):
                 assert (await api.client.get(path, headers={"X-API-Key": "guess"})).status_code == 401
-        told = [(line["action"], line["status"]) for line in logged if line["event"] == "audit"]
-        assert told == [("api_key.refused", 401)]
+        audit_events = [(line["action"], line["status"]) for line in logged if line["event"] == "audit"]
+        assert audit_events == [("api_key.refused", 401)]
 
 
 async def test_no_secret_gets_into_an_entry_or_a_line_of_the_log() -> None:
     secret = "s3cr3t-that-opens-everything"
     pem = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEIPlanted\n-----END PRIVATE KEY-----"
 
-    async def tries(client: TrioClient, headers: dict[str, str]) -> None:
+    async def send_secrets(client: TrioClient, headers: dict[str, str]) -> None:
         for field in ("domain", "issuer", "name", "csr", "labels"):
             await client.post("/api/v1/certificate", json=BODY | {field: pem}, headers=headers)
             await client.post("/api/v1/certificate", json=BODY | {field: secret}, headers=headers)
@@ -249,10 +253,10 @@ async def test_no_secret_gets_into_an_entry_or_a_line_of_the_log() -> None:
 
     async with open_audited() as api:
         with structlog.testing.capture_logs() as logged:
-            await tries(api.client, {"X-API-Key": secret, "X-Forwarded-For": secret})
-            await tries(api.client, {"Authorization": f"Bearer {secret}"})
-            await tries(api.client, api.token() | {"X-API-Key": secret})
-            await tries(api.client, api.token() | {"X-API-Key": secret, "X-Request-ID": secret})
+            await send_secrets(api.client, {"X-API-Key": secret, "X-Forwarded-For": secret})
+            await send_secrets(api.client, {"Authorization": f"Bearer {secret}"})
+            await send_secrets(api.client, api.token() | {"X-API-Key": secret})
+            await send_secrets(api.client, api.token() | {"X-API-Key": secret, "X-Request-ID": secret})
         lines = [line for line in logged if line["event"] == "audit"]
         text = json.dumps([*lines, *(await entries(api))])
         assert len(lines) >= 4
@@ -260,57 +264,57 @@ async def test_no_secret_gets_into_an_entry_or_a_line_of_the_log() -> None:
             assert planted not in text
 
 
-async def test_the_leader_notes_where_a_request_came_from_before_it_was_passed_on() -> None:
+async def test_leader_records_source_of_forwarded_request() -> None:
     async with open_server() as leader, audited(leader.api):
         follower = Follower(leader.url)
-        shown = [{"name": follower.name, "address": "127.0.0.1:7946"}]
-        leader.api.world.cluster.describe_members = lambda: shown  # type: ignore[method-assign]
-        async with open_server(replaced={"cluster": follower}) as passing:
+        members = [{"name": follower.name, "address": "127.0.0.1:7946"}]
+        leader.api.world.cluster.describe_members = lambda: members  # type: ignore[method-assign]
+        async with open_server(replaced={"cluster": follower}) as forwarding_node:
             headers = leader.api.token() | {"X-Forwarded-For": "203.0.113.9"}
             transport = httpx.AsyncHTTPTransport(local_address="127.0.0.7")
             async with httpx.AsyncClient(transport=transport) as client:
-                for url in (passing.url, leader.url):
+                for url in (forwarding_node.url, leader.url):
                     await client.put(f"{url}/api/v1/certificate", json=BODY, headers=headers)
                 claimed = headers | {"X-Acme-Manager-Hop": follower.name, "X-Forwarded-For": "198.51.100.1"}
                 await client.post(f"{leader.url}/api/v1/certificate", json=BODY, headers=claimed)
-            assert await entries(passing.api) == [], "the node that served it notes it"
-        found = await entries(leader.api)
-        assert [(one["source"], one["forwarded_for"]) for one in found] == [
+            assert await entries(forwarding_node.api) == [], "the node that served it notes it"
+        recorded = await entries(leader.api)
+        assert [(entry["source"], entry["forwarded_for"]) for entry in recorded] == [
             ("127.0.0.7", "198.51.100.1"),
             ("127.0.0.7", "203.0.113.9"),
         ], "a stranger's word counts for nothing"
 
 
-async def test_a_request_is_answered_even_when_it_can_not_be_noted(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_request_succeeds_when_audit_recording_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_api() as api:
         monkeypatch.setattr(api.world.audit, "record_action", None)
         with structlog.testing.capture_logs() as logged:
-            made = await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
-        assert made.status_code == 201
+            created = await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
+        assert created.status_code == 201
         assert any("not be recorded in the audit log" in line["event"] for line in logged)
 
 
-async def test_where_nobody_leads_a_refused_write_is_no_entry() -> None:
+async def test_write_rejected_without_leader_is_not_audited() -> None:
     async with open_api() as api:
         api.world.cluster.leading = False
         with structlog.testing.capture_logs() as logged:
-            answered = await api.client.post(
+            response = await api.client.post(
                 "/api/v1/certificate", json=BODY, headers=api.token() | {"X-Acme-Manager-Hop": "other"}
             )
-        assert answered.status_code == 503
+        assert response.status_code == 503
         assert [line for line in logged if line["event"] == "audit"] == []
 
 
-async def test_owners_read_what_others_have_done_with_what_is_theirs() -> None:
+async def test_owners_see_admin_actions_on_their_objects() -> None:
     async with open_audited() as api:
         alice = api.token()
         await api.client.post("/api/v1/certificate", json=BODY, headers=alice)
-        made = await api.client.post("/api/v1/token", json={"username": "alice", "scope": ["read"]}, headers=ADMIN)
-        id = (await made.get_json())["id"]
+        created = await api.client.post("/api/v1/token", json={"username": "alice", "scope": ["read"]}, headers=ADMIN)
+        id = (await created.get_json())["id"]
         await api.client.delete(f"/api/v1/token/{id}", headers=ADMIN)
         await api.client.post("/ring", data=b"forget=node-9", headers=ADMIN)
-        found = [(one["action"], one["actor"]) for one in reversed(await entries(api, headers=alice))]
-        assert found == [
+        recorded = [(entry["action"], entry["actor"]) for entry in reversed(await entries(api, headers=alice))]
+        assert recorded == [
             ("certificate.request", "token t-alice-"),
             ("token.create", "API key"),
             ("token.revoke", "API key"),

@@ -12,7 +12,7 @@ KEY = "correct horse, battery: stäple"
 
 
 @pytest.mark.parametrize("damaged", ['"{}"', "\ufeff{}", "\u201c{}\u201d", "TOKEN={}"])
-async def test_a_damaged_token_works_like_a_clean_one(damaged: str) -> None:
+async def test_token_with_paste_artifacts_is_accepted(damaged: str) -> None:
     async with open_api() as api:
         token = api.token()["Authorization"].removeprefix("Bearer ")
         headers = {"Authorization": f"Bearer {damaged.format(token)}"}
@@ -32,22 +32,25 @@ async def test_a_damaged_token_works_like_a_clean_one(damaged: str) -> None:
         ("k3y", "k3", 401),
     ],
 )
-async def test_an_api_key_may_be_any_text_and_damaged_if_that_is_clear(hashed: str, sent: str, status: int) -> None:
+async def test_api_key_accepts_any_text_and_unambiguous_paste_artifacts(hashed: str, sent: str, status: int) -> None:
     async with open_api() as api:
         settings = api.services.settings
         common = attrs.evolve(settings.common, api_key_hash=hash_secret(hashed))
         settings.apply_config(attrs.evolve(settings.config, common=common))
-        answer = await api.client.get("/api/v1/token", headers={"X-API-Key": sent})
-        assert answer.status_code == status
+        response = await api.client.get("/api/v1/token", headers={"X-API-Key": sent})
+        assert response.status_code == status
 
 
-async def test_a_credential_in_the_wrong_place_is_told_where_it_belongs() -> None:
+async def test_misplaced_credential_error_explains_correct_usage() -> None:
     async with open_api() as api:
-        answer = await api.client.get("/api/v1/certificate/metadata", headers=ADMIN)
-        assert (answer.status_code, "needs an API token" in (await answer.get_json())["detail"]) == (
+        response = await api.client.get("/api/v1/certificate/metadata", headers=ADMIN)
+        assert (response.status_code, "needs an API token" in (await response.get_json())["detail"]) == (
             401,
             True,
         )
         bare = {"Authorization": api.token()["Authorization"].removeprefix("Bearer ")}
-        answer = await api.client.get("/api/v1/token/self", headers=bare)
-        assert (answer.status_code, "needs 'Bearer ' before it" in (await answer.get_json())["detail"]) == (401, True)
+        response = await api.client.get("/api/v1/token/self", headers=bare)
+        assert (response.status_code, "needs 'Bearer ' before it" in (await response.get_json())["detail"]) == (
+            401,
+            True,
+        )

@@ -32,7 +32,7 @@ from acme_manager.errors import InvalidRequest
         ('{"domain": "a"}'.encode("utf-16"), {"domain": "a"}),
     ],
 )
-def test_bodies_are_read_by_go_s_rules(body: bytes, expected: dict[str, Any]) -> None:
+def test_bodies_are_decoded_like_go(body: bytes, expected: dict[str, Any]) -> None:
     assert decode_json_body(body, CertificateParams) == CertificateParams(**expected)
 
 
@@ -56,19 +56,19 @@ def test_bodies_are_read_by_go_s_rules(body: bytes, expected: dict[str, Any]) ->
         (b'{"domain": {}}', "'domain' must be a string, not an object"),
     ],
 )
-def test_what_can_not_be_read_is_said_in_words(body: bytes, message: str) -> None:
+def test_invalid_body_has_descriptive_error(body: bytes, message: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         decode_json_body(body, CertificateParams)
     assert message in str(caught.value)
 
 
-def test_every_wrong_field_is_a_complaint() -> None:
+def test_every_invalid_field_has_validation_error() -> None:
     with pytest.raises(InvalidRequest) as caught:
         decode_json_body(b'{"domain": 1, "days": "x", "bundle": []}', CertificateParams)
-    assert [one.where for one in caught.value.validation_errors] == ["domain", "days", "bundle"]
+    assert [error.where for error in caught.value.validation_errors] == ["domain", "days", "bundle"]
 
 
-def test_wrong_values_are_not_repeated_since_they_may_be_secret_or_long() -> None:
+def test_errors_do_not_echo_invalid_values() -> None:
     with pytest.raises(InvalidRequest) as caught:
         decode_json_body(b'{"days": "s3cret"}', CertificateParams)
     assert "s3cret" not in str(caught.value)
@@ -86,11 +86,11 @@ _params = st.builds(
 
 
 @given(_params)
-def test_what_was_written_is_read_back(params: CertificateParams) -> None:
+def test_params_round_trip_through_json(params: CertificateParams) -> None:
     assert decode_json_body(json.dumps(attrs.asdict(params)).encode(), CertificateParams) == params
 
 
-def test_a_csr_may_be_sent_as_it_is() -> None:
+def test_csr_is_accepted_as_plain_pem() -> None:
     pem = "-----BEGIN NEW CERTIFICATE REQUEST-----\r\nMIIB\r\n-----END NEW CERTIFICATE REQUEST-----"
     for text in (pem, f"Certificate Request:\n    Data:\n{pem}\r\n"):
         params = decode_json_body(json.dumps({"csr": text}).encode(), CertificateParams)
@@ -104,7 +104,7 @@ _json = st.recursive(
 
 
 @given(st.binary() | _json.map(lambda value: json.dumps(value).encode()))
-def test_whatever_comes_gives_params_or_invalid_request(body: bytes) -> None:
+def test_any_body_decodes_or_raises_invalid_request(body: bytes) -> None:
     with contextlib.suppress(InvalidRequest):
         assert isinstance(decode_json_body(body, TokenParams), TokenParams)
 
@@ -114,7 +114,7 @@ def test_whatever_comes_gives_params_or_invalid_request(body: bytes) -> None:
     [
         {"name": "agent of web1", "host": "web1", "comment": "x", "tokenHash": "0", "updated_at": 5},
         {"domain": None, "issuer": [], "expire": ""},  # limits nothing
-        {"expires": "Never"},  # what we answer is sent back
+        {"expires": "Never"},  # a response field that the client sends back
         {"expires": "2026-11-25 12:00:00 +0000 UTC", "duration": "1d"},
     ],
 )

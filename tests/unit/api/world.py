@@ -59,12 +59,17 @@ async def open_api(
     waits: ForwardingTimeouts | None = None,
     **world: Any,
 ) -> AsyncIterator[Api]:
-    """`replaced` puts other services in the place of the real ones; `tls` is how other nodes are called."""
+    """Open the API on an in-memory node.
+
+    `replaced` overrides services by name. `tls` configures the connections to other nodes.
+    """
     async with open_world(**world) as opened:
         replaced = {"instance_id": "node-1", **(replaced or {})}
-        around = opened.services.surroundings
-        seen = {name: part for name, part in replaced.items() if hasattr(around, name)}
-        services = attrs.evolve(opened.services, surroundings=attrs.evolve(around, **seen), **replaced)
+        environment = opened.services.surroundings
+        environment_overrides = {name: part for name, part in replaced.items() if hasattr(environment, name)}
+        services = attrs.evolve(
+            opened.services, surroundings=attrs.evolve(environment, **environment_overrides), **replaced
+        )
         async with open_leader_forwarder(
             services.cluster, tls or ServerTlsManager(Flags()), lambda: waits or ForwardingTimeouts()
         ) as forwarder:
