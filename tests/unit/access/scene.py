@@ -256,9 +256,9 @@ async def _populate(scene: Scene) -> None:
     stored = await services.certificates.request(scene.plain_token, wish(domain=DOMAIN, labels=f"a={LABEL}"))
     scene.certificate = stored.certificate
 
-    code, _ = await services.host_enrollment.create_enrollment_code(scene.certificate, actor="API key")
+    code, _ = await services.host_codes.create_enrollment_code(scene.certificate, actor="API key")
     invitation = await services.invitations.get_invitation(code.host_id)
-    host_token, bearer = await services.host_enrollment.enroll_host(invitation, HOST, None, by="the test")
+    host_token, bearer = await services.host_codes.enroll_host(invitation, HOST, None, by="the test")
     scene.tokens[Principal.HOST_TOKEN], scene.bearers[Principal.HOST_TOKEN] = host_token, bearer
     _report(scene, sender=host_token.id)
 
@@ -347,7 +347,7 @@ async def given_legacy_token(scene: Scene) -> None:
 
 
 async def given_install_code(scene: Scene) -> None:
-    code, _ = await scene.services.host_enrollment.create_enrollment_code(scene.certificate, actor="API key")
+    code, _ = await scene.services.host_codes.create_enrollment_code(scene.certificate, actor="API key")
     scene.values["code"] = code.text
 
 
