@@ -1,1 +1,1 @@
-"""People with browsers at a running cluster. It is a package so that cluster and browser end with its last test."""
+"""Browser tests against a running cluster. As a package, it stops the cluster and browser after its last test."""

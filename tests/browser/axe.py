@@ -1,4 +1,4 @@
-"""What keeps people from using a page, as far as axe-core and HTML_CodeSniffer (WCAG 2, level AA) can tell."""
+"""Accessibility checks with axe-core and HTML_CodeSniffer (WCAG 2, level AA)."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ _SNIFF = """() => new Promise((done) => HTMLCS.process("WCAG2AA", document, () =
     .filter((one) => one.type === HTMLCS.ERROR)
     .map((one) => `${one.code}: ${one.element.outerHTML?.slice(0, 200)}: ${one.msg}`))))"""
 
-# Without a value, it is the text that is sent, and browsers translate that.
+# An option without a value submits its text, which browsers may translate.
 _UNTOLD = """[...document.querySelectorAll("option:not([value])")].map((one) => `no value: ${one.outerHTML}`)"""
 
 
 def check_many(page: Page) -> None:
-    """Have each page that is opened from now on begin with the checkers, which is quicker than to send them there."""
+    """Preload the checkers into every page opened from now on, which is faster than injecting them each time."""
     for checker in _checkers():
         page.add_init_script(checker)
 
@@ -31,9 +31,10 @@ def _checkers() -> list[str]:
 
 
 def violations(page: Page, *rules: str, contrast: bool = True) -> list[str]:
-    """Of all rules, or of these of axe-core, once all of the page is there and nothing is faded by a check of it.
+    """Return the violations of all rules, or of the given axe-core rules.
 
-    Without `contrast`, only HTML_CodeSniffer measures that, if it is there: axe-core takes most of its time for it.
+    Waits until the page is complete and no element is faded by a running check. Without `contrast`, only
+    HTML_CodeSniffer (if installed) measures contrast, because that takes most of axe-core's time.
     """
     page.wait_for_load_state()
     expect(page.locator('[aria-busy="true"]')).to_have_count(0)
@@ -45,8 +46,8 @@ def violations(page: Page, *rules: str, contrast: bool = True) -> list[str]:
     if page.evaluate("typeof axe === 'undefined'"):
         for checker in _checkers():
             page.evaluate(checker)
-    found = list(page.evaluate(_RUN, options))
+    problems = list(page.evaluate(_RUN, options))
     if not rules and HTML_CODESNIFFER.exists():
-        found += page.evaluate(_SNIFF)
-    found += page.evaluate(_UNTOLD)
-    return found
+        problems += page.evaluate(_SNIFF)
+    problems += page.evaluate(_UNTOLD)
+    return problems

@@ -1,4 +1,4 @@
-"""Real parts, which are asynchronous, for tests that are not: Playwright's plain API wants a thread without a loop."""
+"""Runs asynchronous test servers for synchronous tests, since Playwright's sync API needs a thread without a loop."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ Result = TypeVar("Result")
 
 @attrs.frozen(eq=False)
 class Backstage(Generic[T]):
-    """What is open, and the run of Trio that holds it."""
+    """An open resource, and the Trio run that holds it."""
 
     value: T
     _token: trio.lowlevel.TrioToken
 
     def call(self, work: Callable[..., Awaitable[Result]], *args: object) -> Result:
-        """Have it done over there, and wait for it."""
+        """Run an async function in the Trio thread, and wait for its result."""
         return trio.from_thread.run(work, *args, trio_token=self._token)
 
     def run(self, work: Callable[[], Result]) -> Result:
-        """The same for what waits for nothing."""
+        """Run a synchronous function in the Trio thread, and return its result."""
         return trio.from_thread.run_sync(work, trio_token=self._token)
 
 
 @contextmanager
 def backstage(opening: Callable[[], AbstractAsyncContextManager[T]]) -> Iterator[Backstage[T]]:
-    """Keep something open in a thread of its own. What goes wrong there is raised here."""
+    """Keep an async context manager open in its own thread. Its errors are raised in the calling thread."""
     opened: queue.SimpleQueue[Backstage[T] | BaseException] = queue.SimpleQueue()
     ending = trio.Event()
     failures: list[BaseException] = []
@@ -50,7 +50,7 @@ def backstage(opening: Callable[[], AbstractAsyncContextManager[T]]) -> Iterator
             failures.append(error)
             opened.put(error)
 
-    # Not a daemon: the programs that it started live as long as it does.
+    # Not a daemon thread: its child processes live only as long as the thread.
     thread = threading.Thread(target=run, name="backstage")
     thread.start()
     found = opened.get()

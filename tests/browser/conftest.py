@@ -1,4 +1,4 @@
-"""One cluster and one Chromium for all these tests; each person has cookies of their own."""
+"""One cluster and one Chromium for all browser tests. Each user has separate cookies."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NewPerson = Callable[..., Person]
 
 @pytest.fixture(scope="package")
 def behind(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Backstage[Stage]]:
-    """The cluster, and how to have something done there."""
+    """The cluster, and the Trio thread in which it runs."""
     with backstage(lambda: open_stage(tmp_path_factory.mktemp("stage"))) as opened:
         yield opened
 
@@ -33,7 +33,7 @@ def stage(behind: Backstage[Stage]) -> Stage:
 
 @pytest.fixture(scope="package")
 def furniture(behind: Backstage[Stage]) -> Furniture:
-    """Things to be shown."""
+    """Sample data for the pages."""
     return behind.call(furnish, behind.value)
 
 
@@ -48,7 +48,7 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
 
 @pytest.fixture
 def new_person(browser: Browser, request: pytest.FixtureRequest) -> Iterator[NewPerson]:
-    """Make people: at a node, or at `url`; further arguments are those of Playwright's `new_context`."""
+    """A factory for users at a node or at `url`. Further arguments go to Playwright's `new_context`."""
     people: list[Person] = []
     with ExitStack() as stack:
 
@@ -65,13 +65,13 @@ def new_person(browser: Browser, request: pytest.FixtureRequest) -> Iterator[New
 
 @pytest.fixture(scope="package")
 def cookies() -> dict[tuple[str, str], StorageState]:
-    """Those of people who have logged in, by server and secret: the others need not do that again."""
+    """Cached session cookies by server and secret, so that later tests can skip the login."""
     return {}
 
 
 @pytest.fixture
 def logged_in(new_person: NewPerson, cookies: dict[tuple[str, str], StorageState]) -> Callable[[str, str], Person]:
-    """Make somebody who has logged in at a server with a secret, and has no page open."""
+    """A factory for users who are logged in at a server with a secret, and have no page open."""
 
     def make(url: str, secret: str) -> Person:
         if (url, secret) not in cookies:
@@ -91,5 +91,5 @@ def admin(logged_in: Callable[[str, str], Person], stage: Stage) -> Person:
 
 @pytest.fixture
 def alice(logged_in: Callable[[str, str], Person], stage: Stage) -> Person:
-    """An owner who may do everything with what is hers."""
+    """An owner with all scopes."""
     return logged_in(stage.url, stage.node.token)

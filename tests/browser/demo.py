@@ -1,4 +1,4 @@
-"""A server with a past, for pictures of it: owners, CAs, lifetimes, something that fails, and something under way."""
+"""A demo server for screenshots, with owners, CAs, various lifetimes, a failure and a running bulk operation."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from tests.parts.pebble import pebble
 
 SHOP = {"owner": "web", "issuer": "public", "domain": "www.example.test"}
 _CERTIFICATES = "/api/v1/certificate"
-_FLEET = 3  # more certificates that an operation replaces while the pictures are taken
-_BEHIND = ("shop", "api", "static")  # has a host old certificates of
+_FLEET = 3  # additional certificates that a bulk operation replaces during the screenshots
+_BEHIND = ("shop", "api", "static")  # certificates that are outdated on a host
 _OLD_ENDS = {"api.example.test": -12, "static.example.test": -1}  # days until these expire
 _EVERYTHING = ["create", "read", "update", "delete"]
 
-# Owner, issuer, name, days left, days of life, labels.
+# Owner, issuer, name, days left, lifetime in days, labels.
 _KEPT = (
     ("web", "public", "shop.example.test", 71, 90, "env=prod,team=web"),
     ("web", "public", "api.example.test", 48, 90, "env=prod,team=web"),
@@ -45,7 +45,7 @@ _KEPT = (
     ("db", "internal", "postgres.example.test", 301, 398, "env=prod,team=db"),
     ("db", "internal", "vault.example.test", 122, 398, "env=prod,team=db"),
 )
-# What the ACME server adds to the certificates of its clients, by domain.
+# The fields that the ACME server adds to its clients' certificates, by domain.
 _OF_CLIENTS: Mapping[str, Mapping[str, str]] = {
     "wiki.example.test": {
         "name": "wiki.example.test-4b1f09ce27",
@@ -57,7 +57,7 @@ _OF_CLIENTS: Mapping[str, Mapping[str, str]] = {
 
 @asynccontextmanager
 async def open_demo(folder: Path) -> AsyncIterator[Stage]:
-    """Start it, and wait until all of it is to be seen."""
+    """Start the demo server, and wait until all of its data is visible."""
     async with (
         pebble(folder, always_valid=True, validity=6 * 86400) as short_lived,
         pebble(folder, always_valid=True, validity=398 * 86400) as internal,
@@ -93,7 +93,7 @@ async def _prepare(directories: Mapping[str, str], cluster: Cluster) -> None:
         ("db", "internal", f"db-{number}.example.test", 200, 398, "team=db") for number in range(1, _FLEET + 1)
     )
     for owner, issuer, name, left, life, labels in (*_KEPT, *fleet):
-        facts: dict[str, Any] = {
+        fields: dict[str, Any] = {
             "owner": owner,
             "issuer": issuer,
             "domain": name,
@@ -101,15 +101,15 @@ async def _prepare(directories: Mapping[str, str], cluster: Cluster) -> None:
             "encryption": "ECDSA-256",
             **_OF_CLIENTS.get(name, {}),
         }
-        facts["issued_at"] = to_unix_milliseconds(now + (left - life) * DAY)
-        facts["renewal_date"] = format_go_time(now + (left - 0.28 * life) * DAY)
+        fields["issued_at"] = to_unix_milliseconds(now + (left - life) * DAY)
+        fields["renewal_date"] = format_go_time(now + (left - 0.28 * life) * DAY)
         cert = pem(left * DAY, life * DAY, now=now)
-        id = CertificateId(owner, issuer, name, facts.get("name", ""))
-        await cluster.bao.write(f"certificates/{id.key}", secret(left, now=now, cert=cert, **facts))
+        id = CertificateId(owner, issuer, name, fields.get("name", ""))
+        await cluster.bao.write(f"certificates/{id.key}", secret(left, now=now, cert=cert, **fields))
 
 
 async def _live(stage: Stage) -> None:
-    """What people and hosts have done today."""
+    """Simulate today's activity of users and hosts."""
     soon = await stage.leader.new_token(
         "mail", scope=["read"], duration="5d", domains=["*.example.test"], purpose="mail relay"
     )
@@ -124,16 +124,16 @@ async def _live(stage: Stage) -> None:
         "db", scope=["create", "read"], duration="90d", issuers=["internal"], purpose="database hosts"
     )
     async with stage.leader.client(web) as client:
-        wanted = {"issuer": "public", "domain": SHOP["domain"], "san": "example.test,xn--bcher-kva.example.test"}
-        made = await client.post(_CERTIFICATES, json=wanted | {"labels": "env=prod,team=web"})
-        shop = made.raise_for_status().json()
+        request_body = {"issuer": "public", "domain": SHOP["domain"], "san": "example.test,xn--bcher-kva.example.test"}
+        created = await client.post(_CERTIFICATES, json=request_body | {"labels": "env=prod,team=web"})
+        shop = created.raise_for_status().json()
         for host, old in (("web-1", False), ("web-2", False), ("web-3", True)):
             await client.post(f"{_CERTIFICATES}/report", json=_report(host, shop, old=old))
         behind = [_installed("lb-1", {"issuer": "public", "domain": f"{name}.example.test"}) for name in _BEHIND]
         report = {"host": "lb-1.example.test", "version": "1.0.0", "certificates": behind}
         (await client.post(f"{_CERTIFICATES}/report", json=report)).raise_for_status()
         await client.get(f"{_CERTIFICATES}/public/{SHOP['domain']}")
-        changed = await client.put(_CERTIFICATES, json=wanted | {"labels": "env=prod,team=web,cost=42"})
+        changed = await client.put(_CERTIFICATES, json=request_body | {"labels": "env=prod,team=web,cost=42"})
         changed.raise_for_status()
         await client.post(_CERTIFICATES, json={"issuer": "public", "domain": "new.nowhere.example"})
     async with stage.leader.client(soon) as client:
@@ -165,11 +165,11 @@ def _installed(host: str, certificate: Mapping[str, Any], *, old: bool = True) -
 
 async def _replace_fleet(stage: Stage) -> None:
     async with stage.leader.anonymous(**AS_ADMINISTRATOR) as client:
-        begun = await client.post("/api/v1/operations/replace", json={"issuers": ["internal"]})
-        assert begun.status_code == httpx.codes.ACCEPTED, begun.text
+        started = await client.post("/api/v1/operations/replace", json={"issuers": ["internal"]})
+        assert started.status_code == httpx.codes.ACCEPTED, started.text
 
         async def some_are_done() -> bool:
-            told = (await client.get(begun.headers["Location"])).json()
-            return int(told["done"]) == 2
+            document = (await client.get(started.headers["Location"])).json()
+            return int(document["done"]) == 2
 
         await eventually(some_are_done, within=120)

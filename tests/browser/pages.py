@@ -1,4 +1,4 @@
-"""All pages, with something on them."""
+"""The list of all pages, and sample data for them."""
 
 from __future__ import annotations
 
@@ -24,22 +24,22 @@ STRANGER = made("old.example.test", "old.example.test", by="Old CA")
 
 @attrs.frozen(kw_only=True)
 class Furniture:
-    """What is there to be shown besides what each test makes."""
+    """Sample data that exists in addition to each test's own data."""
 
     token_id: str
-    machine_id: str  # of a host's own token
+    machine_id: str  # the ID of a host token
 
 
 async def furnish(stage: Stage) -> Furniture:
-    """A certificate, a request that has come to nothing, a token that ends soon, and an operation."""
-    wanted = {
+    """Create a certificate, a failed request, a token that expires soon, and a bulk operation."""
+    request_body = {
         "issuer": "pebble",
         "domain": SHOP["domain"],
         "san": ",".join(OTHER_NAMES),
         "labels": "env=prod,team=web",
     }
     async with stage.node.client() as client:
-        (await client.post(CERTIFICATES, json=wanted)).raise_for_status()
+        (await client.post(CERTIFICATES, json=request_body)).raise_for_status()
         report = {"host": "web-1.example.test", "certificates": [{"issuer": "pebble", "domain": SHOP["domain"]}]}
         (await client.post(f"{CERTIFICATES}/report", json=report)).raise_for_status()
         seen = [
@@ -55,7 +55,7 @@ async def furnish(stage: Stage) -> Furniture:
         assert refused.is_error
     async with stage.node.anonymous(**AS_ADMINISTRATOR) as client:
         token: dict[str, Any] = {"username": "bob", "scope": ["read"], "duration": "5d", "domains": ["*.example.test"]}
-        made = (await client.post("/api/v1/token", json=token)).raise_for_status().json()
+        created = (await client.post("/api/v1/token", json=token)).raise_for_status().json()
         machine = {"username": "bob", "scope": ["read"], "purpose": "host spare", "domains": ["*.example.test"]}
         let_in = (await client.post("/api/v1/token", json=machine)).raise_for_status().json()
         operation = await client.post("/api/v1/operations/replace", json={"owners": ["alice"]})
@@ -64,11 +64,11 @@ async def furnish(stage: Stage) -> Furniture:
     async with stage.node.client() as client:
         approval = {"issuer": "pebble", "domain": PROTECTED, "purpose": "New checkout"}
         (await client.post("/api/v1/approvals", json=approval)).raise_for_status()
-    return Furniture(token_id=made["id"], machine_id=let_in["id"])
+    return Furniture(token_id=created["id"], machine_id=let_in["id"])
 
 
 def of_administrator(furniture: Furniture) -> dict[str, str]:
-    """Addresses by the names of what they show."""
+    """Return the URLs of an administrator's pages by name."""
     token = urlencode({"id": furniture.token_id})
     return {
         **of_owner(),
@@ -100,7 +100,7 @@ def of_administrator(furniture: Furniture) -> dict[str, str]:
 
 
 def of_owner() -> dict[str, str]:
-    """The same for what owners see too."""
+    """Return the URLs of the pages that owners can see too, by name."""
     shop = urlencode(SHOP)
     return {
         "home": "",

@@ -1,4 +1,4 @@
-"""Somebody at a browser that tells on a page: whatever Chromium finds wrong with it makes the test fail."""
+"""A browser user. Any error that Chromium reports on a page fails the test."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from playwright.sync_api import (
 
 from tests.parts.program import PATH, find_program
 
-PATIENCE = 60_000  # milliseconds for what has to happen, on a busy machine
+PATIENCE = 60_000  # milliseconds; long enough for a busy machine
 DESKTOP: ViewportSize = {"width": 1280, "height": 900}
 TABLET: ViewportSize = {"width": 1024, "height": 768}
 PHONE: ViewportSize = {"width": 390, "height": 844}
@@ -74,7 +74,10 @@ def start_chromium(playwright: Playwright, folder: Path) -> Browser:
 
 @attrs.define(eq=False, slots=False)  # Playwright hangs something on whose methods it calls
 class Person:
-    """`url` is the server without `/ui`. Statuses from 400 on are faults but for those in `foreseen`."""
+    """A user with a browser page.
+
+    `url` is the server without `/ui`. Statuses from 400 up are errors unless in `foreseen`.
+    """
 
     page: Page
     url: str
@@ -83,7 +86,7 @@ class Person:
 
     @classmethod
     def at(cls, context: BrowserContext, url: str) -> Person:
-        """Open a page, and look at all that goes wrong in it."""
+        """Open a page, and record all of its errors."""
         context.set_default_timeout(PATIENCE)
         context.add_init_script(_COUNTING)
         person = cls(context.new_page(), url)
@@ -95,11 +98,11 @@ class Person:
         return person
 
     def go(self, address: str = "") -> None:
-        """Open a page of ours by its relative address."""
+        """Open a UI page by its relative URL."""
         self.page.goto(f"{self.url}/ui/{address}")
 
     def log_in(self, secret: str) -> None:
-        """Log in with the API key or a token, at the page where one is asked to."""
+        """Log in on the login page with the API key or a token."""
         if not self.page.url.startswith(f"{self.url}/ui/login"):
             self.go("login")
         self.page.get_by_label("API key or token").fill(secret)
@@ -107,36 +110,36 @@ class Person:
         expect(self.page.locator("header.top")).to_be_visible()
 
     def clicks(self) -> int:
-        """How many clicks there have been since this was last asked."""
+        """Return the number of clicks since the last call."""
         return int(self.page.evaluate(_COUNTED))
 
     def download(self, link: Locator) -> Download:
-        """Click there, and return the file."""
+        """Click an element, and return the downloaded file."""
         with self.page.expect_download() as started:
             link.click()
         return started.value
 
     def stay(self) -> None:
-        """Note in the page that it has not been left since."""
+        """Mark the page, so that a later navigation or reload can be detected."""
         self.page.evaluate("window.stayed = true")
 
     def stayed(self) -> bool:
-        """Whether it is still the same page, never loaded again."""
+        """Return True if the marked page has not been left or reloaded."""
         return bool(self.page.evaluate("window.stayed === true"))
 
     @contextmanager
     def foreseeing(self, status: int) -> Iterator[None]:
-        """Let the server answer with an error for once."""
+        """Allow an error response from the server temporarily."""
         self.foreseen.add(status)
         yield
         self.foreseen.discard(status)
 
     def check(self) -> None:
-        """Raise AssertionError for what was wrong so far."""
+        """Raise AssertionError for the errors recorded so far."""
         assert not self.faults, "\n".join(self.faults)
 
     def _hear(self, message: ConsoleMessage) -> None:
-        # What it says of a status we see ourselves.
+        # Error statuses are checked separately.
         if message.type in {"error", "warning"} and "the server responded with a status of" not in message.text:
             self.faults.append(f"console: {message.text} ({message.location})")
 
@@ -148,7 +151,7 @@ class Person:
             self.faults.append(f"asks elsewhere: {request.url}")
 
     def _see_failure(self, request: Request) -> None:
-        # Nobody is on the way to two pages at once.
+        # A browser never navigates to two pages at once.
         unanswered = request.resource_type == "document" and request.timing["responseStart"] < 0
         if request.failure != _ABORTED or unanswered:
             self.faults.append(f"request failed: {request.method} {request.url}: {request.failure}")

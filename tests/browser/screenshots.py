@@ -1,6 +1,6 @@
-"""`scripts/screenshots`: the manual's pictures, of a server with a past (demo.py).
+"""`scripts/screenshots`: takes the manual's screenshots of the demo server (demo.py).
 
-`scripts/screenshots FOLDER` takes every page, also in the dark and on a phone.
+`scripts/screenshots FOLDER` captures every page, also in dark mode and on a phone.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _PAGES: Mapping[str, str] = {
     "home": "",
     "operations": "operations",
     "operation": "operation?id=1",
-    "operation-abort": "operation-abort?id=1",  # while it is under way
+    "operation-abort": "operation-abort?id=1",  # while the operation is running
     "certificates": f"certificates?{urlencode({'columns': _COLUMNS}, doseq=True)}",
     "certificate": f"certificate?{_shop}",
     "certificate-request": "certificate-request?owner=web&issuer=public&domain=blog.example.test",
@@ -59,7 +59,7 @@ _PAGES: Mapping[str, str] = {
     "host-add": "host-add",
     "acme-clients": "acme-clients",
 }
-_BEHIND_LINKS: Mapping[str, tuple[str, str]] = {  # the page before, and what is clicked there
+_BEHIND_LINKS: Mapping[str, tuple[str, str]] = {  # the previous page, and the element to click there
     "operation-preview": ("operation-new?owners=web&kind=replace", "Preview"),
     "install": (f"token-create?certificate={SHOP['owner']}/{SHOP['issuer']}/{SHOP['domain']}", "Create token"),
 }
@@ -68,7 +68,7 @@ _HIGHEST = 1600  # pixels; what is further down is more of the same
 
 
 def main(arguments: list[str]) -> int:
-    """Returns the exit code: 1 if a page had faults."""
+    """Take the screenshots, and return the exit code: 1 if a page had errors."""
     folder = Path(arguments[0]) if arguments else _FOLDER
     folder.mkdir(parents=True, exist_ok=True)
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
@@ -83,32 +83,32 @@ def main(arguments: list[str]) -> int:
 
 
 def _take_all(browser: Browser, stage: Stage, folder: Path) -> list[str]:
-    desk, dark = _at_desk(browser, stage), _at_desk(browser, stage, color_scheme="dark")
+    view, dark = _at_desk(browser, stage), _at_desk(browser, stage, color_scheme="dark")
     phone = _at_desk(browser, stage, viewport=PHONE, device_scale_factor=2)
-    _take(desk, folder, "login", "login")
-    for person in (desk, dark, phone):
+    _take(view, folder, "login", "login")
+    for person in (view, dark, phone):
         person.log_in(API_KEY)
     for name, address in _PAGES.items():
-        for person, look in ((desk, ""), (dark, "-dark"), (phone, "-phone")):
+        for person, look in ((view, ""), (dark, "-dark"), (phone, "-phone")):
             _take(person, folder, f"{name}{look}", address)
     for name, text in {"token-replace": "Replace the token of web", "token-revoke": "Revoke the token of web"}.items():
-        desk.go("tokens")
-        desk.page.get_by_text("Actions for the token of web").click()
-        desk.page.get_by_role("link", name=text).click()
-        _take(desk, folder, name)
+        view.go("tokens")
+        view.page.get_by_text("Actions for the token of web").click()
+        view.page.get_by_role("link", name=text).click()
+        _take(view, folder, name)
     for name, (address, text) in _BEHIND_LINKS.items():
-        desk.go(address)
-        desk.page.get_by_role("button", name=text).or_(desk.page.get_by_role("link", name=text)).click()
-        _take(desk, folder, name)
-    desk.go()
-    desk.page.keyboard.press("/")
-    desk.page.keyboard.type("exmaple")
-    desk.page.locator("#hits .hit").first.wait_for()
-    _take(desk, folder, "find")
+        view.go(address)
+        view.page.get_by_role("button", name=text).or_(view.page.get_by_role("link", name=text)).click()
+        _take(view, folder, name)
+    view.go()
+    view.page.keyboard.press("/")
+    view.page.keyboard.type("exmaple")
+    view.page.locator("#hits .hit").first.wait_for()
+    _take(view, folder, "find")
     owner = _at_desk(browser, stage)
     owner.log_in(stage.node.token)
     _take(owner, folder, "home-empty", "")
-    return desk.faults + dark.faults + phone.faults + owner.faults
+    return view.faults + dark.faults + phone.faults + owner.faults
 
 
 def _at_desk(browser: Browser, stage: Stage, **options: Any) -> Person:
@@ -117,7 +117,7 @@ def _at_desk(browser: Browser, stage: Stage, **options: Any) -> Person:
 
 
 def _take(person: Person, folder: Path, name: str, address: str | None = None) -> None:
-    """A picture of the page at an address, or of the one that is open."""
+    """Take a screenshot of the page at a URL, or of the open page."""
     path, page = folder / f"{name}.png", person.page
     if folder == _FOLDER and not path.exists():  # the manual does not show it
         return
@@ -133,7 +133,10 @@ def _take(person: Person, folder: Path, name: str, address: str | None = None) -
 
 
 def _with_few_colours(picture: Image.Image) -> Image.Image:
-    """A third as large: grounds and texts as they are, and the rest so that small marks keep their colour."""
+    """Reduce the palette, for a third of the size.
+
+    Backgrounds and text stay exact, and small marks keep their colour.
+    """
     counted = sorted(picture.getcolors(picture.width * picture.height) or (), reverse=True)
     common = [channel for _, colour in counted[:128] for channel in cast("tuple[int, int, int]", colour)]
     covering = picture.quantize(128, Image.Quantize.MAXCOVERAGE).getpalette() or []

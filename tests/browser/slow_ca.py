@@ -1,4 +1,4 @@
-"""A CA that takes its time, so that there is something to see on the way."""
+"""Delays the CA, so that tests can observe an order in progress."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.parts.faults import Hold
 
 @contextmanager
 def finalizing_waits(behind: Backstage[Stage]) -> Iterator[None]:
-    """Hold back the next order that is placed, once it is ready to be finalized, for the length of a block."""
+    """Hold the next order at finalization for the duration of the block."""
     hold, cluster = Hold(), behind.value.cluster
     behind.call(eventually, partial(no_order_is_left, cluster))
     behind.run(lambda: cluster.to_ca.plan(hold, on="finalize-order"))

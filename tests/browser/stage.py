@@ -1,5 +1,7 @@
-"""What people look at: a cluster of three nodes with everything around it, a provider to log in at, and a proxy that
-puts all of it below a path."""
+"""The environment of the browser tests.
+
+It has a three-node cluster with its dependencies, an identity provider, and a proxy that adds a path prefix.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ _GUARD = """
 """
 EVERYTHING = ["create", "read", "update", "delete"]
 
-# Each request goes to another node, as at a balancer that knows nothing of sessions.
+# Each request goes to a random node, like a load balancer without sticky sessions.
 _BELOW = """
 location {prefix}/ {{
     {guard}
@@ -43,9 +45,9 @@ location {prefix}/ {{
 
 @attrs.frozen(kw_only=True, eq=False)
 class Stage:
-    """`url` is a node that does not lead, so that what people do there goes through the leader.
+    """The running environment. `url` is a follower, so that writes are forwarded to the leader.
 
-    `below` is the proxy, and `guarded` the same for those who know its own password. The issuers are `pebble` (dns-01)
+    `below` is the proxy, and `guarded` is the same proxy with basic authentication. The issuers are `pebble` (dns-01)
     and `web` (http-01), both for names below `example.test`.
     """
 
@@ -67,7 +69,7 @@ class Stage:
 
 @asynccontextmanager
 async def open_stage(folder: Path, prepare: Callable[[Cluster], Awaitable[None]] | None = None) -> AsyncIterator[Stage]:
-    """Start everything; `prepare` is called before the nodes are."""
+    """Start the environment. `prepare` is called before the nodes start."""
     async with (
         oidc_provider(folder) as provider,
         open_cluster(folder, start=False) as cluster,
@@ -88,7 +90,7 @@ async def open_stage(folder: Path, prepare: Callable[[Cluster], Awaitable[None]]
 
 
 def below_a_path(nodes: Sequence[Node], prefix: str = PREFIX, guard: str = "") -> str:
-    """nginx's `server` block that has all nodes below one path, in turns that nobody can tell beforehand."""
+    """Return the nginx configuration that serves all nodes below one path, choosing a node at random."""
     first, *others = [node.url.removeprefix("http://") for node in nodes]
     share = 16 // len(nodes)
     digits = "0123456789abcdef"

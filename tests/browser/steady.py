@@ -1,10 +1,10 @@
-"""Nothing moves away from whoever is about to click on it."""
+"""Detects layout shifts, which move elements away from a user who is about to click."""
 
 from __future__ import annotations
 
 from tests.browser.person import Person
 
-# What moves without a click or a key before it, once all that a page does by itself has been drawn.
+# Collects the elements that move without a preceding click or key press, once the page has finished rendering.
 _WATCH = """
 window.EventSource = class extends EventTarget { close() {} }; // no updates: these may move things
 const moves = [];
@@ -25,11 +25,11 @@ window.moved = async () => {
 
 
 def watch(person: Person) -> None:
-    """See from now on what moves in pages that are opened."""
+    """Record layout shifts in all pages opened from now on."""
     person.page.add_init_script(_WATCH)
 
 
 def moves(person: Person, address: str) -> list[str]:
-    """Open a page as a link does, and return what has moved."""
+    """Open a page as if by a link, and return the elements that have moved."""
     person.page.goto(f"{person.url}/ui/{address}", referer=person.page.url)
     return [f"moves: {one}" for one in person.page.evaluate("moved()")]

@@ -1,4 +1,4 @@
-"""Behind a proxy that has the server below `/acme/`, and sends each request to another node."""
+"""The UI behind a proxy that serves it below `/acme/`, and sends each request to a random node."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.browser.person import Person
 from tests.browser.stage import PASSWORD, PREFIX, Stage
 
 
-def test_everything_works_below_a_path_and_at_any_node(new_person: NewPerson, stage: Stage) -> None:
+def test_ui_works_below_a_path_prefix_on_any_node(new_person: NewPerson, stage: Stage) -> None:
     person = new_person(stage.below)
     page = person.page
     person.go()
@@ -46,9 +46,9 @@ def test_help_opens_the_manual_and_its_search_works(new_person: NewPerson, stage
     expect(page).to_have_url(re.compile(re.escape(f"{stage.below}/ui/manual/access/")))
 
 
-def test_a_proxy_with_a_password_of_its_own_ends_no_login(new_person: NewPerson, stage: Stage) -> None:
+def test_proxy_basic_auth_does_not_end_session(new_person: NewPerson, stage: Stage) -> None:
     person = new_person(stage.guarded, http_credentials=PASSWORD)
-    with person.foreseeing(401):  # the proxy's, before Chromium sends the password
+    with person.foreseeing(401):  # from the proxy, before Chromium sends the password
         person.go()
     person.log_in(stage.node.token)
     person.page.get_by_role("navigation", name="Main").get_by_role("link", name="Certificates").click()
@@ -56,7 +56,7 @@ def test_a_proxy_with_a_password_of_its_own_ends_no_login(new_person: NewPerson,
     expect(person.page.locator("#account-menu")).to_be_visible()
 
 
-def test_people_log_in_at_the_provider_as_what_their_groups_say(new_person: NewPerson, stage: Stage) -> None:
+def test_sso_login_grants_the_roles_of_the_groups(new_person: NewPerson, stage: Stage) -> None:
     root = at_provider(new_person(stage.below), "root")
     expect(root.page.get_by_role("link", name="Tokens")).to_be_visible()
     expect(root.page.locator("#account-menu")).to_contain_text("Administrator")

@@ -1,4 +1,4 @@
-"""The life of a certificate, seen as it happens."""
+"""The certificate lifecycle, with live page updates."""
 
 from __future__ import annotations
 
@@ -20,9 +20,7 @@ from tests.browser.stage import Stage
 from tests.parts.agent import Agent
 
 
-def test_a_certificate_is_requested_renewed_and_revoked_with_every_step_seen_as_it_happens(
-    alice: Person, behind: Backstage[Stage]
-) -> None:
+def test_request_renewal_and_revocation_show_live_progress(alice: Person, behind: Backstage[Stage]) -> None:
     page = alice.page
     alice.go()
     alice.clicks()
@@ -64,7 +62,7 @@ def test_a_certificate_is_requested_renewed_and_revoked_with_every_step_seen_as_
     assert behind.call(behind.value.cluster.ca.status, serial) == "Revoked"
 
 
-def test_a_first_certificate_gets_from_an_empty_form_onto_a_host(
+def test_first_certificate_goes_from_empty_form_to_host(
     admin: Person, behind: Backstage[Stage], tmp_path: Path
 ) -> None:
     page = admin.page
@@ -105,7 +103,7 @@ def test_a_first_certificate_gets_from_an_empty_form_onto_a_host(
     assert Path(chain).read_text().split() == (tmp_path / "host.example.test.fullchain.pem").read_text().split()
 
 
-def test_a_csr_is_taken_from_a_file_however_it_was_saved(alice: Person) -> None:
+def test_csr_is_loaded_from_file_in_any_encoding(alice: Person) -> None:
     alice.go("certificate-request")
     pem = "-----BEGIN CERTIFICATE REQUEST-----\nMIIB\n-----END CERTIFICATE REQUEST-----\n"
     der = b"\x30\x82\x01\x02"
@@ -115,9 +113,7 @@ def test_a_csr_is_taken_from_a_file_however_it_was_saved(alice: Person) -> None:
         expect(alice.page.locator("#in-csr")).to_have_value(text)
 
 
-def test_a_zone_that_fails_is_tested_with_a_real_record_where_its_problem_is_shown(
-    admin: Person, furniture: Furniture
-) -> None:
+def test_failing_zone_can_be_tested_from_its_alert(admin: Person, furniture: Furniture) -> None:
     page = admin.page
     admin.go("dns")
     admin.clicks()
@@ -134,9 +130,7 @@ def test_a_zone_that_fails_is_tested_with_a_real_record_where_its_problem_is_sho
     expect(page.locator("#steps")).to_contain_text("removed")
 
 
-def test_certificates_leave_a_ca_with_a_few_clicks_and_stay_where_they_are(
-    admin: Person, behind: Backstage[Stage]
-) -> None:
+def test_certificates_move_to_another_ca_and_keep_their_identity(admin: Person, behind: Backstage[Stage]) -> None:
     page = admin.page
     behind.call(request, behind.value, "moving.example.test")
     admin.go("operations")
@@ -154,15 +148,13 @@ def test_certificates_leave_a_ca_with_a_few_clicks_and_stay_where_they_are(
     expect(page.get_by_text("web, moved from pebble")).to_be_visible()
 
 
-def test_lines_have_the_address_in_the_browser_if_a_proxy_hides_it_from_the_server(
-    admin: Person, stage: Stage, furniture: Furniture
-) -> None:
+def test_snippets_use_browser_url_if_proxy_hides_it(admin: Person, stage: Stage, furniture: Furniture) -> None:
     inside = "http://10.0.0.1:8989"
 
     def hide(route: Route) -> None:
-        answer = route.fetch()
-        text = answer.text().replace(stage.below, inside).replace("<body", f'<body data-address="{inside}"', 1)
-        route.fulfill(response=answer, body=text)
+        response = route.fetch()
+        text = response.text().replace(stage.below, inside).replace("<body", f'<body data-address="{inside}"', 1)
+        route.fulfill(response=response, body=text)
 
     admin.page.route("**/ui/certificate?*", hide)
     admin.go(f"certificate?{urlencode(SHOP)}")
@@ -178,7 +170,7 @@ async def request(stage: Stage, domain: str) -> None:
 def fill_in_while_it_is_looked_at(page: Page) -> None:
     ahead = page.locator("#ahead")
     expect(ahead).to_contain_text("Enter a domain and select an issuer")
-    page.wait_for_load_state()  # what is typed before the script runs is not looked at
+    page.wait_for_load_state()  # input from before the script runs is not checked
     page.get_by_label("Domains", exact=True).press_sequentially("shop.elsewhere.example")
     page.get_by_label("Issuer").select_option("pebble")
     expect(ahead.locator(".status.bad").first).to_be_visible()
@@ -205,7 +197,7 @@ def download_for_old_windows(person: Person) -> None:
 
 
 def revoke(person: Person) -> None:
-    """Not without the reason and the name."""
+    """Revoke the certificate, which requires a reason and the typed name."""
     page = person.page
     page.locator("#more-menu summary").click()
     page.get_by_role("link", name="Revoke…").click()
@@ -221,9 +213,7 @@ def revoke(person: Person) -> None:
     expect(page.get_by_text(FLASH_MESSAGES["deleting"])).to_be_visible()
 
 
-def test_what_is_ticked_and_what_has_the_focus_survive_an_update(
-    admin: Person, behind: Backstage[Stage], furniture: Furniture
-) -> None:
+def test_selection_and_focus_survive_live_update(admin: Person, behind: Backstage[Stage], furniture: Furniture) -> None:
     page = admin.page
     admin.go("certificates?sort=domain")
     tick = page.get_by_role("checkbox", name=f"Select {SHOP['domain']}")
@@ -242,7 +232,7 @@ def test_what_is_ticked_and_what_has_the_focus_survive_an_update(
     expect(page.locator("#comes-to")).to_contain_text(SHOP["domain"])
 
 
-def test_a_private_key_that_is_pasted_into_a_search_gets_into_no_address(alice: Person) -> None:
+def test_private_key_pasted_into_search_is_never_sent_in_a_url(alice: Person) -> None:
     page, asked = alice.page, list[str]()
     alice.go("certificates")
     page.on("request", lambda request: asked.append(request.url))

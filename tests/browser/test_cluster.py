@@ -1,4 +1,4 @@
-"""Nodes that die while somebody looks."""
+"""Node and storage failures while a page is open."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.browser.stage import Stage
 from tests.parts.node import API_KEY
 
 
-def test_a_node_that_dies_is_shown_without_reloading(admin: Person, behind: Backstage[Stage]) -> None:
+def test_dead_node_is_shown_without_reloading(admin: Person, behind: Backstage[Stage]) -> None:
     page, cluster = admin.page, behind.value.cluster
     victim = next(node for node in cluster.nodes if node not in {behind.value.leader, behind.value.node})
     admin.go()
@@ -41,7 +41,7 @@ def test_a_node_that_dies_is_shown_without_reloading(admin: Person, behind: Back
     assert admin.stayed()
 
 
-def test_a_sealed_vault_is_shown_to_whoever_is_on_call(new_person: NewPerson, behind: Backstage[Stage]) -> None:
+def test_sealed_vault_is_shown(new_person: NewPerson, behind: Backstage[Stage]) -> None:
     person, bao = new_person(viewport=PHONE), behind.value.cluster.bao
     person.log_in(API_KEY)
     person.stay()

@@ -1,4 +1,4 @@
-"""What else people come for, and the clicks that it takes them, at a node in memory with one owner's certificates."""
+"""Common tasks and the clicks that they take, on an in-memory node with one owner's certificates."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ REFUSED = "refused.example.com"
 
 @asynccontextmanager
 async def open_office() -> AsyncIterator[Server]:
-    """A node with certificates of alice's: one has expired, one expires this week, and one could not be had."""
+    """Open a node with Alice's certificates: one has expired, one expires this week, and one request has failed."""
     refusing = False
 
     async def refuse(step: str) -> None:
@@ -47,10 +47,10 @@ async def open_office() -> AsyncIterator[Server]:
             "late.example.com",
             "soon.example.com",
         ):
-            made = await world.certificates.request(ALICE, wish(domain=domain, labels="env=prod"))
+            issued_record = await world.certificates.request(ALICE, wish(domain=domain, labels="env=prod"))
             left = {"late": timedelta(hours=-3), "soon": timedelta(days=5)}.get(domain.partition(".")[0])
             if left is not None:
-                changed = replace(made.certificate, expires=format_go_time(NOW + left))
+                changed = replace(issued_record.certificate, expires=format_go_time(NOW + left))
                 world.state.certificates.put(changed.id.key, changed)
                 failing = RenewalState(
                     leaf=changed.fingerprint, failures=3, error="no", retry_at=NOW + timedelta(hours=1)
@@ -79,15 +79,13 @@ def address_of(domain: str, page: str = "certificate") -> str:
     return f"{page}?owner=alice&issuer=test&domain={domain}"
 
 
-def test_whoever_is_woken_sees_on_a_phone_what_has_expired_and_what_is_next(
-    new_person: NewPerson, office: Backstage[Server]
-) -> None:
+def test_phone_shows_expired_certificates_and_next_expiries(new_person: NewPerson, office: Backstage[Server]) -> None:
     person = new_person(office.value.url, viewport=PHONE)
     person.log_in("admin")
     person.go("certificates")
-    why = person.page.locator("#found .explained > .muted")
-    assert why.count()
-    expect(why.first).to_be_hidden()  # an entry has two lines
+    reason = person.page.locator("#found .explained > .muted")
+    assert reason.count()
+    expect(reason.first).to_be_hidden()  # an entry has two lines
     person.clicks()
     person.go()
     expect(person.page.get_by_role("heading", level=1)).to_have_text(
@@ -105,7 +103,7 @@ def test_whoever_is_woken_sees_on_a_phone_what_has_expired_and_what_is_next(
     expect(person.page.locator("#summary")).to_contain_text("soon.example.com")
 
 
-def test_a_name_is_found_as_people_write_it_and_what_expires_soon_with_a_click(anna: Person) -> None:
+def test_search_accepts_common_spellings_and_expiring_filter_is_one_click(anna: Person) -> None:
     page, rows = anna.page, anna.page.locator("#found tbody tr")
     anna.go("certificates")
     page.get_by_role("searchbox").fill("münchen")
@@ -120,7 +118,7 @@ def test_a_name_is_found_as_people_write_it_and_what_expires_soon_with_a_click(a
     assert anna.clicks() == 1
 
 
-def test_many_certificates_get_a_label_and_are_replaced_where_they_were_ticked(anna: Person) -> None:
+def test_selected_certificates_are_labelled_and_replaced_from_the_list(anna: Person) -> None:
     page = anna.page
     for action in ("Edit labels", "Replace"):
         anna.go("certificates?limit=100")
@@ -143,7 +141,7 @@ def test_many_certificates_get_a_label_and_are_replaced_where_they_were_ticked(a
     expect(page.locator("#found tbody tr")).to_have_count(MANY)
 
 
-def test_what_is_ticked_stays_selected_while_one_searches_turns_pages_and_looks_at_one(anna: Person) -> None:
+def test_selection_survives_search_pagination_and_navigation(anna: Person) -> None:
     page, search, number = anna.page, anna.page.get_by_role("searchbox"), anna.page.locator("[data-ticked]")
     anna.go("certificates")
     for found, name in enumerate(("shop01.example.com", "soon.example.com"), 1):
@@ -174,7 +172,7 @@ def test_what_is_ticked_stays_selected_while_one_searches_turns_pages_and_looks_
     expect(page.get_by_role("heading", name="Replace 11 certificates?")).to_be_visible()
 
 
-def test_back_and_reload_show_what_was_typed_and_ticked_instead_of_sending_it_again(anna: Person) -> None:
+def test_back_and_reload_restore_input_without_resubmitting(anna: Person) -> None:
     page, hosts = anna.page, anna.page.get_by_role("link", name="Hosts", exact=True)
     anna.go("token-create")
     page.get_by_label("Owner").fill("alice")
@@ -195,7 +193,7 @@ def test_back_and_reload_show_what_was_typed_and_ticked_instead_of_sending_it_ag
     expect(page.locator("[data-ticked]")).to_have_text("1 selected")
 
 
-def test_keys_that_were_compromised_are_two_clicks_from_a_preview(anna: Person) -> None:
+def test_key_compromise_preview_takes_two_clicks(anna: Person) -> None:
     page = anna.page
     anna.go("operations")
     page.get_by_role("link", name="Private keys were compromised").click()
@@ -205,7 +203,7 @@ def test_keys_that_were_compromised_are_two_clicks_from_a_preview(anna: Person) 
     assert anna.clicks() == 2
 
 
-def test_a_deletion_is_regretted_with_a_click_and_the_log_knows_whose_it_was(anna: Person) -> None:
+def test_deletion_is_undone_with_one_click_and_audited_with_owner(anna: Person) -> None:
     page = anna.page
     anna.go(address_of("gone.example.com"))
     page.locator("#more-menu summary").click()
@@ -222,7 +220,7 @@ def test_a_deletion_is_regretted_with_a_click_and_the_log_knows_whose_it_was(ann
     assert anna.clicks() == 3
 
 
-def test_two_tabs_edit_one_certificate_and_a_session_ends_and_nothing_is_lost(anna: Person) -> None:
+def test_edits_survive_concurrent_tab_and_session_expiry(anna: Person) -> None:
     page, other = anna.page, anna.page.context.new_page()
     address = address_of("edited.example.com", "certificate-update")
     anna.go(address)
@@ -249,7 +247,7 @@ def save(page: Page, labels: str) -> None:
     page.get_by_role("button", name="Save changes").click()
 
 
-def test_a_request_that_failed_is_corrected_in_its_form(anna: Person) -> None:
+def test_failed_request_is_corrected_in_its_form(anna: Person) -> None:
     page = anna.page
     anna.go(address_of(REFUSED))
     page.get_by_role("link", name="Edit the request").click()
@@ -261,7 +259,7 @@ def test_a_request_that_failed_is_corrected_in_its_form(anna: Person) -> None:
     assert anna.clicks() == 1
 
 
-def test_an_owner_types_a_name_and_has_certificate_and_key_for_nginx_with_four_clicks(
+def test_owner_gets_certificate_and_key_for_nginx_in_four_clicks(
     new_person: NewPerson, office: Backstage[Server]
 ) -> None:
     alice = new_person(office.value.url)
@@ -269,13 +267,13 @@ def test_an_owner_types_a_name_and_has_certificate_and_key_for_nginx_with_four_c
     alice.log_in(office.run(lambda: office.value.api.token()["Authorization"]))
     alice.go("certificate-request")
     alice.clicks()
-    expect(page.get_by_label("Issuer")).to_have_value("test")  # of several, the one that she had last
+    expect(page.get_by_label("Issuer")).to_have_value("test")  # the issuer that she used last
     page.get_by_label("Domains", exact=True).fill("https://www.bücher.example.com/path")
     page.get_by_role("button", name="Request certificate").click()
     expect(page.locator("h1 .status")).to_have_text("Issued")
     page.locator("#download-menu summary").click()
     entries = page.locator("#download-menu .menu-body").locator("a, button")
-    assert len({round(box["x"]) for one in entries.all() if (box := one.bounding_box())}) == 1
+    assert len({round(box["x"]) for element in entries.all() if (box := element.bounding_box())}) == 1
     for role, name, kind in (
         ("link", "Certificate and chain", "CERTIFICATE"),
         ("button", "Private key", "PRIVATE KEY"),
@@ -285,14 +283,14 @@ def test_an_owner_types_a_name_and_has_certificate_and_key_for_nginx_with_four_c
     assert alice.clicks() == 4
 
 
-def test_lines_for_a_first_receiver_of_messages_are_a_click_away(anna: Person) -> None:
+def test_first_receiver_snippet_is_one_click_away(anna: Person) -> None:
     anna.go()
     anna.page.get_by_role("link", name="No notification channels are configured").click()
     expect(anna.page.locator("#first pre").first).to_contain_text("notifications:")
     assert anna.clicks() == 1
 
 
-def test_a_page_that_comes_too_early_opens_by_itself_once_all_is_read(anna: Person, office: Backstage[Server]) -> None:
+def test_startup_page_reloads_when_state_is_loaded(anna: Person, office: Backstage[Server]) -> None:
     state = office.value.api.world.state
     loaded = state.loaded
 
@@ -308,6 +306,6 @@ def test_a_page_that_comes_too_early_opens_by_itself_once_all_is_read(anna: Pers
             expect(anna.page.get_by_text("3,283 of 10,000 certificates read")).to_be_visible()
     finally:
         state.loaded = loaded
-    anna.foreseen.add(503)  # a last look may be under way
+    anna.foreseen.add(503)  # a last poll may be in progress
     expect(anna.page.get_by_role("heading", level=1)).to_have_text("Certificates")
     assert anna.clicks() == 0

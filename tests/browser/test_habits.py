@@ -1,4 +1,4 @@
-"""What people do to pages while these are busy with something else."""
+"""User interactions while a page is loading or updating."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MINUTE = 60  # seconds; a page is updated that often even if nothing happens
 COLUMNS = "domain,name,san,issuer,expires,due,labels,challenge,key_type,issued,serial"
 
 
-def test_a_form_can_be_sent_again_after_the_stop_button_and_its_token_copied_without_https(admin: Person) -> None:
+def test_form_is_resubmitted_after_stop_and_token_is_copied_without_https(admin: Person) -> None:
     page = admin.page
     page.add_init_script("Object.defineProperty(navigator, 'clipboard', { value: undefined })")
     page.clock.install()
@@ -56,7 +56,7 @@ def test_a_form_can_be_sent_again_after_the_stop_button_and_its_token_copied_wit
     assert "ERR_ABORTED" in admin.faults.pop()
 
 
-def test_a_table_that_updates_stays_where_it_is_with_what_is_marked_in_it(
+def test_live_update_keeps_scroll_position_and_selection(
     alice: Person, behind: Backstage[Stage], furniture: Furniture
 ) -> None:
     assert furniture
@@ -79,10 +79,10 @@ def test_a_table_that_updates_stays_where_it_is_with_what_is_marked_in_it(
 
 
 def held_update(person: Person, old: str, new: str) -> Callable[[], None]:
-    """Open the audit log, whose clock stands still, and return what updates it to have `new` in the place of `old`."""
+    """Open the audit log with a paused clock, and return a function that updates it, replacing `old` with `new`."""
     page, updates = person.page, list[Route]()
     page.clock.install(time=0)
-    page.clock.pause_at(1)  # nothing takes long, however long it takes
+    page.clock.pause_at(1)  # no timeout fires while the clock is paused
     person.go("audit")
     page.route("**/audit", lambda route: updates.append(route))  # noqa: PLW0108 Playwright takes no built-in
     for _ in range(MINUTE):
@@ -90,15 +90,15 @@ def held_update(person: Person, old: str, new: str) -> Callable[[], None]:
             page.clock.run_for(1000)
 
     def update() -> None:
-        answer = updates[0].fetch()
+        response = updates[0].fetch()
         with page.expect_request_finished(lambda one: one == updates[0].request):
-            updates[0].fulfill(response=answer, body=answer.text().replace(f">{old}<", f">{new}<"))
+            updates[0].fulfill(response=response, body=response.text().replace(f">{old}<", f">{new}<"))
         page.evaluate("fetch('static/icon.svg').then((one) => one.text())")  # it has all the time that it needs
 
     return update
 
 
-def test_nothing_is_updated_while_the_mouse_is_on_its_way(admin: Person) -> None:
+def test_live_update_waits_while_the_mouse_moves(admin: Person) -> None:
     page = admin.page
     update = held_update(admin, "Today", "This day")
     page.mouse.move(300, 300)
@@ -108,13 +108,13 @@ def test_nothing_is_updated_while_the_mouse_is_on_its_way(admin: Person) -> None
     expect(page.get_by_role("link", name="This day")).to_be_visible()
 
 
-def test_the_checks_of_what_has_been_changed_since_are_not_shown(alice: Person) -> None:
+def test_stale_preflight_results_are_not_shown(alice: Person) -> None:
     page, old = alice.page, '<p id="ahead">of the old name</p>'
     page.clock.install(time=0)
     page.clock.pause_at(1)
     alice.go("certificate-request")
     path = "**/certificate-check"
-    page.route(path, lambda _: None)  # the second one is under way to the end
+    page.route(path, lambda _: None)  # the second check never finishes
     page.route(path, lambda route: route.fulfill(content_type="text/html", body=old), times=1)
     domain = page.locator("#in-domain")
     domain.fill("old.example.test")
@@ -134,7 +134,7 @@ def test_the_checks_of_what_has_been_changed_since_are_not_shown(alice: Person) 
 
 
 @pytest.mark.parametrize("tab", ["same", "new"])
-def test_a_click_counts_although_the_page_is_updated_while_something_is_pressed(admin: Person, tab: str) -> None:
+def test_click_works_if_page_updates_while_button_is_pressed(admin: Person, tab: str) -> None:
     page = admin.page
     update = held_update(admin, "Today", " Today ")
     page.get_by_role("link", name="Today").hover()
@@ -151,9 +151,7 @@ def test_a_click_counts_although_the_page_is_updated_while_something_is_pressed(
     opened.value.finished()
 
 
-def test_what_is_typed_before_the_script_is_there_is_searched_for_and_checked(
-    alice: Person, furniture: Furniture
-) -> None:
+def test_input_typed_before_script_loads_is_searched_and_checked(alice: Person, furniture: Furniture) -> None:
     assert furniture
     page, scripts = alice.page, list[Route]()
     page.route("**/app.js*", lambda route: scripts.append(route))  # noqa: PLW0108 as above
@@ -169,7 +167,7 @@ def test_what_is_typed_before_the_script_is_there_is_searched_for_and_checked(
         expect(page.locator(shown)).to_be_visible()
 
 
-def test_somebody_elses_link_leaves_the_chosen_columns(alice: Person, furniture: Furniture) -> None:
+def test_shared_link_does_not_change_saved_columns(alice: Person, furniture: Furniture) -> None:
     assert furniture
     page = alice.page
     alice.go("certificates")
@@ -185,7 +183,7 @@ def test_somebody_elses_link_leaves_the_chosen_columns(alice: Person, furniture:
     assert "remember" not in link
 
 
-def test_enter_that_accepts_a_japanese_word_opens_nothing(alice: Person, furniture: Furniture) -> None:
+def test_enter_during_ime_composition_opens_nothing(alice: Person, furniture: Furniture) -> None:
     assert furniture
     page = alice.page
     alice.go("certificates")
@@ -198,11 +196,11 @@ def test_enter_that_accepts_a_japanese_word_opens_nothing(alice: Person, furnitu
     keys.send("Input.dispatchKeyEvent", enter)
     keys.send("Input.insertText", {"text": "shop"})
     page.keyboard.press("ArrowDown")
-    expect(found.first).to_be_focused()  # still here, and its keys work again
+    expect(found.first).to_be_focused()  # the page is still open, and its shortcuts work again
 
 
 @pytest.mark.parametrize("locale", ["th-TH", "ar-EG"])
-def test_dates_read_as_the_sentences_around_them_in_every_country(
+def test_dates_match_the_page_language_in_every_locale(
     new_person: NewPerson, stage: Stage, furniture: Furniture, locale: str
 ) -> None:
     assert furniture
@@ -214,7 +212,7 @@ def test_dates_read_as_the_sentences_around_them_in_every_country(
     expect(expires).to_have_attribute("title", re.compile(rf"^\w+day,? \d+ \w+ {year} at "))
 
 
-def test_how_far_one_looks_ahead_and_the_focus_stay_when_something_happens(
+def test_forecast_range_and_focus_survive_live_update(
     alice: Person, behind: Backstage[Stage], furniture: Furniture
 ) -> None:
     assert furniture
@@ -233,7 +231,7 @@ def test_how_far_one_looks_ahead_and_the_focus_stay_when_something_happens(
     expect(page.locator(".ahead output")).to_have_text("in 30 days")
 
 
-def test_a_proxy_that_holds_events_back_keeps_no_page_as_it_was(alice: Person, behind: Backstage[Stage]) -> None:
+def test_page_updates_when_proxy_buffers_events(alice: Person, behind: Backstage[Stage]) -> None:
     alice.page.clock.install()
     alice.page.route("**/ui/events**", lambda _: None)
     alice.go("certificates?q=held")

@@ -1,4 +1,4 @@
-"""Everything by keyboard."""
+"""Keyboard navigation."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.browser.pages import SHOP, Furniture
 from tests.browser.person import Person
 
 
-def test_the_keyboard_reaches_what_matters_and_menus_close_with_escape(alice: Person) -> None:
+def test_keyboard_reaches_main_controls_and_escape_closes_menus(alice: Person) -> None:
     page = alice.page
     alice.go("certificates")
     page.keyboard.press("Tab")
@@ -32,7 +32,7 @@ def test_the_keyboard_reaches_what_matters_and_menus_close_with_escape(alice: Pe
     expect(summary).to_be_focused()
 
 
-def test_a_half_remembered_name_is_found_from_any_page_without_a_click(admin: Person, furniture: Furniture) -> None:
+def test_partial_name_is_found_from_any_page_by_keyboard(admin: Person, furniture: Furniture) -> None:
     assert furniture
     page, search = admin.page, admin.page.get_by_label("Search everything")
     admin.go("certificates")
@@ -65,7 +65,7 @@ def test_a_half_remembered_name_is_found_from_any_page_without_a_click(admin: Pe
     expect(page.get_by_role("heading", name="Audit log")).to_be_visible()
 
 
-def test_every_main_entry_of_the_menu_is_one_tab_after_the_other(admin: Person) -> None:
+def test_main_menu_entries_are_consecutive_tab_stops(admin: Person) -> None:
     page = admin.page
     admin.go()
     page.locator("nav.side a").first.focus()
@@ -74,7 +74,7 @@ def test_every_main_entry_of_the_menu_is_one_tab_after_the_other(admin: Person) 
         page.keyboard.press("Tab")
 
 
-def test_a_certificate_is_asked_for_without_a_mouse(alice: Person) -> None:
+def test_certificate_is_requested_without_a_mouse(alice: Person) -> None:
     page = alice.page
     alice.go("certificate-request")
     page.get_by_label("Domains", exact=True).focus()
@@ -88,7 +88,7 @@ def test_a_certificate_is_asked_for_without_a_mouse(alice: Person) -> None:
 
 
 def tab_to(page: Page, wanted: Locator, most: int = 25) -> None:
-    """Press Tab until that has the focus."""
+    """Press Tab until the element has the focus."""
     for _ in range(most):
         page.keyboard.press("Tab")
         if wanted.evaluate("(element) => element === document.activeElement"):

@@ -1,4 +1,4 @@
-"""Getting in and out."""
+"""Login and logout."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from tests.browser.stage import Stage
 from tests.parts.node import API_KEY
 
 
-def test_who_has_the_key_logs_in_and_out(new_person: NewPerson) -> None:
+def test_api_key_logs_in_and_out(new_person: NewPerson) -> None:
     person = new_person()
     page = person.page
     person.go()
     expect(page).to_have_title("Log in · ACME Manager")
     person.log_in(API_KEY)
-    expect(page).to_have_url(f"{person.url}/ui/")  # its title tells how things are
+    expect(page).to_have_url(f"{person.url}/ui/")  # the title shows the overall status
     page.locator("#account-menu summary").click()
     expect(page.locator("#account-menu")).to_contain_text("Administrator")
     page.get_by_role("button", name="Log out").click()
@@ -27,7 +27,7 @@ def test_who_has_the_key_logs_in_and_out(new_person: NewPerson) -> None:
     expect(page).to_have_title("Log in · ACME Manager")
 
 
-def test_what_opens_nothing_is_refused_with_a_reason(new_person: NewPerson) -> None:
+def test_wrong_credentials_are_refused_with_a_reason(new_person: NewPerson) -> None:
     person = new_person()
     person.go("login")
     with person.foreseeing(401):
@@ -37,9 +37,9 @@ def test_what_opens_nothing_is_refused_with_a_reason(new_person: NewPerson) -> N
     person.log_in(API_KEY)
 
 
-def test_who_is_out_is_led_to_log_in_and_back(alice: Person, stage: Stage) -> None:
+def test_logged_out_user_is_redirected_to_login_and_back(alice: Person, stage: Stage) -> None:
     page = alice.page
-    alice.go("find")  # which no change updates: then it would go to the login by itself
+    alice.go("find")  # a page without live updates, which would redirect to the login automatically
     page.context.clear_cookies()
     page.get_by_role("link", name="Certificates").first.click()
     expect(page).to_have_url(re.compile(r"/ui/login\?next=certificates"))

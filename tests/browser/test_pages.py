@@ -1,7 +1,7 @@
-"""Every page: nothing keeps anybody from using it.
+"""Accessibility and layout of every page.
 
-Administrators look at all of them at a desk, where they are narrowed to a phone, too. Owners have a phone in the dark,
-and look at those that have the most. With `--long`, all are looked at there, and lists that are empty.
+Administrators open all pages on a desktop, which is also narrowed to phone width. Owners open the fullest pages on a
+phone in dark mode. `--long` checks all pages that way, and empty lists too.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from tests.browser.test_habits import issue
 from tests.parts.checkers import HTML_CODESNIFFER
 from tests.parts.node import API_KEY
 
-# What programs and links get, and what leads to another page at once.
+# Routes for programs and downloads, and redirects.
 NO_PAGES = {
     "events",
     "fleet",
@@ -44,13 +44,18 @@ NO_PAGES = {
     "login-callback",
 }
 EMPTY = ("no finding", "no host", "no token")  # "no certificate" stands for them
-RICH = ("certificates", "certificate", "certificate-request", "audit")  # together, they have nearly all that there is
+RICH = (
+    "certificates",
+    "certificate",
+    "certificate-request",
+    "audit",
+)  # together, these pages have nearly all components
 ZOOMED: ViewportSize = {"width": 320, "height": 256}  # a desktop at 400 % (WCAG 2.2, 1.4.10)
 STILL = {"reduced_motion": "reduce"}  # colours that fade have no contrast to measure
-FAR_AWAY = {"locale": "de-DE", "timezone_id": "Asia/Tokyo"}  # a script writes times as the reader does
+FAR_AWAY = {"locale": "de-DE", "timezone_id": "Asia/Tokyo"}  # a script formats times for the viewer
 
 
-# Words of our own that stand in two lines: next to what takes the rest, their place can be too narrow for them.
+# Finds UI words that break across two lines, because a flexible neighbour leaves them too little room.
 _BROKEN_WORDS = """
 [...document.querySelectorAll("main :is(button, .button, summary, legend, dt, .ends > span)")].flatMap((one) => {
   const texts = [...one.childNodes].filter((node) => node.nodeType === Node.TEXT_NODE);
@@ -64,36 +69,38 @@ _BROKEN_WORDS = """
 """
 
 
-def test_axe_sees_what_is_wrong(admin: Person) -> None:
+def test_axe_detects_violations(admin: Person) -> None:
     check_many(admin.page)
     admin.go()
-    # Outside of what the page replaces when something happens.
+    # Outside of the region that live updates replace.
     admin.page.evaluate("""() => {
       document.body.insertAdjacentHTML("beforeend", '<img src="static/icon.svg"><p>faint</p>');
       document.body.lastElementChild.style.cssText = "color: #bbb; background: #fff";
     }""")
-    assert {one.partition(":")[0] for one in violations(admin.page)} >= {"image-alt", "color-contrast"}
+    assert {violation.partition(":")[0] for violation in violations(admin.page)} >= {"image-alt", "color-contrast"}
     if HTML_CODESNIFFER.exists():
-        assert [one for one in violations(admin.page, contrast=False) if "1_4_3" in one and "faint" in one]
+        assert [
+            violation
+            for violation in violations(admin.page, contrast=False)
+            if "1_4_3" in violation and "faint" in violation
+        ]
 
 
-def test_times_are_in_the_readers_zone_with_the_exact_instant_on_hover(new_person: NewPerson) -> None:
+def test_times_are_in_viewers_zone_with_exact_time_on_hover(new_person: NewPerson) -> None:
     person = new_person(timezone_id="Asia/Tokyo")
     person.go("login")
     shown = person.page.locator("footer time")
     at = datetime.fromisoformat(shown.get_attribute("datetime") or "")
     expect(shown).to_have_text(f"{at.astimezone(ZoneInfo('Asia/Tokyo')):%-d %b %Y, %H:%M}")
     expect(shown).to_have_attribute("title", re.compile(re.escape(f"{at:%Y-%m-%dT%H:%M:%SZ}")))
-    kept = {one["name"]: one["value"] for one in person.page.context.cookies()}
-    assert kept["acme_manager_zone"] == "Asia/Tokyo"  # for the days that the reader searches for
+    kept = {cookie["name"]: cookie["value"] for cookie in person.page.context.cookies()}
+    assert kept["acme_manager_zone"] == "Asia/Tokyo"  # for the viewer's date filters
 
 
 @pytest.mark.parametrize("place", [pytest.param("url", marks=pytest.mark.long), "below"])
-def test_a_request_can_be_tried_in_the_documentation_of_the_api(
-    new_person: NewPerson, stage: Stage, place: str
-) -> None:
+def test_request_can_be_tried_in_api_documentation(new_person: NewPerson, stage: Stage, place: str) -> None:
     person = new_person(getattr(stage, place))
-    person.page.route("**/doc.json", _health_alone)  # to draw all routes takes long
+    person.page.route("**/doc.json", _health_alone)  # rendering all routes is slow
     person.page.goto(f"{person.url}/swagger")
     route = person.page.locator(".opblock")
     route.locator(".opblock-summary-control").click()
@@ -104,31 +111,31 @@ def test_a_request_can_be_tried_in_the_documentation_of_the_api(
 
 
 def _health_alone(route: Route) -> None:
-    answer = route.fetch()
-    record = answer.json()
-    route.fulfill(response=answer, json=record | {"paths": {"/health": record["paths"]["/health"]}})
+    response = route.fetch()
+    record = response.json()
+    route.fulfill(response=response, json=record | {"paths": {"/health": record["paths"]["/health"]}})
 
 
-def test_nothing_is_wrong_with_any_page_of_an_administrator(
+def test_admin_pages_have_no_violations(
     new_person: NewPerson, furniture: Furniture, request: pytest.FixtureRequest
 ) -> None:
     person = new_person(**STILL, **FAR_AWAY)
     watch(person)
     check_many(person.page)
     person.log_in(API_KEY)
-    wrong = {}
+    problems = {}
     long = request.config.getoption("--long")
     for name, address in of_administrator(furniture).items():
         if name in EMPTY and not long:
             continue
         person.page.set_viewport_size(DESKTOP)
-        wrong[name] = moves(person, address)
-        wrong[name] += violations(person.page, contrast=name in RICH or long)
-        wrong[name] += crowded(person) + too_wide_for_phone(person)
-    assert {where: what for where, what in wrong.items() if what} == {}
+        problems[name] = moves(person, address)
+        problems[name] += violations(person.page, contrast=name in RICH or long)
+        problems[name] += crowded(person) + too_wide_for_phone(person)
+    assert {where: page_problems for where, page_problems in problems.items() if page_problems} == {}
 
 
-def test_what_is_wrong_on_a_host_has_room_and_leaves_some_for_its_name(admin: Person, furniture: Furniture) -> None:
+def test_host_error_and_host_name_both_have_room(admin: Person, furniture: Furniture) -> None:
     admin.go("hosts")
     label = '<span class="status">Old certificate installed</span>'
     wrong = f"(cell) => cell.innerHTML += '{label} {'shows a certificate of another serial ' * 5}'"
@@ -136,9 +143,7 @@ def test_what_is_wrong_on_a_host_has_room_and_leaves_some_for_its_name(admin: Pe
     assert crowded(admin) + too_wide_for_phone(admin) == []
 
 
-def test_a_long_name_pushes_nothing_out_of_the_window(
-    alice: Person, behind: Backstage[Stage], furniture: Furniture
-) -> None:
+def test_long_name_causes_no_horizontal_overflow(alice: Person, behind: Backstage[Stage], furniture: Furniture) -> None:
     assert furniture
     name = f"{'a' * 63}.{'b' * 63}.example.test"
     behind.call(issue, behind.value, name)
@@ -148,12 +153,12 @@ def test_a_long_name_pushes_nothing_out_of_the_window(
         assert too_wide_for_phone(alice) == [], page
 
 
-def test_long_owners_and_labels_leave_a_table_in_its_card(admin: Person, behind: Backstage[Stage]) -> None:
+def test_long_owners_and_labels_do_not_overflow_the_card(admin: Person, behind: Backstage[Stage]) -> None:
     async def keep(stage: Stage) -> None:
         token = await stage.node.new_token("operations-department-of-the-northern-region")
-        wanted = {"issuer": "pebble", "domain": "north.example.test", "labels": f"team=north,note={'long-' * 12}"}
+        request_body = {"issuer": "pebble", "domain": "north.example.test", "labels": f"team=north,note={'long-' * 12}"}
         async with stage.node.client(token) as client:
-            (await client.post(CERTIFICATES, json=wanted)).raise_for_status()
+            (await client.post(CERTIFICATES, json=request_body)).raise_for_status()
 
     behind.call(keep, behind.value)
     admin.go("certificates")
@@ -162,51 +167,51 @@ def test_long_owners_and_labels_leave_a_table_in_its_card(admin: Person, behind:
 
 
 @pytest.mark.long
-def test_nothing_is_wrong_with_them_in_the_dark_and_on_a_phone(new_person: NewPerson, furniture: Furniture) -> None:
+def test_pages_have_no_violations_in_dark_mode_on_a_phone(new_person: NewPerson, furniture: Furniture) -> None:
     person = new_person(**STILL, **FAR_AWAY)
     watch(person)
     person.log_in(API_KEY)
-    wrong = {}
+    problems = {}
     for name, address in of_administrator(furniture).items():
         person.page.set_viewport_size(DESKTOP)
         person.page.emulate_media(color_scheme="dark")
         person.go(address)
-        wrong[name, "dark"] = violations(person.page, "color-contrast")
+        problems[name, "dark"] = violations(person.page, "color-contrast")
         person.page.emulate_media(color_scheme="light")
         person.page.set_viewport_size(PHONE)
-        wrong[name, "phone"] = moves(person, address) + seen_on_phone(person)
-    assert {where: what for where, what in wrong.items() if what} == {}
+        problems[name, "phone"] = moves(person, address) + seen_on_phone(person)
+    assert {where: page_problems for where, page_problems in problems.items() if page_problems} == {}
 
 
-def test_nothing_is_wrong_with_any_page_of_an_owner(
+def test_owner_pages_have_no_violations(
     new_person: NewPerson, stage: Stage, furniture: Furniture, request: pytest.FixtureRequest
 ) -> None:
     person = new_person(**STILL, **FAR_AWAY)
     watch(person)
     person.page.context.add_cookies([{"name": "acme_manager_theme", "value": "dark", "url": person.url}])
     person.log_in(stage.node.token)
-    wrong = {}
+    problems = {}
     for name, address in {**of_owner(), "certificate-pkcs12": f"certificate-pkcs12?{urlencode(SHOP)}"}.items():
         if name in (*RICH, "home", "certificate-pkcs12") or request.config.getoption("--long"):
             person.page.set_viewport_size(PHONE)
-            wrong[name] = moves(person, address) + seen_on_phone(person)
-    assert {where: what for where, what in wrong.items() if what} == {}
+            problems[name] = moves(person, address) + seen_on_phone(person)
+    assert {where: page_problems for where, page_problems in problems.items() if page_problems} == {}
 
 
-def test_nothing_is_wrong_with_what_tells_of_errors(new_person: NewPerson, furniture: Furniture) -> None:
-    person, wrong = new_person(**STILL), {}
+def test_error_pages_have_no_violations(new_person: NewPerson, furniture: Furniture) -> None:
+    person, problems = new_person(**STILL), {}
     page = person.page
     person.go("login")
-    wrong["login"] = violations(page) + seen_on_phone(person)
+    problems["login"] = violations(page) + seen_on_phone(person)
     page.get_by_label("API key or token").fill("nonsense")
     with person.foreseeing(401):
         page.get_by_role("button", name="Log in", exact=True).click()
         expect(page.get_by_role("alert")).to_be_visible()
-    wrong["login refused"] = violations(page)
+    problems["login refused"] = violations(page)
     person.log_in(API_KEY)
     with person.foreseeing(404):
         person.go("certificate?owner=alice&issuer=pebble&domain=nobody.example.test")
-    wrong["not found"] = violations(page) + seen_on_phone(person)
+    problems["not found"] = violations(page) + seen_on_phone(person)
     person.go("certificate-request")
     page.get_by_label("Owner").fill("a/b")
     page.get_by_label("Domains", exact=True).fill("not a name")
@@ -214,11 +219,11 @@ def test_nothing_is_wrong_with_what_tells_of_errors(new_person: NewPerson, furni
     with person.foreseeing(400):
         page.get_by_role("button", name="Request certificate").click()
         expect(page.get_by_role("alert")).to_be_visible()
-    wrong["form refused"] = violations(page) + seen_on_phone(person)
-    assert {where: what for where, what in wrong.items() if what} == {}
+    problems["form refused"] = violations(page) + seen_on_phone(person)
+    assert {where: page_problems for where, page_problems in problems.items() if page_problems} == {}
 
 
-def test_no_page_is_forgotten(furniture: Furniture) -> None:
+def test_every_page_is_covered(furniture: Furniture) -> None:
     site = Quart("site")
     for routes in UI_BLUEPRINTS:
         site.register_blueprint(routes)
@@ -229,7 +234,7 @@ def test_no_page_is_forgotten(furniture: Furniture) -> None:
     assert there - looked_at == {*elsewhere, *NO_PAGES}
 
 
-def test_a_phone_has_a_menu_that_opens_and_tables_that_are_cards(new_person: NewPerson, furniture: Furniture) -> None:
+def test_phone_layout_has_collapsible_menu_and_card_tables(new_person: NewPerson, furniture: Furniture) -> None:
     person = new_person(viewport=PHONE, is_mobile=True, has_touch=True)
     page = person.page
     person.log_in(API_KEY)
@@ -254,38 +259,38 @@ def test_a_phone_has_a_menu_that_opens_and_tables_that_are_cards(new_person: New
 
 
 def seen_on_phone(person: Person) -> list[str]:
-    """What is wrong with the page that is open, at the width of a phone."""
+    """Return the violations of the open page at phone width."""
     return too_wide_for_phone(person) + violations(person.page)
 
 
 def crowded(person: Person) -> list[str]:
-    """What has no room in half a window, or at the least width of a wider layout: tables in cards, hosts in lines."""
-    found = list[str]()
+    """Return the tables and host rows that overflow in half a window, or at the minimum width of a wider layout."""
+    problems = list[str]()
     if not person.page.locator(".card table, td .nowrap code, #host-list tbody th").count():
-        return found  # as each width is drawn
+        return problems  # as each width is drawn
     for width in (DESKTOP["width"], 1440, 1200, TABLET["width"]):
         person.page.set_viewport_size({**TABLET, "width": width})
-        found += person.page.evaluate(
+        problems += person.page.evaluate(
             """[...document.querySelectorAll(".card table")].filter((one) =>
               one.getBoundingClientRect().right > one.closest(".card").getBoundingClientRect().right
             ).map((one) => `a table is outside of the card at ${innerWidth} pixels: ${one.innerText.slice(0, 80)}`)"""
         )
-        found += person.page.evaluate(
+        problems += person.page.evaluate(
             """[...document.querySelectorAll("td .nowrap code, #host-list tbody th")].filter((one) => {
               const text = document.createRange();
               text.selectNodeContents(one);
               return new Set([...text.getClientRects()].map((line) => line.top)).size > 1;
             }).map((one) => `in several lines at ${innerWidth} pixels: ${one.innerText}`)"""
         )
-    return found
+    return problems
 
 
 def too_wide_for_phone(person: Person) -> list[str]:
-    """Whether the page that is open has to be moved sideways at 400 % or on a phone; it stays at that width."""
-    found = list[str]()
+    """Return a violation if the open page scrolls horizontally at 400 % zoom or on a phone. Leaves it at that width."""
+    problems = list[str]()
     for size in (ZOOMED, PHONE):
         person.page.set_viewport_size(size)
         wider = person.page.evaluate("document.documentElement.scrollWidth - innerWidth")
-        found += [f"{wider} pixels wider than {size['width']}"] if wider > 0 else []
-        found += [f"broken at {size['width']} pixels: {word}" for word in person.page.evaluate(_BROKEN_WORDS)]
-    return found
+        problems += [f"{wider} pixels wider than {size['width']}"] if wider > 0 else []
+        problems += [f"broken at {size['width']} pixels: {word}" for word in person.page.evaluate(_BROKEN_WORDS)]
+    return problems

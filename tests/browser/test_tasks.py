@@ -1,4 +1,4 @@
-"""What people come for, with the clicks that it takes them."""
+"""Fixing alerts from the overview, and the clicks that it takes."""
 
 from __future__ import annotations
 
@@ -23,17 +23,19 @@ SERVED = ("one.example.test", "two.example.test", "three.example.test")
 
 
 async def neglect(stage: Stage) -> None:
-    """Have renewals that fail, and a host that has missed some."""
+    """Create failing renewals, and a host that has missed some renewals."""
     now = datetime.now(UTC)  # noqa: TID251 the nodes have no other clock either
     for names, left in ((LOST, 4), (SERVED, 60)):
         for name in names:
-            facts: dict[str, Any] = {"issuer": "pebble", "domain": name, "fingerprint": f"new {name}"}
-            facts["issued_at"] = to_unix_milliseconds(now + (left - 90) * DAY)
-            await stage.cluster.bao.write(f"certificates/alice/pebble/{name}", secret(left, now=now, **facts))
+            fields: dict[str, Any] = {"issuer": "pebble", "domain": name, "fingerprint": f"new {name}"}
+            fields["issued_at"] = to_unix_milliseconds(now + (left - 90) * DAY)
+            await stage.cluster.bao.write(f"certificates/alice/pebble/{name}", secret(left, now=now, **fields))
     async with stage.leader.anonymous(**AS_ADMINISTRATOR) as client:
-        for one in (await client.get("/api/v1/operations")).json():  # of other tests: they would replace these, too
-            if one["state"] == "running":
-                (await client.post(f"/api/v1/operations/{one['id']}/abort")).raise_for_status()
+        for item in (
+            await client.get("/api/v1/operations")
+        ).json():  # operations of other tests would replace these certificates too
+            if item["state"] == "running":
+                (await client.post(f"/api/v1/operations/{item['id']}/abort")).raise_for_status()
         (await client.post("/api/v1/operations/resync")).raise_for_status()
     old = [{"issuer": "pebble", "domain": name, "fingerprint": "old"} for name in SERVED]
     async with stage.node.client() as client:
@@ -41,7 +43,7 @@ async def neglect(stage: Stage) -> None:
 
 
 async def add_zone(stage: Stage, zone: str) -> None:
-    """Mend what is wrong, where it is, and wait until the server has the zone."""
+    """Fix the cause by adding the DNS zone, and wait until the server has it."""
     dns = stage.cluster.dns
     folder = dns.program.folder
     (folder / f"{zone}.zone").write_text(zone_file(zone, dns.address, {}))
@@ -52,7 +54,7 @@ async def add_zone(stage: Stage, zone: str) -> None:
     await attrs.evolve(dns, zones=(zone,)).ready()
 
 
-def test_what_is_wrong_is_seen_at_once_and_mended_with_a_click(admin: Person, behind: Backstage[Stage]) -> None:
+def test_alerts_are_visible_immediately_and_fixed_with_one_click(admin: Person, behind: Backstage[Stage]) -> None:
     behind.call(neglect, behind.value)
     page, problems = admin.page, admin.page.locator("#wrong")
     admin.go()

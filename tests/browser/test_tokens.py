@@ -1,4 +1,4 @@
-"""Tokens, as an administrator makes them for others."""
+"""Token management by an administrator."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.parts.node import AS_ADMINISTRATOR
 METADATA = "/api/v1/certificate/metadata"
 
 
-def test_a_token_is_shown_once_opens_the_api_and_is_revoked(admin: Person, behind: Backstage[Stage]) -> None:
+def test_token_is_shown_once_works_and_is_revoked(admin: Person, behind: Backstage[Stage]) -> None:
     page = admin.page
     page.context.grant_permissions(["clipboard-read", "clipboard-write"])
     admin.go()
@@ -60,17 +60,17 @@ def test_a_token_is_shown_once_opens_the_api_and_is_revoked(admin: Person, behin
     assert status_with(behind, secret) == httpx.codes.UNAUTHORIZED
 
 
-def test_who_changed_what_today_takes_two_clicks(admin: Person, behind: Backstage[Stage], furniture: Furniture) -> None:
+def test_todays_changes_are_two_clicks_away(admin: Person, behind: Backstage[Stage], furniture: Furniture) -> None:
     assert furniture
 
     async def change() -> None:
         token = {"username": "alice", "scope": ["update"], "purpose": "Anna, phone"}
         async with behind.value.node.anonymous(**AS_ADMINISTRATOR) as client:
-            made = (await client.post("/api/v1/token", json=token)).raise_for_status().json()
-        async with behind.value.node.client(made["token"]) as client:
-            wanted = {name: SHOP[name] for name in ("issuer", "domain")} | {"san": ",".join(OTHER_NAMES)}
+            created = (await client.post("/api/v1/token", json=token)).raise_for_status().json()
+        async with behind.value.node.client(created["token"]) as client:
+            request_body = {name: SHOP[name] for name in ("issuer", "domain")} | {"san": ",".join(OTHER_NAMES)}
             labels = "env=prod,team=web,cost=42"
-            (await client.put("/api/v1/certificate", json=wanted | {"labels": labels})).raise_for_status()
+            (await client.put("/api/v1/certificate", json=request_body | {"labels": labels})).raise_for_status()
 
     behind.call(change)
     page = admin.page
@@ -83,7 +83,7 @@ def test_who_changed_what_today_takes_two_clicks(admin: Person, behind: Backstag
     assert admin.clicks() == 2
 
 
-def test_a_form_that_is_wrong_says_where_and_keeps_what_was_typed(admin: Person) -> None:
+def test_invalid_form_marks_field_and_keeps_input(admin: Person) -> None:
     page = admin.page
     admin.go("token-create")
     page.get_by_label("Owner").fill("typed/owner")

@@ -1,4 +1,4 @@
-"""The same with a browser that runs no script: plain forms, and pages that load themselves again while they wait."""
+"""The UI without JavaScript: plain forms, and pages that reload automatically while they wait."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A browser without a script, in process: it keeps cookies, fills in the forms that pages have, and sends them."""
+"""An in-process browser without JavaScript that keeps cookies, and fills in and submits the forms of pages."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Values = Mapping[str, "str | tuple[str, ...]"]
 
 @attrs.define(eq=False)
 class Element:
-    """A part of a page. `text` is what is read of it, with single spaces."""
+    """An HTML element. `text` is its visible text, with whitespace collapsed."""
 
     tag: str
     attributes: dict[str, str] = attrs.field(factory=dict)
@@ -38,14 +38,17 @@ class Element:
         return " ".join("".join(self._texts()).split())
 
     def all(self, tag: str = "", **wanted: str) -> list[Element]:
-        """The elements in it with that tag and these attributes, in order. `class_` finds one class among several."""
-        return [one for one in self._inside() if _fits(one, tag, wanted)]
+        """Return the descendants with the tag and attributes, in document order.
+
+        `class_` matches any of the classes.
+        """
+        return [element for element in self._inside() if _fits(element, tag, wanted)]
 
     def one(self, tag: str = "", **wanted: str) -> Element:
-        """The only such element; it must be there."""
-        found = self.all(tag, **wanted)
-        assert len(found) == 1, f"{len(found)} elements <{tag}> with {wanted}"
-        return found[0]
+        """Return the matching descendant, and fail unless there is exactly one."""
+        matches = self.all(tag, **wanted)
+        assert len(matches) == 1, f"{len(matches)} elements <{tag}> with {wanted}"
+        return matches[0]
 
     def _inside(self) -> Iterator[Element]:
         for part in self.parts:
@@ -65,7 +68,7 @@ class Element:
 
 @attrs.frozen(kw_only=True)
 class Page:
-    """What came of a request. `root` is the document, `said` what its notes and errors say."""
+    """An HTTP response. `root` is the document, and `said` has the texts of its notices and errors."""
 
     status: int
     headers: Headers
@@ -81,7 +84,7 @@ class Page:
 
     @property
     def said(self) -> str:
-        return " ".join(one.text for one in self.root.all(class_="note"))
+        return " ".join(element.text for element in self.root.all(class_="note"))
 
     @property
     def json(self) -> Any:
@@ -89,7 +92,7 @@ class Page:
 
     @property
     def goes_to(self) -> str:
-        """Where a redirect leads, relative to the folder of the pages."""
+        """The redirect target, relative to the UI's base path."""
         assert self.status == 303, (self.status, self.body)
         return self.headers["Location"]
 
@@ -97,12 +100,16 @@ class Page:
         return self.root.one(id=name)
 
     def wrong(self) -> dict[str, str]:
-        """What is wrong with which field."""
-        fields = [one for one in self.root.all(class_="wrong") if one.attributes.get("id", "").startswith("field-")]
-        return {one["id"].removeprefix("field-"): one.one(class_="wrong-text").text for one in fields}
+        """Return the validation errors by field."""
+        fields = [
+            element
+            for element in self.root.all(class_="wrong")
+            if element.attributes.get("id", "").startswith("field-")
+        ]
+        return {field["id"].removeprefix("field-"): field.one(class_="wrong-text").text for field in fields}
 
     def form(self, action: str) -> Form:
-        """The only form that is sent there."""
+        """Return the only form with this action."""
         return Form.read(self.root.one("form", action=action))
 
     def has_form(self, action: str) -> bool:
@@ -111,7 +118,7 @@ class Page:
 
 @attrs.frozen
 class Form:
-    """A form and what is in it. A box that is not ticked is not there."""
+    """A form and its values. Unchecked checkboxes have no value."""
 
     action: str
     method: str
@@ -127,13 +134,13 @@ class Form:
         return cls(element["action"], element.attributes.get("method", "get"), values)
 
     def with_(self, values: Values) -> dict[str, str | tuple[str, ...]]:
-        """Its values, some of them changed. An empty tuple takes the field away, as an unticked box is."""
+        """Return the values with some of them changed. An empty tuple removes the field, like an unchecked checkbox."""
         return {**self.values, **values}
 
 
 @attrs.define
 class Browser:
-    """Somebody at the pages of an API in memory."""
+    """A user's browser, connected to an in-memory API."""
 
     api: Api
     _client: Any = attrs.field(init=False)
@@ -142,60 +149,60 @@ class Browser:
         self._client = self.api.client
 
     async def log_in(self, secret: str = API_KEY) -> Browser:
-        """As an administrator with the API key, else with a token."""
+        """Log in with the API key as an administrator, or with a token."""
         page = await self.get("login")
         assert (await self.submit(page.form("login"), secret=secret)).goes_to == "./"
         return self
 
     def cookie(self, name: str) -> str:
-        """The value that it has been given."""
-        return next(str(one.value) for one in self._client.cookie_jar if one.name == name)
+        """Return the value of a cookie."""
+        return next(str(cookie.value) for cookie in self._client.cookie_jar if cookie.name == name)
 
     def keep(self, name: str, value: str) -> None:
-        """Keep a cookie that a page's script has set."""
+        """Store a cookie, as a page's script would."""
         self._client.set_cookie("localhost", name, value)
 
     async def get(self, address: str = "", **headers: str) -> Page:
-        """A page by its relative address."""
+        """Request a page by its relative URL."""
         return await self._answer(await self._client.get(f"/ui/{address.removeprefix('./')}", headers=headers))
 
     async def json(self, address: str = "") -> Page:
-        """The same for a program."""
+        """Request a page as JSON."""
         return await self.get(address, Accept="application/json")
 
     async def file(self, address: str) -> bytes:
-        """What is no text."""
+        """Download a binary file."""
         content = await (await self._client.get(f"/ui/{address}")).get_data(as_text=False)
         assert isinstance(content, bytes)
         return content
 
     async def submit(self, form: Form, **changed: str | tuple[str, ...]) -> Page:
-        """Send a form, with other values in some of its fields."""
+        """Submit a form, overriding some of its fields."""
         values = form.with_(changed)
         if form.method == "get":
             return await self.get(f"{form.action}?{urlencode(values, doseq=True)}")
         return await self.post(form.action, values)
 
     async def post(self, address: str, values: Values) -> Page:
-        """Send whatever, as no page of ours would."""
+        """Post arbitrary values, regardless of the forms that the UI offers."""
         return await self._answer(await self._post(address, values))
 
     async def raw(self, address: str, values: Values) -> bytes:
-        """The same, for what is answered with a file that is no text."""
+        """Post arbitrary values, and return the binary file in the response."""
         content = await (await self._post(address, values)).get_data(as_text=False)
         assert isinstance(content, bytes)
         return content
 
     async def follow(self, page: Page) -> Page:
-        """Go where a redirect leads."""
+        """Follow a redirect."""
         return await self.get(page.goes_to)
 
     async def _post(self, address: str, values: Values) -> Response:
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
-        answered: Response = await self._client.post(
+        response: Response = await self._client.post(
             f"/ui/{address}", data=urlencode(values, doseq=True), headers=headers
         )
-        return answered
+        return response
 
     async def _answer(self, response: Response) -> Page:
         body = await response.get_data(as_text=False)
@@ -203,12 +210,12 @@ class Browser:
 
 
 async def administrator(api: Api) -> Browser:
-    """A browser of somebody with the API key."""
+    """Return a browser that is logged in with the API key."""
     return await Browser(api).log_in()
 
 
 async def owner(api: Api, *scopes: Scope, username: str = "alice", **facts: Any) -> Browser:
-    """A browser of somebody with a token that has these scopes, or all of them."""
+    """Return a browser that is logged in with a token that has these scopes (default: all)."""
     bearer = api.token(*scopes, username=username, **facts)["Authorization"].removeprefix("Bearer ")
     return await Browser(api).log_in(bearer)
 
@@ -226,7 +233,7 @@ def _fits(one: Element, tag: str, wanted: Mapping[str, str]) -> bool:
 
 
 def _value(field: Element) -> str | None:
-    """What a field sends; None: nothing."""
+    """Return the value that a field submits, or None if it submits nothing."""
     match field.tag:
         case "input":
             kind, value = field.attributes.get("type", "text"), field.attributes.get("value", "")
@@ -237,7 +244,7 @@ def _value(field: Element) -> str | None:
             return "".join(field._texts())
         case "select":
             options = field.all("option")
-            chosen = [one for one in options if "selected" in one.attributes] or options[:1]
+            chosen = [option for option in options if "selected" in option.attributes] or options[:1]
             return chosen[0].attributes.get("value", chosen[0].text) if chosen else None
         case _:
             return None
@@ -250,12 +257,12 @@ class _Parser(HTMLParser):
         self._open = [self.root]
 
     def handle_starttag(self, tag: str, attributes: list[tuple[str, str | None]]) -> None:
-        if tag == "wbr":  # nothing that people see
+        if tag == "wbr":  # not visible to users
             return
-        one = Element(tag, {name: value or "" for name, value in attributes})
-        self._open[-1].parts.append(one)
+        element = Element(tag, {name: value or "" for name, value in attributes})
+        self._open[-1].parts.append(element)
         if tag not in _VOID:
-            self._open.append(one)
+            self._open.append(element)
 
     def handle_startendtag(self, tag: str, attributes: list[tuple[str, str | None]]) -> None:
         self.handle_starttag(tag, attributes)

@@ -1,4 +1,4 @@
-"""A node full of what two owners have, each thing with a word of its own by which it is known wherever it turns up."""
+"""A node with the data of two owners, in which each value contains a unique marker word that reveals leaks."""
 
 from __future__ import annotations
 
@@ -35,14 +35,20 @@ _RANDOM = re.compile(r"-----BEGIN .+?-----END|^set-cookie: [^;]+", re.DOTALL | r
 
 
 def words(text: str) -> set[str]:
-    """The planted words in a text. Certificates and cookies are left out: by chance they contain anything."""
+    """Return the marker words in a text.
+
+    Certificates and cookies are skipped, as they can contain any word by chance.
+    """
     return set(_WORD.findall(_RANDOM.sub("", text).lower()))
 
 
 @attrs.frozen
 class Things:
-    """What one owner has. Every text is made of one word; `mark` puts the owner's letters into it, and what comes after
-    words where somebody means harm."""
+    """The data of one owner.
+
+    Every text is built from one word. `mark` adds the owner's letters, and the suffix with which tests of escaping
+    append an attack string.
+    """
 
     owner: str
     prefix: str
@@ -56,12 +62,12 @@ class Things:
 
     @property
     def name(self) -> str:
-        """Of its certificate. Names are checked when they come."""
+        """The certificate's name, without the characters that input validation rejects."""
         return "".join(one for one in self.mark("name") if one.isprintable() and one != "/")
 
     @property
     def place(self) -> dict[str, str]:
-        """What addresses and forms are filled with."""
+        """The values for the placeholders in URLs and forms."""
         return {
             "owner": self.owner,
             "name": self.name,
@@ -75,7 +81,7 @@ class Things:
 
     @property
     def stranger(self) -> x509.Certificate:
-        """A certificate that somebody else has issued for one of its names."""
+        """A certificate that a third party has issued for one of the owner's names."""
         return made(self.domain("issued"), self.domain("issued"), by=self.prefix + "stranger")
 
 
@@ -84,7 +90,7 @@ ALICE, BOB = Things("alice", "mine"), Things("zqbob", "zq")
 
 @asynccontextmanager
 async def open_planted(*owners: Things, **world: Any) -> AsyncIterator[Api]:
-    """All owners have the same kinds of things, and administrators have things of their own."""
+    """Open a node on which all owners have the same kinds of data, and administrators have data of their own."""
     common = CommonConfig(
         rate_limit_enabled=True,
         rate_limit_max_requests=9,
@@ -120,15 +126,15 @@ def _configure(api: Api) -> None:
         for one in (ALICE, BOB)
     }
     issuers = {
-        name: attrs.evolve(one, contact="zqcontact@example.com", eab=True, kid="zqkid", hmac="zqhidden")
-        for name, one in settings.issuers.items()
+        name: attrs.evolve(issuer, contact="zqcontact@example.com", eab=True, kid="zqkid", hmac="zqhidden")
+        for name, issuer in settings.issuers.items()
     }
     settings.apply_config(attrs.evolve(settings.config, dns_credentials=sets, issuers=issuers))
 
 
 async def _plant(api: Api, things: Things) -> None:
     mark, owner = things.mark, things.owner
-    world, known = api.world, api.services
+    world, services = api.world, api.services
     token = Token(
         id=mark("token"),
         token_hash=hash_secret("zqhidden"),
@@ -148,18 +154,18 @@ async def _plant(api: Api, things: Things) -> None:
     world.state.publish_renewal_state(failing.id.key, _renewal(failing, mark))
     for key, attempts in _attempts(things, failing):
         world.cluster.put(f"attempt/{key}", json.dumps(attempts).encode())
-    known.reports.accept_report(owner, _report(things, failing.name))
+    services.reports.accept_report(owner, _report(things, failing.name))
     stranger = DiscoveryReportItem(
         certificate=pem(things.stranger), place=mark("place"), program=mark("server"), file=mark("file")
     )
-    await known.discovery.record_submission(owner, DiscoveryReport(by=mark("source"), found=(stranger,)))
+    await services.discovery.record_submission(owner, DiscoveryReport(by=mark("source"), found=(stranger,)))
     for one in (failing.id, issued.certificate.id):
-        known.fetches.record_fetch(
+        services.fetches.record_fetch(
             one, by=f"token {mark('fetcher')}", address="192.0.2.9", user_agent=f"{mark('program')}/1 x"
         )
-    facts = {name: mark(f"audit{name}") for name in ("object", "error", "source", "actor")}
-    known.audit.record_action(
-        action="certificate.renew", owner=owner, status=500, forwarded_for="", request_id=mark("id"), **facts
+    fields = {name: mark(f"audit{name}") for name in ("object", "error", "source", "actor")}
+    services.audit.record_action(
+        action="certificate.renew", owner=owner, status=500, forwarded_for="", request_id=mark("id"), **fields
     )
 
 
@@ -182,9 +188,9 @@ def _certificate(things: Things) -> Certificate:
 
 
 def _report(things: Things, name: str) -> AgentHostReport:
-    """Hosts can't say everything: reports are checked when they come."""
-    why, seen, agent = ("".join(filter(str.isprintable, things.mark(word))) for word in ("why", "seen", "agent"))
-    served = ServedCertificateProbe(ok=False, why=why, fingerprint=seen)
+    """Send a host report, without the characters that report validation rejects."""
+    reason, seen, agent = ("".join(filter(str.isprintable, things.mark(word))) for word in ("why", "seen", "agent"))
+    served = ServedCertificateProbe(ok=False, why=reason, fingerprint=seen)
     installed = InstalledCertificate(name=name, fingerprint=seen, check=f"{things.domain('check')}:443", served=served)
     return AgentHostReport(host=things.domain("host"), version=agent, redelivers=True, certificates=(installed,))
 

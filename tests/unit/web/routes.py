@@ -1,5 +1,7 @@
-"""Every route of the pages, with what it takes to ask for one thing there, and who may. Tests walk along this table; a
-route that is not in it fails them."""
+"""The table of all UI routes, with a sample request and the required role for each.
+
+Tests iterate over this table, and fail if a route is missing from it.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from tests.unit.api.world import Api
 
 
 class Who(Enum):
-    """The least that somebody has to be."""
+    """The minimum role that a route requires."""
 
     STRANGER = "has not logged in"
     PUBLIC = "anybody, where ui.public_read is set"
@@ -25,17 +27,17 @@ class Who(Enum):
 
 @attrs.frozen(kw_only=True)
 class Get:
-    """`query` names a thing, with the places of planting.Things; `html` is False for files."""
+    """A GET route. `query` selects an object, with the placeholders of `planting.Things`; `html` is False for files."""
 
     who: Who
     query: Mapping[str, str] = {}
-    about_one: bool = False  # a thing of an owner: for others it is not there
+    about_one: bool = False  # belongs to an owner, and is not found for other owners
     html: bool = True
 
 
 @attrs.frozen(kw_only=True)
 class Post:
-    """`fields` is a form about a thing, as its page would send it."""
+    """A POST route. `fields` are the values that the form's page would submit."""
 
     who: Who
     fields: Mapping[str, str] = {}
@@ -178,11 +180,11 @@ ELSEWHERE = frozenset(
     }
     | {"original.index", "original.certificates", "original.tokens"}
 )
-"""Tested on their own: the log-in, files for anybody, pictures, and what leads from other addresses to ours."""
+"""Routes with their own tests: the login, public files, images and redirects."""
 
 
 def page_routes(api: Api) -> Iterator[tuple[str, str, str]]:
-    """Method, address below `/ui/`, and endpoint of every route of the site that is none of the API's."""
+    """Return the method, path below `/ui/` and endpoint of every route outside the API."""
     for rule in api.app.url_map.iter_rules():
         if rule.endpoint.startswith(("ui_", "original.")) and rule.endpoint not in ELSEWHERE:
             for method in (rule.methods or set()) - {"HEAD", "OPTIONS"}:
@@ -190,25 +192,25 @@ def page_routes(api: Api) -> Iterator[tuple[str, str, str]]:
 
 
 def filled(texts: Mapping[str, str], places: Mapping[str, str]) -> dict[str, str]:
-    """A query or a form about certain things."""
+    """Fill in the placeholders of a query or form."""
     return {name: text.format(**places) for name, text in texts.items()}
 
 
 def gets(api: Api) -> Sequence[tuple[str, Get]]:
-    """All pages, by address."""
+    """Return all GET routes by path."""
     return [
         (path, GETS[endpoint]) for method, path, endpoint in page_routes(api) if method == "GET" and endpoint in GETS
     ]
 
 
 def posts(api: Api) -> Sequence[tuple[str, Post]]:
-    """All forms, by address."""
+    """Return all POST routes by path."""
     return [
         (path, POSTS[endpoint]) for method, path, endpoint in page_routes(api) if method == "POST" and endpoint in POSTS
     ]
 
 
 def address_of(path: str, one: Get, places: Mapping[str, str]) -> str:
-    """The address of a page about certain things."""
+    """Return the URL of a page, with its placeholders filled in."""
     query = urlencode(filled(one.query, places))
     return f"{path}?{query}" if query else path

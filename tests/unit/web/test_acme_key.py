@@ -1,4 +1,4 @@
-"""A token's ACME key: one click away for those who may have it, with lines that work as they are."""
+"""The page with a token's EAB credentials: who can open it, and the client commands that it shows."""
 
 from __future__ import annotations
 
@@ -23,22 +23,22 @@ DIRECTORY = f"{URL}/acme/directory"
 
 @asynccontextmanager
 async def open_shop() -> AsyncIterator[tuple[Api, AcmeServer]]:
-    async with open_house(serve=False) as house:
-        yield Api(world=house.world, services=house.world.services, app=house.http.app), house.acme  # type: ignore[arg-type]
+    async with open_house(serve=False) as acme_site:
+        yield Api(world=acme_site.world, services=acme_site.world.services, app=acme_site.http.app), acme_site.acme  # type: ignore[arg-type]
 
 
 def to_copy(page: Page) -> list[str]:
-    return [one["data-copy"] for one in page.root.all("button") if "data-copy" in one.attributes]
+    return [button["data-copy"] for button in page.root.all("button") if "data-copy" in button.attributes]
 
 
-async def test_an_administrator_gets_the_key_of_a_token_and_finished_lines_with_one_click() -> None:
+async def test_admin_gets_eab_credentials_and_client_commands_with_one_click() -> None:
     async with open_shop() as (api, acme):
         params = TokenParams(username="web", scope=(Scope.CREATE,), domains=("*.shop.example", "shop.example"))
         token, _ = await api.world.tokens.create_token(params)
         unlimited, _ = await api.world.tokens.create_token(TokenParams(username="all", scope=(Scope.CREATE,)))
         admin = await administrator(api)
         listed = await admin.get("tokens")
-        form = listed.form("acme-key")  # the only one: a token for all names has no key
+        form = listed.form("acme-key")  # the only form: an unrestricted token has no EAB credentials
         page = await admin.submit(form)
         assert page.status == 200
         key = await acme.master_secret.get_eab_credentials(token)
@@ -56,7 +56,7 @@ async def test_an_administrator_gets_the_key_of_a_token_and_finished_lines_with_
         assert "a list of allowed names" in refused.text
 
 
-async def test_others_get_that_of_their_own_token_only() -> None:
+async def test_non_admins_get_only_their_own_eab_credentials() -> None:
     async with open_shop() as (api, _):
         other, _ = await api.world.tokens.create_token(
             TokenParams(username="web", scope=(Scope.CREATE,), domains=("*.shop.example",))
@@ -71,25 +71,25 @@ async def test_others_get_that_of_their_own_token_only() -> None:
         assert not (await reader.get("certificates")).has_form("acme-key")
 
 
-async def test_without_an_acme_server_there_is_no_key() -> None:
+async def test_no_eab_credentials_without_acme_server() -> None:
     async with open_api() as api:
         mine = api.token(domains=("*.shop.example",))
-        answer = await api.client.post("/api/v1/token/self/acme-key", headers=mine)
-        assert answer.status_code == 404
-        assert "the ACME server is disabled" in await answer.get_data(as_text=True)
+        response = await api.client.post("/api/v1/token/self/acme-key", headers=mine)
+        assert response.status_code == 404
+        assert "the ACME server is disabled" in await response.get_data(as_text=True)
         browser = await owner(api, domains=("*.shop.example",))
         assert not (await browser.get("certificates")).has_form("acme-key")
 
 
-async def test_the_page_lists_the_clients_that_have_used_the_key() -> None:
-    async with open_house() as house:
-        api = Api(world=house.world, services=house.world.services, app=house.http.app)  # type: ignore[arg-type]
-        token, other = await house.token("web"), await house.token("web")
+async def test_page_lists_clients_that_used_the_eab_credentials() -> None:
+    async with open_house() as acme_site:
+        api = Api(world=acme_site.world, services=acme_site.world.services, app=acme_site.http.app)  # type: ignore[arg-type]
+        token, other = await acme_site.token("web"), await acme_site.token("web")
         for one, name in ((token, "www.example.com"), (other, "api.example.com")):
-            client = house.client()
-            await client.register(await house.eab(one))
+            client = acme_site.client()
+            await client.register(await acme_site.eab(one))
             await client.certificate(name)
-        await house.world.services.fetches.flush()
+        await acme_site.world.services.fetches.flush()
         admin = await administrator(api)
         form = Form.read((await admin.get("tokens")).root.all("form", action="acme-key")[0])
         listed = (await admin.submit(form, id=token.id)).id("users")
@@ -97,60 +97,60 @@ async def test_the_page_lists_the_clients_that_have_used_the_key() -> None:
         assert "now from" in listed.text
 
 
-async def test_whoever_has_a_token_of_acme_clients_hears_what_its_end_means_for_them() -> None:
-    async with open_house() as house:
-        services, state = house.world.services, house.world.state
+async def test_token_expiry_alert_explains_the_effect_on_acme_clients() -> None:
+    async with open_house() as acme_site:
+        services, state = acme_site.world.services, acme_site.world.state
         with services.catalogue.watch_state(), services.reports.subscribed():
-            token, unlimited = await house.token(duration="3d"), await house.token(domains=())
-            client = house.client()
-            await client.register(await house.eab(token))
+            token, unlimited = await acme_site.token(duration="3d"), await acme_site.token(domains=())
+            client = acme_site.client()
+            await client.register(await acme_site.eab(token))
             await client.certificate("www.example.com")
-            state.tokens.put(token.id, attrs.evolve(token, updated_at=1))  # it was made long ago
-            found = services.alerts.compute_alerts(await services.alerts.take_snapshot(), None)
-            assert "ACME clients keep their accounts" in found[f"token {token.id}"].detail
-            api = Api(world=house.world, services=services, app=house.http.app)  # type: ignore[arg-type]
+            state.tokens.put(token.id, attrs.evolve(token, updated_at=1))  # the token was created long ago
+            alerts = services.alerts.compute_alerts(await services.alerts.take_snapshot(), None)
+            assert "ACME clients keep their accounts" in alerts[f"token {token.id}"].detail
+            api = Api(world=acme_site.world, services=services, app=acme_site.http.app)  # type: ignore[arg-type]
             admin = await administrator(api)
-            told = "renew until they register again. www.example.com"
-            assert told in (await admin.get(f"token-revoke?id={token.id}")).text
+            message = "renew until they register again. www.example.com"
+            assert message in (await admin.get(f"token-revoke?id={token.id}")).text
             assert "ACME clients" not in (await admin.get(f"token-revoke?id={unlimited.id}")).text
 
 
-async def test_of_very_many_clients_the_latest_are_shown_and_storage_is_not_asked(
+async def test_only_latest_clients_are_listed_without_reading_storage(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(pages, "_MAX_LISTED_ACCOUNTS", 1)
-    async with open_house() as house:
-        token = await house.token()
+    async with open_house() as acme_site:
+        token = await acme_site.token()
         for name in ("a.example.com", "b.example.com", "c.example.com"):
-            client = house.client()
-            await client.register(await house.eab(token))
+            client = acme_site.client()
+            await client.register(await acme_site.eab(token))
             await client.certificate(name)
-        monkeypatch.delattr(type(house.acme.accounts), "find_by_id")
-        api = Api(world=house.world, services=house.world.services, app=house.http.app)  # type: ignore[arg-type]
+        monkeypatch.delattr(type(acme_site.acme.accounts), "find_by_id")
+        api = Api(world=acme_site.world, services=acme_site.world.services, app=acme_site.http.app)  # type: ignore[arg-type]
         admin = await administrator(api)
         listed = (await admin.submit((await admin.get("tokens")).form("acme-key"))).id("users")
         assert len(listed.all("a")) == 1
         assert "Not shown: 2 more clients" in listed.text
 
 
-async def test_pages_call_the_certificates_of_clients_by_their_domain() -> None:
+async def test_acme_client_certificates_are_titled_by_domain() -> None:
     refused = False
 
     async def perhaps_refuse(step: str) -> None:
         if refused:
             raise IssuanceFailed("no")
 
-    async with open_house(before=perhaps_refuse) as house:
-        with house.world.services.catalogue.watch_state():
-            client = await house.registered()
+    async with open_house(before=perhaps_refuse) as acme_site:
+        with acme_site.world.services.catalogue.watch_state():
+            client = await acme_site.registered()
             await client.certificate("www.example.com")
             refused = True
             _, order = await client.order("api.example.com")
             await client.post(order["finalize"], {"csr": csr_for("api.example.com")})
-            api = Api(world=house.world, services=house.world.services, app=house.http.app)  # type: ignore[arg-type]
+            api = Api(world=acme_site.world, services=acme_site.world.services, app=acme_site.http.app)  # type: ignore[arg-type]
             admin = await administrator(api)
             pages = await admin.get(), await admin.get("certificates")
-            found = (one for page in pages for one in page.root.all("a") if one["href"].startswith("certificate?"))
+            found = (link for page in pages for link in page.root.all("a") if link["href"].startswith("certificate?"))
             links = {one.text: one["href"] for one in found}
             assert sorted(links) == ["api.example.com", "www.example.com"]
             for domain, address in links.items():

@@ -56,7 +56,7 @@ async def run_upgrade(folder, installed, *flags, download="cat", installs=True):
         ("", (), {}, 1, "not installed as a package"),
     ],
 )
-async def test_upgrade_leaves_the_agent_alone_and_says_why(tmp_path, installed, flags, options, exit_code, message):
+async def test_skipped_upgrade_reports_the_reason(tmp_path, installed, flags, options, exit_code, message):
     code, output, version = await run_upgrade(tmp_path, installed, *flags, **options)
     assert (code, version) == (exit_code, installed)
     assert message in output
@@ -69,8 +69,8 @@ async def test_older_agent_is_upgraded(tmp_path):
 
 async def test_server_sends_no_upgrade_script_without_tls():
     async with open_api() as api:
-        answer = await api.client.get("/install/agent/upgrade", headers={"Host": "acme.test"})
-        script = await answer.get_data(as_text=True)
+        response = await api.client.get("/install/agent/upgrade", headers={"Host": "acme.test"})
+        script = await response.get_data(as_text=True)
     assert "requires HTTPS" in script
     assert "install_package" not in script
 

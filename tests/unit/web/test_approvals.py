@@ -41,8 +41,8 @@ def issued_names(api):
 
 
 async def test_certificate_is_issued_once_it_is_approved():
-    async with member() as desk, audited(desk.api):
-        api, shop = desk.api, desk.browser
+    async with member() as site, audited(site.api):
+        api, shop = site.api, site.browser
         await api.services.teams.save_team("pay", PROTECTING)
         form = (await shop.get("certificate-request")).form("certificate-request")
         preflight = await shop.post("certificate-check", form.with_({"issuer": "test", "domain": NAME}))
@@ -89,10 +89,10 @@ async def test_certificate_is_issued_once_it_is_approved():
     ],
 )
 async def test_request_is_authorized_again_after_approval(changed_team, error):
-    async with member() as desk:
-        api = desk.api
+    async with member() as site:
+        api = site.api
         await api.services.teams.save_team("pay", PROTECTING)
-        await request_certificate(desk.browser)
+        await request_certificate(site.browser)
         await api.services.teams.save_team("shop", changed_team)
         await approve_all(api)
         assert issued_names(api) == []
@@ -124,8 +124,8 @@ async def test_nothing_is_issued_after(event):
 
 @pytest.mark.parametrize("edited_meanwhile", [False, True])
 async def test_edit_is_applied_after_approval_unless_it_would_undo_another_edit(edited_meanwhile):
-    async with member() as desk:
-        api, shop = desk.api, desk.browser
+    async with member() as site:
+        api, shop = site.api, site.browser
         await api.services.teams.save_team("pay", PROTECTING)
         form = (await shop.get("certificate-request")).form("certificate-request")
         await shop.submit(form, issuer="test", domain="shop.example")
@@ -168,8 +168,8 @@ async def test_administrator_approves_the_request_of_another_but_not_their_own()
 
 
 async def test_pending_page_leads_to_the_certificate_however_the_name_was_spelled():
-    async with member() as desk:
-        api, shop = desk.api, desk.browser
+    async with member() as site:
+        api, shop = site.api, site.browser
         await api.services.teams.save_team("pay", PROTECTING)
         form = (await shop.get("certificate-request")).form("certificate-request")
         sent = await shop.submit(form, issuer="test", domain="Bücher.PAY.example.")

@@ -1,4 +1,4 @@
-"""Style sheet, script and icon: small, kept by browsers for ever, and nothing else is to be had there."""
+"""Static assets (style sheet, script, icon): size, caching, and that no other files are served."""
 
 from __future__ import annotations
 
@@ -12,10 +12,12 @@ from tests.unit.web.browser import Browser
 FILES = sorted(one.name for one in resources.files("acme_manager.web").joinpath("static").iterdir())
 
 
-async def test_pages_name_files_by_their_content_and_browsers_keep_them_for_ever() -> None:
+async def test_asset_urls_have_content_hash_and_are_cached_forever() -> None:
     async with open_api() as api:
         page = await Browser(api).get("login")
-        links = [one["href"] for one in page.root.all("link")] + [one["src"] for one in page.root.all("script")]
+        links = [script["href"] for script in page.root.all("link")] + [
+            script["src"] for script in page.root.all("script")
+        ]
         assert len(links) == len(set(links)) == 3
         for link in links:
             assert re.fullmatch(r"static/[a-z]+\.(css|js|svg)\?v=[0-9a-f]{16}", link)
@@ -24,21 +26,21 @@ async def test_pages_name_files_by_their_content_and_browsers_keep_them_for_ever
             assert packed.headers["Content-Encoding"] == "gzip"
             assert "Content-Encoding" not in plain.headers
             assert gzip.decompress(await packed.get_data(as_text=False)) == await plain.get_data(as_text=False)
-            for answered in (plain, packed):
-                assert "immutable" in answered.headers["Cache-Control"]
-                assert answered.headers["Vary"] == "Accept-Encoding"
-                assert answered.headers["X-Content-Type-Options"] == "nosniff"
-                assert answered.headers["Content-Type"].startswith(("text/css", "text/javascript", "image/svg+xml"))
-                assert answered.headers.getlist("Set-Cookie") == []
+            for response in (plain, packed):
+                assert "immutable" in response.headers["Cache-Control"]
+                assert response.headers["Vary"] == "Accept-Encoding"
+                assert response.headers["X-Content-Type-Options"] == "nosniff"
+                assert response.headers["Content-Type"].startswith(("text/css", "text/javascript", "image/svg+xml"))
+                assert response.headers.getlist("Set-Cookie") == []
 
 
-async def test_what_a_page_of_another_version_asks_for_is_not_kept() -> None:
+async def test_asset_requested_with_another_version_is_not_cached() -> None:
     async with open_api() as api:
-        answered = await api.client.get("/ui/static/app.css?v=0123456789abcdef")
-        assert (answered.status_code, answered.headers["Cache-Control"]) == (200, "no-store")
+        response = await api.client.get("/ui/static/app.css?v=0123456789abcdef")
+        assert (response.status_code, response.headers["Cache-Control"]) == (200, "no-store")
 
 
-def test_files_are_ours_alone_and_load_nothing_from_elsewhere() -> None:
+def test_assets_load_no_external_resources() -> None:
     assert FILES == ["app.css", "app.js", "fleet.js", "icon.svg"]
     for name in FILES:
         text = resources.files("acme_manager.web").joinpath("static", name).read_text()
@@ -53,9 +55,9 @@ NOT_THERE = (
 )  # fmt: skip
 
 
-async def test_there_is_nothing_else() -> None:
+async def test_other_static_paths_are_not_found() -> None:
     async with open_api() as api:
         for path in NOT_THERE:
-            answered = await api.client.get(f"/ui/static/{path}")
-            assert answered.status_code == 404, path
-            assert "import" not in await answered.get_data(as_text=True)
+            response = await api.client.get(f"/ui/static/{path}")
+            assert response.status_code == 404, path
+            assert "import" not in await response.get_data(as_text=True)

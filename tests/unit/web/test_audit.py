@@ -1,4 +1,4 @@
-"""The page of the audit log: who sees which entries, how they are searched, and the check of the chain."""
+"""The audit log page: visibility of entries, search, and verification of the hash chain."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def rows(page: Page) -> list[str]:
     return [row.text for body in found for row in body.all("tr")]
 
 
-async def test_administrators_see_who_did_what_the_newest_first_and_search_it() -> None:
+async def test_admin_sees_entries_newest_first_and_can_search() -> None:
     async with open_api() as api, audited(api):
         await act(api, "alice", "a.example")
         await act(api, "bob", "b.example")
@@ -47,7 +47,7 @@ async def test_administrators_see_who_did_what_the_newest_first_and_search_it() 
         assert kept == {"q": "b.example", "action": "certificate", "from": "", "to": "2026-11-24"}
 
 
-async def test_entries_that_can_not_be_read_are_not_said_to_be_missing() -> None:
+async def test_unreadable_entries_are_not_reported_as_missing() -> None:
     async with open_api() as api:
         admin = await administrator(api)
         api.world.storage.down = StorageUnavailable("it is sealed")
@@ -56,7 +56,7 @@ async def test_entries_that_can_not_be_read_are_not_said_to_be_missing() -> None
             assert ("it is sealed" in shown, "No entries" in shown, "No matching" in shown) == (True, False, False)
 
 
-async def test_every_action_has_words_for_people() -> None:
+async def test_every_audit_action_has_a_label() -> None:
     sources = "".join(path.read_text() for path in Path(acme_manager.__file__).parent.rglob("*.py"))
     own = set(re.findall(r'record_system_action\(\s*"([^"]+)"', sources))
     commands = set(
@@ -69,18 +69,18 @@ async def test_every_action_has_words_for_people() -> None:
     assert AUDIT_ACTIONS.keys() == named | own | commands | {"login.refused", KEY_READ_ACTION, WRONG_API_KEY_ACTION}
 
 
-async def test_today_yesterday_and_the_week_are_links_that_keep_the_search() -> None:
+async def test_date_quick_filters_keep_the_search() -> None:
     async with open_api() as api, audited(api):
         await act(api, "alice", "a.example")
         admin = await administrator(api)
         page = await admin.get("audit?q=a.example")
-        links = {one.text: one["href"] for one in page.id("entries").all("a", class_="quick-filter")}
+        links = {link.text: link["href"] for link in page.id("entries").all("a", class_="quick-filter")}
         found = {text: len(rows(await admin.get(link))) for text, link in links.items()}
         assert found == {"Any time": 1, "Today": 1, "Yesterday": 0, "Last 7 days": 1}
         assert "q=a.example" in links["Yesterday"]
 
 
-async def test_days_are_meant_in_whole() -> None:
+async def test_date_filter_covers_whole_days() -> None:
     async with open_api() as api, audited(api):
         await act(api, "alice", "a.example")
         admin = await administrator(api)
@@ -93,7 +93,7 @@ async def test_days_are_meant_in_whole() -> None:
             assert len(rows(await admin.get(f"audit?{days}"))) == number, days
 
 
-async def test_days_are_those_of_the_reader_whose_times_are_shown() -> None:
+async def test_date_filter_uses_the_viewers_time_zone() -> None:
     async with open_api() as api, audited(api):
         await act(api, "alice", "a.example")  # at noon in UTC, where it is the 24th
         admin = await administrator(api)
@@ -105,20 +105,22 @@ async def test_days_are_those_of_the_reader_whose_times_are_shown() -> None:
             admin.keep("acme_manager_zone", zone)
             page = await admin.get(f"audit?q=a.example&from={today}&to={today}")
             assert len(rows(page)) == 1, zone
-            (link,) = [one["href"] for one in page.id("entries").all("a", class_="quick-filter") if one.text == "Today"]
+            (link,) = [
+                link["href"] for link in page.id("entries").all("a", class_="quick-filter") if link.text == "Today"
+            ]
             assert f"from={today}" in link
 
 
-async def test_owners_see_what_concerns_them_and_the_public_nothing() -> None:
+async def test_owners_see_their_entries_and_anonymous_users_none() -> None:
     async with open_api() as api, audited(api):
         await act(api, "alice", "a.example")
         await act(api, "bob", "b.example")
         bob = await owner(api, Scope.READ, username="bob")
         page, record = await bob.get("audit"), (await bob.json("audit")).json
         assert "b.example" in page.text
-        for answer in (page, await bob.get("audit?q=a.example"), await bob.json("audit?object=alice")):
-            assert "alice" not in answer.body
-        assert {one["owner"] for one in record["entries"]} == {"bob"}
+        for response in (page, await bob.get("audit?q=a.example"), await bob.json("audit?object=alice")):
+            assert "alice" not in response.body
+        assert {entry["owner"] for entry in record["entries"]} == {"bob"}
         assert not page.root.all("a", href="audit-verify")
         assert (await bob.get("audit-verify")).status == 403
         configure(api, public_read=True)
@@ -126,7 +128,7 @@ async def test_owners_see_what_concerns_them_and_the_public_nothing() -> None:
         assert (await Browser(api).json("audit")).status == 401
 
 
-async def test_older_entries_are_a_link_away() -> None:
+async def test_older_entries_are_paginated() -> None:
     async with open_api() as api, audited(api):
         for number in range(60):
             await api.client.get(f"/api/v1/token/{number}", headers={"X-API-Key": "admin"})
@@ -139,10 +141,10 @@ async def test_older_entries_are_a_link_away() -> None:
         rest = await admin.get(older)
         assert not set(seen) & set(rows(rest))
         assert len(seen) + len(rows(rest)) == 60
-        assert rest.root.one("body")["data-topics"] == ""  # what is old stays as it is
+        assert rest.root.one("body")["data-topics"] == ""  # pages with older entries are not updated
 
 
-async def test_what_cannot_be_searched_for_is_told_and_stays_typed() -> None:
+async def test_invalid_search_shows_error_and_keeps_input() -> None:
     async with open_api() as api, audited(api):
         admin = await administrator(api)
         page = await admin.get("audit?q=x&cursor=nonsense")
@@ -151,7 +153,7 @@ async def test_what_cannot_be_searched_for_is_told_and_stays_typed() -> None:
         assert (await admin.json("audit?cursor=nonsense")).status == 400
 
 
-async def test_the_chain_can_be_checked() -> None:
+async def test_audit_chain_can_be_verified() -> None:
     async with open_api() as api, audited(api):
         await act(api, "alice", "a.example")
         admin = await administrator(api)
@@ -159,6 +161,6 @@ async def test_the_chain_can_be_checked() -> None:
         assert "The audit log is intact" in page.said
         end = (await api.services.audit.verify_hash_chain()).digest
         assert end in page.text
-        assert end not in (await admin.get("audit-verify?begin=1000")).text  # where nothing was checked
+        assert end not in (await admin.get("audit-verify?begin=1000")).text  # no verification has run here
         assert (await admin.get("audit-verify?begin=" + "9" * 5000)).status == 200
         assert end in (await admin.get("audit-csv")).body.splitlines()[-1]

@@ -1,4 +1,4 @@
-"""The helper itself: somebody logs in with a key or a token, looks at a page, and logs out."""
+"""Tests of the `Browser` helper: log in with an API key or a token, open a page, and log out."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.unit.api.world import open_api
 from tests.unit.web.browser import Browser, administrator, owner
 
 
-async def test_a_browser_logs_in_and_out_and_says_who_it_is() -> None:
+async def test_browser_logs_in_and_out_and_shows_the_user() -> None:
     async with open_api() as api:
         stranger = Browser(api)
         assert (await stranger.get()).goes_to == "login"

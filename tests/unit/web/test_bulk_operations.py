@@ -1,4 +1,4 @@
-"""Operations on the pages: chosen in a form, previewed, confirmed, watched, paused, resumed and aborted."""
+"""Bulk operations in the web UI: select, preview, confirm, monitor, pause, resume and abort."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def make(api: Api, clock: MovableClock, *owners: str) -> None:
     clock.at = NOW + timedelta(hours=1)
 
 
-async def test_an_operation_is_chosen_previewed_confirmed_watched_paused_resumed_and_aborted() -> None:
+async def test_bulk_operation_lifecycle() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
         await make(api, clock, "alice", "bob")
         admin = await administrator(api)
@@ -48,15 +48,15 @@ async def test_an_operation_is_chosen_previewed_confirmed_watched_paused_resumed
                 "check the selection, then type 2 to confirm"
             },
         )
-        begun = await admin.submit(again.form("operation-start"), typed="2")
-        assert begun.goes_to == "operation?id=1&said=started"
+        started = await admin.submit(again.form("operation-start"), typed="2")
+        assert started.goes_to == "operation?id=1&said=started"
         (operation,) = api.services.operations.list_operations()
         assert operation.selector.names == ("*.com",)
         assert operation.selector.issuers == ("test",)
         assert (operation.revoke, operation.reason and operation.reason.name) == (True, "keyCompromise")
         assert operation.created_by.startswith("API key, request ")
 
-        page = await admin.follow(begun)
+        page = await admin.follow(started)
         assert "has been started" in page.said
         assert "0 done 2 remaining" in page.id("operation-now").text
         assert page.id("what").text.count("test") == 1
@@ -69,19 +69,19 @@ async def test_an_operation_is_chosen_previewed_confirmed_watched_paused_resumed
         page = await admin.follow(await admin.submit(abort.form("operation-abort"), typed="abort"))
         assert "Aborted" in page.root.one("h1").text
         assert not page.root.all("form", action="operation-resume")
-        assert not (await admin.get("operation-abort?id=1")).has_form("operation-abort")  # it has ended
+        assert not (await admin.get("operation-abort?id=1")).has_form("operation-abort")  # the operation has finished
         assert "Aborted" in (await admin.get("operations")).id("operation-list").text
         (record,) = (await admin.json("operations")).json
         assert record == (await admin.json("operation?id=1")).json
         assert (record["id"], record["state"], record["left"]) == ("1", "aborted", 2)
 
 
-async def test_what_is_selected_in_the_table_is_renewed_replaced_or_revoked_by_its_name() -> None:
+async def test_selected_rows_can_be_renewed_replaced_or_revoked() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
         await make(api, clock, "alice", "bob")
         admin = await administrator(api)
         table = await admin.get("certificates")
-        serials = tuple(one["value"] for one in table.root.all("input", name="serials"))
+        serials = tuple(field["value"] for field in table.root.all("input", name="serials"))
         for kind, title in (("renew", "Renew"), ("replace", "Replace"), ("revoke", "Revoke")):
             preview = await admin.submit(table.form("operation-preview"), kind=kind, serials=serials)
             assert preview.root.one("h1").text == f"{title} 2 certificates?"
@@ -89,14 +89,14 @@ async def test_what_is_selected_in_the_table_is_renewed_replaced_or_revoked_by_i
             assert not any(serial in preview.id("comes-to").text for serial in serials)
 
 
-async def test_an_old_key_type_goes_over_days_and_a_drill_is_there_to_compare_with() -> None:
+async def test_key_type_migration_is_spread_over_days_and_drill_is_offered() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
         await make(api, clock, "alice", "bob", "carol")
         (first, *_) = api.world.state.certificates.records()
         api.world.state.publish_certificate(replace(first, acme_account="a", acme_client="Caddy/2"))
         admin = await administrator(api)
         causes = (await admin.get("operations")).id("causes")
-        (link,) = (one for one in causes.all("a") if one.text == "Phase out an old key type")
+        (link,) = (link for link in causes.all("a") if link.text == "Phase out an old key type")
         form = (await admin.get(link["href"])).form("operation-preview")
         assert (form.values["days"], form.values["new_key_type"]) == ("7", "EC256")
         preview = await admin.submit(form, key_types=("ec256",), new_key_type="EC384", days="2")
@@ -105,7 +105,7 @@ async def test_an_old_key_type_goes_over_days_and_a_drill_is_there_to_compare_wi
         page = await admin.follow(await admin.submit(preview.form("operation-start"), typed="2"))
         assert "Certificates that still have an old key type: ec256" in page.id("operation-now").text
 
-        (link,) = (one for one in causes.all("a") if "mass-revocation drill" in one.text)
+        (link,) = (link for link in causes.all("a") if "mass-revocation drill" in link.text)
         preview = await admin.submit((await admin.get(link["href"])).form("operation-preview"))
         page = await admin.follow(await admin.submit(preview.form("operation-start"), typed="1"))
         assert page.root.one("h1").text.startswith("Drill: replace 1 certificate")
@@ -115,23 +115,23 @@ async def test_an_old_key_type_goes_over_days_and_a_drill_is_there_to_compare_wi
         assert "Drill: replace 1 certificate" in (await admin.get()).id("progress").text
 
 
-async def test_a_ca_is_left_from_the_question_what_happened() -> None:
+async def test_move_to_another_ca_starts_from_the_scenario_list() -> None:
     async with open_api(clock=(clock := MovableClock()), fallback={"second": second_ca()}) as api:
         await make(api, clock, "alice")
         admin = await administrator(api)
-        (link,) = [one["href"] for one in (await admin.get("operations")).root.all("a") if "Migrate to" in one.text]
+        (link,) = [link["href"] for link in (await admin.get("operations")).root.all("a") if "Migrate to" in link.text]
         form = (await admin.get(link)).form("operation-preview")
         assert (await admin.submit(form, issuers="test")).wrong()["to"].startswith("'to' must be one of")
         preview = await admin.submit(form, issuers="test", to="second", issued_before="2027-01-01")
         assert "New issuer second" in preview.id("comes-to").text
         assert "Issued before 1 Jan 2027 00:00 UTC" in preview.id("comes-to").text
         assert "second 1 no known rate limit" in preview.id("by-issuer").text
-        begun = await admin.submit(preview.form("operation-start"), typed="1")
-        assert "New issuer second" in (await admin.follow(begun)).text
+        started = await admin.submit(preview.form("operation-start"), typed="1")
+        assert "New issuer second" in (await admin.follow(started)).text
         assert "Move 1 certificate" in (await admin.get()).id("happening").text
 
 
-async def test_as_many_serial_numbers_as_a_ca_publishes_can_be_pasted() -> None:
+async def test_long_list_of_serial_numbers_can_be_pasted() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
         await make(api, clock, "alice")
         ((_, certificate),) = api.world.state.certificates.items()
@@ -142,11 +142,11 @@ async def test_as_many_serial_numbers_as_a_ca_publishes_can_be_pasted() -> None:
         assert preview.root.one("h1").text == "Renew 1 certificate?"
         edited = await admin.submit(preview.form("operation-new"))
         assert edited.form("operation-preview").values["serials"].count("\n") == 2500
-        begun = await admin.submit(preview.form("operation-start"), typed="1")
-        assert begun.goes_to == "operation?id=1&said=started"
+        started = await admin.submit(preview.form("operation-start"), typed="1")
+        assert started.goes_to == "operation?id=1&said=started"
 
 
-async def test_a_link_fills_the_form_and_the_preview_leads_back_to_it() -> None:
+async def test_link_prefills_form_and_preview_links_back() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
         await make(api, clock, "alice")
         admin = await administrator(api)
@@ -155,7 +155,7 @@ async def test_a_link_fills_the_form_and_the_preview_leads_back_to_it() -> None:
         )
         values = page.form("operation-preview").values
         assert (values["serials"], values["labels"], values["owners"]) == ("0A:1B\n2c", "env=prod", "alice")
-        assert values["issuers"] == "gone"  # also where no certificate is of it any more
+        assert values["issuers"] == "gone"  # even if no certificate matches the value any more
         preview = await admin.submit(page.form("operation-preview"))
         assert "There is nothing to do" in preview.said
         assert preview.root.one("h1").text == "Nothing to renew"
@@ -165,7 +165,7 @@ async def test_a_link_fills_the_form_and_the_preview_leads_back_to_it() -> None:
         form = (await admin.get("operation-new?kind=replace&ari=on&issuers=test")).form("operation-preview")
         untold = await admin.submit(form)
         assert "None of your CAs announces upcoming revocations" in untold.said
-        (paste,) = (one["href"] for one in untold.root.all("a") if one.text == "Paste serial numbers")
+        (paste,) = (link["href"] for link in untold.root.all("a") if link.text == "Paste serial numbers")
         assert "serials" in (await admin.get(paste)).form("operation-preview").values
         assert not any(one.has_form("operation-start") for one in (preview, untold))
         back = await admin.submit(preview.form("operation-new"))
@@ -185,18 +185,18 @@ async def test_a_link_fills_the_form_and_the_preview_leads_back_to_it() -> None:
         ({"kind": "replace", "all": "on", "share": "500"}, "share"),
     ],
 )
-async def test_what_is_wrong_is_said_at_its_field_and_what_was_typed_is_kept(typed: dict[str, str], field: str) -> None:
+async def test_validation_errors_appear_at_fields_and_input_is_kept(typed: dict[str, str], field: str) -> None:
     async with open_api() as api:
         admin = await administrator(api)
         page = await admin.submit((await admin.get("operation-new")).form("operation-preview"), **typed)
         assert page.status == 400
         assert page.root.all(id=f"field-{field}")
         assert page.root.all("a", href=f"#field-{field}")
-        kept = page.form("operation-preview").values
-        assert {name: kept.get(name) for name in typed} == typed
+        form_values = page.form("operation-preview").values
+        assert {name: form_values.get(name) for name in typed} == typed
 
 
-async def test_only_administrators_have_operations() -> None:
+async def test_bulk_operations_require_admin() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
         await make(api, clock, "alice")
         admin, alice = await administrator(api), await owner(api, *Scope)
@@ -211,7 +211,7 @@ async def test_only_administrators_have_operations() -> None:
         assert (await admin.get("operation?id=9")).status == 404
 
 
-def test_people_leave_out_the_zone_or_the_time_and_mean_utc() -> None:
+def test_dates_without_zone_or_time_are_utc() -> None:
     def read(text: str) -> str:
         return BulkOperationDraft.from_form(Form({"issued_before": (text,)})).params.issued_before
 
@@ -220,7 +220,7 @@ def test_people_leave_out_the_zone_or_the_time_and_mean_utc() -> None:
     assert read("2026-11-24T12:30:00+01:00") == "2026-11-24T12:30:00+01:00"
 
 
-def test_a_form_says_what_it_was_made_of() -> None:
+def test_form_round_trips_its_parameters() -> None:
     params = OperationParams(
         issuers=("a", "b"), names=("*.x", "y"), labels=("env=prod", "team"), ari=True, reason="superseded"
     )
@@ -228,7 +228,7 @@ def test_a_form_says_what_it_was_made_of() -> None:
     assert BulkOperationDraft.from_form(Form({name: (value,) for name, value in draft.fields})) == draft
 
 
-def test_failures_are_put_together_by_what_was_said() -> None:
+def test_failures_are_grouped_by_error_message() -> None:
     failures = [
         BulkOperationFailure(key="alice/www", cause="dns", error="no record"),
         BulkOperationFailure(key="bob/test/a.example", cause="", error="a.example is refused"),

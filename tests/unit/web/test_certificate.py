@@ -1,4 +1,4 @@
-"""The page about one certificate: what it says, to whom, and what it is while there is no certificate yet."""
+"""The certificate detail page: content, permissions, and the page of a request that has no certificate yet."""
 
 from __future__ import annotations
 
@@ -50,25 +50,25 @@ def note(api: Api, key: str, *attempts: dict[str, Any]) -> None:
 
 
 def steps(page: Page) -> list[tuple[str, str]]:
-    """Those of the newest attempt in the list, with their states."""
+    """Return the steps of the newest attempt, with their states."""
     shown = page.id("attempts").all("ol", class_="steps")[0]
-    return [(one.text.split(" (")[0], one.attributes.get("class", "")) for one in shown.all("li")]
+    return [(element.text.split(" (")[0], element.attributes.get("class", "")) for element in shown.all("li")]
 
 
-async def test_a_link_that_the_ca_sends_can_be_followed() -> None:
+async def test_url_in_ca_error_is_a_link() -> None:
     link = f"https://ca.test/unpause?jwt={'x' * 600}"
     async with open_api() as api:
         api.world.state.publish_certificate(KEPT)
-        known = RenewalState(
+        renewal_state = RenewalState(
             leaf=KEPT.fingerprint, failures=1, error=f"<b> is paused. Please visit: {link}", cause="paused"
         )
-        api.world.state.renewals.put(KEPT.id.key, known)
+        api.world.state.renewals.put(KEPT.id.key, renewal_state)
         page = await (await administrator(api)).get("certificate?owner=alice&name=web")
         assert page.root.one("a", href=link)["rel"] == "noopener noreferrer"
         assert "<b> is paused" in page.root.text
 
 
-async def test_it_says_how_it_is_doing_when_it_is_renewed_and_why() -> None:
+async def test_page_shows_status_renewal_time_and_reason() -> None:
     async with open_api() as api:
         api.world.state.publish_certificate(KEPT)
         ari = AriRenewalWindow(
@@ -86,7 +86,7 @@ async def test_it_says_how_it_is_doing_when_it_is_renewed_and_why() -> None:
         assert page.root.all("a", href="certificates?label=env%3Dprod")
 
 
-async def test_an_explanation_that_is_no_web_address_is_no_link() -> None:
+async def test_non_http_explanation_url_is_not_a_link() -> None:
     async with open_api() as api:
         api.world.state.publish_certificate(KEPT)
         ari = AriRenewalWindow(
@@ -95,10 +95,10 @@ async def test_an_explanation_that_is_no_web_address_is_no_link() -> None:
         api.world.state.renewals.put(KEPT.id.key, RenewalState(leaf=KEPT.fingerprint, ari=ari))
         page = await (await administrator(api)).get("certificate?owner=alice&name=web")
         assert "javascript:alert(1)" in page.id("life").text
-        assert not [one for one in page.root.all("a") if one["href"].startswith("javascript")]
+        assert not [link for link in page.root.all("a") if link["href"].startswith("javascript")]
 
 
-async def test_attempts_show_each_step_each_record_and_what_the_ca_said() -> None:
+async def test_attempts_show_steps_dns_records_and_ca_error() -> None:
     async with open_api() as api:
         api.world.state.publish_certificate(KEPT)
         failed = attempt("failed", "ordered", error="it was not seen", problem="dns: NXDOMAIN", records=[RECORD])
@@ -117,7 +117,7 @@ async def test_attempts_show_each_step_each_record_and_what_the_ca_said() -> Non
         assert "The last request failed: it was not seen" in page.said
 
 
-async def test_an_order_under_way_is_shown_with_its_steps_and_no_second_one_is_offered() -> None:
+async def test_running_order_shows_steps_and_hides_renew_button() -> None:
     async with open_api() as api:
         api.world.state.publish_certificate(KEPT)
         note(api, KEPT.id.key, attempt("running", "ordered", "challenge presented"))
@@ -127,7 +127,7 @@ async def test_an_order_under_way_is_shown_with_its_steps_and_no_second_one_is_o
         assert 'http-equiv="refresh"' in page.body
 
 
-async def test_what_is_only_being_requested_has_a_page_which_becomes_that_of_the_certificate() -> None:
+async def test_pending_request_page_becomes_certificate_page() -> None:
     address = "certificate?owner=alice&issuer=test&domain=example.com"
     async with open_api() as api:
         alice, key = await owner(api), "alice/test/example.com"
@@ -147,7 +147,7 @@ async def test_what_is_only_being_requested_has_a_page_which_becomes_that_of_the
         assert (await (await owner(api, username="bob")).get(address)).status == 404
 
 
-async def test_the_message_about_an_action_becomes_its_result() -> None:
+async def test_flash_message_is_replaced_by_the_result() -> None:
     async with open_api() as api:
         api.world.state.publish_certificate(KEPT)
         admin, address = await administrator(api), "certificate?owner=alice&name=web&said=renewing"
@@ -155,33 +155,33 @@ async def test_the_message_about_an_action_becomes_its_result() -> None:
         assert "The renewal has started" in (await admin.get(address)).id("said").text
         note(api, KEPT.id.key, attempt("issued", "ordered"))
         assert (await admin.get(address)).id("said").text == "The new certificate has been issued."
-        known = RenewalState(leaf=KEPT.fingerprint, failures=2, error="no such zone", cause="dns")
-        api.world.state.renewals.put(KEPT.id.key, known)
+        renewal_state = RenewalState(leaf=KEPT.fingerprint, failures=2, error="no such zone", cause="dns")
+        api.world.state.renewals.put(KEPT.id.key, renewal_state)
         note(api, KEPT.id.key, attempt("failed", "ordered", error="no such zone"))
         page = await admin.get(address)
         assert page.id("said").text == ""
         assert "Failed again: no such zone" in page.said
 
 
-async def test_a_request_that_failed_is_repeated_with_all_that_was_asked_for() -> None:
+async def test_failed_request_is_retried_with_all_parameters() -> None:
     async def refuse(step: str) -> None:
         raise IssuanceFailed("no")
 
     async with open_api(before=refuse) as api:
-        wanted = {"san": "www.example.com,b.example.com", "key_type": "RSA3072", "labels": "env=prod"}
+        request_body = {"san": "www.example.com,b.example.com", "key_type": "RSA3072", "labels": "env=prod"}
         with pytest.raises(IssuanceFailed):
-            await api.world.certificates.request(ALICE, wish(name="shop", **wanted))
+            await api.world.certificates.request(ALICE, wish(name="shop", **request_body))
         alice = await owner(api)
         for address in ("certificate?owner=alice&name=shop", ""):
             page = await alice.get(address)
-            again = next(one["href"] for one in page.root.all("a") if one["href"].startswith("certificate-request?"))
+            again = next(link["href"] for link in page.root.all("a") if link["href"].startswith("certificate-request?"))
             form = (await alice.get(again)).form("certificate-request").values
-            assert (form["issuer"], form["name"], form["key_type"]) == ("test", "shop", wanted["key_type"])
-            assert str(form["domain"]).split() == ["example.com", *wanted["san"].split(",")]
-            assert form["labels"] == wanted["labels"]
+            assert (form["issuer"], form["name"], form["key_type"]) == ("test", "shop", request_body["key_type"])
+            assert str(form["domain"]).split() == ["example.com", *request_body["san"].split(",")]
+            assert form["labels"] == request_body["labels"]
 
 
-async def test_a_request_that_failed_can_be_dismissed_and_nothing_else_can() -> None:
+async def test_only_failed_requests_can_be_dismissed() -> None:
     fields = {"owner": "alice", "issuer": "test", "domain": "example.com"}
     async with open_api() as api:
         alice, key = await owner(api), "alice/test/example.com"
@@ -199,7 +199,7 @@ async def test_a_request_that_failed_can_be_dismissed_and_nothing_else_can() -> 
         assert (await alice.post("certificate-dismiss", fields | token)).status == 409
 
 
-async def test_chain_and_versions_are_shown_and_while_storage_is_away_the_rest_is() -> None:
+async def test_page_shows_chain_and_versions_and_survives_storage_outage() -> None:
     async with open_api() as api:
         stored = await api.world.certificates.request(ALICE, wish())
         admin, address = await administrator(api), "certificate?owner=alice&issuer=test&domain=example.com"
@@ -219,7 +219,7 @@ async def test_chain_and_versions_are_shown_and_while_storage_is_away_the_rest_i
         assert stored.certificate.serial in page.id("facts").text
 
 
-async def test_a_secret_that_was_removed_by_hand_is_not_called_unreadable() -> None:
+async def test_manually_deleted_secret_is_not_reported_as_unreadable() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         await api.world.storage.purge("certificates/alice/test/example.com")
@@ -227,7 +227,7 @@ async def test_a_secret_that_was_removed_by_hand_is_not_called_unreadable() -> N
         assert "no longer in storage. Its secret was deleted directly in storage" in page.said
 
 
-async def test_hosts_say_what_they_have_and_callers_what_they_fetched() -> None:
+async def test_page_shows_host_reports_and_fetches() -> None:
     async with open_api() as api:
         api.world.state.publish_certificate(KEPT)
         served = ServedCertificateProbe(ok=False, why="shows another one")
@@ -256,7 +256,7 @@ async def test_hosts_say_what_they_have_and_callers_what_they_fetched() -> None:
         assert "before the last renewal" in text
 
 
-async def test_another_certificate_of_an_acme_client_is_not_called_outdated() -> None:
+async def test_other_certificate_of_acme_client_is_not_outdated() -> None:
     async with open_api() as api:
         until = to_unix_milliseconds(NOW + timedelta(days=9))
         api.world.state.publish_certificate(replace(KEPT, acme_account="certbot", others=f"a1:1:{until}"))
@@ -268,7 +268,7 @@ async def test_another_certificate_of_an_acme_client_is_not_called_outdated() ->
         assert not any(words in text for words in ("Outdated on host", "shows another one"))
 
 
-async def test_buttons_are_those_that_somebody_may_use() -> None:
+async def test_buttons_match_permissions() -> None:
     async with open_api() as api:
         api.world.state.publish_certificate(KEPT)
         address = "certificate?owner=alice&name=web"
@@ -279,25 +279,25 @@ async def test_buttons_are_those_that_somebody_may_use() -> None:
             (await owner(api, Scope.UPDATE), {"update"}),
         ):
             page = await browser.get(address)
-            links = {one["href"].partition("?")[0].removeprefix("certificate-") for one in page.id("whole").all("a")}
+            links = {link["href"].partition("?")[0].removeprefix("certificate-") for link in page.id("whole").all("a")}
             assert links & {"update", "revoke", "delete", "file", "pkcs12"} == offered
             assert page.has_form("certificate-renew") == ("update" in offered)
             assert page.has_form("certificate-key") == ("pkcs12" in offered)
 
 
-async def test_another_owners_certificate_is_not_there() -> None:
+async def test_other_owners_certificate_is_not_found() -> None:
     async with open_api() as api:
         api.world.state.publish_certificate(KEPT)
         bob = await owner(api, username="bob")
         for address in ("certificate?owner=alice&name=web", "certificate?owner=alice&name=nothing"):
-            for answer in (await bob.get(address), await bob.json(address)):
-                assert answer.status == 404
-                assert "www.example" not in answer.body
+            for response in (await bob.get(address), await bob.json(address)):
+                assert response.status == 404
+                assert "www.example" not in response.body
         for address in ("certificate", "certificate?owner=bob", "certificate?owner=bob&issuer=test"):
             assert (await bob.get(address)).status == 400
 
 
-async def test_everybody_sees_it_where_that_is_wanted_and_can_do_nothing() -> None:
+async def test_public_mode_shows_certificate_read_only() -> None:
     async with open_api() as api:
         api.world.state.publish_certificate(KEPT)
         settings = api.services.settings
@@ -308,7 +308,7 @@ async def test_everybody_sees_it_where_that_is_wanted_and_can_do_nothing() -> No
         assert not page.root.all("details", id="download-menu")
 
 
-async def test_a_record_that_another_program_wrote_is_shown_too() -> None:
+async def test_record_written_by_another_program_is_shown() -> None:
     async with open_api() as api:
         odd = Certificate(domain="odd", issuer="gone", owner="alice", expires="soon", labels="=,", san=",,")
         api.world.state.publish_certificate(odd)

@@ -1,4 +1,4 @@
-"""Changing, renewing, revoking and deleting on pages."""
+"""Updating, renewing, revoking and deleting certificates in the web UI."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ POSTS = PAGES | dict.fromkeys(
 
 @asynccontextmanager
 async def with_one(**facts: object) -> AsyncIterator[tuple[Api, StoredCertificate]]:
-    """A node that has a certificate of alice's."""
+    """Open a node on which Alice has a certificate."""
     cluster = Follower()
     cluster.leading = True
     async with open_api(cluster=cluster, waits=ForwardingTimeouts(leader_election=0.05, retry_delay=0.01)) as api:
@@ -43,7 +43,7 @@ async def form_on(browser: Browser, page: str, query: str = OF_EXAMPLE) -> Form:
     return (await browser.get(f"{page}?{query}")).form(page)
 
 
-async def test_a_change_of_labels_orders_nothing_and_a_change_of_names_does() -> None:
+async def test_changing_names_places_an_order_but_changing_labels_does_not() -> None:
     async with with_one(san="xn--bcher-kva.example.com", labels="env=test") as (api, first):
         alice = await owner(api)
         form = await form_on(alice, "certificate-update")
@@ -65,14 +65,14 @@ async def test_a_change_of_labels_orders_nothing_and_a_change_of_names_does() ->
         assert api.world.ca.revoked == [(first.cert, RevocationReason.keyCompromise)]
 
 
-async def test_what_was_typed_into_a_form_outlives_the_session() -> None:
+async def test_form_input_survives_session_expiry() -> None:
     async with with_one(san="www.example.com", labels="env=test", bundle=True) as (api, _):
         alice, anna = await owner(api), await administrator(api)
-        wanted = {"san": "www.example.com\nshop.example.com", "labels": "env=prod"}
+        request_body = {"san": "www.example.com\nshop.example.com", "labels": "env=prod"}
         new = {"username": "bob", "purpose": "b\u00fcro", "scope": ("read", "update"), "duration": "7d"}
         ((token, _),) = api.world.state.tokens.items()
         for browser, address, query, typed in (
-            (alice, "certificate-update", OF_EXAMPLE, wanted),
+            (alice, "certificate-update", OF_EXAMPLE, request_body),
             (anna, "token-create", "", new),
             (anna, "token-replace", f"id={token}", new),
         ):
@@ -80,13 +80,13 @@ async def test_what_was_typed_into_a_form_outlives_the_session() -> None:
             sent = {**form.with_(typed), "form_token": "of a session that has ended"}
             refused = await browser.post(address, sent)
             assert refused.status == 403
-            (link,) = [one["href"] for one in refused.root.all("a") if one.text == "Continue"]
+            (link,) = [link["href"] for link in refused.root.all("a") if link.text == "Continue"]
             again = (await browser.get(link)).form(address)
             assert {name: again.values[name] for name in typed} == typed
         assert (await alice.submit((await form_on(alice, "certificate-update")), labels="env=prod")).status == 303
 
 
-async def test_a_csr_stays_as_it_is_until_another_one_is_pasted_or_the_server_is_to_make_the_key() -> None:
+async def test_csr_is_kept_until_replaced_or_server_key_is_chosen() -> None:
     csr = csr_for("example.com")
     async with with_one(csr=csr, key_type="EC384") as (api, _):
         alice = await owner(api)
@@ -102,7 +102,7 @@ async def test_a_csr_stays_as_it_is_until_another_one_is_pasted_or_the_server_is
         assert page.form("certificate-update").values["csr"] == "nonsense"
 
 
-async def test_what_has_a_name_may_change_issuer_and_domain_and_the_rest_keeps_them() -> None:
+async def test_only_named_certificates_can_change_issuer_and_domain() -> None:
     async with with_one(name="shop") as (api, _):
         alice = await owner(api)
         form = await form_on(alice, "certificate-update", "owner=alice&name=shop")
@@ -114,30 +114,30 @@ async def test_what_has_a_name_may_change_issuer_and_domain_and_the_rest_keeps_t
         admin = await administrator(api)
         form = await form_on(admin, "certificate-update")
         missing = await admin.submit(form, domain="other.example")
-        assert missing.status == 404  # identity, which no page of ours lets one change
+        assert missing.status == 404  # identity, which the UI never offers to change
         assert (await admin.submit(form, days="30")).goes_to == f"certificate?{OF_EXAMPLE}&said=changing"
 
 
-async def test_one_click_renews_for_the_owner_and_for_an_administrator() -> None:
+async def test_owner_and_admin_renew_with_one_click() -> None:
     async with with_one() as (api, first):
         for browser in (await owner(api), await administrator(api)):
             token = await token_of(browser)
             page = await browser.post("certificate-renew", {**NAMED, "form_token": token})
             assert page.goes_to == f"certificate?{OF_EXAMPLE}&said=renewing"
             await api.settle()
-        found = await api.services.certificates.get(EXAMPLE)
-        assert found.certificate.renewal_count == 2
-        assert found.cert != first.cert
+        record = await api.services.certificates.get(EXAMPLE)
+        assert record.certificate.renewal_count == 2
+        assert record.cert != first.cert
         assert "administrator" in api.services.certificates.get_attempts(EXAMPLE)[0]["reason"]
 
 
-async def test_what_a_certificate_has_replaced_is_shown_and_revoked_with_one_click() -> None:
+async def test_replaced_versions_are_listed_and_revoked_with_one_click() -> None:
     async with with_one() as (api, first):
         alice = await owner(api)
         assert not (await alice.get(f"certificate?{OF_EXAMPLE}")).has_form("certificate-revoke-earlier")
         await api.services.certificates.renew(EXAMPLE, "a test")
         page = await alice.get(f"certificate?{OF_EXAMPLE}")
-        assert page.id("versions").text.count("Valid") == 3  # with the column's heading
+        assert page.id("versions").text.count("Valid") == 3  # including the column heading
         done = await alice.submit(page.form("certificate-revoke-earlier"))
         assert done.goes_to == f"certificate?{OF_EXAMPLE}&said=earlier-revoked"
         assert api.world.ca.revoked == [(first.cert, RevocationReason.superseded)]
@@ -146,7 +146,7 @@ async def test_what_a_certificate_has_replaced_is_shown_and_revoked_with_one_cli
         assert not page.has_form("certificate-revoke-earlier")
 
 
-async def test_revoking_wants_a_reason_and_the_name_and_says_who_serves_it() -> None:
+async def test_revocation_requires_reason_and_confirmation_and_lists_hosts() -> None:
     async with with_one() as (api, first):
         served = InstalledCertificate(
             issuer="test",
@@ -163,11 +163,11 @@ async def test_revoking_wants_a_reason_and_the_name_and_says_who_serves_it() -> 
         assert "web1 Deployed" in page.id("hosts").text
         assert "web2 Deploying" in page.id("hosts").text
         form = page.form("certificate-revoke")
-        wrong = await alice.submit(form, confirm="example.com")
-        assert (wrong.status, wrong.wrong()) == (400, {"reason": "choose a reason for the revocation"})
-        wrong = await alice.submit(form, reason="keyCompromise", confirm="example.org")
-        assert (wrong.status, list(wrong.wrong())) == (400, ["confirm"])
-        assert wrong.form("certificate-revoke").values["reason"] == "keyCompromise"
+        error_page = await alice.submit(form, confirm="example.com")
+        assert (error_page.status, error_page.wrong()) == (400, {"reason": "choose a reason for the revocation"})
+        error_page = await alice.submit(form, reason="keyCompromise", confirm="example.org")
+        assert (error_page.status, list(error_page.wrong())) == (400, ["confirm"])
+        assert error_page.form("certificate-revoke").values["reason"] == "keyCompromise"
         assert api.world.ca.revoked == []
         done = await alice.submit(form, reason="keyCompromise", confirm="example.com")
         assert done.goes_to == "certificates?said=deleting"
@@ -176,7 +176,7 @@ async def test_revoking_wants_a_reason_and_the_name_and_says_who_serves_it() -> 
         assert api.services.certificates.list(ALL_CERTIFICATES) == []
 
 
-async def test_deleting_wants_the_name_and_revokes_only_if_told_to() -> None:
+async def test_deletion_requires_confirmation_and_revokes_only_on_request() -> None:
     for change, revoked in (({}, []), ({"revoke": "on", "reason": "cessationOfOperation"}, [5])):
         async with with_one() as (api, _):
             admin = await administrator(api)
@@ -191,7 +191,7 @@ async def test_deleting_wants_the_name_and_revokes_only_if_told_to() -> None:
             assert (version.deleted, version.destroyed) == (not revoked, bool(revoked))
 
 
-async def test_nobody_touches_what_is_anothers_or_without_scope_or_without_a_form_of_ours() -> None:
+async def test_changes_require_ownership_scope_and_csrf_token() -> None:
     async with with_one() as (api, first):
         alice, bob = await owner(api), await owner(api, username="bob")
         reader = await owner(api, Scope.READ, Scope.CREATE)
@@ -211,7 +211,7 @@ async def test_nobody_touches_what_is_anothers_or_without_scope_or_without_a_for
         assert (len(api.world.ca.placed), api.world.ca.revoked) == (1, [])
 
 
-async def test_without_a_leader_each_form_is_there_again_as_it_was_typed() -> None:
+async def test_forms_keep_input_when_there_is_no_leader() -> None:
     async with with_one() as (api, _):
         admin, cluster = await administrator(api), api.world.cluster
         forms = {page: await form_on(admin, page) for page in PAGES}
@@ -219,15 +219,15 @@ async def test_without_a_leader_each_form_is_there_again_as_it_was_typed() -> No
         cluster.leading = False
         for page, form in forms.items():
             typed = {"labels": "a=b"} if page == "certificate-update" else {"confirm": "example.com"}
-            answer = await admin.submit(form, **typed, reason="superseded")
-            assert answer.status == 503
-            assert "no node leads yet" in answer.said
-            assert typed.items() <= answer.form(page).values.items()
+            response = await admin.submit(form, **typed, reason="superseded")
+            assert response.status == 503
+            assert "no node leads yet" in response.said
+            assert typed.items() <= response.form(page).values.items()
         token = await token_of(admin)
         assert (await admin.post("certificate-renew", {**NAMED, "form_token": token})).status == 503
 
 
-async def test_a_revocation_that_the_ca_does_not_take_leaves_the_certificate() -> None:
+async def test_certificate_is_kept_when_ca_rejects_revocation() -> None:
     async def before(step: str) -> None:
         if step == "revoke":
             raise IssuerUnavailable("the CA does not answer")

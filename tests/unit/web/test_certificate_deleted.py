@@ -1,4 +1,4 @@
-"""A deleted certificate comes back from wherever one notices."""
+"""Restoring a deleted certificate from the pages that mention the deletion."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from tests.unit.web.browser import administrator, owner
 from tests.unit.web.test_certificate_changes import EXAMPLE, NAMED, OF_EXAMPLE, form_on, with_one
 
 
-async def test_a_deletion_is_taken_back_from_the_message_the_audit_log_and_the_certificates_address() -> None:
+async def test_deletion_is_undone_from_flash_message_audit_log_and_certificate_url() -> None:
     async with with_one() as (api, first), audited(api):
         admin = await administrator(api)
         ways = "message", "audit log", "address"
         for way in ways:
-            gone = await admin.submit(await form_on(admin, "certificate-delete"), confirm="example.com")
+            deleted = await admin.submit(await form_on(admin, "certificate-delete"), confirm="example.com")
             if way == "message":
-                page = await admin.follow(gone)
+                page = await admin.follow(deleted)
             elif way == "audit log":
-                link = next(one for one in (await admin.get("audit")).root.all("a") if one.text == "Restore…")
+                link = next(link for link in (await admin.get("audit")).root.all("a") if link.text == "Restore…")
                 page = await admin.get(link["href"])
             else:
                 page = await admin.get(f"certificate?{OF_EXAMPLE}")
@@ -30,7 +30,7 @@ async def test_a_deletion_is_taken_back_from_the_message_the_audit_log_and_the_c
         assert "Restored a deleted certificate" in (await admin.get("audit")).text
 
 
-async def test_who_may_not_delete_is_told_of_a_deletion_and_others_find_nothing() -> None:
+async def test_deletion_is_shown_without_delete_scope_but_not_to_other_owners() -> None:
     async with with_one() as (api, _):
         await api.services.removal.delete(EXAMPLE, revoke=False)
         reader = await owner(api, Scope.READ)
@@ -44,7 +44,7 @@ async def test_who_may_not_delete_is_told_of_a_deletion_and_others_find_nothing(
         assert (await bob.post("certificate-restore", {**NAMED, "form_token": token})).status == 404
 
 
-async def test_while_storage_is_down_a_deleted_certificates_page_says_so() -> None:
+async def test_deleted_certificate_page_reports_storage_outage() -> None:
     async with with_one() as (api, _):
         admin = await administrator(api)
         await api.services.removal.delete(EXAMPLE, revoke=False)
@@ -56,7 +56,7 @@ async def test_while_storage_is_down_a_deleted_certificates_page_says_so() -> No
         assert (forgotten.status, "Vault is sealed" in forgotten.said) == (503, True)
 
 
-async def test_a_revoked_certificate_is_not_offered() -> None:
+async def test_revoked_certificate_cannot_be_restored() -> None:
     async with with_one() as (api, _):
         await api.services.removal.delete(EXAMPLE, revoke=True)
         page = await (await administrator(api)).get(f"certificate?{OF_EXAMPLE}")

@@ -1,4 +1,4 @@
-"""Asking for a certificate on a page: the look ahead, the order, and every way in which it is refused."""
+"""Requesting a certificate in the web UI: the preflight check, the order, and the reasons for refusal."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def send(browser: Browser, **changed: str | tuple[str, ...]) -> Page:
     return await browser.submit(page.form(FORM), **{"domain": "example.com", "issuer": "test", **changed})
 
 
-async def test_an_owner_orders_a_certificate_with_everything_that_the_form_has() -> None:
+async def test_owner_requests_certificate_with_all_form_fields() -> None:
     async with open_audited() as api:
         alice = await owner(api)
         page = await send(
@@ -53,17 +53,17 @@ async def test_an_owner_orders_a_certificate_with_everything_that_the_form_has()
         )
         assert page.goes_to == "certificate?owner=alice&name=shop&said=requested"
         await api.settle()
-        found = api.services.certificates.get_metadata(CertificateId("alice", name="shop"))
-        assert found.san == "www.example.com,shop.example.com,a.example.com"
-        assert (found.days, found.renewal_days, found.labels) == (30, "5-10", "env=prod,team=web")
-        assert (found.key_type, found.dns_challenge, found.bundle) == ("EC384", "auto", True)
+        record = api.services.certificates.get_metadata(CertificateId("alice", name="shop"))
+        assert record.san == "www.example.com,shop.example.com,a.example.com"
+        assert (record.days, record.renewal_days, record.labels) == (30, "5-10", "env=prod,team=web")
+        assert (record.key_type, record.dns_challenge, record.bundle) == ("EC384", "auto", True)
         noted = (await api.services.audit.search(AuditSearchCriteria(action="certificate"), limit=10)).entries
         assert [(one.action, one.object, one.owner) for one in noted] == [
             ("certificate.request", "alice/shop", "alice")
         ]
 
 
-async def test_names_are_taken_as_they_are_pasted_and_who_has_them_already_is_said() -> None:
+async def test_pasted_names_are_normalized_and_existing_holders_are_shown() -> None:
     async with open_api() as api:
         finance = attrs.evolve(ALICE, username="finance")
         await api.world.certificates.request(
@@ -82,42 +82,42 @@ async def test_names_are_taken_as_they_are_pasted_and_who_has_them_already_is_sa
         assert (
             api.services.certificates.get_metadata(CertificateId("bob", "test", "www.example.com")).san == "example.com"
         )
-        wrong = (await admin.post("certificate-check", form.with_({**typed, "domain": "a..b"}))).id("ahead")
-        assert [one.text for one in wrong.all("li") if one.text.startswith("Problem")] == [
+        error_page = (await admin.post("certificate-check", form.with_({**typed, "domain": "a..b"}))).id("ahead")
+        assert [element.text for element in error_page.all("li") if element.text.startswith("Problem")] == [
             'Problem Domains "a..b" has two dots in a row, or one at its start'
         ]
         for owner, problem in (("a/b", "'a/b' must be a name without slashes"), ("", "enter the user or team")):
-            wrong = (await admin.post("certificate-check", form.with_({**typed, "owner": owner}))).id("ahead")
-            assert f"Problem Owner {problem}" in wrong.text
+            error_page = (await admin.post("certificate-check", form.with_({**typed, "owner": owner}))).id("ahead")
+            assert f"Problem Owner {problem}" in error_page.text
 
 
-async def test_a_csr_is_pasted_as_it_is_and_other_fields_of_keys_do_not_count() -> None:
+async def test_pasted_csr_overrides_other_key_fields() -> None:
     async with open_api() as api:
         alice, pem = await owner(api), base64.b64decode(csr_for("example.com")).decode()
         missing = await send(alice, key="csr")
         assert (missing.status, missing.wrong()) == (400, {"csr": "paste the CSR, or load it from a file"})
         assert (await send(alice, key="csr", csr=pem, key_type="RSA4096")).status == 303
         await api.settle()
-        found = await api.services.certificates.get(EXAMPLE)
-        assert base64.b64decode(found.certificate.csr).decode() == pem
-        assert (found.certificate.key_type, found.private_key) == ("", "")
+        record = await api.services.certificates.get(EXAMPLE)
+        assert base64.b64decode(record.certificate.csr).decode() == pem
+        assert (record.certificate.key_type, record.private_key) == ("", "")
 
 
-async def test_an_administrator_orders_for_a_known_owner_or_a_new_one_and_not_for_what_can_be_none() -> None:
+async def test_admin_requests_for_existing_or_new_owner_but_not_invalid_one() -> None:
     async with open_api() as api:
         api.token(username="bob")
         admin = await administrator(api)
         page = await admin.get("certificate-request?domain=example.com&issuer=test")
-        assert [one["value"] for one in page.id("owners").all("option")] == ["bob"]
-        for wrong in ("", "../bob", "a/b"):
-            refused = await send(admin, owner=wrong)
+        assert [option["value"] for option in page.id("owners").all("option")] == ["bob"]
+        for invalid in ("", "../bob", "a/b"):
+            refused = await send(admin, owner=invalid)
             assert (refused.status, list(refused.wrong())) == (400, ["owner"])
         assert (await send(admin, owner="carol")).goes_to.startswith("certificate?owner=carol")
         await api.settle()
         assert api.services.certificates.get_metadata(replace(EXAMPLE, owner="carol")).owner == "carol"
 
 
-async def test_whatever_is_wrong_is_shown_at_its_field_and_everything_typed_is_kept() -> None:
+async def test_validation_errors_appear_at_fields_and_input_is_kept() -> None:
     async with open_api() as api:
         alice = await owner(api)
         names = "example.com\nbad!name.test"
@@ -139,7 +139,7 @@ async def test_whatever_is_wrong_is_shown_at_its_field_and_everything_typed_is_k
         assert api.world.ca.placed == []
 
 
-async def test_names_and_issuers_outside_of_a_tokens_lists_are_refused_at_their_fields() -> None:
+async def test_names_and_issuers_outside_token_restrictions_are_field_errors() -> None:
     async with open_api() as api:
         alice = await owner(api, domains=("*.example.com",), issuers=("test",))
         page = await alice.get("certificate-request")
@@ -150,7 +150,7 @@ async def test_names_and_issuers_outside_of_a_tokens_lists_are_refused_at_their_
         assert (page.status, list(page.wrong())) == (403, ["issuer"])
 
 
-async def test_one_that_is_there_is_linked_and_a_limit_says_when_there_is_room_again() -> None:
+async def test_duplicate_links_to_existing_certificate_and_rate_limit_shows_retry_time() -> None:
     async with open_api(common=LIMITED) as api:
         alice = await owner(api)
         await send(alice)
@@ -167,7 +167,7 @@ async def test_one_that_is_there_is_linked_and_a_limit_says_when_there_is_room_a
         assert page.form(FORM).values["domain"] == "example.com"
 
 
-async def test_without_a_leader_the_form_is_there_again_as_it_was_typed() -> None:
+async def test_form_keeps_input_when_there_is_no_leader() -> None:
     cluster, typed = Follower(), {"owner": "bob", "domain": "example.com\nwww.example.com"}
     cluster.leading = True
     async with open_api(cluster=cluster, waits=ForwardingTimeouts(leader_election=0.05, retry_delay=0.01)) as api:
@@ -180,7 +180,7 @@ async def test_without_a_leader_the_form_is_there_again_as_it_was_typed() -> Non
         assert {name: page.form(FORM).values[name] for name in typed} == typed
 
 
-async def test_nobody_orders_without_the_scope_in_anothers_name_or_without_a_form_of_ours() -> None:
+async def test_request_requires_scope_ownership_and_csrf_token() -> None:
     async with open_api() as api:
         reader, alice = await owner(api, Scope.READ, Scope.UPDATE), await owner(api)
         assert (await reader.get(FORM)).status == 403
@@ -199,7 +199,7 @@ async def token_of(browser: Browser) -> str:
     return found
 
 
-async def test_an_owner_or_a_domain_that_is_nearly_a_known_one_is_questioned() -> None:
+async def test_likely_typo_in_owner_or_domain_gets_a_warning() -> None:
     async with open_api() as api:
         api.token(username="alice")
         await api.world.certificates.request(ALICE, wish())
@@ -213,7 +213,7 @@ async def test_an_owner_or_a_domain_that_is_nearly_a_known_one_is_questioned() -
         assert "'alice'" not in found
 
 
-async def test_the_look_ahead_says_what_stands_in_the_way_first_and_names_the_record_to_create() -> None:
+async def test_preflight_lists_blockers_first_and_names_the_dns_record() -> None:
     async with open_api() as api:
         api.world.ca.said = IssuerMetadata(caa_identities=("ca.test",), account="https://ca.test/account/1")
         dns = memory_dns(MemoryLookup({"example.com CAA": ['0 issue "other.test"'], "example.com A": ["192.0.2.1"]}))
@@ -242,7 +242,7 @@ async def test_the_look_ahead_says_what_stands_in_the_way_first_and_names_the_re
         assert "already exists" in page.said
 
 
-async def test_the_choices_say_how_each_issuer_is_and_are_the_same_for_a_program() -> None:
+async def test_issuer_choices_show_status_in_html_and_json() -> None:
     async with open_api(fallback={"other": MemoryCa()}) as api:
         api.world.ca.said = IssuerMetadata(profiles={"shortlived": "six days"})
         api.world.findings.record_check("test", None)
@@ -255,17 +255,19 @@ async def test_the_choices_say_how_each_issuer_is_and_are_the_same_for_a_program
         assert "other · paused until 24 Nov 13:00 UTC" in page.id("in-issuer").text
         assert "bare · unavailable" in page.id("in-issuer").text
         assert "the account can't be read" in page.id("from-whom").text
-        assert [one["value"] for one in page.id("profiles").all("option")] == ["shortlived"]
-        told = (await alice.json(FORM)).json
-        assert [one["name"] for one in told["issuers"]] == ["bare", "other", "test"]
-        assert told["issuers"][2]["profiles"] == {"shortlived": "six days"}
-        assert told["owners"] == []
+        assert [option["value"] for option in page.id("profiles").all("option")] == ["shortlived"]
+        document = (await alice.json(FORM)).json
+        assert [issuer["name"] for issuer in document["issuers"]] == ["bare", "other", "test"]
+        assert document["issuers"][2]["profiles"] == {"shortlived": "six days"}
+        assert document["owners"] == []
 
 
-async def test_issuers_say_what_they_are_for_and_the_owners_last_one_is_chosen() -> None:
+async def test_issuers_show_description_and_last_used_is_preselected() -> None:
     async with open_api() as api:
         settings, alice = api.services.settings, await owner(api)
-        described = {name: attrs.evolve(one, description=f"For {name}s") for name, one in settings.issuers.items()}
+        described = {
+            name: attrs.evolve(issuer, description=f"For {name}s") for name, issuer in settings.issuers.items()
+        }
         settings.apply_config(attrs.evolve(settings.config, issuers=described))
         page = await alice.get(FORM)
         assert (page.form(FORM).values["issuer"], "test · For tests" in page.id("in-issuer").text) == ("", True)
@@ -275,7 +277,7 @@ async def test_issuers_say_what_they_are_for_and_the_owners_last_one_is_chosen()
         assert (await alice.get(f"{FORM}?issuer=bare")).form(FORM).values["issuer"] == "bare"
 
 
-async def test_what_was_typed_while_the_session_ended_is_in_the_form_after_the_next_log_in() -> None:
+async def test_form_input_is_restored_after_login() -> None:
     async with open_api() as api:
         alice, typed = await owner(api), {"domain": "example.com\nshop.example.com", "labels": "env=prod"}
         page = await alice.get(FORM)

@@ -1,4 +1,4 @@
-"""The table: what is found, in which order and columns, for whom, and how it leaves as CSV and JSON."""
+"""The certificate list: search, sorting, columns, visibility, and export as CSV and JSON."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ MANY = (
 
 
 def keep(api: Api, *certificates: Certificate) -> None:
-    for one in certificates:
-        api.world.state.publish_certificate(one)
+    for record in certificates:
+        api.world.state.publish_certificate(record)
 
 
 def titles(page: Page) -> list[str]:
@@ -55,18 +55,18 @@ async def test_rows_are_searched_filtered_and_sorted() -> None:
             assert titles(await admin.get(address)) == expected, address
 
 
-async def test_the_counts_lead_to_what_they_count_and_keep_the_other_filters() -> None:
+async def test_quick_filters_link_to_their_rows_and_keep_other_filters() -> None:
     async with open_api() as api:
         keep(api, *MANY)
         admin = await administrator(api)
         page = await admin.get("certificates?q=example")
-        shown = {one.text: one["href"] for one in page.root.all("a", class_="quick-filter")}
+        shown = {link.text: link["href"] for link in page.root.all("a", class_="quick-filter")}
         assert titles(await admin.get(shown["Issuer missing 1"])) == ["c.example"]
         assert "q=example" in shown["Issuer missing 1"]
         assert "All 4" in shown
 
 
-async def test_columns_are_kept_in_the_address_and_remembered() -> None:
+async def test_columns_are_in_the_url_and_remembered() -> None:
     async with open_api() as api:
         keep(api, *MANY)
         admin = await administrator(api)
@@ -76,11 +76,11 @@ async def test_columns_are_kept_in_the_address_and_remembered() -> None:
         assert heads(page) == ["Domain", "Serial", "Hosts"]
         assert "columns=domain%2Cserial%2Chosts" in page.root.one("thead").all("a")[0]["href"]
         assert heads(await admin.get("certificates")) == ["Domain", "Serial", "Hosts"]
-        assert heads(await admin.get("certificates?columns=issuer")) == ["Issuer"]  # somebody else's link
+        assert heads(await admin.get("certificates?columns=issuer")) == ["Issuer"]  # a link from another user
         assert heads(await admin.get("certificates")) == ["Domain", "Serial", "Hosts"]
 
 
-async def test_an_owner_sees_their_own_and_no_column_of_owners() -> None:
+async def test_owner_sees_own_certificates_without_owner_column() -> None:
     async with open_api() as api:
         keep(api, *MANY)
         alice = await owner(api, Scope.READ)
@@ -93,16 +93,16 @@ async def test_an_owner_sees_their_own_and_no_column_of_owners() -> None:
         for address in ("certificates?owner=bob", "certificates?q=c.example"):
             page = await alice.get(address)
             assert titles(page) == []
-            told = (
+            message = (
                 "You can see only the certificates of alice." in page.text,
                 bool(page.root.all("input", id="in-owner")),
             )
-            assert told == (("owner=bob" in address),) * 2
+            assert message == (("owner=bob" in address),) * 2
             assert (await alice.json(address)).json == []
             assert len((await alice.get(address.replace("certificates", "certificates-csv"))).body.splitlines()) == 1
 
 
-async def test_who_has_none_is_told_what_to_do_first() -> None:
+async def test_empty_list_shows_first_steps() -> None:
     async with open_api() as api:
         page = await (await owner(api)).get("certificates")
         assert "No certificates yet" in page.text
@@ -111,7 +111,7 @@ async def test_who_has_none_is_told_what_to_do_first() -> None:
         assert "No matching certificates" in nothing.text
 
 
-async def test_an_address_that_makes_no_sense_shows_the_table_and_says_so() -> None:
+async def test_invalid_query_shows_table_with_error() -> None:
     async with open_api() as api:
         keep(api, *MANY)
         admin = await administrator(api)
@@ -122,12 +122,12 @@ async def test_an_address_that_makes_no_sense_shows_the_table_and_says_so() -> N
             assert (await admin.json(f"certificates?{address}")).status == 400
 
 
-async def test_a_file_for_spreadsheets_has_everything_that_fits_and_no_formula() -> None:
+async def test_csv_export_has_all_matches_and_no_formulas() -> None:
     async with open_api() as api:
         keep(api, *MANY, certificate("d.example", issuer="test", labels="=1+1", profile="@SUM(A1)"))
-        answer = await (await administrator(api)).get("certificates-csv?sort=domain&limit=1&offset=3")
-        assert answer.headers["Content-Disposition"] == 'attachment; filename="certificates.csv"'
-        rows = list(csv.DictReader(io.StringIO(answer.body)))
+        response = await (await administrator(api)).get("certificates-csv?sort=domain&limit=1&offset=3")
+        assert response.headers["Content-Disposition"] == 'attachment; filename="certificates.csv"'
+        rows = list(csv.DictReader(io.StringIO(response.body)))
         assert [row["domain"] for row in rows] == [
             "*.a.example",
             "b.example",
@@ -140,7 +140,7 @@ async def test_a_file_for_spreadsheets_has_everything_that_fits_and_no_formula()
         assert next(row for row in rows if row["domain"] == "c.example")["expires"] == "never"
 
 
-async def test_long_lists_are_whole() -> None:
+async def test_long_exports_are_complete() -> None:
     async with open_api() as api:
         keep(api, *(certificate(f"{number}.example", issuer="test", labels=f"a={'x' * 5000}") for number in range(90)))
         admin = await administrator(api)
@@ -148,7 +148,7 @@ async def test_long_lists_are_whole() -> None:
         assert len((await admin.json("certificates")).json) == 90
 
 
-async def test_a_spreadsheet_rounds_no_serial_number_and_programs_get_it_as_it_is() -> None:
+async def test_serial_numbers_are_protected_from_rounding_in_csv_and_unchanged_in_json() -> None:
     serials = {"a.example": "5108180234714197", "b.example": "12e45", "c.example": "7e4d12"}
     async with open_api() as api:
         known = (certificate(name, issuer="test", serial=one, labels=f"old={one}") for name, one in serials.items())
@@ -162,29 +162,31 @@ async def test_a_spreadsheet_rounds_no_serial_number_and_programs_get_it_as_it_i
         assert found == [["'5108180234714197", "'12e45", "7e4d12"], list(serials.values())]
 
 
-async def test_programs_get_the_records_of_the_go_original_with_the_challenge_that_counts() -> None:
+async def test_json_has_go_compatible_records_with_effective_challenge() -> None:
     async with open_api() as api:
         keep(api, *MANY)
         admin = await administrator(api)
-        answer = await admin.json("certificates")
-        records = {one["domain"]: one for one in answer.json}
-        assert answer.headers["X-Total-Count"] == "4"
+        response = await admin.json("certificates")
+        records = {item["domain"]: item for item in response.json}
+        assert response.headers["X-Total-Count"] == "4"
         assert records["*.a.example"]["EffectiveHTTPChallenge"] == "kvring"
         assert records["b.example"]["EffectiveDNSChallenge"] == "route53"
         assert records["c.example"]["EffectiveDNSChallenge"] == records["c.example"]["EffectiveHTTPChallenge"] == ""
         assert records["*.a.example"]["renewal"]["reason"]
         page = await admin.json("certificates?limit=2&sort=domain")
-        assert [one["domain"] for one in page.json] == ["*.a.example", "b.example"]
+        assert [item["domain"] for item in page.json] == ["*.a.example", "b.example"]
         assert page.headers["X-Total-Count"] == "4"
 
 
-async def test_an_administrator_starts_an_operation_with_what_is_chosen() -> None:
+async def test_admin_starts_bulk_operation_from_selection() -> None:
     async with open_api() as api:
         keep(api, *MANY)
         page = await (await administrator(api)).get("certificates?issuer=test")
         boxes = page.root.all("input", name="serials")
-        assert [one["value"] for one in boxes] == ["aa"]  # what has no serial can't be chosen
-        (link,) = [one for one in page.root.all("a") if "matches" in one.text]
+        assert [checkbox["value"] for checkbox in boxes] == [
+            "aa"
+        ]  # a certificate without a serial number can't be selected
+        (link,) = [link for link in page.root.all("a") if "matches" in link.text]
         assert link["href"].endswith("?issuers=test")
 
 
@@ -200,7 +202,7 @@ def test_cells_of_an_export_are_plain_text(text: str, cell: str) -> None:
 @pytest.mark.parametrize(
     "text", ["{}1+1", "web;{}1+1;", 'a;"{}1+1"', "a; {}1", "a;'{}1", "a\t{}1", "a\n{}1", ";;{}1;{}2"]
 )
-def test_wherever_a_spreadsheet_splits_a_line_no_cell_is_a_formula(text: str) -> None:
+def test_no_cell_is_a_formula_with_any_delimiter(text: str) -> None:
     for sign, delimiter in itertools.product("=+-@\uff1d\uff0b\uff0d\uff20", ",;\t"):
         file = io.StringIO()
         csv.writer(file).writerow(["first", escape_csv_cell(text.replace("{}", sign)), "last"])

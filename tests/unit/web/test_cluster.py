@@ -1,4 +1,4 @@
-"""The page about the cluster, on one of three nodes of which one is dead, and giving that up."""
+"""The cluster page on a three-node cluster with a dead node, and forgetting that node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.unit.web.browser import Browser, administrator, owner
 
 
 class Three(SingleNode):
-    """One leads, one is dead, and one that votes was never seen. Dead and unseen ones can be given up."""
+    """A cluster with a leader, a dead node and a voter that was never seen. The last two can be forgotten."""
 
     def __init__(self) -> None:
         super().__init__("node-1")
@@ -75,7 +75,7 @@ class Two(SingleNode):
         return [{"name": name, "state": "ACTIVE"} for name in ("node-1", "node-2")]
 
 
-async def test_the_page_shows_who_is_there_who_leads_and_what_is_missing() -> None:
+async def test_page_shows_members_leader_and_missing_nodes() -> None:
     async with open_api(replaced={"cluster": Three()}) as api:
         page = await (await administrator(api)).get("cluster")
         picture = page.root.one("svg", class_="ring")
@@ -93,16 +93,16 @@ async def test_the_page_shows_who_is_there_who_leads_and_what_is_missing() -> No
         assert links == {"cluster-forget?name=node-2", "cluster-forget?name=node-3"}
 
 
-async def test_without_a_majority_the_page_says_what_that_means_and_offers_nothing_that_takes_one() -> None:
+async def test_without_quorum_page_explains_impact_and_hides_actions() -> None:
     async with open_api(replaced={"cluster": Leaderless()}) as api:
         page, home = [await Browser(api).get(name, **{"X-API-Key": "admin"}) for name in ("cluster", "")]
         assert "The cluster is read-only at the moment 1 of 3 voters in reach." in page.said
-        assert not [one for one in page.root.all("a") if one["href"].startswith("cluster-forget")]
+        assert not [link for link in page.root.all("a") if link["href"].startswith("cluster-forget")]
         assert "No contact with node-2" in home.text
         assert "remove it on the Cluster page (this needs a leader)" in home.text
 
 
-async def test_what_embedded_storage_says_of_a_dead_node_is_no_second_problem() -> None:
+async def test_dead_node_raises_no_second_alert_from_embedded_storage() -> None:
     servers = list[RaftServer]()
 
     async def look() -> HealthResults:
@@ -112,13 +112,13 @@ async def test_what_embedded_storage_says_of_a_dead_node_is_no_second_problem() 
         for host, more in (("10.0.0.2", []), ("10.0.0.3", ["Embedded storage on this node needs attention (cluster)"])):
             servers.append(RaftServer(id=host, address=f"{host}:7949", status="voter", healthy=False))
             await api.services.dependencies.run_probe(look)
-            found = compute_system_alerts(api.services.surroundings, {}, sees_all=True, is_admin=True)
-            titles = [one.title for one in found if one.key != "voters"]
+            alerts = compute_system_alerts(api.services.surroundings, {}, sees_all=True, is_admin=True)
+            titles = [one.title for one in alerts if one.key != "voters"]
             assert titles == ["No contact with node-2", *more]
-            assert ("Embedded storage reports: 1 more failure stops writes." in found[0].detail) is not bool(more)
+            assert ("Embedded storage reports: 1 more failure stops writes." in alerts[0].detail) is not bool(more)
 
 
-async def test_without_a_majority_every_page_says_that_changes_are_impossible_at_the_moment() -> None:
+async def test_without_quorum_every_page_warns_that_changes_are_impossible() -> None:
     async with open_api(replaced={"cluster": Leaderless()}) as api:
         admin = Browser(api)
         for name in ("certificates", "certificate-request", "tokens"):
@@ -127,7 +127,7 @@ async def test_without_a_majority_every_page_says_that_changes_are_impossible_at
             assert "data-live" in page.id("read-only").attributes
 
 
-async def test_an_owner_sees_members_and_leader_and_nothing_of_how_the_node_works() -> None:
+async def test_owner_sees_members_and_leader_but_no_node_internals() -> None:
     async with open_api(replaced={"cluster": Three()}) as api:
         alice = await owner(api, Scope.READ)
         page = await alice.get("cluster")
@@ -142,7 +142,7 @@ async def test_an_owner_sees_members_and_leader_and_nothing_of_how_the_node_work
         assert set(admin) == {*record, "rates", "workers", "parts", "configurations", "warned"}
 
 
-async def test_a_member_is_given_up_once_its_name_is_typed() -> None:
+async def test_member_is_forgotten_after_typed_confirmation() -> None:
     async with open_api(replaced={"cluster": (cluster := Three())}) as api:
         admin = await administrator(api)
         page = await admin.get("cluster-forget?name=node-2")
@@ -158,13 +158,13 @@ async def test_a_member_is_given_up_once_its_name_is_typed() -> None:
         assert "has been removed from the cluster" in (await admin.follow(done)).said
 
 
-async def test_a_member_that_somebody_has_stopped_can_be_given_up_at_once() -> None:
+async def test_stopped_member_can_be_forgotten_immediately() -> None:
     async with open_api(replaced={"cluster": Stopped()}) as api:
         page = await (await administrator(api)).get("cluster-forget?name=node-2")
         assert "counts as a voter, although it has left" in page.said
 
 
-async def test_one_that_lives_or_that_nobody_knows_is_not_given_up() -> None:
+async def test_live_or_unknown_member_cannot_be_forgotten() -> None:
     async with open_api(replaced={"cluster": (cluster := Three())}) as api:
         admin = await administrator(api)
         assert (await admin.get("cluster-forget?name=node-1")).status == 409
@@ -175,7 +175,7 @@ async def test_one_that_lives_or_that_nobody_knows_is_not_given_up() -> None:
         assert "'node-1' is alive" in refused.said
 
 
-async def test_comparing_with_storage_shows_what_was_corrected() -> None:
+async def test_resync_shows_corrections() -> None:
     async def resync() -> StorageResyncResult:
         return StorageResyncResult(
             certificates=3, tokens=1, certificates_changed=["alice/test/a.example"], seconds=0.25
@@ -189,7 +189,7 @@ async def test_comparing_with_storage_shows_what_was_corrected() -> None:
 
 
 class TwoFiles(NodeStatusExchange):
-    """Two nodes read another `config.yml` each."""
+    """A cluster in which two nodes have different `config.yml` files."""
 
     config_digest = "b" * 12
 

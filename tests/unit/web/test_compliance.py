@@ -1,4 +1,4 @@
-"""The readiness report: the same numbers on the page, as CSV and as CycloneDX, and whoever counts again gets them."""
+"""The compliance report: the page, CSV and CycloneDX agree with each other and with an independent count."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ TYPES = ("ec256", "ec256", "ec384", "ec256", "ec384")
 
 
 async def furnish(api: Api) -> None:
-    """Five certificates: two are served, one is installed, and nobody knows of the others."""
-    made = [
+    """Create five certificates: two deployed, one only installed, and two without host reports."""
+    issued_record = [
         (await api.world.certificates.request(ALICE, wish(domain=f"{number}.example", key_type=kind))).certificate
         for number, kind in enumerate(TYPES)
     ]
@@ -42,7 +42,7 @@ async def furnish(api: Api) -> None:
         InstalledCertificate(
             issuer="test", domain=one.domain, fingerprint=one.fingerprint, served=seen if number < 2 else None
         )
-        for number, one in enumerate(made[:3])
+        for number, one in enumerate(issued_record[:3])
     ]
     api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=tuple(installed)))
 
@@ -52,7 +52,7 @@ def shown(page: Page, card: str) -> Mapping[str, str]:
     return {row.one("th").text: row.all("td")[-1].text for row in rows if row.all("th", scope="row")}
 
 
-async def test_page_csv_and_cyclonedx_have_the_numbers_that_the_certificates_themselves_give() -> None:
+async def test_page_csv_and_cyclonedx_match_an_independent_count() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
         await furnish(api)
         browser = await administrator(api)
@@ -61,7 +61,7 @@ async def test_page_csv_and_cyclonedx_have_the_numbers_that_the_certificates_the
         document = json.loads(inventory.body)
         assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(inventory.body) is None
 
-        # The script of somebody who has nothing but the certificates.
+        # Count independently, from the certificates alone.
         keys, signatures = Counter[str](), Counter[str]()
         listed = (await api.client.get("/api/v1/certificate/metadata", headers=api.token())).json
         for one in map(certificate_from_json, await listed):
@@ -76,53 +76,59 @@ async def test_page_csv_and_cyclonedx_have_the_numbers_that_the_certificates_the
         lines = {(what, value): number for what, value, number in csv.reader(table.body.lstrip("\ufeff").splitlines())}
         assert {value: int(number) for (what, value), number in lines.items() if what == "key"} == keys
         assert {name: int(number) for name, number in shown(page, "cryptography").items() if name in keys} == keys
-        certificates = [one for one in document["components"] if one["bom-ref"].startswith("certificate ")]
-        facts = [{one["name"]: one["value"] for one in certificate["properties"]} for certificate in certificates]
+        certificates = [
+            component for component in document["components"] if component["bom-ref"].startswith("certificate ")
+        ]
+        facts = [{field["name"]: field["value"] for field in certificate["properties"]} for certificate in certificates]
         assert Counter(one["acme-manager:key"] for one in facts) == keys
         refs = Counter(
-            one["cryptoProperties"]["certificateProperties"]["signatureAlgorithmRef"] for one in certificates
+            record["cryptoProperties"]["certificateProperties"]["signatureAlgorithmRef"] for record in certificates
         )
         assert sorted(refs.values()) == sorted(signatures.values())
-        properties = {one["name"]: one["value"] for one in document["metadata"]["properties"]}
+        properties = {field["name"]: field["value"] for field in document["metadata"]["properties"]}
         assert {
             f"acme-manager:{what}: {value}": number for (what, value), number in lines.items() if value != "value"
         } == properties
 
-        # What people ask such an inventory: which keys are weak, what quantum computers could break, and what ends.
-        algorithms = [one["cryptoProperties"].get("algorithmProperties", {}) for one in document["components"]]
-        strengths = {one["classicalSecurityLevel"] for one in algorithms if "classicalSecurityLevel" in one}
+        # Typical questions for an inventory: which keys are weak, which are quantum-vulnerable, and what expires.
+        algorithms = [
+            component["cryptoProperties"].get("algorithmProperties", {}) for component in document["components"]
+        ]
+        strengths = {
+            algorithm["classicalSecurityLevel"] for algorithm in algorithms if "classicalSecurityLevel" in algorithm
+        }
         assert strengths == {128, 192}
-        assert {one["nistQuantumSecurityLevel"] for one in algorithms if one} == {0}
-        ends = {one["cryptoProperties"]["certificateProperties"]["notValidAfter"][:10] for one in certificates}
+        assert {algorithm["nistQuantumSecurityLevel"] for algorithm in algorithms if algorithm} == {0}
+        ends = {record["cryptoProperties"]["certificateProperties"]["notValidAfter"][:10] for record in certificates}
         assert ends == {"2027-02-22"}
 
         automatic = {name: number for (what, name), number in lines.items() if what == "automation"}
         assert automatic == {"served": "2", "installed": "1", "renewed": "2", "wrong": "0"}
         assert list(shown(page, "automation").values()) == list(automatic.values())
 
-        clock.at += timedelta(days=8)  # nobody knows what a silent host has
+        clock.at += timedelta(days=8)  # the state of an offline host is unknown
         api.services.reports.mark_offline_hosts()
         assert (await api.services.witness.build_report()).automation["renewed"] == 5
 
 
-async def test_it_says_what_shorter_lifetimes_mean_and_what_people_have_done() -> None:
+async def test_report_shows_impact_of_shorter_lifetimes_and_manual_actions() -> None:
     async with open_api(common=CommonConfig(cert_days_renewal="20-30")) as api, audited(api):
         await furnish(api)
         with_limits(api.services.settings, "letsencrypt")
         browser = await administrator(api)
         for action, actor in (("certificate.renew", "API key"), ("certificate.renew", "system"), ("login", "API key")):
             api.services.audit.record_action(action=action, actor=actor, object="alice/test/0.example", status=200)
-        found = await api.services.witness.build_report()
-        assert found.by_hand["Renewed a certificate"] == 1
-        today, hundred, shorter = found.paces
+        report = await api.services.witness.build_report()
+        assert report.by_hand["Renewed a certificate"] == 1
+        today, hundred, shorter = report.paces
         assert (today.days, hundred.days, shorter.days) == (0, 100, 47)
-        assert round(today.per_day, 2) == round(hundred.per_day, 2) == round(5 / 65, 2)  # they live for 90 days
+        assert round(today.per_day, 2) == round(hundred.per_day, 2) == round(5 / 65, 2)  # the lifetime is 90 days
         assert round(shorter.per_day, 2) == round(5 / 22, 2)  # renewed 20 to 30 days before
         assert "Renewed a certificate: 1" in (await browser.get("readiness")).id("by-hand").text
         assert (await (await owner(api)).get("readiness")).status == 403
 
 
-async def test_it_lists_what_loses_a_purpose_and_offers_to_move_that_to_another_ca() -> None:
+async def test_report_lists_certificates_losing_a_key_usage_and_offers_ca_move() -> None:
     both = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     async with open_api() as api:
         made = []
@@ -131,11 +137,11 @@ async def test_it_lists_what_loses_a_purpose_and_offers_to_move_that_to_another_
             made.append((await api.world.certificates.request(ALICE, wish(domain=f"{number}.example"))).certificate)
         browser = await administrator(api)
         page = await browser.get("readiness")
-        assert [one.text for one in page.id("losing").all("a")] == ["0.example", "2.example"]
+        assert [link.text for link in page.id("losing").all("a")] == ["0.example", "2.example"]
         moving = (await browser.submit(page.form("operation-new"))).form("operation-preview")
         assert moving.values["kind"] == "move"
         assert moving.values["serials"].split() == [made[0].serial, made[2].serial]
-        (config,) = (one for one in api.services.settings.issuers.values() if one.name == "test")
+        (config,) = (issuer for issuer in api.services.settings.issuers.values() if issuer.name == "test")
         private = attrs.evolve(config, ca_bundle=Path("/root.pem"))
         assert not (await api.services.witness.build_report()).list_certificates_losing_client_auth({"test": private})
         api.world.state.publish_certificate(made[0].with_renewal_issuer("private"))
@@ -147,7 +153,7 @@ async def test_it_lists_what_loses_a_purpose_and_offers_to_move_that_to_another_
         ] == ["2.example"]
 
 
-async def test_what_could_not_be_read_and_what_others_have_issued_is_in_the_report() -> None:
+async def test_report_includes_unreadable_and_discovered_certificates() -> None:
     async with open_api() as api:
         await furnish(api)
         witness, sightings = api.services.witness, api.services.discovery
@@ -157,9 +163,9 @@ async def test_what_could_not_be_read_and_what_others_have_issued_is_in_the_repo
         await api.world.storage.purge(path)
         with sightings.watch_shared_map():
             await sightings.record_submission("alice", told("nmap", (LEAF, "10.0.0.1:443")))
-            found, page = await witness.build_report(), await (await administrator(api)).get("readiness")
-        assert (found.total, found.unread, sum(found.counts["key"].values())) == (5, 1, 4)
-        assert found.elsewhere == {"unknown": 1}
+            report, page = await witness.build_report(), await (await administrator(api)).get("readiness")
+        assert (report.total, report.unread, sum(report.counts["key"].values())) == (5, 1, 4)
+        assert report.elsewhere == {"unknown": 1}
         assert "1 certificate could not be read yet" in page.said
         assert shown(page, "elsewhere") == {"Unmanaged": "1"}
 

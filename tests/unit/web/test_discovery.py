@@ -1,4 +1,4 @@
-"""The page with certificates that were found elsewhere, as people use it."""
+"""The page of discovered certificates."""
 
 from __future__ import annotations
 
@@ -16,21 +16,23 @@ from tests.unit.web.browser import administrator, owner
 SHOP = made("shop.example.com", "shop.example.com", "www.shop.example.com", by="Other CA")
 
 
-async def test_a_file_is_added_and_taking_over_fills_in_the_request() -> None:
+async def test_uploaded_certificate_can_be_taken_over_with_prefilled_request() -> None:
     async with open_api() as api:
         alice = await owner(api)
         form = (await alice.get("findings-add")).form("findings-add")
         await alice.submit(form, text=scan(pem(SHOP)))
         page = await alice.get("findings")
         assert "10.0.0.4:443 nginx" in page.text
-        (link,) = [one["href"] for one in page.root.all("a") if one.text.startswith("Replace with managed certificate")]
+        (link,) = [
+            link["href"] for link in page.root.all("a") if link.text.startswith("Replace with managed certificate")
+        ]
         request = (await alice.get(link)).form("certificate-request")
         assert str(request.values["domain"]).split() == ["shop.example.com", "www.shop.example.com"]
         assert request.values["key_type"] == "EC256"
         assert parse_qs(link.partition("?")[2])["owner"] == ["alice"]
 
 
-async def test_taking_over_is_for_the_owner_of_the_host_or_for_oneself() -> None:
+async def test_takeover_is_for_the_hosts_owner_or_the_viewer() -> None:
     async with open_api() as api:
         await api.services.teams.save_team("shop", Team(names=("*.example.com",)))
         for by, username, more in (("nmap", "ops", {}), ("agent on web1", "web", {"file": "web1:/etc/x.pem"})):
@@ -38,13 +40,13 @@ async def test_taking_over_is_for_the_owner_of_the_host_or_for_oneself() -> None
             headers = api.token(Scope.REPORT, username=username)
             assert (await api.client.post("/api/v1/findings", json=found, headers=headers)).status_code == 204
         for browser, name in ((await administrator(api), "web"), (await owner(api, username="shop"), "shop")):
-            links = [one.attributes.get("href", "") for one in (await browser.get("findings")).root.all("a")]
-            (link,) = [one for one in links if one.startswith("certificate-request?")]
+            links = [link.attributes.get("href", "") for link in (await browser.get("findings")).root.all("a")]
+            (link,) = [link for link in links if link.startswith("certificate-request?")]
             assert parse_qs(link.partition("?")[2])["owner"] == [name]
             assert (await browser.get(link)).status == 200
 
 
-async def test_a_private_key_in_a_file_is_not_taken() -> None:
+async def test_upload_with_private_key_is_rejected() -> None:
     async with open_api() as api:
         alice = await owner(api)
         form = (await alice.get("findings-add")).form("findings-add")
@@ -56,38 +58,38 @@ async def test_a_private_key_in_a_file_is_not_taken() -> None:
         assert len((await alice.json("findings")).json) == 1
 
 
-async def test_what_is_known_is_left_with_a_reason_until_its_day_comes() -> None:
+async def test_certificate_is_ignored_with_reason_until_a_date() -> None:
     async with open_api() as api:
         admin = await administrator(api)
         await admin.submit((await admin.get("findings-add")).form("findings-add"), text=pem(SHOP))
-        links = [one.attributes.get("href", "") for one in (await admin.get("findings")).root.all("a")]
-        (found,) = [one for one in links if one.startswith("finding?")]
+        links = [link.attributes.get("href", "") for link in (await admin.get("findings")).root.all("a")]
+        (found,) = [link for link in links if link.startswith("finding?")]
         form = (await admin.get(found)).form("finding")
-        for changed, wrong in (
+        for changed, invalid in (
             ({"why": "", "until": "2027-01-01"}, "why"),
             ({"why": "x", "until": "2020-01-01"}, "until"),
         ):
-            assert wrong in (await admin.submit(form, **changed)).wrong()
+            assert invalid in (await admin.submit(form, **changed)).wrong()
         await admin.submit(form, why="The shop's own", until=f"{NOW + timedelta(days=60):%Y-%m-%d}")
         renewed = made("shop.example.com", "shop.example.com", "www.shop.example.com", by="Other CA", serial=78)
         await admin.submit((await admin.get("findings-add")).form("findings-add"), text=pem(renewed))
-        assert [one["verdict"] for one in (await admin.json("findings")).json] == ["known", "known"]
+        assert [item["verdict"] for item in (await admin.json("findings")).json] == ["known", "known"]
         assert "The shop's own" in (await admin.get(found)).text
 
 
-async def test_a_token_that_only_reports_sees_nothing_and_any_other_may_report_too() -> None:
+async def test_report_token_cannot_read_and_other_tokens_can_report() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish(domain="www.example.com", issuer="test"))
         found = {"by": "nmap", "found": [{"certificate": pem(SHOP), "place": "a:443"}]}
         for scope, seen in ((Scope.REPORT, 0), (Scope.READ, 1)):
             headers = api.token(scope)
-            told = await api.client.post("/api/v1/findings", json=found, headers=headers)
-            assert told.status_code == 204
+            reply = await api.client.post("/api/v1/findings", json=found, headers=headers)
+            assert reply.status_code == 204
             for path in ("certificate/metadata", "events"):
-                answer = await (await api.client.get(f"/api/v1/{path}", headers=headers)).get_json()
-                assert len(answer["certificates"] if path == "events" else answer) == seen
-        for wrong in ({"found": [{"certificate": "x"}]}, {"certificates": [pem(SHOP)]}):
-            assert (await api.client.post("/api/v1/findings", json=found | wrong, headers=headers)).status_code == 400
+                response = await (await api.client.get(f"/api/v1/{path}", headers=headers)).get_json()
+                assert len(response["certificates"] if path == "events" else response) == seen
+        for invalid in ({"found": [{"certificate": "x"}]}, {"certificates": [pem(SHOP)]}):
+            assert (await api.client.post("/api/v1/findings", json=found | invalid, headers=headers)).status_code == 400
         assert (await api.client.post("/api/v1/findings", json=found)).status_code == 401
 
 

@@ -1,4 +1,4 @@
-"""The page about DNS: who writes records with what. Nobody sees a value, and owners see neither variables nor paths."""
+"""The DNS providers page. It never shows credential values, and hides variable names and paths from owners."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def configure(api: Api, **changes: Any) -> None:
     settings.apply_config(
         attrs.evolve(
             settings.config,
-            issuers={one.name: one for one in issuers},
+            issuers={issuer.name: issuer for issuer in issuers},
             dns_credentials={one.name: one for one in SETS},
             dns=attrs.evolve(settings.config.dns, zones=zones),
             environ={"RFC2136_NAMESERVER": "192.0.2.7", "RFC2136_TSIG_SECRET_FILE": SECRET, "HTTPS_PROXY": SECRET},
@@ -76,12 +76,12 @@ def plugins(folder: Path) -> CommonConfig:
     return CommonConfig(plugins=(quiet, refusing))
 
 
-async def test_an_administrator_sees_what_is_configured_by_name_and_place_and_no_value(tmp_path: Path) -> None:
+async def test_admin_sees_variable_names_and_sources_but_no_values(tmp_path: Path) -> None:
     async with open_api(common=plugins(tmp_path)) as api:
         configure(api)
         admin = await administrator(api)
-        page, answer = await admin.get("dns"), await admin.json("dns")
-        assert SECRET not in page.body + answer.body
+        page, response = await admin.get("dns"), await admin.json("dns")
+        assert SECRET not in page.body + response.body
         credentials = page.id("credentials").text
         for words in (
             "CLOUDFLARE_TTL config.yml",
@@ -92,7 +92,7 @@ async def test_an_administrator_sees_what_is_configured_by_name_and_place_and_no
             "team-*",
         ):
             assert words in credentials
-        assert answer.json["credentials"][1] == {
+        assert response.json["credentials"][1] == {
             "name": "everyone",
             "provider": "pdns",
             "zones": [],
@@ -107,11 +107,11 @@ async def test_an_administrator_sees_what_is_configured_by_name_and_place_and_no
         assert ready == "rfc2136 Verified built in RFC2136_NAMESERVER, RFC2136_TSIG_SECRET_FILE"
 
 
-async def test_it_says_what_each_issuer_proves_names_with_and_whether_that_can_work(tmp_path: Path) -> None:
+async def test_page_shows_each_issuers_challenge_and_whether_it_can_work(tmp_path: Path) -> None:
     async with open_api(common=plugins(tmp_path)) as api:
         configure(api)
         admin = await administrator(api)
-        shown = {one["name"]: one for one in (await admin.json("dns")).json["issuers"]}
+        shown = {issuer["name"]: issuer for issuer in (await admin.json("dns")).json["issuers"]}
         assert {name: one["by"] for name, one in shown.items()} == {
             "auto": "credentials of the zone",
             "broken": "built in",
@@ -121,7 +121,7 @@ async def test_it_says_what_each_issuer_proves_names_with_and_whether_that_can_w
             "web": "",
             "zoned": "credentials of the zone, or variables of the server",
         }
-        # This world's registry knows no plugins, as if one had been taken away.
+        # This registry has no plugins, as if the plugin had been removed.
         assert [name for name, one in shown.items() if not one["usable"]] == ["broken", "plug"]
         assert "RFC2136_NAMESERVER" in shown["broken"]["error"]
         bob = await owner(api, username="bob", issuers=("broken", "web"))
@@ -132,20 +132,23 @@ async def test_it_says_what_each_issuer_proves_names_with_and_whether_that_can_w
         ]
 
 
-async def test_plugins_are_shown_with_their_checksum_their_lacks_and_their_last_run(tmp_path: Path) -> None:
+async def test_plugins_show_checksum_missing_variables_and_last_run(tmp_path: Path) -> None:
     async with open_api(common=plugins(tmp_path)) as api:
-        known, said = (
+        plugin_service, said = (
             api.services.plugins,
             DnsPluginDescription(summary="our IPAM", required=("IPAM_TOKEN", "IPAM_URL")),
         )
-        known.context.descriptions._descriptions["quiet"] = known.context.settings.common.plugins[0], said
+        plugin_service.context.descriptions._descriptions["quiet"] = (
+            plugin_service.context.settings.common.plugins[0],
+            said,
+        )
         admin = await administrator(api)
         assert "Has not run since this node started" in (await admin.get("dns")).id("plugins").text
         order = {"domain": "a.example", "issuer": "test"}
         assert (await api.client.post("/api/v1/certificate", headers=api.token(), json=order)).status_code == 500
         page = await admin.get("dns")
         quiet, refusing = page.id("plugins").one("ul", class_="list").all("li")
-        assert known.context.settings.common.plugins[0].checksum in quiet.text
+        assert plugin_service.context.settings.common.plugins[0].checksum in quiet.text
         for words in (
             "our IPAM",
             "Missing variables IPAM_URL",
@@ -161,25 +164,25 @@ async def test_plugins_are_shown_with_their_checksum_their_lacks_and_their_last_
         assert (run["action"], run["outcome"], run["at"][:10]) == ("hook", "3", NOW.date().isoformat())
 
 
-async def test_owners_see_what_they_may_name_without_variables_paths_and_other_owners(tmp_path: Path) -> None:
+async def test_owners_see_usable_providers_without_variables_paths_or_other_owners(tmp_path: Path) -> None:
     async with open_api(common=plugins(tmp_path)) as api:
         configure(api, ui=UiConfig(public_read=True))
         for browser, sets in (
             (await owner(api, username="bob"), ["everyone"]),
             (await owner(api, username="team-a"), ["corp", "everyone"]),
-            (await owner(api, username="Team-A"), ["everyone"]),  # a twin, whom the pattern does not mean
+            (await owner(api, username="Team-A"), ["everyone"]),  # a lookalike owner, which the pattern does not match
             (Browser(api), ["corp", "everyone"]),
         ):
-            page, answer = await browser.get("dns"), await browser.json("dns")
-            assert [one["name"] for one in answer.json["credentials"]] == sets
-            assert [one["name"] for one in answer.json["plugins"]] == ["quiet"]
+            page, response = await browser.get("dns"), await browser.json("dns")
+            assert [item["name"] for item in response.json["credentials"]] == sets
+            assert [item["name"] for item in response.json["plugins"]] == ["quiet"]
             assert "rfc2136" in page.id("ready").text
             for hidden in ("CLOUDFLARE", "PDNS_", "RFC2136_", "IPAM_", "team-*", "vault:", "192.0.2", str(tmp_path)):
-                assert hidden not in page.body + answer.body, hidden
-            assert "zones" not in answer.json
+                assert hidden not in page.body + response.body, hidden
+            assert "zones" not in response.json
 
 
-async def test_a_variable_that_other_programs_share_configures_no_provider() -> None:
+async def test_generic_environment_variable_does_not_configure_a_provider() -> None:
     async with open_api() as api:
         settings = api.services.settings
         assert [one for one in ("AWS_CA_BUNDLE", "AWS_REGION", "AWS_ACCESS_KEY_ID") if is_credential_variable(one)] == [
@@ -198,7 +201,7 @@ async def test_a_variable_that_other_programs_share_configures_no_provider() -> 
         assert "cloudflare" not in offered
 
 
-async def test_a_zone_is_tried_with_a_real_record_and_there_are_lines_to_copy_if_that_fails(tmp_path: Path) -> None:
+async def test_dns_test_creates_real_record_and_shows_snippets_on_failure(tmp_path: Path) -> None:
     async with open_audited() as api:
         settings = api.services.settings
         environ = {"RFC2136_NAMESERVER": "127.0.0.1:1", "RFC2136_TSIG_SECRET": SECRET}
@@ -210,37 +213,37 @@ async def test_a_zone_is_tried_with_a_real_record_and_there_are_lines_to_copy_if
         assert SECRET not in page.body
         lines = page.id("lines").one("button")["data-copy"]
         (path := tmp_path / "config.yml").write_text(lines)
-        with pytest.raises(ConfigInvalid) as objected:  # to all that is missing, but not to these lines
+        with pytest.raises(ConfigInvalid) as objected:  # applies to all missing values, but not to these snippets
             load_config(path, {})
-        assert not [one for one in objected.value.validation_errors if one.where.startswith("dns_credentials")]
+        assert not [error for error in objected.value.validation_errors if error.where.startswith("dns_credentials")]
         assert yaml.safe_load(lines)["dns_credentials"]["shop.example"]["env"].keys() >= {"RFC2136_NAMESERVER"}
         assert page.form("dns-test").values["domain"] == "www.shop.example"
         (noted,) = (await api.services.audit.search(AuditSearchCriteria(action="dns.test"), limit=10)).entries
         assert (noted.object, noted.refused) == ("rfc2136:www.shop.example", True)
         assert "Failed" in (await admin.get("audit?action=dns.test")).root.one("tbody").text
         configure(api)
-        named = await admin.submit(form, domain="corp.example", provider="corp")  # it would not use others
+        named = await admin.submit(form, domain="corp.example", provider="corp")  # other credentials would not be used
         assert "The DNS test failed" in named.said
         assert not named.root.all(id="lines")
 
 
-async def test_the_list_of_all_providers_can_be_searched(tmp_path: Path) -> None:
+async def test_provider_list_can_be_searched(tmp_path: Path) -> None:
     async with open_api() as api:
         admin = await administrator(api)
         page = await admin.get("dns")
         assert "open" not in page.id("all-providers").attributes
-        found = await admin.submit(page.form("dns"), q="rfc2136_tsig verified")
-        assert "open" in found.id("all-providers").attributes
-        rows = {row.one("th").text: row.text for row in found.id("known-list").one("tbody").all("tr")}
+        results_page = await admin.submit(page.form("dns"), q="rfc2136_tsig verified")
+        assert "open" in results_page.id("all-providers").attributes
+        rows = {row.one("th").text: row.text for row in results_page.id("known-list").one("tbody").all("tr")}
         assert list(rows) == ["dnsupdate", "rfc2136"]
         assert "as rfc2136" in rows["dnsupdate"]
         assert "RFC2136_TSIG_KEY" in rows["rfc2136"]
         assert "No matching provider" in (await admin.get("dns?q=nothing-like-it")).id("known-list").text
         bob = await owner(api, username="bob")
-        assert (await bob.json("dns?q=tsig_key")).json["known"] == []  # no way to ask about variables
+        assert (await bob.json("dns?q=tsig_key")).json["known"] == []  # variables can't be searched
 
 
-async def test_what_is_wrong_with_dns_stands_on_top_for_those_whose_it_is() -> None:
+async def test_dns_alerts_are_shown_first_to_affected_owners() -> None:
     async with open_api() as api:
         for one in (certificate("a.example", issuer="test"), certificate("b.example", issuer="test", owner="bob")):
             api.world.state.publish_certificate(one)
@@ -249,13 +252,13 @@ async def test_what_is_wrong_with_dns_stands_on_top_for_those_whose_it_is() -> N
         admin = await administrator(api)
         assert "the zone is not ours" in (await admin.get("dns")).id("troubles").text
         assert "too many" not in (await admin.get("dns")).body
-        assert [one["certificates"][0]["owner"] for one in (await admin.json("dns")).json["troubles"]] == ["alice"]
+        assert [item["certificates"][0]["owner"] for item in (await admin.json("dns")).json["troubles"]] == ["alice"]
         bob = await owner(api, username="bob")
         assert (await bob.json("dns")).json["troubles"] == []
 
 
 def fail(api: Api, key: str, error: str, cause: str) -> None:
-    """What a request leaves that has come to nothing."""
+    """Record a failed request."""
     record = {"outcome": "failed", "began": "2026-11-24T12:00:00Z", "reason": "requested", "error": error}
     api.world.cluster.put(f"attempt/{key}", json.dumps([record | {"cause": cause}]).encode())
 
@@ -275,7 +278,7 @@ async def test_records_are_counted_by_provider() -> None:
         assert row.text == "pdns 1 0 0 1 1"
 
 
-async def test_runs_are_those_of_the_leader_or_of_this_node_where_none_can_be_asked(tmp_path: Path) -> None:
+async def test_plugin_runs_come_from_leader_with_local_fallback(tmp_path: Path) -> None:
     leader = Recorder()
     async with serving(leader.app) as served:
         follower = Follower(served.url)
@@ -284,7 +287,7 @@ async def test_runs_are_those_of_the_leader_or_of_this_node_where_none_can_be_as
             assert (await browser.get("dns", **ADMIN)).body == "{}"
             assert leader.headers("X-API-Key") == [b"admin"]
             assert "quiet" in (await browser.get("dns", **api.token())).id("plugins").text
-            assert len(leader.bodies) == 1  # an owner is not shown any run
+            assert len(leader.bodies) == 1  # owners see no runs
             follower.url = None
             page = await browser.get("dns", **ADMIN)
             assert "The leader could not be reached, so these are the latest runs on node-1" in page.id("plugins").text

@@ -1,4 +1,4 @@
-"""Files of a certificate: PEM for who may read it, the private key for its owner and nobody else."""
+"""Certificate downloads: PEM for every reader, and the private key only for the owner."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from tests.unit.web.browser import Browser, administrator, owner
 
 QUERY = "owner=alice&issuer=test&domain=example.com"
 PAGE = f"certificate?{QUERY}"
-PASSWORD = " p w "  # with blanks, which are part of it
+PASSWORD = " p w "  # the spaces are part of the password
 
 
 async def downloads(api: Api) -> list[tuple[str, str, int]]:
     found = await api.services.audit.search(AuditSearchCriteria(action="key.download"), limit=10)
-    return [(one.actor, one.object, one.status) for one in found.entries]
+    return [(entry.actor, entry.object, entry.status) for entry in found.entries]
 
 
 async def test_pem_is_the_leaf_its_chain_or_both() -> None:
@@ -40,21 +40,23 @@ async def test_pem_is_the_leaf_its_chain_or_both() -> None:
         assert found["leaf"].headers["Cache-Control"] == "no-store"
         assert "PRIVATE" not in found["fullchain"].body
         await api.services.fetches.flush()
-        assert [one.by for one in api.services.fetches.latest_fetches(stored.certificate.id)] == ["token t-alice-read"]
+        assert [fetch.by for fetch in api.services.fetches.latest_fetches(stored.certificate.id)] == [
+            "token t-alice-read"
+        ]
         assert (await reader.get(f"certificate-file?{QUERY}&part=key")).status == 400
         assert (await (await owner(api, Scope.UPDATE)).get(f"certificate-file?{QUERY}&part=leaf")).status == 403
         assert (await (await owner(api, username="bob")).get(f"certificate-file?{QUERY}&part=leaf")).status == 404
 
 
-async def test_an_owner_gets_the_private_key_and_the_audit_log_says_so() -> None:
+async def test_owner_downloads_private_key_and_it_is_audited() -> None:
     async with open_audited() as api:
         stored = await api.world.certificates.request(ALICE, wish())
         alice = await owner(api, Scope.READ)
-        answer = await alice.submit((await alice.get(PAGE)).form("certificate-key"))
-        assert answer.body == stored.private_key
-        assert isinstance(load_pem_private_key(answer.body.encode(), None), EllipticCurvePrivateKey)
-        assert answer.headers["Content-Disposition"] == 'attachment; filename="example.com.key"'
-        assert answer.headers["Cache-Control"] == "no-store"
+        response = await alice.submit((await alice.get(PAGE)).form("certificate-key"))
+        assert response.body == stored.private_key
+        assert isinstance(load_pem_private_key(response.body.encode(), None), EllipticCurvePrivateKey)
+        assert response.headers["Content-Disposition"] == 'attachment; filename="example.com.key"'
+        assert response.headers["Cache-Control"] == "no-store"
         assert await downloads(api) == [("token t-alice-read", "alice/test/example.com", 200)]
         combined = await alice.submit((await alice.get(PAGE)).form("certificate-key"), combined="on")
         assert combined.body.startswith(stored.private_key)
@@ -87,9 +89,9 @@ async def test_nobody_else_gets_the_private_key() -> None:
 
         async def ask(browser: Browser, address: str) -> int:
             token = (await browser.get("certificates")).form("logout").values["form_token"]
-            answer = await browser.post(address, form.with_({"form_token": token, "password": "x"}))
-            assert "PRIVATE" not in answer.body
-            return answer.status
+            response = await browser.post(address, form.with_({"form_token": token, "password": "x"}))
+            assert "PRIVATE" not in response.body
+            return response.status
 
         for browser, status in (
             (await administrator(api), 403),
@@ -103,7 +105,7 @@ async def test_nobody_else_gets_the_private_key() -> None:
         assert (await alice.get(f"certificate-key?{QUERY}")).status == 405
 
 
-async def test_a_key_that_was_made_on_its_host_is_not_offered() -> None:
+async def test_host_generated_key_is_not_offered() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish(csr=csr_for("example.com")))
         alice = await owner(api)

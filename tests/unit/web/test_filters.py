@@ -24,7 +24,7 @@ def read(markup: str) -> str:
         (timedelta(0), "now", "for 0 seconds"),
     ],
 )
-def test_an_instant_is_told_from_now_with_the_exact_one_on_hover(away: timedelta, instant: str, how_long: str) -> None:
+def test_relative_time_shows_exact_time_on_hover(away: timedelta, instant: str, how_long: str) -> None:
     for told, words in (
         (format_relative_time(NOW + away, NOW), instant),
         (format_duration_from_now(NOW + away, NOW), how_long),
@@ -33,5 +33,5 @@ def test_an_instant_is_told_from_now_with_the_exact_one_on_hover(away: timedelta
         assert f'title="{NOW + away:%Y-%m-%d %H:%M:%S} UTC"' in told
 
 
-def test_an_instant_that_is_none_is_a_dash() -> None:
+def test_missing_time_is_a_dash() -> None:
     assert format_relative_time(None, NOW) == format_duration_from_now("", NOW) == "-"

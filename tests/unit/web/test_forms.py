@@ -1,4 +1,4 @@
-"""Two people who edit the same thing: the second one is told, and undoes nothing."""
+"""Concurrent edits: the second user sees the conflict and does not overwrite the first user's change."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.web.test_certificate_changes import EXAMPLE, form_on, with_one
 UPDATE = "certificate-update"
 
 
-async def test_the_second_of_two_edits_is_told_what_differs_and_goes_on_from_there() -> None:
+async def test_second_edit_shows_the_conflict_and_can_continue() -> None:
     async with with_one(labels="env=test", san="www.example.com") as (api, _):
         alice, admin = await owner(api), await administrator(api)
         first, second = await form_on(alice, UPDATE), await form_on(admin, UPDATE)
@@ -31,40 +31,40 @@ async def test_the_second_of_two_edits_is_told_what_differs_and_goes_on_from_the
         assert again.values["san"] == "www.example.com\nshop.example.com"
         assert (await admin.submit(again)).status == 303
         await api.settle()
-        found = api.services.certificates.get_metadata(EXAMPLE)
-        assert (found.labels, found.san, found.days) == ("env=prod", "www.example.com,shop.example.com", 30)
+        record = api.services.certificates.get_metadata(EXAMPLE)
+        assert (record.labels, record.san, record.days) == ("env=prod", "www.example.com,shop.example.com", 30)
 
 
-async def test_a_renewal_or_the_same_change_is_in_nobodys_way() -> None:
+async def test_renewal_or_identical_change_is_no_conflict() -> None:
     async with with_one(labels="env=test") as (api, _):
         alice, admin = await owner(api), await administrator(api)
         first, second = await form_on(alice, UPDATE), await form_on(admin, UPDATE)
         await api.services.certificates.renew(EXAMPLE, "test")
         assert (await alice.submit(first, labels="env=prod")).status == 303
         assert (await admin.submit(second, labels="env=prod")).status == 303
-        # What was typed before an error counts for the next try, too.
+        # Input from before a validation error also counts in the next attempt.
         third = await form_on(alice, UPDATE)
-        wrong = await alice.submit(third, days="-1")
+        error_page = await alice.submit(third, days="-1")
         assert (await admin.submit(await form_on(admin, UPDATE), labels="env=dev")).status == 303
-        assert (await alice.submit(wrong.form(UPDATE), days="")).status == 412
+        assert (await alice.submit(error_page.form(UPDATE), days="")).status == 412
 
 
-async def test_who_confirms_a_removal_has_seen_what_is_removed() -> None:
+async def test_removal_is_refused_if_certificate_changed_since_confirmation_page() -> None:
     async with with_one() as (api, _):
         admin = await administrator(api)
         for page in ("certificate-revoke", "certificate-delete"):
             form = await form_on(admin, page)
             await api.services.certificates.renew(EXAMPLE, "test")
             values = {"confirm": "example.com", "reason": "superseded"}
-            told = await admin.submit(form, **values)
-            assert (told.status, "Serial number: was" in told.said) == (412, True)
+            reply = await admin.submit(form, **values)
+            assert (reply.status, "Serial number: was" in reply.said) == (412, True)
             assert api.world.ca.revoked == []
-        assert (await admin.submit(told.form("certificate-delete"), **values)).status == 303
+        assert (await admin.submit(reply.form("certificate-delete"), **values)).status == 303
         await trio.testing.wait_all_tasks_blocked()
         assert api.services.certificates.list(ALL_CERTIFICATES) == []
 
 
-def test_any_form_can_have_a_basis() -> None:
+def test_any_form_can_have_a_baseline() -> None:
     old = Form({"scope": ("read", "create"), "domains": ("a.example",), "limit": ("",)})
     shown = rebase_form(old, old, None)
     check_no_concurrent_edit(shown, old)

@@ -1,4 +1,4 @@
-"""The way of a certificate onto a host: lines that work as they are, whatever it is called."""
+"""Installation guides: the snippets work unchanged, whatever the certificate's name is."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ def guide(certificate: Certificate, name: str) -> SetupGuide:
 
 
 def copied(page: Page) -> str:
-    """What the buttons of the card copy."""
-    return "\n".join(one["data-copy"] for one in page.id("install").all("button") if "data-copy" in one.attributes)
+    """Return the texts that the card's copy buttons copy."""
+    return "\n".join(
+        button["data-copy"] for button in page.id("install").all("button") if "data-copy" in button.attributes
+    )
 
 
 @pytest.mark.parametrize("certificate", [PLAIN, ODD], ids=["plain", "odd"])
-def test_the_agent_reads_its_configuration_and_web_servers_get_paths_without_surprises(
-    certificate: Certificate, tmp_path: Any
-) -> None:
+def test_agent_config_is_valid_and_web_server_paths_are_safe(certificate: Certificate, tmp_path: Any) -> None:
     find_program("systemctl")
     _, config, settings, commands, lines = guide(certificate, "nginx").steps
     path = tmp_path / "client-config.yml"
@@ -66,7 +66,7 @@ def test_the_agent_reads_its_configuration_and_web_servers_get_paths_without_sur
     assert not set(used) & set(" '\"$;#{}")
 
 
-def test_a_key_on_its_host_stays_there_and_there_are_no_lines_for_what_no_agent_installs() -> None:
+def test_host_generated_key_stays_on_host_and_uninstallable_certificate_has_no_guide() -> None:
     own = replace(PLAIN, quoted_csr=encode_quoted_text("x"))
     assert [one.name for one in build_installation_guides(own, ServerEndpoint("https://acme.test"))] == [
         "With curl, for anything else",
@@ -77,13 +77,13 @@ def test_a_key_on_its_host_stays_there_and_there_are_no_lines_for_what_no_agent_
         assert not build_installation_guides(replace(PLAIN, **others), ServerEndpoint("https://acme.test"))
 
 
-async def test_an_administrator_gets_from_a_certificate_to_finished_lines_with_a_token_for_its_owner() -> None:
+async def test_admin_gets_complete_snippets_with_a_token_for_the_owner() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         admin = await administrator(api)
         page = await admin.get(PAGE)
         assert "http://localhost/api/v1/certificate/test/example.com" in copied(page)
-        link = next(one for one in page.id("install").all("a") if one.text == "Create a token for alice")
+        link = next(link for link in page.id("install").all("a") if link.text == "Create a token for alice")
         form = (await admin.get(link["href"])).form("token-create")
         assert (form.values["username"], form.values["scope"], form.values["domains"]) == (
             "alice",
@@ -91,18 +91,18 @@ async def test_an_administrator_gets_from_a_certificate_to_finished_lines_with_a
             "example.com",
         )
         refused = await admin.submit(form, duration="soon")
-        made = await admin.submit(refused.form("token-create"), duration="1y")
-        bearer = made.root.one(class_="copyable").one("code").text
-        assert f"<<'END'\n{bearer}\nEND" in copied(made)
-        assert "TOKEN" not in copied(made).replace("TOKEN_", "")
-        assert "http://localhost/api/v1/certificate/metadata" in made.id("how").text
-        answer = await api.client.get(
+        created = await admin.submit(refused.form("token-create"), duration="1y")
+        bearer = created.root.one(class_="copyable").one("code").text
+        assert f"<<'END'\n{bearer}\nEND" in copied(created)
+        assert "TOKEN" not in copied(created).replace("TOKEN_", "")
+        assert "http://localhost/api/v1/certificate/metadata" in created.id("how").text
+        response = await api.client.get(
             "/api/v1/certificate/test/example.com", headers={"Authorization": f"Bearer {bearer}"}
         )
-        assert (await answer.get_json())["private_key"]
+        assert (await response.get_json())["private_key"]
 
 
-async def test_who_can_not_read_a_certificate_gets_no_lines() -> None:
+async def test_no_guide_without_read_permission() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish(csr=csr_for("example.com")))
         reader = await owner(api, Scope.READ)
@@ -139,7 +139,7 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
         assert "web_server=none\n" in await (await api.client.get(f"/install/{code.text}")).get_data(as_text=True)
 
 
-async def test_pages_say_how_a_second_host_gets_a_certificate_whose_key_is_on_the_first() -> None:
+async def test_pages_explain_second_host_for_host_generated_key() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish(csr=csr_for("example.com")))
         admin = await administrator(api)

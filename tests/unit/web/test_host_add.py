@@ -1,4 +1,4 @@
-"""The line for a host, the script behind it, and what the open page says about the hosts that have used one."""
+"""The install command, its script, and the live status of the hosts that have run it."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def page_with_line(api: Api) -> tuple[Page, str]:
 
 
 def said_by(script: str, **environ: str) -> str:
-    """What a shell prints that runs a script which refuses to go on."""
+    """Run a script that is expected to abort, and return its output."""
     run = subprocess.run(
         ["sh"], input=script, capture_output=True, text=True, timeout=60, check=False, env=os.environ | environ
     )
@@ -65,7 +65,7 @@ def install_script(packages: str) -> str:
         ),
     ],
 )
-def test_a_host_that_can_not_get_the_agent_is_told_why_in_one_sentence(
+def test_install_script_explains_in_one_sentence_why_agent_is_unavailable(
     tmp_path: Path, stubs: dict[str, str], said: str
 ) -> None:
     usual = {"id": "echo 0", "dpkg": "echo amd64", "apt-get": "", "curl": "", "acme-manager-client": "exit 1"}
@@ -77,43 +77,43 @@ def test_a_host_that_can_not_get_the_agent_is_told_why_in_one_sentence(
     assert said_by(script, PATH=f"{tmp_path}:{os.environ['PATH']}").splitlines()[-1] == said
 
 
-def test_a_system_without_packages_is_told_about_acme_clients(tmp_path: Path) -> None:
+def test_unsupported_system_is_pointed_to_acme_clients(tmp_path: Path) -> None:
     for name in ("sh", "grep"):
         (tmp_path / name).symlink_to(which(name) or "")
     for name, lines in {"id": "echo 0", "uname": "echo x86_64"}.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{lines}\n")
         (tmp_path / name).chmod(0o755)
     script = install_script("rpm x86_64 agent.rpm 1.0 0123")
-    (said,) = said_by(script, PATH=str(tmp_path)).splitlines()
-    assert said.endswith("there are ACME clients: https://acme.test/ui/manual/deployment/acme-clients.html")
+    (output,) = said_by(script, PATH=str(tmp_path)).splitlines()
+    assert output.endswith("there are ACME clients: https://acme.test/ui/manual/deployment/acme-clients.html")
 
 
-async def test_the_script_of_a_line_has_its_code_and_no_log_does(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_enrollment_token_is_in_script_but_not_in_logs(capsys: pytest.CaptureFixture[str]) -> None:
     async with open_api(replaced={"agent_packages": AgentPackageRepository("/nowhere")}) as api:
         await api.world.certificates.request(ALICE, wish())
         page, line = await page_with_line(api)
         assert "only on hosts that already have the agent" in page.said
-        found = re.fullmatch(r"curl -fsS http://localhost(/install/([a-z2-7-]{29})) \| sudo sh", line)
-        assert found, line
-        for _ in range(2):  # who reads the script first can still run it
-            script = await (await api.client.get(found[1])).get_data(as_text=True)
-            assert f"code={found[2]}\n" in script
+        match = re.fullmatch(r"curl -fsS http://localhost(/install/([a-z2-7-]{29})) \| sudo sh", line)
+        assert match, line
+        for _ in range(2):  # downloading the script does not use up the enrollment token
+            script = await (await api.client.get(match[1])).get_data(as_text=True)
+            assert f"code={match[2]}\n" in script
         assert said_by(script.replace('main "$@"', "exit 1")) == ""
-        assert found[2] not in capsys.readouterr().out
+        assert match[2] not in capsys.readouterr().out
 
-        wrong = await api.client.get(f"/install/{'a' * 24}")
-        assert "the code is wrong, or older than an hour" in said_by(await wrong.get_data(as_text=True))
+        error_response = await api.client.get(f"/install/{'a' * 24}")
+        assert "the code is wrong, or older than an hour" in said_by(await error_response.get_data(as_text=True))
 
 
-async def test_the_line_for_scripts_waits_for_the_network_and_fails_without_an_answer(tmp_path: Path) -> None:
-    """cloud-init and Ansible would take the host for set up."""
+async def test_unattended_command_waits_for_network_and_fails_without_response(tmp_path: Path) -> None:
+    """Otherwise cloud-init and Ansible would consider the host set up."""
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         page, line = await page_with_line(api)
         unattended = page.id("unattended").one("pre").text
         assert unattended == page.id("unattended").one("button")["data-copy"]
         assert line.removesuffix(" | sudo sh") in unattended
-        done = page.id("unattended").all("code")[0].text  # the token is there after any certificate's set-up
+        done = page.id("unattended").all("code")[0].text  # the token exists after any certificate has been set up
         assert done == "creates: /var/lib/acme-manager-client/certificates/test/example.com.key"
     for name, lines in {"sudo": '"$@"', "curl": 'echo "$@" >&2; echo "$SCRIPT"; exit "$CODE"'}.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{lines}\n")
@@ -123,7 +123,7 @@ async def test_the_line_for_scripts_waits_for_the_network_and_fails_without_an_a
     assert said_by(unattended, PATH=path, SCRIPT='echo "got $*" >&2; exit 1', CODE="0").endswith("got -yes\n")
 
 
-async def test_curl_gets_the_servers_key_if_no_proxy_is_in_between_and_nobody_a_line_without_tls() -> None:
+async def test_install_command_pins_server_key_without_proxy_and_requires_tls() -> None:
     async with open_api(replaced={"agent_packages": AgentPackageRepository("")}) as api:
         await api.world.certificates.request(ALICE, wish())
         tls = api.app.extensions[TLS_EXTENSION] = ServerTlsManager(Flags(), TlsConfig(secret=b"s" * 32))
@@ -137,28 +137,30 @@ async def test_curl_gets_the_servers_key_if_no_proxy_is_in_between_and_nobody_a_
             ("http", {}, "requires HTTPS"),
         ):
             host = {"Host": "acme.test", **headers}
-            answer = await api.client.get(f"/install/{code.text}", scheme=scheme, headers=host)
-            assert text in await answer.get_data(as_text=True)
-        configure(api, external_url="https://outside.test")  # a second proxy may say that there is no TLS
-        answer = await api.client.get(f"/install/{code.text}", headers={"X-Forwarded-Proto": "http"})
-        assert "url=https://outside.test\npin=''\n" in await answer.get_data(as_text=True)
+            response = await api.client.get(f"/install/{code.text}", scheme=scheme, headers=host)
+            assert text in await response.get_data(as_text=True)
+        configure(api, external_url="https://outside.test")  # a second proxy may report plain HTTP
+        response = await api.client.get(f"/install/{code.text}", headers={"X-Forwarded-Proto": "http"})
+        assert "url=https://outside.test\npin=''\n" in await response.get_data(as_text=True)
 
 
-async def test_the_open_page_says_how_far_each_host_is_and_what_is_in_the_way() -> None:
+async def test_page_shows_progress_and_errors_of_each_host() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
         await api.world.certificates.request(ALICE, wish())
-        (found,) = api.services.host_codes.list_installable_certificates(ALL_CERTIFICATES, 1)
+        (installable,) = api.services.host_codes.list_installable_certificates(ALL_CERTIFICATES, 1)
 
-        def reports(host: str, served: ServedCertificateProbe | None, fingerprint: str = found.fingerprint) -> None:
-            one = InstalledCertificate(
+        def reports(
+            host: str, served: ServedCertificateProbe | None, fingerprint: str = installable.fingerprint
+        ) -> None:
+            installed = InstalledCertificate(
                 issuer="test", domain="example.com", fingerprint=fingerprint, check="a:443", served=served
             )
-            api.services.reports.accept_report("alice", AgentHostReport(host=host, certificates=(one,)))
+            api.services.reports.accept_report("alice", AgentHostReport(host=host, certificates=(installed,)))
 
         page, _ = await page_with_line(api)
         assert "No hosts yet" in page.id("arrivals").text
-        code, _ = await api.services.host_codes.create_enrollment_code(found)
+        code, _ = await api.services.host_codes.create_enrollment_code(installable)
         await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": "new"})
         reports("good", ServedCertificateProbe(ok=True))
         reports("bad", ServedCertificateProbe(why="a:443: connection refused"))
@@ -179,7 +181,7 @@ async def test_the_open_page_says_how_far_each_host_is_and_what_is_in_the_way() 
         assert ("new" in arrivals, "serving" in arrivals) == (True, False)
 
 
-async def test_the_open_page_says_what_is_in_the_way_until_the_code_is_used() -> None:
+async def test_page_shows_errors_until_enrollment_token_is_used() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         page, line = await page_with_line(api)
@@ -188,15 +190,15 @@ async def test_the_open_page_says_what_is_in_the_way_until_the_code_is_used() ->
             "host": "web-1",
             "trouble": "no nginx\x07 <b>",
         }
-        told = await api.client.post("/api/v1/invitation/host", json=body)
-        assert (await told.get_json())["token"] == ""
+        reply = await api.client.post("/api/v1/invitation/host", json=body)
+        assert (await reply.get_json())["token"] == ""
         admin, live = await administrator(api), page.root.one("body")["data-instead"]
         assert "web-1 no nginx <b> Fix the problem, then run" in (await admin.get(live)).id("arrivals").text
         await api.client.post("/api/v1/invitation/host", json=body | {"trouble": ""})
         assert "no nginx" not in (await admin.get(live)).text
 
 
-async def test_only_administrators_let_hosts_in_and_choose_among_what_the_server_has_keys_for() -> None:
+async def test_only_admins_enroll_hosts_for_certificates_with_server_keys() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         api.world.state.publish_certificate(
@@ -204,13 +206,13 @@ async def test_only_administrators_let_hosts_in_and_choose_among_what_the_server
         )
         admin = await administrator(api)
         options = (await admin.get("host-add")).root.all("option")
-        assert [one["value"] for one in options] == [KEY]
+        assert [option["value"] for option in options] == [KEY]
         for number in range(500):
             api.world.state.publish_certificate(
                 Certificate(owner=f"o{number % 7}", issuer="test", domain=f"{number}.test")
             )
         page = await admin.get("host-add")
-        names = [one.text for one in page.root.all("option")]
+        names = [option.text for option in page.root.all("option")]
         assert names == sorted(names)
         assert "This list is incomplete" in page.text
         for page in (PAGE, "host-add"):

@@ -1,4 +1,4 @@
-"""Machines are told apart by more than their names, and what ends is what somebody has selected."""
+"""Removing hosts: machines with the same name are distinguished, and only the selected tokens are revoked."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tests.unit.web.browser import Element, Page, administrator
 
 
 async def let_in(api: Api, domain: str, host: str, *, reports: bool = True) -> dict[str, str]:
-    """Have a machine use a code, fetch its certificate, and report."""
+    """Enroll a machine, fetch its certificate, and send its report."""
     (found,) = [
-        one
-        for one in api.services.host_codes.list_installable_certificates(ALL_CERTIFICATES, 9)
-        if one.domain == domain
+        record
+        for record in api.services.host_codes.list_installable_certificates(ALL_CERTIFICATES, 9)
+        if record.domain == domain
     ]
     code, _ = await api.services.host_codes.create_enrollment_code(found)
     joined = await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": host})
@@ -40,7 +40,7 @@ def boxes(page: Page, id: str) -> list[Element]:
     return page.id(id).all(class_="tick")
 
 
-async def test_of_two_machines_with_one_name_only_the_selected_one_is_removed() -> None:
+async def test_only_selected_machine_is_removed_when_names_collide() -> None:
     async with open_api() as api, audited(api):
         for domain in ("a.example", "b.example"):
             await api.world.certificates.request(ALICE, wish(domain=domain))
@@ -48,9 +48,11 @@ async def test_of_two_machines_with_one_name_only_the_selected_one_is_removed() 
         admin = await administrator(api)
         row = (await admin.get("hosts")).id("host-list").one("tbody").one("tr")
         assert "2 machines are enrolled under this name" in row.text
-        page = await admin.get(next(one["href"] for one in row.all("a") if one.text == "Remove… localhost"))
+        page = await admin.get(next(link["href"] for link in row.all("a") if link.text == "Remove… localhost"))
         assert "private keys stay on the host" in page.said
-        values = {one.one("label").text: one.one("input")["value"] for one in boxes(page, "field-machine")}
+        values = {
+            checkbox.one("label").text: checkbox.one("input")["value"] for checkbox in boxes(page, "field-machine")
+        }
         assert sorted(values) == ["Machine with a.example", "Machine with b.example"]
         assert "Last download from " in page.text
         found = await admin.get(page.id("field-machine").all("a")[0]["href"])
@@ -67,15 +69,15 @@ async def test_of_two_machines_with_one_name_only_the_selected_one_is_removed() 
 
         both = await let_in(api, "b.example", "localhost"), await let_in(api, "a.example", "localhost")
         page = await admin.get("host-remove?owner=alice&host=localhost")
-        everything = tuple(one.one("input")["value"] for one in boxes(page, "field-machine"))
+        everything = tuple(checkbox.one("input")["value"] for checkbox in boxes(page, "field-machine"))
         await admin.submit(page.form("host-remove"), typed="alice", machine=everything)
         assert [await works(api, one) for one in both] == [False, False]
-        ended = [one for one in await entries(api, "?action=token.revoke") if one["status"] == 200]
+        ended = [entry for entry in await entries(api, "?action=token.revoke") if entry["status"] == 200]
         assert len(ended) == 3
         assert {one["detail"] for one in ended} == {"owner: alice; purpose: host localhost"}
 
 
-async def test_who_was_let_in_and_never_reported_is_listed_and_removed_without_others_of_that_name() -> None:
+async def test_enrolled_host_without_report_is_listed_and_removed_individually() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         stranger = await let_in(api, "example.com", "web-1", reports=False)
@@ -87,11 +89,11 @@ async def test_who_was_let_in_and_never_reported_is_listed_and_removed_without_o
         form = (await admin.get(link["href"])).form("host-remove")
         page = await admin.follow(await admin.submit(form, typed="alice"))
         assert not page.root.all(id="unheard")
-        assert [one.one("th").text for one in page.id("host-list").one("tbody").all("tr")] == ["web-1"]
+        assert [element.one("th").text for element in page.id("host-list").one("tbody").all("tr")] == ["web-1"]
         assert [await works(api, one) for one in (stranger, host)] == [False, True]
 
 
-async def test_a_host_whose_report_an_earlier_release_has_taken_is_found_by_its_name() -> None:
+async def test_host_reported_to_earlier_release_is_found_by_name() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         host = await let_in(api, "example.com", "web-1", reports=False)
@@ -105,11 +107,11 @@ async def test_a_host_whose_report_an_earlier_release_has_taken_is_found_by_its_
         assert not await works(api, host)
 
 
-async def test_a_leaked_key_is_replaced_and_who_should_not_read_the_new_one_ends_in_the_same_step() -> None:
+async def test_key_replacement_revokes_selected_readers_in_same_step() -> None:
     async with open_api() as api, audited(api):
         await api.world.certificates.request(ALICE, wish())
-        (found,) = api.services.host_codes.list_installable_certificates(ALL_CERTIFICATES, 1)
-        code, _ = await api.services.host_codes.create_enrollment_code(found)
+        (installable,) = api.services.host_codes.list_installable_certificates(ALL_CERTIFICATES, 1)
+        code, _ = await api.services.host_codes.create_enrollment_code(installable)
         joined = await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": "stranger"})
         stranger = {"Authorization": f"Bearer {(await joined.get_json())['token']}"}
         script = await (await api.client.get(f"/install/{code.text}")).get_data(as_text=True)
@@ -118,28 +120,31 @@ async def test_a_leaked_key_is_replaced_and_who_should_not_read_the_new_one_ends
         host = await let_in(api, "example.com", "web-1")
 
         admin = await administrator(api)
-        link = next(one for one in (await admin.get("hosts")).id("unheard").all("a") if "replace" in one.text)
+        link = next(link for link in (await admin.get("hosts")).id("unheard").all("a") if "replace" in link.text)
         preview = await admin.submit((await admin.get(link["href"])).form("operation-preview"))
-        readers = {one.one("label").text: "checked" in one.one("input").attributes for one in boxes(preview, "readers")}
+        readers = {
+            checkbox.one("label").text: "checked" in checkbox.one("input").attributes
+            for checkbox in boxes(preview, "readers")
+        }
         assert readers == {"host stranger, alice": True, "host web-1, alice": False}
         await admin.submit(preview.form("operation-start"), typed="1")
         assert [await works(api, one) for one in (stranger, host)] == [False, True]
-        assert [one["detail"] for one in await entries(api, "?action=token.revoke")] == [
+        assert [entry["detail"] for entry in await entries(api, "?action=token.revoke")] == [
             "owner: alice; purpose: host stranger"
         ]
 
 
-async def test_programs_learn_who_can_read_the_new_keys_and_end_only_these() -> None:
+async def test_api_lists_readers_of_new_keys_and_revokes_only_those() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         host = await let_in(api, "example.com", "web-1")
         api.token(Scope.UPDATE)
         api.token(username="bob")
-        wanted: dict[str, Any] = {"owners": ["alice"], "revoke": True, "reason": "keyCompromise"}
+        request_body: dict[str, Any] = {"owners": ["alice"], "revoke": True, "reason": "keyCompromise"}
 
         async def ask(kind: str = "replace", **more: Any) -> tuple[int, Any]:
-            answer = await api.client.post(f"/api/v1/operations/{kind}", json=wanted | more, headers=ADMIN)
-            return answer.status_code, await answer.get_json()
+            response = await api.client.post(f"/api/v1/operations/{kind}", json=request_body | more, headers=ADMIN)
+            return response.status_code, await response.get_json()
 
         _, previewed = await ask(preview=True)
         ((id, owner, purpose),) = [one.values() for one in previewed["readers"]]

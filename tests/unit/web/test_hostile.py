@@ -1,4 +1,4 @@
-"""Texts from outside that mean harm: whatever CAs, DNS servers, hosts, plugins, owners and callers say is mere text."""
+"""Untrusted text from CAs, DNS servers, hosts, plugins, owners and callers is always escaped."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ EVE = Things("eve<zqtag onclick=alert(1)>\"'", "zq", HARM)
 
 
 class Odd(SingleNode):
-    """A cluster with a member whose name means harm, too."""
+    """A cluster with a member whose name is an attack string."""
 
     def describe_members(self) -> Any:
         return [
@@ -31,22 +31,22 @@ class Odd(SingleNode):
 
 
 def plant_more(api: Api) -> None:
-    """What is said to the node itself."""
-    known = api.services
-    known.issuer_findings.record_check("test", IssuerUnavailable(f"zqdirectory{HARM}"))
-    with suppress(StorageUnavailable), known.worker_runs.record_run(f"zqworker{HARM}", 60.0):
+    """Add attack strings to the node's own state."""
+    services = api.services
+    services.issuer_findings.record_check("test", IssuerUnavailable(f"zqdirectory{HARM}"))
+    with suppress(StorageUnavailable), services.worker_runs.record_run(f"zqworker{HARM}", 60.0):
         raise StorageUnavailable(f"zqround{HARM}")
-    known.health.latest = {"storage": f"zqstorage{HARM}"}
-    for plugin in known.settings.common.plugins:
-        known.plugins.context.descriptions._descriptions[plugin.name] = (
+    services.health.latest = {"storage": f"zqstorage{HARM}"}
+    for plugin in services.settings.common.plugins:
+        services.plugins.context.descriptions._descriptions[plugin.name] = (
             plugin,
             DnsPluginDescription(summary=f"zqsummary{HARM}"),
         )
-    known.settings.reload_error = f"zqrefused{HARM}"
+    services.settings.reload_error = f"zqrefused{HARM}"
 
 
 def check(page: Page) -> set[str]:
-    """The planted words on it, once it is sure that nothing of them is more than text."""
+    """Assert that all attack strings on a page are escaped, and return the marker words found."""
     check_headers(page)
     check_markup(page)
     assert not page.root.all("zqtag")
@@ -55,15 +55,15 @@ def check(page: Page) -> set[str]:
     return words(page.body)
 
 
-async def test_whatever_is_said_from_outside_is_text_on_every_page() -> None:
+async def test_untrusted_text_is_escaped_on_every_page() -> None:
     async with open_planted(EVE, cluster=Odd()) as api:
         plant_more(api)
         seen = set()
         configured = await administrator(api), await owner(api, username=EVE.owner)
         for viewer in configured:
-            for path, one in gets(api):
-                if path != "events" and one.html and (one.who is not Who.ADMIN or viewer is configured[0]):
-                    page = await viewer.get(address_of(path, one, EVE.place))
+            for path, route in gets(api):
+                if path != "events" and route.html and (route.who is not Who.ADMIN or viewer is configured[0]):
+                    page = await viewer.get(address_of(path, route, EVE.place))
                     assert page.status < 500, (path, page.said)
                     seen |= check(page)
         assert seen >= {f"zq{word}" for word in WORDS.split()}
@@ -75,7 +75,7 @@ WORDS = """
 """
 
 
-async def test_what_a_caller_says_of_itself_is_text_too() -> None:
+async def test_caller_supplied_text_is_escaped() -> None:
     async with open_planted(EVE) as api:
         admin = await administrator(api)
         token = api.token(Scope.READ, username=EVE.owner)
@@ -85,9 +85,9 @@ async def test_what_a_caller_says_of_itself_is_text_too() -> None:
             "X-Request-ID": "zqid<zqtag>",
         }
         path = f"/ui/certificate-file?owner={EVE.owner}&issuer=test&domain={EVE.domain('issued')}&part=leaf"
-        answered = await api.client.get(path, headers=headers)
-        assert answered.status_code == 200
-        assert "<" not in answered.headers["X-Request-ID"]
+        response = await api.client.get(path, headers=headers)
+        assert response.status_code == 200
+        assert "<" not in response.headers["X-Request-ID"]
         await api.services.fetches.flush()
         for address in (
             "audit?q=zqforward",
@@ -98,13 +98,13 @@ async def test_what_a_caller_says_of_itself_is_text_too() -> None:
         check(failed)
 
 
-async def test_json_can_not_be_taken_for_a_page() -> None:
+async def test_json_cannot_be_sniffed_as_html() -> None:
     async with open_planted(EVE) as api:
         admin = await administrator(api)
-        for path, one in gets(api):
+        for path, route in gets(api):
             if path == "events":
                 continue
-            page = await admin.json(address_of(path, one, EVE.place))
+            page = await admin.json(address_of(path, route, EVE.place))
             if page.headers["Content-Type"].startswith(("application/json", "application/problem+json")):
                 assert "<" not in page.body, path
                 assert json.loads(page.body) is not None

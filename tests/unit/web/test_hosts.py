@@ -31,7 +31,7 @@ def rows(page: Page) -> dict[str, str]:
     return {row.one("th").text: row.text for row in page.id("host-list").one("tbody").all("tr")}
 
 
-async def test_it_lists_what_hosts_have_problems_first_and_finds_them_by_all_that_they_show() -> None:
+async def test_hosts_are_listed_problems_first_and_searchable_by_all_columns() -> None:
     async with open_api() as api:
         for one in ("a.example", "b.example"):
             api.world.state.publish_certificate(certificate(one))
@@ -45,13 +45,13 @@ async def test_it_lists_what_hosts_have_problems_first_and_finds_them_by_all_tha
         )
         report(api, "bob", "mail")
         admin = await administrator(api)
-        found = rows(await admin.get("hosts"))
-        assert list(found) == ["lb-1", "calm", "mail"]
+        table_rows = rows(await admin.get("hosts"))
+        assert list(table_rows) == ["lb-1", "calm", "mail"]
         assert (
             "b.example Outdated on host 1 more a.example Not verified Reload the service that uses the certificate"
-            in found["lb-1"]
+            in table_rows["lb-1"]
         )
-        assert "2 certificates" in found["calm"]
+        assert "2 certificates" in table_rows["calm"]
         for q, names in (
             ("bob", ["mail"]),
             ("outdated lb", ["lb-1"]),
@@ -60,45 +60,45 @@ async def test_it_lists_what_hosts_have_problems_first_and_finds_them_by_all_tha
         ):
             assert list(rows(await admin.get(f"hosts?q={q}"))) == names
         assert "No matching host" in (await admin.get("hosts?q=nothing")).text
-        told = (await admin.json("hosts")).json
-        assert [(one["name"], [has["use"] for has in one["certificates"]]) for one in told] == [
+        document = (await admin.json("hosts")).json
+        assert [(one["name"], [has["use"] for has in one["certificates"]]) for one in document] == [
             ("lb-1", ["old_served", "installed"]),
             ("calm", ["installed", "installed"]),
             ("mail", []),
         ]
 
 
-async def test_a_host_with_old_certificates_says_until_when_they_are_valid_and_which_command_helps() -> None:
+async def test_outdated_host_shows_expiry_and_fix_command() -> None:
     async with open_api() as api:
         for name, days in (("a.example", -1), ("b.example", 9)):
             api.world.state.publish_certificate(certificate(name, age=30))
             old = ServedCertificateProbe(serial="1", not_after=format_rfc3339(NOW + timedelta(days=days)))
             report(api, "alice", f"host-of-{name}", has(name, fingerprint="before", served=old))
         page = await (await administrator(api)).get("hosts")
-        found = rows(page)
-        assert "Expired on host expired on" in found["host-of-a.example"]
-        assert "Outdated on host valid until 3 Dec 2026" in found["host-of-b.example"]
-        assert {one["data-copy"] for one in page.root.all("button", class_="copy")} == {
+        table_rows = rows(page)
+        assert "Expired on host expired on" in table_rows["host-of-a.example"]
+        assert "Outdated on host valid until 3 Dec 2026" in table_rows["host-of-b.example"]
+        assert {button["data-copy"] for button in page.root.all("button", class_="copy")} == {
             "systemctl status acme-manager-client"
         }
 
 
-async def test_it_shows_what_services_have_beside_our_certificates() -> None:
+async def test_page_shows_unmanaged_certificates_of_services() -> None:
     async with open_api() as api:
         other = UnmanagedCertificate(
             names="<old>.example", serial="1f", not_after="2026-12-27T00:00:00Z", service="nginx, port 4430"
         )
         api.services.reports.accept_report("alice", AgentHostReport(host="web1", foreign=(other,)))
-        found = rows(await (await administrator(api)).get("hosts"))
-        assert "1 unmanaged certificate <old>.example nginx, port 4430, expires" in found["web1"]
+        table_rows = rows(await (await administrator(api)).get("hosts"))
+        assert "1 unmanaged certificate <old>.example nginx, port 4430, expires" in table_rows["web1"]
 
 
-async def test_a_host_stays_until_somebody_who_may_dismisses_it() -> None:
+async def test_host_is_listed_until_authorized_user_dismisses_it() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
         for host in ("web-0", "web-1", "web-2"):
             report(api, "alice", host)
-        agents = has("a.example"), has("b.example")  # of one host, each with a certificate
+        agents = has("a.example"), has("b.example")  # reports of one host, each with a certificate
         take = api.services.reports.accept_report
         take("alice", AgentHostReport(host="two", certificates=agents[:1]), can_see=agents[0].__eq__)
         clock.at += timedelta(days=8)
@@ -114,7 +114,7 @@ async def test_a_host_stays_until_somebody_who_may_dismisses_it() -> None:
         api.services.reports.remove_host("alice/web-4")
         assert not (await alice.get("hosts?q=web-3")).id("host-list").all("form", action="hosts-dismiss")
         form = Form.read((await alice.get("hosts?q=web-1")).id("host-list").one("form", action="hosts-dismiss"))
-        refused = await alice.submit(form, host="web-3")  # which reports
+        refused = await alice.submit(form, host="web-3")  # the host that still reports
         assert (refused.status, "offline for 7 days" in refused.text) == (400, True)
         page = await alice.follow(await alice.submit(form))
         assert list(rows(page)) == ["two", "web-0", "web-2", "web-3"]
@@ -122,7 +122,7 @@ async def test_a_host_stays_until_somebody_who_may_dismisses_it() -> None:
         assert list(rows(await alice.follow(await alice.submit(Form.read(everything))))) == ["two", "web-3"]
 
 
-async def test_agents_hear_for_a_while_that_somebody_who_may_wants_another_delivery() -> None:
+async def test_redelivery_request_reaches_agents_for_a_limited_time() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
 
@@ -133,12 +133,15 @@ async def test_agents_hear_for_a_while_that_somebody_who_may_wants_another_deliv
         api.world.state.publish_certificate(certificate("a.example"))
         old = has("a.example", fingerprint="before")
         report(api, "alice", "web-1", old)
-        for why in ("refused", "refused again"):  # the second report comes before the agent has heard
+        for reason in (
+            "refused",
+            "refused again",
+        ):  # the second report arrives before the agent has received the request
             fw = AgentHostReport(
-                host="fw", redelivers=True, certificates=(attrs.evolve(old, served=ServedCertificateProbe(why=why)),)
+                host="fw", redelivers=True, certificates=(attrs.evolve(old, served=ServedCertificateProbe(why=reason)),)
             )
             api.services.reports.accept_report("alice", fw)
-            if why == "refused":
+            if reason == "refused":
                 assert not (await (await owner(api, Scope.READ)).get("hosts")).has_form("hosts-redeliver")
                 alice = await owner(api, Scope.UPDATE)
                 page = await alice.get("hosts")

@@ -18,7 +18,7 @@ BAD, WARN, BUSY, GOOD = range(4)
 
 
 def cells(picture: bytes, total: int) -> list[int]:
-    """Read the colour of each cell in its middle."""
+    """Return the colour at the centre of each cell."""
     assert picture.startswith(b"\x89PNG")
     width, height = struct.unpack(">II", picture[16:24])
     start = picture.index(b"IDAT")
@@ -27,18 +27,18 @@ def cells(picture: bytes, total: int) -> list[int]:
     shape = HeatmapLayout(total)
     size = height // shape.rows
     half = size // 2
-    return [lines[one % shape.rows * size + half][one // shape.rows * size + half] for one in range(total)]
+    return [lines[index % shape.rows * size + half][index // shape.rows * size + half] for index in range(total)]
 
 
 @pytest.mark.parametrize("total", [1, 2, 30, 1999, 2000, 100_000])
-def test_every_certificate_has_a_cell_and_the_picture_stays_light(total: int) -> None:
+def test_every_certificate_has_a_cell_and_image_stays_small(total: int) -> None:
     colours = [number * 7 % 4 for number in range(total)]
     picture = encode_heatmap_png(bytes(colours), HeatmapLayout(total))
     assert cells(picture, total) == colours
     assert len(encode_heatmap_png(bytes([GOOD]) * total, HeatmapLayout(total))) < 2000
 
 
-async def test_it_shows_who_expires_first_and_what_is_planned() -> None:
+async def test_page_shows_next_expiries_and_planned_renewals() -> None:
     async with open_api() as api:
         for age, name in ((60, "c.example"), (50, "a.example"), (40, "b.example")):
             due = format_go_time(NOW + timedelta(days=65 - age))

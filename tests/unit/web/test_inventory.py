@@ -1,4 +1,4 @@
-"""The inventory: what is counted, for whom, and that each figure leads to the very certificates that it counts."""
+"""The inventory page: the counts, their visibility, and that each count links to exactly its certificates."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ MANY = (
 
 
 def keep(api: Api, *certificates: Certificate) -> None:
-    for one in certificates:
-        api.world.state.publish_certificate(one)
+    for record in certificates:
+        api.world.state.publish_certificate(record)
     api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(installed("a.example"),)))
 
 
@@ -30,7 +30,7 @@ def installed(domain: str) -> InstalledCertificate:
 
 
 def figures(page: Page) -> Iterator[tuple[str, int]]:
-    """Each link to the table with the number beside it."""
+    """Return each link to the certificate list with its count."""
     for row in page.root.all(class_="row"):
         (link,) = row.all("a")
         words = link if link.text.split()[0].isdigit() else row.one("span", class_="nowrap")
@@ -38,7 +38,7 @@ def figures(page: Page) -> Iterator[tuple[str, int]]:
     for head in page.root.all(class_="card-head"):  # of a label
         for link in head.all("a"):
             yield link["href"], int(link.text.split()[0])
-    totals = [(one["href"], int(one.one(class_="figure").text)) for one in page.root.one(class_="figures").all("a")]
+    totals = [(link["href"], int(link.one(class_="figure").text)) for link in page.root.one(class_="figures").all("a")]
     yield from totals
     for same in page.root.all(id="same"):
         for link in same.all("a"):
@@ -51,7 +51,7 @@ async def leads_to(browser: Browser, href: str) -> int:
     return len(found.json)
 
 
-async def test_every_figure_leads_to_the_certificates_that_it_counts() -> None:
+async def test_every_count_links_to_its_certificates() -> None:
     async with open_api() as api:
         keep(api, *MANY)
         for browser, total in (await administrator(api), 4), (await owner(api, username="bob"), 1):
@@ -63,7 +63,7 @@ async def test_every_figure_leads_to_the_certificates_that_it_counts() -> None:
             assert ("certificates", total) in shown
 
 
-async def test_what_is_weak_stands_on_top_and_what_is_not_is_said_too() -> None:
+async def test_weaknesses_are_listed_first_and_passed_checks_are_shown() -> None:
     async with open_api() as api:
         keep(api, MANY[0])
         admin = await administrator(api)
@@ -79,10 +79,10 @@ async def test_what_is_weak_stands_on_top_and_what_is_not_is_said_too() -> None:
         assert "Weakness: RSA keys shorter than 2048 bits" in table.text
         assert "b.example" in table.id("found").text
         assert "a.example" not in table.id("found").text
-        assert "or with all" not in table.text  # an operation has no words for that choice, and would take them all
+        assert "or with all" not in table.text  # a bulk operation has no such filter, and would select all certificates
 
 
-async def test_an_owner_sees_figures_of_its_own_only() -> None:
+async def test_owner_sees_only_own_counts() -> None:
     async with open_api() as api:
         keep(api, *MANY)
         bob = await owner(api, username="bob")
@@ -95,7 +95,7 @@ async def test_an_owner_sees_figures_of_its_own_only() -> None:
         assert not page.root.all(id="by-owner")
 
 
-async def test_programs_get_the_counts_as_json_and_spreadsheets_as_csv() -> None:
+async def test_counts_are_exported_as_json_and_csv() -> None:
     async with open_api() as api:
         keep(api, *MANY)
         admin = await administrator(api)
@@ -115,12 +115,12 @@ async def test_programs_get_the_counts_as_json_and_spreadsheets_as_csv() -> None
         assert counted["label team", "'+1"] == 1  # no formula
 
 
-async def test_with_nothing_to_count_it_says_so_and_what_is_not_there_to_filter_by_is_told() -> None:
+async def test_empty_inventory_and_invalid_filters_are_explained() -> None:
     async with open_api() as api:
         admin = await administrator(api)
         page = await admin.get("inventory")
         assert "No certificates yet" in page.text
         assert "NaN" not in page.body
-        for wrong in ("weakness=all", "reported=perhaps"):
-            assert "must be" in (await admin.get(f"certificates?{wrong}")).said
-            assert (await admin.json(f"certificates?{wrong}")).status == 400
+        for invalid in ("weakness=all", "reported=perhaps"):
+            assert "must be" in (await admin.get(f"certificates?{invalid}")).said
+            assert (await admin.json(f"certificates?{invalid}")).status == 400

@@ -1,4 +1,4 @@
-"""Owners neither see nor touch what is another's, by any address; the public looks, and does nothing."""
+"""Tenant isolation: owners can't read or change other owners' data on any route, and public access is read-only."""
 
 from __future__ import annotations
 
@@ -18,8 +18,16 @@ PLANTED = """
     proof provider server words refusal wanted host why check fetcher program auditobject auditactor auditerror
     credential zone glob token issued
 """
-SECRETS = {"zqhidden"}  # values of variables, keys and hashes: nobody is shown them
-PRIVATE = {"zqcontact", "zqkid", "zqpath", "zqchecksum", "zqvariable", "zqstarter", *SECRETS}  # of administrators
+SECRETS = {"zqhidden"}  # values of variables, keys and hashes, which are never shown
+PRIVATE = {
+    "zqcontact",
+    "zqkid",
+    "zqpath",
+    "zqchecksum",
+    "zqvariable",
+    "zqstarter",
+    *SECRETS,
+}  # visible to administrators only
 NOBODYS = {
     "owner": "zqnobody",
     "name": "zqnone",
@@ -31,7 +39,7 @@ NOBODYS = {
     "seen": "zqnothing",
 }
 
-# What the address of a page about one thing may be turned into, and what a list may be asked for.
+# Variations of the URLs of detail pages, and queries for lists.
 TURNED = ({"owner": "{owner}"}, {"name": "{name}"}, {"name": "../{owner}/{name}"}, {"domain": "{domain}"})
 ASKED = (
     {"owner": "{owner}"},
@@ -44,7 +52,7 @@ ASKED = (
     {"object": "{object}"},
     {"actor": "{actor}"},
 )
-# Whatever brings more to light: every column, every order, as a program.
+# Queries that reveal more data: every column, every sort order, and JSON.
 VARIANTS = (
     "columns=owner,san,serial,labels,challenge,profile,encryption,hosts,domain&limit=200",
     "sort=-owner",
@@ -56,7 +64,7 @@ VARIANTS = (
 
 
 def snapshot(api: Api) -> dict[str, bytes]:
-    """Everything that is kept, but for the log of who did what."""
+    """Return all shared and stored records, except the audit log."""
     kept = {key: value for key, value in api.world.cluster.items("") if not key.startswith(("audit/", "session-"))}
     versions = {key: b"%d" % len(found) for key, found in api.world.storage._histories.items() if "audit" not in key}
     return kept | versions
@@ -77,21 +85,21 @@ def places(things: Mapping[str, str]) -> dict[str, str]:
     return {**things, **more, "object": f"{mark}auditobject", "actor": f"{mark}auditactor"}
 
 
-async def test_every_route_of_the_pages_is_in_the_table() -> None:
+async def test_every_ui_route_is_in_the_route_table() -> None:
     async with open_planted() as api:
         there = {(method, endpoint) for method, _path, endpoint in page_routes(api)}
-        assert there == {("GET", one) for one in GETS} | {("POST", one) for one in POSTS}
+        assert there == {("GET", route) for route in GETS} | {("POST", route) for route in POSTS}
         assert {rule.endpoint for rule in api.app.url_map.iter_rules()} >= ELSEWHERE
 
 
-async def test_what_is_planted_can_be_seen_by_administrators_but_no_secret() -> None:
-    """Else that others don't see it would mean nothing."""
+async def test_admins_see_all_markers_except_secrets() -> None:
+    """Without this, the tests that other users can't see the markers would prove nothing."""
     async with open_planted() as api:
         admin, seen = await administrator(api), ""
-        for path, one in gets(api):
+        for path, route in gets(api):
             if not path.startswith(("events", "login")):
                 for ask in (admin.get, admin.json):
-                    seen += (await ask(address_of(path, one, BOB.place))).body
+                    seen += (await ask(address_of(path, route, BOB.place))).body
         seen += (await admin.get(f"certificates?{VARIANTS[0]}")).body
         planted = set(map(BOB.mark, PLANTED.split()))
         assert planted - words(seen) == set()
@@ -100,15 +108,15 @@ async def test_what_is_planted_can_be_seen_by_administrators_but_no_secret() -> 
         assert "PRIVATE KEY" not in seen
 
 
-async def test_an_owner_is_shown_nothing_of_anothers_whatever_is_asked_for() -> None:
+async def test_owner_sees_no_data_of_other_owners_with_any_query() -> None:
     async with open_planted() as api:
         alice, theirs = await owner(api), places(BOB.place)
-        for path, one in gets(api):
+        for path, route in gets(api):
             if path == "events":
                 continue  # tests/unit/web/test_live.py
-            own = filled(one.query, places(ALICE.place))
-            turned = () if one.who is Who.ADMIN else TURNED if one.about_one else ASKED
-            queries = [urlencode(own | filled(texts, theirs)) for texts in (one.query, *turned)]
+            own = filled(route.query, places(ALICE.place))
+            turned = () if route.who is Who.ADMIN else TURNED if route.about_one else ASKED
+            queries = [urlencode(own | filled(texts, theirs)) for texts in (route.query, *turned)]
             more = VARIANTS if turned is ASKED else ()
             for ask, asked in ((alice.get, [*queries, *more]), (alice.json, [queries[0], *more])):
                 for query in asked:
@@ -116,19 +124,19 @@ async def test_an_owner_is_shown_nothing_of_anothers_whatever_is_asked_for() -> 
                     leaked = words(shown(page)) - words(query)
                     assert not leaked, (path, query, page.status, leaked)
                     assert page.status < 500, (path, query)
-                    assert one.who is not Who.ADMIN or page.status == 403, (path, query)
+                    assert route.who is not Who.ADMIN or page.status == 403, (path, query)
 
 
-async def test_what_is_anothers_is_told_apart_from_what_is_not_there_by_nothing() -> None:
+async def test_other_owners_objects_are_indistinguishable_from_missing_ones() -> None:
     async with open_planted() as api:
         alice = await owner(api)
-        for path, one in gets(api):
-            if not one.query or path.startswith("login"):
+        for path, route in gets(api):
+            if not route.query or path.startswith("login"):
                 continue
             for ask in (alice.get, alice.json):
-                found = [await ask(address_of(path, one, things)) for things in (BOB.place, NOBODYS)]
+                found = [await ask(address_of(path, route, placeholders)) for placeholders in (BOB.place, NOBODYS)]
                 assert plain(found[0], BOB.place) == plain(found[1], NOBODYS), path
-                if one.about_one:
+                if route.about_one:
                     assert found[0].status == 404, path
 
 
@@ -139,31 +147,31 @@ def plain(page: Page, things: Mapping[str, str]) -> tuple[int, str]:
     return page.status, text
 
 
-async def test_an_owner_changes_nothing_of_anothers() -> None:
+async def test_owner_cannot_change_data_of_other_owners() -> None:
     async with open_planted() as api:
         alice = await owner(api)
         token = (await alice.get()).form("logout").values["form_token"]
         before = snapshot(api)
         for path, form in posts(api):
-            if path in {"logout", "login-owner", "findings-add"}:  # about no thing that there is
+            if path in {"logout", "login-owner", "findings-add"}:  # the form is not about an existing object
                 continue
-            for things in (BOB.place, NOBODYS):
-                fields = filled(form.fields, things)
+            for placeholders in (BOB.place, NOBODYS):
+                fields = filled(form.fields, placeholders)
                 page = await alice.post(path, fields | {"form_token": token})
                 assert page.status == (403 if form.who is Who.ADMIN else 404), (path, page.status)
                 assert words(shown(page)) <= words(urlencode(fields)), path
         assert snapshot(api) == before
 
 
-async def test_who_lacks_the_scope_has_no_button_and_is_refused() -> None:
+async def test_missing_scope_hides_button_and_is_refused() -> None:
     async with open_planted() as api:
         reader = await owner(api, Scope.READ)
         token = (await reader.get()).form("logout").values["form_token"]
         before = snapshot(api)
         allowed = {"certificate-key", "certificate-pkcs12", "findings-add", "logout"}
-        for path, one in gets(api):
-            page = await reader.get(address_of(path, one, ALICE.place)) if path != "events" else None
-            if page is None or not one.html or page.status != 200 or path.startswith("login"):
+        for path, route in gets(api):
+            page = await reader.get(address_of(path, route, ALICE.place)) if path != "events" else None
+            if page is None or not route.html or page.status != 200 or path.startswith("login"):
                 continue
             offered = {form["action"] for form in page.root.all("form", method="post")}
             assert offered <= allowed, (path, offered)
@@ -180,7 +188,7 @@ async def test_who_lacks_the_scope_has_no_button_and_is_refused() -> None:
         assert snapshot(api) == before
 
 
-async def test_administrators_are_handed_no_private_key() -> None:
+async def test_admins_never_get_private_keys() -> None:
     async with open_planted() as api:
         admin = await administrator(api)
         token = (await admin.get()).form("logout").values["form_token"]
@@ -190,20 +198,20 @@ async def test_administrators_are_handed_no_private_key() -> None:
             assert (page.status, "BEGIN" in page.body) == (403, False)
 
 
-async def test_the_public_sees_no_more_than_which_certificates_there_are_and_does_nothing() -> None:
+async def test_public_access_is_limited_to_viewing_certificates() -> None:
     async with open_planted() as api:
         configure(api, public_read=True)
         stranger, before = Browser(api), snapshot(api)
         hidden = PRIVATE | {
             BOB.mark(word) for word in ("fetcher", "program", "auditobject", "auditactor", "auditerror")
         }
-        for path, one in gets(api):
+        for path, route in gets(api):
             if path == "events" or path.startswith("login"):
                 continue
-            for things in (ALICE.place, BOB.place):
+            for placeholders in (ALICE.place, BOB.place):
                 for ask in (stranger.get, stranger.json):
-                    page = await ask(address_of(path, one, things))
-                    refused = one.who in {Who.OWNER, Who.SCOPED, Who.ADMIN}
+                    page = await ask(address_of(path, route, placeholders))
+                    refused = route.who in {Who.OWNER, Who.SCOPED, Who.ADMIN}
                     assert (page.status in {303, 401, 403}) == refused, (path, page.status)
                     assert "BEGIN CERTIFICATE" not in page.body
                     assert "ouraccount" not in page.body, path
@@ -217,12 +225,12 @@ async def test_the_public_sees_no_more_than_which_certificates_there_are_and_doe
         assert snapshot(api) == before
 
 
-async def test_strangers_get_to_the_log_in_only() -> None:
+async def test_anonymous_users_reach_only_the_login() -> None:
     async with open_planted() as api:
         stranger = Browser(api)
-        for path, one in gets(api):
-            address = address_of(path, one, BOB.place)
-            if one.who is Who.STRANGER:
+        for path, route in gets(api):
+            address = address_of(path, route, BOB.place)
+            if route.who is Who.STRANGER:
                 assert (await stranger.get(address)).status < 500
                 continue
             page = await stranger.get(address)

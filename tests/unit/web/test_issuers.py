@@ -1,4 +1,4 @@
-"""The page about CAs: whether they can be used, what they say of themselves, and how much room is left at each."""
+"""The issuers page: health, CA metadata, and remaining rate limit capacity."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def settings_of(api: Api) -> Settings:
 
 
 def card(page: Page, name: str) -> Element:
-    """The card of one issuer."""
-    (found,) = [one for one in page.root.all("section", class_="card") if one.one("h2").text == name]
+    """Return the card of one issuer."""
+    (found,) = [element for element in page.root.all("section", class_="card") if element.one("h2").text == name]
     return found
 
 
-async def test_it_says_how_each_issuer_is_and_what_it_offers() -> None:
+async def test_page_shows_status_and_features_of_each_issuer() -> None:
     async with open_api() as api:
         api.world.state.publish_certificate(certificate("a.example", issuer="test"))
         api.world.findings.record_check("test", None)
@@ -41,7 +41,7 @@ async def test_it_says_how_each_issuer_is_and_what_it_offers() -> None:
         assert (link["href"], link.text) == ("certificates?issuer=test", "1 certificate")
 
 
-async def test_the_root_of_a_ca_of_the_house_is_there_as_a_file() -> None:
+async def test_private_ca_root_can_be_downloaded() -> None:
     async with open_api() as api:
         config, admin = settings_of(api).config, await administrator(api)
         assert "Root certificate" not in card(await admin.get("issuers"), "test").text
@@ -49,12 +49,14 @@ async def test_the_root_of_a_ca_of_the_house_is_there_as_a_file() -> None:
         settings_of(api).apply_config(attrs.evolve(config, issuers={"test": house}))
         vars(api.services)["private_cas"] = RecordingPrivateCas(api.world.cluster)
         (link,) = [
-            one for one in card(await admin.get("issuers"), "test").all("a") if one.text == "Download root certificate"
+            link
+            for link in card(await admin.get("issuers"), "test").all("a")
+            if link.text == "Download root certificate"
         ]
         assert (await api.client.get(link["href"].removeprefix(".."))).status_code == 200
 
 
-async def test_what_is_wrong_is_told_with_what_stands_in_meanwhile() -> None:
+async def test_issuer_error_is_shown_with_fallback_ca() -> None:
     async with open_api(fallback={"spare": MemoryCa()}) as api:
         api.world.findings.record_check("test", None)
         api.world.findings.record_check("test", AcmeDirectoryUnavailable("no such host"))
@@ -66,7 +68,7 @@ async def test_what_is_wrong_is_told_with_what_stands_in_meanwhile() -> None:
         assert "no longer offers the profile 'tlsclient': 2 certificates can't be renewed" in test.text
 
 
-async def test_room_and_pauses_are_shown_with_when_there_is_more() -> None:
+async def test_remaining_capacity_and_backoff_show_recovery_time() -> None:
     async with open_api() as api:
         with_limits(settings_of(api), "letsencrypt")
         www = PlannedOrder(identifiers=(parse_identifier("www.example.com"),))
@@ -90,19 +92,19 @@ async def test_room_and_pauses_are_shown_with_when_there_is_more() -> None:
         assert "Renewals count as orders" in card(await admin.get("issuers"), "bare").text
         assert test.all("svg", aria_label="287 of 300 left")
         records = (await admin.json("issuers")).json
-        assert [one["name"] for one in records] == ["bare", "test"]
+        assert [record["name"] for record in records] == ["bare", "test"]
         assert records[1]["budget"][0] == {"limit": "new_orders", "count": 300, "left": 287}
         assert records == await (await api.client.get("/api/v1/issuers", headers={"X-API-Key": "admin"})).get_json()
 
 
-async def test_a_token_sees_the_issuers_that_it_may_use_and_counts_its_own() -> None:
+async def test_token_sees_allowed_issuers_and_own_counts() -> None:
     async with open_api() as api:
         api.world.state.publish_certificate(certificate("a.example", issuer="test"))
         for issuers, seen in (((), ["bare", "test"]), (("te*",), ["test"]), (("nothing",), [])):
             bob = await owner(api, username=f"bob{len(seen)}", issuers=issuers)
             page = await bob.get("issuers")
-            assert [one["name"] for one in (await bob.json("issuers")).json] == seen
-            assert [one.one("h2").text for one in page.root.all("section", class_="card")] == seen
+            assert [issuer["name"] for issuer in (await bob.json("issuers")).json] == seen
+            assert [element.one("h2").text for element in page.root.all("section", class_="card")] == seen
             assert "1 certificate" not in page.text
         assert "You may not request certificates from any issuer" in page.text
         settings = api.services.settings
@@ -110,7 +112,7 @@ async def test_a_token_sees_the_issuers_that_it_may_use_and_counts_its_own() -> 
         assert "1 certificate" in card(await Browser(api).get("issuers"), "test").text
 
 
-async def test_without_any_it_says_where_to_begin() -> None:
+async def test_page_without_issuers_shows_first_steps() -> None:
     async with open_api() as api:
         settings = api.services.settings
         settings.apply_config(attrs.evolve(settings.config, issuers={}))

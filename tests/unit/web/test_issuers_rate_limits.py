@@ -1,4 +1,4 @@
-"""The page about our own rate limits: which windows are open, how full they are, and whose."""
+"""The page of the server's own rate limits: open windows, their usage, and their owners."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_lim
 
 
 def order(api: Api, owner: str, domain: str, times: int = 1) -> None:
-    wanted = Certificate(owner=owner, issuer="test", domain=domain)
+    requested = Certificate(owner=owner, issuer="test", domain=domain)
     for _ in range(times):
-        with api.world.rate_limits.counting_order(attrs.evolve(ALICE, username=owner), wanted):
-            api.world.progress.publish_step(wanted.id, IssuanceStep.PRESENTED)
+        with api.world.rate_limits.counting_order(attrs.evolve(ALICE, username=owner), requested):
+            api.world.progress.publish_step(requested.id, IssuanceStep.PRESENTED)
 
 
-async def test_the_fullest_window_comes_first_and_says_when_it_is_free_again() -> None:
+async def test_fullest_window_is_first_and_shows_reset_time() -> None:
     async with open_api(common=LIMITED) as api:
         order(api, "alice", "a.example")
         order(api, "bob", "b.example", times=2)
@@ -34,23 +34,23 @@ async def test_the_fullest_window_comes_first_and_says_when_it_is_free_again() -
         assert [row.one("svg")["aria-label"] for row in (first, second)] == ["2 of 2 orders used", "1 of 2 orders used"]
 
 
-async def test_owners_see_their_own_and_whoever_searches_what_fits() -> None:
+async def test_owners_see_own_windows_and_search_filters() -> None:
     async with open_api(common=LIMITED) as api:
         order(api, "alice", "a.example")
         order(api, "bob", "b.example")
         bob = await owner(api, username="bob")
         assert "a.example" not in (await bob.get("ratelimits")).body
-        assert [one["Owner"] for one in (await bob.json("ratelimits")).json] == ["bob"]
+        assert [item["Owner"] for item in (await bob.json("ratelimits")).json] == ["bob"]
         assert (await bob.json("ratelimits?q=alice")).json == []
         admin = await administrator(api)
-        found = await admin.submit((await admin.get("ratelimits")).form("ratelimits"), q="ALICE a.ex")
-        assert [row.one("th").text for row in found.id("limit-list").one("tbody").all("tr")] == ["a.example"]
-        assert [one["Domain"] for one in (await admin.json("ratelimits?q=b.example")).json] == ["b.example"]
+        results_page = await admin.submit((await admin.get("ratelimits")).form("ratelimits"), q="ALICE a.ex")
+        assert [row.one("th").text for row in results_page.id("limit-list").one("tbody").all("tr")] == ["a.example"]
+        assert [item["Domain"] for item in (await admin.json("ratelimits?q=b.example")).json] == ["b.example"]
         configure(api, public_read=True)
         assert len((await Browser(api).json("ratelimits")).json) == 2
 
 
-async def test_it_says_when_nothing_is_used_up_or_limits_are_off() -> None:
+async def test_page_explains_unused_or_disabled_limits() -> None:
     async with open_api() as api:
         page = await (await administrator(api)).get("ratelimits")
         assert "rate limit for orders is disabled" in page.text

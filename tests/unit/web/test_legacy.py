@@ -1,4 +1,4 @@
-"""The addresses of the Go original's pages: browsers are led to ours, programs get its JSON, and nobody gets hashes."""
+"""The Go original's page URLs: browsers are redirected, programs get compatible JSON, and hashes are never returned."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ async def make(api: Api, *owners: str) -> None:
 
 
 @pytest.mark.parametrize("page", ["", "certificates", "tokens", "ratelimits"])
-async def test_browsers_are_led_to_our_page_by_a_relative_address(page: str) -> None:
+async def test_browsers_get_relative_redirect(page: str) -> None:
     async with open_api() as api:
-        answer = await api.client.get(f"/{page}", headers=BROWSER)
-        assert (answer.status_code, answer.headers["Location"]) == (303, f"ui/{page}")
+        response = await api.client.get(f"/{page}", headers=BROWSER)
+        assert (response.status_code, response.headers["Location"]) == (303, f"ui/{page}")
         led = await api.client.get(f"/ui/{page}", headers=BROWSER | ADMIN)
         assert led.status_code == 200
 
 
 @pytest.mark.parametrize("export", ["certificates-csv", "inventory-csv"])
-async def test_only_files_for_people_begin_with_a_byte_order_mark(export: str) -> None:
+async def test_only_spreadsheet_files_have_byte_order_mark(export: str) -> None:
     async with open_api() as api:
         marked = [
             (await (await api.client.get(f"/ui/{export}", headers=ADMIN | more)).get_data()).startswith(BOM_UTF8)
@@ -39,7 +39,7 @@ async def test_only_files_for_people_begin_with_a_byte_order_mark(export: str) -
         assert marked == [True, False, False]
 
 
-async def test_a_program_gets_certificates_as_the_original_gives_them_and_an_owner_only_its_own() -> None:
+async def test_certificates_json_is_go_compatible_and_filtered_by_owner() -> None:
     async with open_api() as api:
         await make(api, "alice", "bob")
         everybody = await (await api.client.get("/certificates", headers=JSON | ADMIN)).get_json()
@@ -50,23 +50,23 @@ async def test_a_program_gets_certificates_as_the_original_gives_them_and_an_own
         assert own == everybody[1:]
 
 
-async def test_a_program_gets_tokens_by_id_without_their_hashes_with_the_api_key_only() -> None:
+async def test_tokens_json_requires_api_key_and_omits_hashes() -> None:
     async with open_api() as api:
         bearer = api.token(Scope.READ)
-        answer = await api.client.get("/tokens", headers=JSON | ADMIN)
-        record = await answer.get_json()
+        response = await api.client.get("/tokens", headers=JSON | ADMIN)
+        record = await response.get_json()
         assert {id: one["username"] for id, one in record.items()} == {"t-alice-read": "alice"}
         assert not any("hash" in name.lower() for one in record.values() for name in one)
         assert (await api.client.get("/tokens", headers=JSON | bearer)).status_code == 403
 
 
 @pytest.mark.parametrize("path", ["/certificates", "/tokens"])
-async def test_strangers_get_a_problem_document(path: str) -> None:
+async def test_anonymous_callers_get_a_problem_document(path: str) -> None:
     async with open_api() as api:
         await make(api, "alice")
         for accept in ({}, JSON, {"Accept": "*/*"}):
-            answer = await api.client.get(path, headers=accept)
-            assert (answer.status_code, answer.content_type) == (401, "application/problem+json")
-            assert "alice" not in await answer.get_data(as_text=True)
+            response = await api.client.get(path, headers=accept)
+            assert (response.status_code, response.content_type) == (401, "application/problem+json")
+            assert "alice" not in await response.get_data(as_text=True)
         for headers in ({"X-API-Key": "wrong"}, {"Authorization": "Bearer bm90OnJlYWw="}):
             assert (await api.client.get(path, headers=JSON | headers)).status_code == 401

@@ -1,4 +1,4 @@
-"""A token that is limited to some names reaches only certificates all of whose names it covers, by any route."""
+"""On every route, a token with name restrictions reaches only certificates whose names it covers completely."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ API = (
 
 
 async def member(api: Api) -> Browser:
-    """Somebody whose group at the provider has the same limits."""
+    """Log in a single sign-on user whose group has the same restrictions."""
     entry = OidcOwner("blog", "alice", tuple(Scope), ("mine*",))
     config = OidcConfig(issuer_url="https://login.test", client_id="acme", owners=(entry,))
     configure(api, oidc=config)
@@ -58,24 +58,24 @@ async def member(api: Api) -> Browser:
 
 
 @pytest.mark.parametrize("by", ["token", "group"])
-async def test_a_limited_token_is_shown_nothing_else_of_its_owner(by: str) -> None:
+async def test_restricted_token_sees_no_other_certificates_of_its_owner(by: str) -> None:
     async with open_planted(OWN, OTHER) as api:
-        facts = {"domains": ("mine*",), "limits_reading": True}
-        alice, headers = await (member(api) if by == "group" else owner(api, **facts)), api.token(**facts)
-        for path, one in gets(api):
-            if path == "events" or one.who is Who.ADMIN:
+        fields = {"domains": ("mine*",), "limits_reading": True}
+        alice, headers = await (member(api) if by == "group" else owner(api, **fields)), api.token(**fields)
+        for path, route in gets(api):
+            if path == "events" or route.who is Who.ADMIN:
                 continue
             for ask in (alice.get, alice.json):
-                address = address_of(path, one, OTHER.place)
+                address = address_of(path, route, OTHER.place)
                 page = await ask(address)
                 assert not words(shown(page)) - words(address), (address, page.status)
-                if one.about_one and path != "certificate-request":
+                if route.about_one and path != "certificate-request":
                     assert page.status == 404, address
         for path in API:
             address = path.format(**OTHER.place)
-            answer = await api.client.get(address, headers=headers)
-            assert not words(await answer.get_data(as_text=True)) - words(address), address
-            assert answer.status_code == (404 if "zq" in address and "?q=" not in address else 200), address
+            response = await api.client.get(address, headers=headers)
+            assert not words(await response.get_data(as_text=True)) - words(address), address
+            assert response.status_code == (404 if "zq" in address and "?q=" not in address else 200), address
         seen = await alice.get("certificates")
         assert "mineissued" in seen.text
 
@@ -93,68 +93,71 @@ WRITES: tuple[tuple[str, str, dict[str, str] | None], ...] = (
 
 
 @pytest.mark.parametrize("by", ["token", "group"])
-async def test_what_is_hidden_is_told_apart_from_what_is_not_there_by_nothing(by: str) -> None:
+async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: str) -> None:
     async with open_planted(OWN, OTHER) as api:
-        facts = {"domains": ("mine*",), "limits_reading": True}
-        alice, headers = await (member(api) if by == "group" else owner(api, **facts)), api.token(**facts)
+        fields = {"domains": ("mine*",), "limits_reading": True}
+        alice, headers = await (member(api) if by == "group" else owner(api, **fields)), api.token(**fields)
         token = (await alice.get()).form("logout").values["form_token"]
         before = snapshot(api)
-        for path, one in gets(api):
-            if one.query and not path.startswith("login"):
+        for path, route in gets(api):
+            if route.query and not path.startswith("login"):
                 for ask in (alice.get, alice.json):
                     pages = [
-                        plain(await ask(address_of(path, one, things)), things) for things in (OTHER.place, NOTHING)
+                        plain(await ask(address_of(path, route, placeholders)), placeholders)
+                        for placeholders in (OTHER.place, NOTHING)
                     ]
                     assert pages[0] == pages[1], path
         for path, form in posts(api):
             if path != "logout":
-                for things in (OTHER.place, NOTHING):
-                    page = await alice.post(path, filled(form.fields, things) | {"form_token": token})
-                    pages = [*pages[-1:], plain(page, things)]
+                for placeholders in (OTHER.place, NOTHING):
+                    page = await alice.post(path, filled(form.fields, placeholders) | {"form_token": token})
+                    pages = [*pages[-1:], plain(page, placeholders)]
                 assert pages[0] == pages[1], path
         for method, path, body in (*(("GET", one.removeprefix("/api/v1"), None) for one in API if "{" in one), *WRITES):
             answers = []
-            for things in (OTHER.place, NOTHING):
-                sent = body and filled(body, things)
-                address = f"/api/v1{path.format(**things)}"
-                answer = await api.client.open(address, method=method, json=sent, headers=headers)
-                text = await answer.get_data(as_text=True)
+            for placeholders in (OTHER.place, NOTHING):
+                sent = body and filled(body, placeholders)
+                address = f"/api/v1{path.format(**placeholders)}"
+                response = await api.client.open(address, method=method, json=sent, headers=headers)
+                text = await response.get_data(as_text=True)
                 for name in ("name", "domain"):
-                    text = text.replace(things[name], "…")
+                    text = text.replace(placeholders[name], "…")
                 own = {"x-request-id", "x-acme-manager-stamp", "content-length"}
-                told = {name: value for name, value in answer.headers.items() if name.lower() not in own}
-                answers.append((answer.status_code, told, text.replace(answer.headers["X-Request-Id"], "")))
+                told = {name: value for name, value in response.headers.items() if name.lower() not in own}
+                answers.append((response.status_code, told, text.replace(response.headers["X-Request-Id"], "")))
             assert answers[0] == answers[1], (method, path)
         api.services.reports.remove_host(f"alice/{NOTHING['host']}")
         after = snapshot(api)
         assert {key for key in before | after if before.get(key) != after.get(key)} == set()
 
 
-async def test_it_sees_all_of_its_own() -> None:
+async def test_restricted_token_sees_all_certificates_it_covers() -> None:
     async with open_planted(OWN) as api:
         limited = await owner(api, domains=("mine*",), limits_reading=True)
         whole = await owner(api, Scope.READ, Scope.CREATE, Scope.UPDATE, Scope.DELETE)
-        for path, one in gets(api):
-            if path not in {"events", "audit"} and one.who is not Who.ADMIN:
-                address = address_of(path, one, OWN.place)
+        for path, route in gets(api):
+            if path not in {"events", "audit"} and route.who is not Who.ADMIN:
+                address = address_of(path, route, OWN.place)
                 assert words_of(await limited.json(address)) == words_of(await whole.json(address)), address
 
 
 def words_of(page: Any) -> set[str]:
-    """What is planted and shown, apart from the token's own pattern."""
+    """Return the marker words in a response, except the token's own pattern."""
     return {word for word in page.body.replace('"', " ").split() if word.startswith("mine") and "*" not in word}
 
 
-async def test_the_audit_log_shows_what_was_done_to_its_own_certificates_and_what_it_did_itself() -> None:
+async def test_audit_log_shows_only_covered_certificates_and_own_actions() -> None:
     async with with_two(limits_reading=True) as (api, headers), audited(api):
-        facts = {"owner": "alice", "status": 200}
+        fields = {"owner": "alice", "status": 200}
         api.world.audit.record_action(
-            action="certificate.renew", object="alice/test/one.example", actor="API key", **facts
+            action="certificate.renew", object="alice/test/one.example", actor="API key", **fields
         )
-        api.world.audit.record_action(action="certificate.renew", object="alice/web", actor="API key", **facts)
-        api.world.audit.record_action(action="certificate.delete", object="alice/gone", actor="token t-alice-", **facts)
+        api.world.audit.record_action(action="certificate.renew", object="alice/web", actor="API key", **fields)
+        api.world.audit.record_action(
+            action="certificate.delete", object="alice/gone", actor="token t-alice-", **fields
+        )
         found = await (await api.client.get("/api/v1/audit", headers=headers)).get_json()
-        assert [one["object"] for one in found["entries"]] == ["alice/gone", "alice/test/one.example"]
+        assert [entry["object"] for entry in found["entries"]] == ["alice/gone", "alice/test/one.example"]
 
 
 ONE = {"domain": "one.example", "issuer": "test"}
@@ -163,20 +166,20 @@ BOTH = {"domain": "two.example", "issuer": "test", "san": "one.example"}
 
 @asynccontextmanager
 async def with_two(**facts: Any) -> AsyncIterator[tuple[Api, Mapping[str, str]]]:
-    """A node with a certificate that a token covers and one that it covers only in part; the headers of its holder."""
+    """Open a node with one fully and one partly covered certificate, and yield the restricted token's headers too."""
     async with open_api() as api:
         for one in (ONE, BOTH, {**BOTH, "name": "web"}):
             await api.world.certificates.request(ALICE, wish(**one))
         yield api, api.token(**{"domains": ("one.*",), **facts})
 
 
-async def test_it_is_told_to_choose_a_name_where_a_certificate_that_it_can_not_see_has_the_place() -> None:
+async def test_conflict_with_hidden_certificate_suggests_choosing_a_name() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish(domain="one.example", issuer="test", san="two.example"))
         headers = api.token(domains=("one.*",), limits_reading=True)
-        answer = await api.client.post("/api/v1/certificate", json=ONE, headers=headers)
-        assert (answer.status_code, (await answer.get_json())["type"]) == (409, "/problems/certificate-exists")
-        assert "set a unique 'name'" in (await answer.get_json())["detail"]
+        response = await api.client.post("/api/v1/certificate", json=ONE, headers=headers)
+        assert (response.status_code, (await response.get_json())["type"]) == (409, "/problems/certificate-exists")
+        assert "set a unique 'name'" in (await response.get_json())["detail"]
         checked = await (await api.client.post("/api/v1/certificate/check", json=ONE, headers=headers)).get_json()
         assert "set a unique 'name'" in str(checked["findings"])
         named = await api.client.post("/api/v1/certificate", json={**ONE, "name": "mine"}, headers=headers)
@@ -194,12 +197,12 @@ CHANGES = (
 
 
 @pytest.mark.parametrize(("limits_reading", "status"), [(True, 404), (False, 403)])
-async def test_it_changes_only_what_it_covers_entirely(limits_reading: bool, status: int) -> None:
+async def test_restricted_token_changes_only_fully_covered_certificates(limits_reading: bool, status: int) -> None:
     async with with_two(limits_reading=limits_reading) as (api, headers):
         before = dict(api.world.state.certificates.items())
         for method, path, body in CHANGES:
-            answer = await api.client.open(f"/api/v1/certificate{path}", method=method, json=body, headers=headers)
-            assert answer.status_code == status, (method, path)
+            response = await api.client.open(f"/api/v1/certificate{path}", method=method, json=body, headers=headers)
+            assert response.status_code == status, (method, path)
         assert dict(api.world.state.certificates.items()) == before
         assert api.world.ca.revoked == []
         for method, path, body in (
@@ -207,18 +210,18 @@ async def test_it_changes_only_what_it_covers_entirely(limits_reading: bool, sta
             ("POST", "/renew", ONE),
             ("DELETE", "/test/one.example", None),
         ):
-            answer = await api.client.open(f"/api/v1/certificate{path}", method=method, json=body, headers=headers)
-            assert answer.status_code < 300, (method, path)
+            response = await api.client.open(f"/api/v1/certificate{path}", method=method, json=body, headers=headers)
+            assert response.status_code < 300, (method, path)
 
 
-async def test_the_same_holds_for_issuers() -> None:
+async def test_issuer_restrictions_work_like_name_restrictions() -> None:
     async with with_two(domains=(), issuers=("other",), limits_reading=True) as (api, headers):
         assert await (await api.client.get("/api/v1/certificate/metadata", headers=headers)).get_json() == []
-        answer = await api.client.delete("/api/v1/certificate/test/one.example", headers=headers)
-        assert answer.status_code == 404
+        response = await api.client.delete("/api/v1/certificate/test/one.example", headers=headers)
+        assert response.status_code == 404
 
 
-async def test_a_token_of_the_first_release_goes_on_reading_what_it_read() -> None:
+async def test_legacy_token_keeps_its_read_access() -> None:
     async with with_two() as (api, headers):
         for path in ("/api/v1/certificate/test/two.example", "/api/v1/certificate/web"):
             assert (await (await api.client.get(path, headers=headers)).get_json())["private_key"]
@@ -230,7 +233,7 @@ async def test_a_token_of_the_first_release_goes_on_reading_what_it_read() -> No
         assert (await alice.get("certificate?owner=alice&issuer=test&domain=one.example")).has_form("certificate-renew")
 
 
-async def test_on_pages_too_nothing_else_is_changed() -> None:
+async def test_restrictions_apply_to_ui_forms() -> None:
     async with with_two() as (api, _):
         alice = await owner(api, domains=("one.*",))
         form_token = (await alice.get()).form("logout").values["form_token"]
@@ -247,16 +250,16 @@ async def test_on_pages_too_nothing_else_is_changed() -> None:
         assert len(api.world.ca.placed) == 3
 
 
-async def test_a_host_reports_only_about_what_its_token_covers() -> None:
+async def test_host_reports_are_limited_to_covered_certificates() -> None:
     async with with_two(limits_reading=True) as (api, headers):
         installed = [{"issuer": "test", "domain": f"{name}.example", "fingerprint": "x"} for name in ("one", "two")]
         report = {"host": "web1", "certificates": installed}
-        answer = await api.client.post("/api/v1/certificate/report", json=report, headers=headers)
-        assert answer.status_code == 204
+        response = await api.client.post("/api/v1/certificate/report", json=report, headers=headers)
+        assert response.status_code == 204
         assert set(api.services.reports.reported_certificate_keys()) == {"alice/test/one.example"}
 
 
-async def test_lookalikes_out_of_sight_are_not_named() -> None:
+async def test_hidden_lookalikes_are_not_named() -> None:
     async with with_two(limits_reading=True) as (api, headers):
         for name, domain in (("a b", "one.example"), ("ab", "two.example")):
             api.world.state.publish_certificate(certificate(domain, "alice", issuer="test", name=name))
@@ -264,4 +267,4 @@ async def test_lookalikes_out_of_sight_are_not_named() -> None:
             listed = await (await api.client.get(path, headers=headers)).get_json()
             assert not [one for one in listed if "lookalikes" in one]
         whole = await api.client.get("/api/v1/certificate/metadata?name=a+b", headers=api.token(Scope.READ))
-        assert [one["lookalikes"] for one in await whole.get_json()] == [["ab"]]
+        assert [item["lookalikes"] for item in await whole.get_json()] == [["ab"]]

@@ -1,4 +1,4 @@
-"""The stream that open pages follow, over a real connection: what happens is told while the stream is open."""
+"""The event stream that updates open pages, tested over a real connection."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from tests.unit.services.cataloguing import certificate
 
 @attrs.define
 class Stream:
-    """What comes, event by event: the id, and the topics."""
+    """Reads a stream event by event, as the event's ID and its topics."""
 
     connection: trio.SocketStream
     received: bytes = b""
 
     async def until(self, words: bytes) -> str:
-        """Everything up to there; or, when the server has closed before, all there was."""
+        """Return all events up to the expected one, or all events if the server closes the stream first."""
         while words not in self.received:
             more = await self.connection.receive_some()
             if not more:
@@ -60,13 +60,13 @@ async def following(server: Server, headers: Mapping[str, str], query: str = "")
 
 
 async def streams_end() -> None:
-    """Wait until no stream holds a place."""
+    """Wait until all stream slots are free."""
     with trio.fail_after(SOON):
-        while live._open_streams.borrowed_tokens:  # noqa: ASYNC110 it is the server's
+        while live._open_streams.borrowed_tokens:  # noqa: ASYNC110 the server has no event for this
             await trio.sleep(0.01)
 
 
-async def test_a_change_is_told_while_the_stream_is_open_and_only_to_those_whom_it_concerns() -> None:
+async def test_change_is_streamed_only_to_affected_users() -> None:
     async with open_server() as server:
         signals, state = server.api.services.signals, server.api.world.state
         alice, bob = server.api.token(), server.api.token(username="bob")
@@ -74,11 +74,11 @@ async def test_a_change_is_told_while_the_stream_is_open_and_only_to_those_whom_
             state.publish_certificate(certificate("a.example", "bob"))
             assert (await admin.next())[1] == (await his.next())[1] == "certificates"
             signals.announce_change("cluster")
-            assert (await hers.next())[1] == "cluster"  # nothing before that: it was another's
+            assert (await hers.next())[1] == "cluster"  # the earlier change belonged to another owner
             assert (await admin.next())[1] == "cluster"
 
 
-async def test_who_sees_some_certificates_only_is_told_of_these_alone() -> None:
+async def test_restricted_viewer_gets_events_only_for_visible_certificates() -> None:
     async with open_server() as server:
         signals, state = server.api.services.signals, server.api.world.state
         state.publish_certificate(certificate("a.example", "alice"))
@@ -101,12 +101,12 @@ async def test_who_sees_some_certificates_only_is_told_of_these_alone() -> None:
                 assert (await stream.next())[1] == "certificates"
 
 
-async def test_a_browser_that_comes_back_is_told_what_it_has_missed() -> None:
+async def test_reconnecting_browser_gets_missed_events() -> None:
     async with open_server() as server:
         signals, epoch = server.api.services.signals, server.api.services.signals.epoch
-        known = signals.cursor
+        cursor = signals.cursor
         signals.announce_change("issuers")
-        for query, headers in (("", {"Last-Event-ID": known}), (f"?after={known}", {})):
+        for query, headers in (("", {"Last-Event-ID": cursor}), (f"?after={cursor}", {})):
             async with following(server, ADMIN | headers, query) as stream:
                 assert (await stream.next())[1] == "issuers"
         everything = " ".join(sorted(TOPICS))
@@ -115,7 +115,7 @@ async def test_a_browser_that_comes_back_is_told_what_it_has_missed() -> None:
                 assert (await stream.next())[1] == everything, unknown
 
 
-async def test_an_orderly_stop_ends_open_streams_at_once() -> None:
+async def test_graceful_shutdown_closes_streams_immediately() -> None:
     async with (
         open_server(ConnectionTimeouts(drain=60)) as server,
         following(server, ADMIN) as stream,
@@ -127,7 +127,7 @@ async def test_an_orderly_stop_ends_open_streams_at_once() -> None:
         await server.stopped.wait()
 
 
-async def test_who_leaves_gives_their_place_back_and_too_many_are_told_to_wait() -> None:
+async def test_disconnect_frees_slot_and_excess_streams_must_retry() -> None:
     async with open_server() as server:
         for _ in range(3):
             async with following(server, ADMIN):
@@ -146,7 +146,7 @@ async def test_who_leaves_gives_their_place_back_and_too_many_are_told_to_wait()
         await streams_end()
 
 
-async def test_one_owner_can_not_take_the_places_of_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_owner_cannot_use_all_stream_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live, "_MAX_STREAMS_PER_OWNER", 1)
     async with open_server() as server, server.client() as client:
         alice, bob = server.api.token(), server.api.token(username="bob")
@@ -158,16 +158,16 @@ async def test_one_owner_can_not_take_the_places_of_the_others(monkeypatch: pyte
     await streams_end()
 
 
-async def test_strangers_follow_nothing_and_a_head_holds_no_place() -> None:
+async def test_anonymous_users_get_no_stream_and_head_uses_no_slot() -> None:
     async with open_server() as server, server.client() as client:
-        answer = await client.get("/ui/events", headers={"Accept": "text/event-stream"})
-        assert (answer.status_code, answer.headers["Location"]) == (303, "login?next=events")
+        response = await client.get("/ui/events", headers={"Accept": "text/event-stream"})
+        assert (response.status_code, response.headers["Location"]) == (303, "login?next=events")
         with trio.fail_after(SOON):
             assert (await client.head("/ui/events", headers=ADMIN)).status_code == 200
         await streams_end()
 
 
-async def test_a_stream_ends_by_itself_and_says_before_that_it_is_there(autojump_clock: MockClock) -> None:
+async def test_stream_sends_keepalives_and_ends_automatically(autojump_clock: MockClock) -> None:
     async with open_api() as api:
         said = [piece async for piece in live._generate_event_stream(api.services.signals, None, None, 10**18)]
     assert said == [b"retry: 500\n\n", *[b": still here\n\n"] * 4]

@@ -1,4 +1,4 @@
-"""Log-ins: who gets in, with which cookie, and what ends it."""
+"""Logins: accepted credentials, the session cookie, and the events that end a session."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def configure(api: Api, **ui: Any) -> None:
     settings.apply_config(attrs.evolve(settings.config, ui=UiConfig(**ui)))
 
 
-async def test_whoever_has_not_logged_in_is_led_to_the_log_in_and_back_again() -> None:
+async def test_anonymous_user_is_redirected_to_login_and_back() -> None:
     async with open_api() as api:
         browser = Browser(api)
         page = await browser.get("certificates?q=www")
@@ -38,7 +38,7 @@ async def test_whoever_has_not_logged_in_is_led_to_the_log_in_and_back_again() -
 
 
 @pytest.mark.parametrize("pasted", ["{} \n", '"{}"', "\u201c{}\u201d", "Bearer {}"])
-async def test_a_key_or_a_token_may_be_pasted_with_what_is_around_it(pasted: str) -> None:
+async def test_pasted_credentials_may_have_surrounding_text(pasted: str) -> None:
     async with open_api() as api:
         for secret in ("admin", api.token()["Authorization"].removeprefix("Bearer ")):
             browser = Browser(api)
@@ -46,31 +46,33 @@ async def test_a_key_or_a_token_may_be_pasted_with_what_is_around_it(pasted: str
             assert (await browser.submit(form, secret=pasted.format(secret))).goes_to == "./"
 
 
-async def test_a_program_without_credentials_is_refused_and_not_led_anywhere() -> None:
+async def test_program_without_credentials_is_refused_without_redirect() -> None:
     async with open_api() as api:
         page = await Browser(api).json("certificates")
         assert (page.status, page.json["type"]) == (401, "/problems/not-authenticated")
 
 
-async def test_the_cookie_is_out_of_reach_for_scripts_and_other_sites() -> None:
+async def test_session_cookie_is_http_only_and_same_site() -> None:
     async with open_api() as api:
         browser = Browser(api)
         login = await browser.get("login")
         page = await browser.submit(login.form("login"), secret="admin")
-        cookie = next(one for one in page.headers.getlist("Set-Cookie") if one.startswith("acme_manager_session="))
+        cookie = next(
+            cookie for cookie in page.headers.getlist("Set-Cookie") if cookie.startswith("acme_manager_session=")
+        )
         assert {"HttpOnly", "SameSite=Lax"} <= {part.strip() for part in cookie.split(";")}
         assert "Path" not in cookie  # the folder of the page, whatever the prefix
         assert "Secure" not in cookie
         configure(api, external_url="https://acme.example.com/acme")
         page = await browser.submit((await browser.get("login")).form("login"), secret="admin")
-        assert all("Secure" in one for one in page.headers.getlist("Set-Cookie") if "session=" in one)
+        assert all("Secure" in cookie for cookie in page.headers.getlist("Set-Cookie") if "session=" in cookie)
 
 
 @pytest.mark.parametrize(
     ("said", "secure"),
     [("https", True), ("https, http", True), ("HTTPS,https", True), ("http, https", False), ("", False)],
 )
-async def test_with_several_proxies_the_first_one_knows_whether_the_browser_uses_tls(said: str, secure: bool) -> None:
+async def test_first_proxy_determines_whether_browser_uses_tls(said: str, secure: bool) -> None:
     async with open_api() as api:
         page = await api.client.get("/ui/login", headers={"X-Forwarded-Proto": said})
         assert ("Secure" in page.headers["Set-Cookie"]) is secure
@@ -85,27 +87,27 @@ async def test_with_several_proxies_the_first_one_knows_whether_the_browser_uses
         ({"Via": "1.1 proxy"}, [False, True]),
     ],
 )
-async def test_between_a_proxy_and_tls_the_browser_takes_the_cookie_that_it_can_keep(
+async def test_cookie_works_when_proxy_and_server_differ_in_tls(
     headers: dict[str, str], restricted: list[bool]
 ) -> None:
     async with open_api() as api:
         page = await api.client.get("/ui/login", headers=headers, scheme="https")
-        assert ["Secure" in one for one in page.headers.getlist("Set-Cookie")] == restricted
+        assert ["Secure" in cookie for cookie in page.headers.getlist("Set-Cookie")] == restricted
 
 
 @pytest.mark.parametrize("sent", ["Basic dXNlcjpwYXNz", "Digest username=x", "Negotiate YII="])
-async def test_what_a_proxy_asks_browsers_for_ends_no_session(sent: str) -> None:
+async def test_proxy_basic_auth_does_not_end_session(sent: str) -> None:
     async with open_api() as api:
         browser = await administrator(api)
         for page in ("", "certificates", "certificates-csv", "audit"):
             assert (await browser.get(page, Authorization=sent)).status == 200, page
         for route in ("audit", "token/self"):  # Swagger's page sends both, too
-            answer = await api.client.get(f"/api/v1/{route}", headers={**ADMIN, "Authorization": sent})
-            assert answer.status_code == (200 if route == "audit" else 404)
+            response = await api.client.get(f"/api/v1/{route}", headers={**ADMIN, "Authorization": sent})
+            assert response.status_code == (200 if route == "audit" else 404)
 
 
 @pytest.mark.parametrize("secret", ["", "wrong", "d3Jvbmc6d3Jvbmc=", "ä" * 5000])
-async def test_what_is_wrong_is_told_and_lets_nobody_in(secret: str) -> None:
+async def test_wrong_credentials_show_error_and_create_no_session(secret: str) -> None:
     async with open_api() as api:
         browser = Browser(api)
         page = await browser.submit((await browser.get("login?next=tokens")).form("login"), secret=secret)
@@ -116,7 +118,7 @@ async def test_what_is_wrong_is_told_and_lets_nobody_in(secret: str) -> None:
         assert (await browser.get("tokens")).status == 303
 
 
-async def test_who_is_wrong_too_often_has_to_wait_even_when_right() -> None:
+async def test_repeated_failures_throttle_even_correct_credentials() -> None:
     async with open_api() as api:
         browser = Browser(api)
         form = (await browser.get("login")).form("login")
@@ -129,7 +131,7 @@ async def test_who_is_wrong_too_often_has_to_wait_even_when_right() -> None:
         assert api.served("acme_manager_ui_logins_total", outcome="throttled") == 1
 
 
-async def test_a_log_in_form_of_another_browser_is_refused() -> None:
+async def test_login_form_of_another_browser_is_refused() -> None:
     async with open_api() as api:
         foreign = (await Browser(api).get("login")).form("login")
         browser = Browser(api)
@@ -141,7 +143,7 @@ async def test_a_log_in_form_of_another_browser_is_refused() -> None:
         assert "log in again at https://acme.example.com/ui/" in without_cookies.said
 
 
-async def test_who_logs_in_in_one_tab_gets_the_page_in_each_other_that_waits_at_the_log_in() -> None:
+async def test_login_in_one_tab_lets_other_login_tabs_continue() -> None:
     async with open_api() as api:
         browser = Browser(api)
         forms = [(await browser.get(f"login?next={page}")).form("login") for page in ("certificates", *["hosts"] * 12)]
@@ -187,7 +189,7 @@ async def test_a_session_of_the_api_key_ends_when_the_key_is_changed() -> None:
         assert (await browser.get()).status == 303
 
 
-async def test_who_logs_out_is_out_on_every_node_even_with_a_copy_of_the_cookie() -> None:
+async def test_logout_invalidates_copied_cookie_on_every_node() -> None:
     async with open_api() as api:
         browser = await administrator(api)
         page = await browser.get()
@@ -197,7 +199,7 @@ async def test_who_logs_out_is_out_on_every_node_even_with_a_copy_of_the_cookie(
         assert await api.services.sessions.load_session(cookie) is None
 
 
-async def test_logging_out_works_without_a_leader_and_storage_too() -> None:
+async def test_logout_works_without_leader_and_storage() -> None:
     cluster = Follower()
     async with open_api(replaced={"cluster": cluster}, waits=SHORT) as api:
         browser = await administrator(api)
@@ -209,14 +211,14 @@ async def test_logging_out_works_without_a_leader_and_storage_too() -> None:
         assert await api.services.sessions.load_session(cookie) is None
 
 
-async def test_a_node_that_has_read_the_key_once_opens_sessions_while_storage_is_away() -> None:
+async def test_login_works_during_storage_outage_with_cached_session_key() -> None:
     async with open_api() as api:
         browser = await administrator(api)
         api.world.storage.down = StorageUnavailable("sealed")
         assert (await browser.get()).status == 200
 
 
-async def test_the_public_sees_pages_without_buttons_where_that_is_configured() -> None:
+async def test_public_mode_shows_pages_without_buttons() -> None:
     async with open_api() as api:
         configure(api, public_read=True)
         browser = Browser(api)
@@ -226,7 +228,7 @@ async def test_the_public_sees_pages_without_buttons_where_that_is_configured() 
         assert (await browser.get("token-create")).goes_to.startswith("login?next=")
 
 
-async def test_a_form_without_the_token_of_the_session_is_refused() -> None:
+async def test_form_without_csrf_token_is_refused() -> None:
     async with open_api() as api:
         browser = await administrator(api)
         form = (await browser.get("token-create")).form("token-create")
@@ -247,11 +249,11 @@ async def test_a_form_without_the_token_of_the_session_is_refused() -> None:
         ("javascript:alert(1)", ""), ("tokens\r\nSet-Cookie: x", ""), ("../api/v1/token", ""),
     ],
 )  # fmt: skip
-def test_one_is_led_to_pages_of_ours_only(asked: str, goes: str) -> None:
+def test_login_redirects_only_to_local_pages(asked: str, goes: str) -> None:
     assert sanitize_next_page(asked) == goes
 
 
-async def test_a_log_in_at_another_node_is_done_by_the_leader_and_without_one_here() -> None:
+async def test_login_is_forwarded_to_leader_with_local_fallback() -> None:
     leader = Recorder()
     async with serving(leader.app) as served:
         cluster = Follower(served.url)

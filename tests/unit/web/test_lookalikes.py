@@ -14,16 +14,16 @@ from tests.unit.web.browser import administrator, owner
 PATH = "/api/v1/certificate"
 
 
-async def test_a_new_one_is_refused_and_existing_ones_stay_apart() -> None:
+async def test_new_lookalike_is_refused_and_existing_ones_stay_separate() -> None:
     async with open_api() as api:
         caller, alice, admin = api.token(), await owner(api), await administrator(api)
         first = await api.services.certificates.request(ALICE, wish(name="web"))
-        answered = await api.client.post(
+        response = await api.client.post(
             PATH, json={"domain": "a.example", "issuer": "test", "name": "Web "}, headers=caller
         )
-        told = await answered.get_json()
-        assert (answered.status_code, told["complaints"][0]["field"]) == (400, "name")
-        assert "the existing certificate 'web'" in told["detail"]
+        document = await response.get_json()
+        assert (response.status_code, document["complaints"][0]["field"]) == (400, "name")
+        assert "the existing certificate 'web'" in document["detail"]
         limited = api.token(Scope.CREATE, domains=("b.example",), limits_reading=True)
         hidden = await api.client.post(
             PATH, json={"domain": "b.example", "issuer": "test", "name": "wEb"}, headers=limited
@@ -34,7 +34,7 @@ async def test_a_new_one_is_refused_and_existing_ones_stay_apart() -> None:
         assert list(typed.wrong()) == ["name"]
         assert len(api.world.ca.placed) == 1
 
-        # One that an earlier release accepted.
+        # A lookalike that an earlier release accepted.
         await api.world.storage.put(
             "certificates/alice/web ", stored_certificate_to_json(first) | {"name": "web "}, expected=0
         )
@@ -47,7 +47,7 @@ async def test_a_new_one_is_refused_and_existing_ones_stay_apart() -> None:
         assert "web not web␣" in (await alice.get("certificates")).text
         form = (await admin.get(f"certificate-delete?{query}")).form("certificate-delete")
         assert (await admin.submit(form, confirm="web")).goes_to.startswith("certificates?said=deleted")
-        assert [one.name for one in api.services.certificates.list(CertificateAccessFilter("alice"))] == ["web"]
+        assert [record.name for record in api.services.certificates.list(CertificateAccessFilter("alice"))] == ["web"]
         assert "not web" not in (await alice.get("certificates")).text
         other = await api.client.post(
             PATH, json={"domain": "a.example", "issuer": "test", "name": "Web"}, headers=api.token(username="bob")

@@ -1,4 +1,4 @@
-"""The page about messages to people."""
+"""The notifications page."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.unit.services.cataloguing import certificate
 from tests.unit.web.browser import Form, administrator
 
 
-async def test_a_test_message_shows_what_has_become_of_it_and_no_address_is_shown() -> None:
+async def test_test_notification_shows_result_without_receiver_url() -> None:
     async with mailbox() as box:
         receivers = (
             NotificationReceiver(name="hook", to=box.hook, signing_secret=SECRET, owners=("team-*",)),
@@ -32,7 +32,7 @@ async def test_a_test_message_shows_what_has_become_of_it_and_no_address_is_show
             assert "there is no connection to Vault" in page.root.text
 
 
-async def test_without_receivers_the_home_page_says_so_and_this_one_has_the_lines_to_add() -> None:
+async def test_missing_receivers_are_reported_with_config_snippet() -> None:
     async with open_api() as api:
         browser = await administrator(api)
         assert "No notification channels are configured" in (await browser.get("")).root.text
@@ -52,7 +52,7 @@ async def test_without_receivers_the_home_page_says_so_and_this_one_has_the_line
         assert ("PASSWORD" in page, "env:WHERE" in page) == (False, True)
 
 
-async def test_whose_problems_no_receiver_hears_of_is_said() -> None:
+async def test_alerts_without_receiver_are_listed() -> None:
     teams = tuple(
         NotificationReceiver(name=one, to=EXAMPLE_RECEIVER_URLS["Mail"], owners=(f"{one}-*",))
         for one in ("web", "mail")
@@ -64,5 +64,5 @@ async def test_whose_problems_no_receiver_hears_of_is_said() -> None:
                 api.world.state.publish_certificate(certificate("www.example.com", owner))
             browser = await administrator(api)
             assert ("Some alerts have no notification channel" in (await browser.get("")).root.text) == unheard
-            said = "Nobody is notified of alerts for: CAs, nodes and storage, shop"
-            assert (said in (await browser.get("notifications")).root.text) == unheard
+            message = "Nobody is notified of alerts for: CAs, nodes and storage, shop"
+            assert (message in (await browser.get("notifications")).root.text) == unheard

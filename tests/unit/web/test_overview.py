@@ -1,4 +1,4 @@
-"""The first page: whether anything is wrong, and what helps; and what owners and the public see of it."""
+"""The overview page: alerts and their remedies, as seen by administrators, owners and the public."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.unit.services.world import ALICE, NOW, wish
 from tests.unit.web.browser import Browser, Page, administrator, owner
 
 ALL = "All 3 certificates are deployed"
-HEAVIEST = 60_000  # octets of the page, in the worst case; style and script come to 15,000 more
+HEAVIEST = 60_000  # bytes of the page in the worst case; style sheet and script add 15,000
 
 
 @asynccontextmanager
@@ -45,7 +45,7 @@ async def in_disorder(number: int = 300) -> AsyncIterator[Api]:
 
 
 def wrong(page: Page) -> dict[str, Any]:
-    """What is wrong, by its heading."""
+    """Return the alerts on a page by title."""
     items = page.id("wrong").one("ul", class_="wrong").parts
     return {one.one("h3").text: one for one in items if not isinstance(one, str) and one.all("h3")}
 
@@ -58,7 +58,7 @@ async def lacking() -> HealthResults:
     return {"forwarding": "no route", "dns route53": "lego provides it", "plugin hook": None, "storage disk": "full"}
 
 
-async def test_it_says_at_once_that_all_is_well_and_what_is_next() -> None:
+async def test_healthy_overview_shows_next_renewals() -> None:
     async with open_api() as api:
         seed(api, 3)
         admin = await administrator(api)
@@ -87,11 +87,11 @@ async def test_it_says_at_once_that_all_is_well_and_what_is_next() -> None:
         assert page.id("upcoming").one("svg", class_="histogram")["aria-label"].startswith("Planned renewals in the")
         assert "1 node, leader alone, storage available" in page.id("cluster").text
         assert "23 Dec" in page.id("upcoming").text
-        admin.keep("acme_manager_zone", "Pacific/Kiritimati")  # where it is tomorrow
+        admin.keep("acme_manager_zone", "Pacific/Kiritimati")  # a time zone in which it is already tomorrow
         assert "24 Dec" in (await admin.get()).id("upcoming").text
 
 
-async def test_a_deleted_certificate_that_a_host_serves_has_a_date_and_a_way_back() -> None:
+async def test_deleted_certificate_on_a_host_shows_expiry_and_restore_link() -> None:
     async with open_api() as api:
         known = (await api.world.certificates.request(ALICE, wish())).certificate
         served = ServedCertificateProbe(
@@ -111,11 +111,11 @@ async def test_a_deleted_certificate_that_a_host_serves_has_a_date_and_a_way_bac
         await admin.submit(page.form("certificate-restore"))
         assert not (await admin.get()).id("wrong").all("li")
         api.world.state.unpublish_certificate(known.id.key)
-        api.world.state.publish_certificate(msgspec.structs.replace(known, owner="bob"))  # who has it now
+        api.world.state.publish_certificate(msgspec.structs.replace(known, owner="bob"))  # the current owner
         assert not (await admin.get()).id("wrong").all("li")
 
 
-async def test_what_an_agent_has_imported_is_no_trouble_until_it_should_have_been_requested() -> None:
+async def test_imported_certificate_raises_no_alert_until_request_is_overdue() -> None:
     async with open_api() as api:
         admin = await administrator(api)
         for days, troubles in ((60, 0), (13, 1)):
@@ -131,27 +131,27 @@ async def test_what_an_agent_has_imported_is_no_trouble_until_it_should_have_bee
             assert ("outage expected in 13 days" in page.text) == bool(troubles)
 
 
-async def test_failures_with_one_cause_are_one_thing_with_its_reason_and_its_remedy() -> None:
+async def test_failures_with_same_cause_form_one_alert_with_remedy() -> None:
     async with in_disorder() as api:
         page = await (await administrator(api)).get()
-        found = wrong(page)
+        alerts = wrong(page)
         assert page.root.one("h1").text == "Outage in progress: clients see certificate errors"
-        assert f"{len(found)} alerts need attention" in page.id("summary").text
-        unreachable = next(one for title, one in found.items() if "and 37 more" in title)
+        assert f"{len(alerts)} alerts need attention" in page.id("summary").text
+        unreachable = next(one for title, one in alerts.items() if "and 37 more" in title)
         assert "The renewal is failing: the CA can't be reached: connection refused" in unreachable.text
         assert "next attempt in" in unreachable.text
         assert unreachable.one("a", class_="button")["href"] == "certificates?condition=failing&issuer=test"
-        unknown = next(one for title, one in found.items() if title.startswith("Unknown expiry"))
+        unknown = next(one for title, one in alerts.items() if title.startswith("Unknown expiry"))
         assert unknown.one("form")["action"] == "certificate-renew"
-        assert [one["name"] for one in unknown.all("input")] == ["form_token", "owner", "issuer", "domain"]
-        dns = next(one for one in found.values() if "NXDOMAIN" in one.text)
+        assert [field["name"] for field in unknown.all("input")] == ["form_token", "owner", "issuer", "domain"]
+        dns = next(one for one in alerts.values() if "NXDOMAIN" in one.text)
         assert "ns1.example (192.0.2.1): has no such record" in dns.text
-        asked = next(one for title, one in found.items() if title == "Request failed new.shop.example")
+        asked = next(one for title, one in alerts.items() if title == "Request failed new.shop.example")
         again = "certificate-request?owner=team01&domain=new.shop.example&issuer=test"
         assert asked.one("a", class_="button")["href"] == again
 
 
-async def test_what_was_removed_from_storage_by_hand_can_be_requested_again_or_dismissed() -> None:
+async def test_manually_deleted_secret_can_be_requested_again_or_dismissed() -> None:
     async with open_api() as api:
         world, admin, alice = api.world, await administrator(api), await owner(api)
         ids = [(await world.certificates.request(ALICE, wish(domain=f"{n}.example"))).certificate.id for n in range(4)]
@@ -164,7 +164,7 @@ async def test_what_was_removed_from_storage_by_hand_can_be_requested_again_or_d
         assert "0.example" in problem.text
         assert "missing from storage, but was not deleted through this server" in problem.text
         assert "Failed" not in problem.text
-        again = next(one["href"] for one in problem.all("a") if one.text == "Request again")
+        again = next(link["href"] for link in problem.all("a") if link.text == "Request again")
         assert (await alice.get(again)).form("certificate-request").values["domain"] == "0.example"
         page = await admin.get(build_certificate_page_url(renewed))
         assert "0.example Removed" in page.root.one("h1").text
@@ -179,7 +179,7 @@ async def test_what_was_removed_from_storage_by_hand_can_be_requested_again_or_d
         assert not home.id("wrong").all("li")
 
 
-async def test_a_secret_that_was_restored_by_hand_is_no_problem() -> None:
+async def test_manually_restored_secret_raises_no_alert() -> None:
     async with open_api() as api:
         world = api.world
         id = (await world.certificates.request(ALICE, wish())).certificate.id
@@ -194,43 +194,43 @@ async def test_a_secret_that_was_restored_by_hand_is_no_problem() -> None:
         assert not (await admin.get()).id("wrong").all("li")
 
 
-async def test_a_zone_is_one_problem_and_all_of_it_is_retried_at_once() -> None:
+async def test_zone_failures_form_one_alert_and_are_retried_together() -> None:
     async with open_api() as api, audited(api):
         state = api.world.state
         error = "name server 192.0.2.1 is not authoritative for any zone that contains _acme-challenge.{}"
-        facts: dict[str, Any] = {
+        fields: dict[str, Any] = {
             "cause": "unknown_zone",
             "cure": "person",
             "failures": 2,
             "retry_at": NOW + timedelta(hours=1),
         }
         for name, age in (("pay", 85), ("old", 85), ("gone", 91)):
-            one = certificate(f"{name}.nowhere.example", age=age, issuer="test")
-            state.publish_certificate(one)
+            record = certificate(f"{name}.nowhere.example", age=age, issuer="test")
+            state.publish_certificate(record)
             state.publish_renewal_state(
-                one.id.key, RenewalState(leaf=one.fingerprint, error=error.format(one.domain), **facts)
+                record.id.key, RenewalState(leaf=record.fingerprint, error=error.format(record.domain), **fields)
             )
         asked = {"began": format_rfc3339(NOW), "outcome": "failed", "error": error, "cause": "unknown_zone"}
         asked["request"] = {"issuer": "test", "domain": "new.nowhere.example", "labels": "env=prod"}
         api.world.cluster.put("attempt/alice/test/new.nowhere.example", json.dumps([asked]).encode())
         admin = await administrator(api)
         page = await admin.get()
-        ((title, found),) = wrong(page).items()
+        ((title, alerts),) = wrong(page).items()
         assert title == "Zone nowhere.example: 4 certificates"
-        assert "1 expired 2 renewal failed 1 request failed" in found.text
-        assert "Retry all 4" in found.text
+        assert "1 expired 2 renewal failed 1 request failed" in alerts.text
+        assert "Retry all 4" in alerts.text
         page = await admin.follow(await admin.submit(page.form("certificates-retry")))
         assert not any(one.failures for _, one in state.renewals.items())
         assert "being retried" in page.said
         await api.settle()
         first = api.services.certificates.get_metadata(CertificateId("alice", "test", "new.nowhere.example"))
         assert first.labels == "env=prod"
-        noted = {(one["action"], one.get("object"), one.get("status")) for one in await entries(api)}
+        noted = {(entry["action"], entry.get("object"), entry.get("status")) for entry in await entries(api)}
         assert ("certificate.request", "alice/test/new.nowhere.example", 202) in noted
         assert [status for action, _, status in noted if action == "certificate.renew"] == [202]
 
 
-async def test_hosts_are_told_once_and_not_by_certificate() -> None:
+async def test_host_alerts_are_per_host_not_per_certificate() -> None:
     async with open_api() as api:
         names = ("a.example", "b.example", "c.example")
         for name in names:
@@ -244,7 +244,7 @@ async def test_hosts_are_told_once_and_not_by_certificate() -> None:
         assert list(wrong(page)) == ["lb-1 serves 3 old certificates"]
 
 
-async def test_what_visitors_notice_first_is_said_first_and_then_what_nobody_notices() -> None:
+async def test_alerts_are_ordered_by_user_impact() -> None:
     async with in_disorder() as api:
         page = await (await administrator(api)).get()
         titles = list(wrong(page))
@@ -257,7 +257,7 @@ async def test_what_visitors_notice_first_is_said_first_and_then_what_nobody_not
         )
 
 
-async def test_what_is_wrong_with_the_node_is_said_in_plain_words() -> None:
+async def test_node_alerts_have_plain_descriptions() -> None:
     async with in_disorder() as api:
         titles = list(wrong(await (await administrator(api)).get()))
         assert {
@@ -266,20 +266,20 @@ async def test_what_is_wrong_with_the_node_is_said_in_plain_words() -> None:
             "The rate limits of test are exhausted",
             "The new config.yml can't be applied",
         } <= set(titles)
-        found = wrong(await (await owner(api)).get())["Issuer test is unavailable"].text
-        assert "contact your administrator" in found
-        assert "ca_dir_url" not in found
+        alerts = wrong(await (await owner(api)).get())["Issuer test is unavailable"].text
+        assert "contact your administrator" in alerts
+        assert "ca_dir_url" not in alerts
         await api.services.dependencies.run_probe(lacking)
-        found = wrong(await (await administrator(api)).get())
-        assert "Lego provides it." in found["DNS provider route53 can't be used"].text
-        assert "This node can't reach the leader" in found
+        alerts = wrong(await (await administrator(api)).get())
+        assert "Lego provides it." in alerts["DNS provider route53 can't be used"].text
+        assert "This node can't reach the leader" in alerts
         api.world.cluster.leading = False
         page = await (await administrator(api)).get()
         assert "outage expected in" in wrong(page)["The cluster has no leader"].text
         assert "no leader" in page.id("cluster").text
 
 
-async def test_a_certificate_that_the_server_itself_lacks_is_one_problem_with_its_name() -> None:
+async def test_missing_server_certificate_is_one_named_alert() -> None:
     async def refuse(_step: str) -> None:
         raise IssuanceFailed("port 80 is closed")
 
@@ -298,7 +298,7 @@ async def test_a_certificate_that_the_server_itself_lacks_is_one_problem_with_it
         assert list(wrong(await admin.get())) == ["The server has no TLS certificate for acme.example.com"]
 
 
-async def test_another_storage_is_said_of_this_node_and_of_others_and_so_is_a_restored_one() -> None:
+async def test_foreign_and_restored_storage_are_reported_for_all_nodes() -> None:
     async def restored() -> Mapping[str, str]:
         return {"restored": "storage went back to an older state: certificates lost: 1 (a/b)"}
 
@@ -307,15 +307,15 @@ async def test_another_storage_is_said_of_this_node_and_of_others_and_so_is_a_re
     cluster.describe_members = lambda: [{"name": "node-2", "state": "ACTIVE", "trouble": text}]  # type: ignore[method-assign]
     async with open_api(cluster=cluster, replaced={"health": NodeHealthChecker({}, [restored])}) as api:
         await api.services.health.refresh()
-        found = wrong(await (await administrator(api)).get())
-        assert text[1:] in found["Node node-2 can't use the cluster's storage"].text
-        assert "certificates lost: 1 (a/b)" in found["Storage was restored from a snapshot"].text
+        alerts = wrong(await (await administrator(api)).get())
+        assert text[1:] in alerts["Node node-2 can't use the cluster's storage"].text
+        assert "certificates lost: 1 (a/b)" in alerts["Storage was restored from a snapshot"].text
         cluster.storage.error = WrongStorage(text)
-        found = wrong(await (await administrator(api)).get())
-        assert text[1:] in found["This node can't use the cluster's storage"].text
+        alerts = wrong(await (await administrator(api)).get())
+        assert text[1:] in alerts["This node can't use the cluster's storage"].text
 
 
-async def test_it_shows_what_is_under_way_and_the_room_at_cas() -> None:
+async def test_page_shows_running_work_and_ca_capacity() -> None:
     async with in_disorder() as api:
         page = await (await administrator(api)).get()
         happening = page.id("happening")
@@ -329,24 +329,24 @@ async def test_it_shows_what_is_under_way_and_the_room_at_cas() -> None:
             assert f"{kind.capitalize()} 60 certificates" in page.id("happening").text
 
 
-async def test_an_owner_sees_nothing_of_others() -> None:
+async def test_owner_sees_no_data_of_other_owners() -> None:
     async with in_disorder() as api:
         alice = await owner(api, Scope.READ, username="team03")
-        page, told = await alice.get(), await alice.json()
-        for text in (page.body, told.body):
+        page, reply = await alice.get(), await alice.json()
+        for text in (page.body, reply.body):
             assert "team03" in text
             assert not any(f"team{number:02}" in text for number in range(20) if number != 3)
         titles = set(wrong(page))
         assert "Issuer test is unavailable" in titles
         assert not {"The new config.yml can't be applied", "The cleanup worker is failing on node-1"} & titles
         assert not page.has_form("certificate-renew")
-        assert told.json["operations"] == []
-        assert told.json["passes"] == []
-        others = {one.domain for _, one in api.world.state.certificates.items() if one.owner != "team03"}
-        assert not [domain for domain in others if domain in page.body or domain in told.body]
+        assert reply.json["operations"] == []
+        assert reply.json["passes"] == []
+        others = {record.domain for _, record in api.world.state.certificates.items() if record.owner != "team03"}
+        assert not [domain for domain in others if domain in page.body or domain in reply.body]
 
 
-async def test_the_public_sees_all_and_has_no_buttons() -> None:
+async def test_public_mode_shows_everything_without_buttons() -> None:
     async with in_disorder() as api:
         public(api.services.settings)
         page = await Browser(api).get()
@@ -355,7 +355,7 @@ async def test_the_public_sees_all_and_has_no_buttons() -> None:
         assert "The new config.yml can't be applied" not in wrong(page)
 
 
-async def test_whoever_has_no_certificates_is_told_what_to_do_first() -> None:
+async def test_empty_overview_shows_first_steps() -> None:
     async with open_api() as api:
         admin = await (await administrator(api)).get()
         assert admin.id("first").one("a")["href"] == "certificate-request"
@@ -364,14 +364,14 @@ async def test_whoever_has_no_certificates_is_told_what_to_do_first() -> None:
         assert "Ask an administrator" in reader.id("first").text
 
 
-async def test_the_page_stays_light_in_the_worst_case_and_says_the_same_to_programs() -> None:
+async def test_page_stays_small_in_worst_case_and_matches_json() -> None:
     async with in_disorder(1000) as api:
         admin = await administrator(api)
-        page, told = await admin.get(), (await admin.json()).json
+        page, document = await admin.get(), (await admin.json()).json
         assert len(page.body) < HEAVIEST
-        assert told["in_order"] is False
-        assert told["total"] == 1000
-        assert told["cluster"] == {
+        assert document["in_order"] is False
+        assert document["total"] == 1000
+        assert document["cluster"] == {
             "leader": "alone",
             "why_not": "",
             "term": 0,
@@ -390,8 +390,8 @@ async def test_the_page_stays_light_in_the_worst_case_and_says_the_same_to_progr
                 }
             ],
         }
-        assert told["wrong"][0]["condition"]["code"] == "expired"
-        assert len(told["upcoming"]) == 12
+        assert document["wrong"][0]["condition"]["code"] == "expired"
+        assert len(document["upcoming"]) == 12
 
 
 async def test_certificates_of_a_test_ca_are_offered_for_replacement() -> None:

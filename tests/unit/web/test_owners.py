@@ -1,4 +1,4 @@
-"""Owners whose names look alike: what is done to one of them on a page never hits another."""
+"""Owners with lookalike names: an action in the UI on one owner never affects the other."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ EVE, TWIN = "eve", "eve "
 
 @asynccontextmanager
 async def with_twins() -> AsyncIterator[tuple[Api, Browser]]:
-    """A node with the same certificates of two owners, and somebody with the API key."""
+    """Open a node on which two owners have the same certificates, with an administrator's browser."""
     async with open_api(clock=(clock := MovableClock())) as api:
         for name in (EVE, TWIN):
-            for facts in ({"name": "own"}, {}):
-                await api.world.certificates.request(attrs.evolve(ALICE, username=name), wish(**facts))
+            for fields in ({"name": "own"}, {}):
+                await api.world.certificates.request(attrs.evolve(ALICE, username=name), wish(**fields))
         clock.at += timedelta(minutes=1)
         yield api, await administrator(api)
 
@@ -61,11 +61,13 @@ async def test_a_certificate_is_changed_and_renewed_for_exactly_its_owner(which:
         form = (await admin.get(f"certificate-update?{query}")).form("certificate-update")
         page = await admin.submit(form, labels="a=b")
         assert page.goes_to == f"certificate?{query}&said=changed"
-        assert [one.id for _, one in api.world.state.certificates.items() if one.labels] == [api_id(api, id)]
+        assert [record.id for _, record in api.world.state.certificates.items() if record.labels] == [api_id(api, id)]
         form = (await admin.follow(page)).form("certificate-renew")
         assert (await admin.submit(form)).goes_to == f"certificate?{query}&said=renewing"
         await trio.testing.wait_all_tasks_blocked()
-        assert [one.id for _, one in api.world.state.certificates.items() if one.renewal_count] == [api_id(api, id)]
+        assert [record.id for _, record in api.world.state.certificates.items() if record.renewal_count] == [
+            api_id(api, id)
+        ]
 
 
 def api_id(api: Api, id: CertificateId) -> CertificateId:
@@ -96,7 +98,7 @@ async def test_a_certificate_is_requested_for_exactly_the_owner_that_was_chosen(
         assert "similar to the existing owner 'eve'" in twin.wrong()["owner"]
 
 
-async def test_a_token_stays_with_its_owner_when_it_is_replaced_or_revoked() -> None:
+async def test_token_keeps_its_owner_when_rotated_or_revoked() -> None:
     async with with_twins() as (api, admin):
         api.token(Scope.READ, username=TWIN)
         id = f"t-{TWIN}-read"
@@ -113,7 +115,7 @@ async def test_an_operation_selects_exactly_its_owners() -> None:
     assert BulkOperationDraft.from_form(Form({name: (text,) for name, text in draft.fields})) == draft
     async with with_twins() as (_, admin):
         table = await admin.get(f"certificates?{urlencode({'owner': TWIN})}")
-        (link,) = [one["href"] for one in table.root.all("a") if one["href"].startswith("operation-new?")]
+        (link,) = [link["href"] for link in table.root.all("a") if link["href"].startswith("operation-new?")]
         form = (await admin.get(link)).form("operation-preview")
         preview = await admin.submit(form, kind="renew")
         assert preview.root.one("h1").text == "Renew 2 certificates?"
@@ -127,7 +129,7 @@ async def test_lookalikes_are_marked() -> None:
         for page in ("certificates", f"certificate?{urlencode({'owner': TWIN, 'name': 'own'})}"):
             assert "eve␣ not eve" in (await admin.get(page)).text
         listed = await api.client.get("/api/v1/token", headers=ADMIN)
-        assert [one["lookalikes"] for one in await listed.get_json()] == [[EVE]]
+        assert [item["lookalikes"] for item in await listed.get_json()] == [[EVE]]
         one = await api.client.get(f"/api/v1/token/t-{TWIN}-read", headers=ADMIN)
         assert (await one.get_json())["lookalikes"] == [EVE]
 
@@ -135,9 +137,9 @@ async def test_lookalikes_are_marked() -> None:
 async def test_a_new_lookalike_is_refused_and_a_wrong_name_can_be_corrected() -> None:
     async with open_api() as api:
         wrong, _ = await api.services.tokens.create_token(token_wish(username="eve "))
-        answer = await api.client.post("/api/v1/token", json={"username": "Eve", "scope": ["read"]}, headers=ADMIN)
-        assert answer.status_code == 400
-        assert "similar to the existing owner 'eve '" in (await answer.get_json())["detail"]
+        response = await api.client.post("/api/v1/token", json={"username": "Eve", "scope": ["read"]}, headers=ADMIN)
+        assert response.status_code == 400
+        assert "similar to the existing owner 'eve '" in (await response.get_json())["detail"]
         with pytest.raises(InvalidRequest, match="'acme-server': choose a different name"):
             await api.services.tokens.create_token(token_wish(username="ACME-Server"))
         await api.services.tokens.create_token(token_wish(username="eve "))

@@ -1,4 +1,4 @@
-"""A page that is asked for before its node has heard of what it shows."""
+"""Page rendering, including requests that arrive before the node has received the data to show."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ WANTED = "certificate?owner=alice&issuer=test&domain=new.example"
 RUNNING = [{"began": format_rfc3339(NOW), "outcome": "running", "reason": "requested", "steps": [], "records": []}]
 
 
-async def test_who_comes_from_a_form_waits_until_the_node_has_heard_of_it(
+async def test_page_after_form_submission_waits_for_replication(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     compile_template_with_dependencies(
         "certificate_request.html"
-    )  # else this happens in a thread, for which this clock doesn't wait
+    )  # otherwise this runs in a thread, for which the mock clock doesn't wait
     async with open_api() as api, trio.open_nursery() as nursery:
         browser, pages = await administrator(api), list[Page]()
 
@@ -37,10 +37,10 @@ async def test_who_comes_from_a_form_waits_until_the_node_has_heard_of_it(
             assert pages == []
             api.world.cluster.put("attempt/alice/test/new.example", json.dumps(RUNNING).encode())
             await trio.sleep(1)
-        assert [one.status for one in pages] == [200]
+        assert [page.status for page in pages] == [200]
 
 
-async def test_nobody_waits_for_ever_and_without_a_form_nobody_waits(autojump_clock: trio.testing.MockClock) -> None:
+async def test_replication_wait_times_out_and_applies_only_after_forms(autojump_clock: trio.testing.MockClock) -> None:
     compile_template_with_dependencies("problem.html")
     async with open_api() as api:
         browser = await administrator(api)
@@ -51,7 +51,7 @@ async def test_nobody_waits_for_ever_and_without_a_form_nobody_waits(autojump_cl
         assert 2 < trio.current_time() - began < 5
 
 
-async def test_who_comes_while_a_node_starts_sees_how_far_it_is_and_then_the_page() -> None:
+async def test_starting_node_shows_progress_and_then_the_page() -> None:
     async with open_api() as api:
         admin, state = await administrator(api), api.world.state
         state.loaded, loaded = trio.Event(), state.loaded
@@ -68,12 +68,12 @@ async def test_who_comes_while_a_node_starts_sees_how_far_it_is_and_then_the_pag
         assert (await admin.get("certificates")).status == 200
 
 
-async def test_code_in_a_message_is_code_and_what_people_have_typed_stays_as_it_is() -> None:
+async def test_messages_format_code_and_leave_user_input_unchanged() -> None:
     async with open_api() as api:
         admin, settings = await administrator(api), api.services.settings
         settings.reload_error = str(InvalidRequest("run `init <b>`, not '`date` <b>'; it isn't `x`"))
         said = (await admin.get("")).root.one("li", class_="warn")
-        assert [one.text for one in said.all("code")][:2] == ["init <b>", "x"]
+        assert [element.text for element in said.all("code")][:2] == ["init <b>", "x"]
         assert "not '`date` <b>'; it isn't x" in said.text
         page = await admin.get("certificate?owner=alice&name=`date`")
         assert "alice/`date`' not found" in page.root.one(role="alert").text
@@ -87,7 +87,7 @@ async def test_code_in_a_message_is_code_and_what_people_have_typed_stays_as_it_
         ("nowhere/", "../nowhere"),
     ],
 )
-async def test_an_address_below_a_page_leads_to_that_page_where_links_work(address: str, leads_to: str) -> None:
+async def test_path_below_a_page_redirects_to_that_page(address: str, leads_to: str) -> None:
     async with open_api() as api:
-        answer = await api.client.get(f"/ui/{address}", headers={"Accept": "text/html"})
-        assert (answer.status_code, answer.headers["Location"]) == (303, leads_to)
+        response = await api.client.get(f"/ui/{address}", headers={"Accept": "text/html"})
+        assert (response.status_code, response.headers["Location"]) == (303, leads_to)

@@ -1,4 +1,4 @@
-"""What people are told on pages about errors (acme_manager/api/problem_kinds.py)."""
+"""The remedies that the web UI shows for errors (acme_manager/api/problem_kinds.py)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ FOR_PROGRAMS = re.compile(
 )
 
 
-def test_people_are_told_nothing_of_requests_headers_and_members() -> None:
+def test_ui_remedies_do_not_mention_api_details() -> None:
     for kind in ALL_PROBLEM_KINDS:
         remedy, _, _ = kind.remedy.partition("For administrators")
         assert kind.title

@@ -1,4 +1,4 @@
-"""A private key that somebody pastes into a form is cut out of it, and kept nowhere."""
+"""A private key that is pasted into a form is removed from the form, and never stored."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ CHECKS = {
 }
 
 
-async def test_no_form_takes_a_key_in_any_field() -> None:
+async def test_every_form_field_rejects_private_keys() -> None:
     async with open_planted() as api:
         admin = await administrator(api)
         token = (await admin.get()).form("logout").values["form_token"]
@@ -67,7 +67,7 @@ async def test_the_csr_pasted_with_a_key_stays_in_the_form() -> None:
         assert base64.b64decode(stored.csr).decode() == CSR
 
 
-async def test_after_the_end_of_a_session_the_link_back_to_the_form_has_no_key() -> None:
+async def test_form_restore_link_after_session_expiry_has_no_key() -> None:
     async with open_api() as api:
         alice = await owner(api)
         page = await alice.get(REQUEST)

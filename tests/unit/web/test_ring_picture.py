@@ -12,7 +12,7 @@ def some(number: int) -> list[ClusterMemberRow]:
 
 
 @pytest.mark.parametrize("number", [1, 2, 3, 5, 12, 13, 50])
-def test_any_number_of_nodes_stands_on_the_circle_apart_and_inside_the_picture(number: int) -> None:
+def test_nodes_fit_on_the_circle_without_overlap(number: int) -> None:
     picture = ClusterDiagram(some(number))
     places = [(spot.x, spot.y) for spot in picture.spots]
     assert all(math.hypot(*place) == pytest.approx(picture.radius, abs=0.2) for place in places)
@@ -24,7 +24,7 @@ def test_any_number_of_nodes_stands_on_the_circle_apart_and_inside_the_picture(n
         assert picture.top < spot.text_y < picture.top + picture.height
 
 
-def test_a_state_is_told_by_shape_and_word_and_in_the_sentence() -> None:
+def test_node_state_is_shown_by_shape_label_and_description() -> None:
     nodes = [
         ClusterMemberRow(name="a", state="alive", leads=True),
         ClusterMemberRow(name="b", state="suspect"),
@@ -46,7 +46,7 @@ def test_a_state_is_told_by_shape_and_word_and_in_the_sentence() -> None:
     )
 
 
-def test_a_long_name_is_cut_in_the_picture_and_whole_in_the_sentence() -> None:
+def test_long_name_is_truncated_in_diagram_but_not_in_description() -> None:
     picture = ClusterDiagram([ClusterMemberRow(name="node-with-a-very-long-name", state="alive")])
     assert picture.spots[0].name == "node-with-a-ver…"
     assert picture.sentence.startswith("A cluster of 1 node; there is no leader")

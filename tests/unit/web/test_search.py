@@ -29,7 +29,7 @@ def stock(api: Api) -> None:
 
 def hits(page: Page) -> dict[str, list[str]]:
     sections = page.id("hits").all("section")
-    return {one.one("h2").text: [link.text for link in one.all("a", class_="hit")] for one in sections}
+    return {section.one("h2").text: [link.text for link in section.all("a", class_="hit")] for section in sections}
 
 
 @pytest.mark.parametrize(
@@ -52,18 +52,18 @@ def hits(page: Page) -> dict[str, list[str]]:
         ("certifcates", "Pages", "Certificates"),
     ],
 )
-async def test_anything_is_found_by_a_few_words_also_mistyped(typed: str, kind: str, first: str) -> None:
+async def test_search_finds_all_kinds_of_objects_despite_typos(typed: str, kind: str, first: str) -> None:
     async with open_api() as api:
         stock(api)
         admin = await administrator(api)
         page = await admin.get(f"find?q={typed}")
-        found = hits(page)
-        assert found[kind][0].startswith(first)
-        link = next(one["href"] for one in page.id("hits").all("a", class_="hit") if one.text == found[kind][0])
+        results = hits(page)
+        assert results[kind][0].startswith(first)
+        link = next(link["href"] for link in page.id("hits").all("a", class_="hit") if link.text == results[kind][0])
         assert (await admin.get(link)).status == 200
 
 
-async def test_what_was_probably_meant_is_said() -> None:
+async def test_search_suggests_corrections() -> None:
     async with open_api() as api:
         stock(api)
         admin = await administrator(api)
@@ -75,7 +75,7 @@ async def test_what_was_probably_meant_is_said() -> None:
         assert (await admin.json("find?q=grafna")).json["meant"] == "grafana"
 
 
-async def test_the_first_of_many_lead_to_all() -> None:
+async def test_truncated_results_link_to_the_full_list() -> None:
     async with open_api() as api:
         for number in range(20):
             api.world.state.publish_certificate(certificate(f"{number:02}.web.example"))
@@ -86,7 +86,7 @@ async def test_the_first_of_many_lead_to_all() -> None:
         assert first[0].startswith("00.web.example")
 
 
-async def test_names_with_a_number_come_before_serial_numbers_with_it() -> None:
+async def test_name_matches_rank_before_serial_number_matches() -> None:
     async with open_api() as api:
         for number in range(10):
             api.world.state.publish_certificate(certificate(f"{number}.example", serial=f"a0012{number}"))
@@ -95,14 +95,14 @@ async def test_names_with_a_number_come_before_serial_numbers_with_it() -> None:
         assert hits(await admin.get("find?q=0012"))["Certificates"][0].startswith("www-0012.example")
 
 
-async def test_nobody_finds_or_is_offered_what_they_may_not_see() -> None:
+async def test_results_and_suggestions_respect_permissions() -> None:
     async with open_api() as api:
         stock(api)
         alice = await owner(api, Scope.READ)
         for typed in ("bob", "backup-3", "bakcup-3", "new token", "tokens", "operations"):
             assert hits(await alice.get(f"find?q={typed}")) == {}, typed
-        found = hits(await alice.get("find?q=grafna"))
-        assert {kind: [text.split()[0] for text in texts] for kind, texts in found.items()} == {
+        results = hits(await alice.get("find?q=grafna"))
+        assert {kind: [text.split()[0] for text in texts] for kind, texts in results.items()} == {
             "Certificates": ["grafana", "old.example"]
         }
         assert (await Browser(api).get("find?q=wiki")).goes_to == "login?next=find%3Fq%3Dwiki"
@@ -110,8 +110,10 @@ async def test_nobody_finds_or_is_offered_what_they_may_not_see() -> None:
 
 async def test_a_certificate_is_found_by_the_fingerprint_that_browsers_show() -> None:
     async with open_api() as api:
-        made = await api.world.certificates.request(ALICE, wish())
-        shown = x509.load_pem_x509_certificate(made.cert.encode()).fingerprint(hashes.SHA256()).hex(":").upper()
+        issued_record = await api.world.certificates.request(ALICE, wish())
+        shown = (
+            x509.load_pem_x509_certificate(issued_record.cert.encode()).fingerprint(hashes.SHA256()).hex(":").upper()
+        )
         admin = await administrator(api)
-        assert shown in (await admin.get(build_certificate_page_url(made.certificate))).text
+        assert shown in (await admin.get(build_certificate_page_url(issued_record.certificate))).text
         assert hits(await admin.get(f"find?q={shown}")) == {"Certificates": ["example.com alice Issued"]}

@@ -1,5 +1,7 @@
-"""What every page and every form has to keep, whoever asks: headers, nothing inline, no link that leads elsewhere, only
-forms of our own; and that nothing which comes over the wire makes the server fail."""
+"""Security rules for every page and form.
+
+These are security headers, no inline code, no external links, CSRF protection, and no server error for any input.
+"""
 
 from __future__ import annotations
 
@@ -48,25 +50,30 @@ def check_headers(page: Page) -> None:
 
 
 def check_markup(page: Page) -> None:
-    """Nothing in it that could run or fetch anything but our own scripts and style sheet."""
+    """Assert that a page can run or fetch nothing but the UI's own scripts and style sheet."""
     elements = page.root.all()
-    assert {one["src"].partition("?")[0] for one in page.root.all("script")} <= {"static/app.js", "static/fleet.js"}
-    assert not any(one.text for one in page.root.all("script"))
-    assert not {one.tag for one in elements} & {"style", "iframe", "object", "embed", "base", "frame", "applet"}
-    for one in elements:
-        assert not [name for name in one.attributes if name.startswith("on") or name in {"style", "srcdoc"}], one
+    assert {script["src"].partition("?")[0] for script in page.root.all("script")} <= {
+        "static/app.js",
+        "static/fleet.js",
+    }
+    assert not any(script.text for script in page.root.all("script"))
+    assert not {element.tag for element in elements} & {"style", "iframe", "object", "embed", "base", "frame", "applet"}
+    for element in elements:
+        assert not [name for name in element.attributes if name.startswith("on") or name in {"style", "srcdoc"}], (
+            element
+        )
         for name in LINKS:
-            if name in one.attributes:
-                check_link(one, one[name])
-    for one in page.root.all("meta"):
-        assert one.attributes.get("http-equiv") in {None, "refresh"}
-        assert "url" not in one.attributes.get("content", "")
-    ids = [one["id"] for one in elements if "id" in one.attributes]
+            if name in element.attributes:
+                check_link(element, element[name])
+    for element in page.root.all("meta"):
+        assert element.attributes.get("http-equiv") in {None, "refresh"}
+        assert "url" not in element.attributes.get("content", "")
+    ids = [element["id"] for element in elements if "id" in element.attributes]
     assert len(ids) == len(set(ids)), "an id that is there twice"
 
 
 def check_link(one: Element, to: str) -> None:
-    """It stays in the folder of the pages, but for the API's own page and what a CA says about a renewal."""
+    """Assert that a link stays within the UI, except for the API documentation and a CA's renewal explanation."""
     if one.attributes.get("target") == "_blank":
         assert to.startswith(("https://", "http://")), to
         assert {"noopener", "noreferrer"} <= set(one["rel"].split())
@@ -79,25 +86,25 @@ def check_file(page: Page) -> None:
     assert "html" not in page.headers["Content-Type"]
 
 
-async def test_pages_have_the_headers_and_nothing_in_them_that_could_run() -> None:
+async def test_pages_have_security_headers_and_no_inline_code() -> None:
     assert dict(part.split(" ", 1) for part in SECURITY_HEADERS["Content-Security-Policy"].split("; ")) == POLICY
     assert (SECURITY_HEADERS["X-Content-Type-Options"], SECURITY_HEADERS["Cache-Control"]) == ("nosniff", "no-store")
     async with open_planted() as api:
         viewers = [await administrator(api), await owner(api), Browser(api)]
         for viewer in viewers:
-            for path, one in gets(api):
+            for path, route in gets(api):
                 if path == "events":
                     continue  # tests/unit/web/test_live.py
                 for places in (ALICE.place, NOBODYS):
-                    page = await viewer.get(address_of(path, one, places))
+                    page = await viewer.get(address_of(path, route, places))
                     check_headers(page)
                     if page.status == 303:
                         check_link(page.root, page.goes_to)
-                    elif page.status == 200 and not one.html:
+                    elif page.status == 200 and not route.html:
                         check_file(page)
                     else:
                         check_markup(page)
-                program = await viewer.json(address_of(path, one, ALICE.place))
+                program = await viewer.json(address_of(path, route, ALICE.place))
                 check_headers(program)
         for address in ("nothing-here", "static/nothing", "//evil.example", "..%2f..%2fetc%2fpasswd"):
             page = await viewers[0].get(address)
@@ -109,7 +116,7 @@ async def test_pages_have_the_headers_and_nothing_in_them_that_could_run() -> No
         assert (page.status, page.goes_to) == (303, "../certificate")
 
 
-async def test_a_form_is_taken_from_a_page_of_the_same_session_only() -> None:
+async def test_forms_require_the_csrf_token_of_the_same_session() -> None:
     async with open_planted() as api:
         alice, again, admin = await owner(api), await owner(api), await administrator(api)
         own, other, theirs = [(await one.get()).form("logout").values["form_token"] for one in (alice, again, admin)]
@@ -118,21 +125,21 @@ async def test_a_form_is_taken_from_a_page_of_the_same_session_only() -> None:
         for path, form in posts(api):
             viewer, token, foreign = (admin, theirs, own) if form.who is Who.ADMIN else (alice, own, other)
             fields = filled(form.fields, ALICE.place)
-            for wrong in (
+            for invalid in (
                 {},
                 {"form_token": ""},
                 {"form_token": "x"},
                 {"form_token": foreign},
                 {"form_token": token[:-1]},
             ):
-                page = await viewer.post(path, fields | wrong)
-                assert page.status == 403, (path, wrong)
+                page = await viewer.post(path, fields | invalid)
+                assert page.status == 403, (path, invalid)
                 assert "PRIVATE" not in page.body
                 check_headers(page)
             sent = urlencode(fields | {"form_token": token})
             for site in ("cross-site", "same-site", "nonsense"):
                 assert await _status(viewer, path, sent, {"Sec-Fetch-Site": site}) == 403, (path, site)
-            # In the address it is no form, and a body that is no form has no fields.
+            # The token is not accepted in the URL, and a body that is not a form has no fields.
             assert await _status(viewer, f"{path}?{sent}", "", {}) == 403
             assert (
                 await _status(viewer, path, json.dumps({"form_token": token}), {"Content-Type": "application/json"})
@@ -146,8 +153,8 @@ async def test_a_form_is_taken_from_a_page_of_the_same_session_only() -> None:
 
 async def _status(viewer: Browser, path: str, body: str | bytes, headers: dict[str, str]) -> int:
     headers = {"Content-Type": "application/x-www-form-urlencoded"} | headers
-    answered = await viewer._client.post(f"/ui/{path}", data=body, headers=headers)
-    return int(answered.status_code)
+    response = await viewer._client.post(f"/ui/{path}", data=body, headers=headers)
+    return int(response.status_code)
 
 
 BOMBS = (
@@ -161,7 +168,7 @@ BOMBS = (
 )
 
 
-async def test_a_body_that_is_no_sensible_form_is_refused_and_nothing_fails() -> None:
+async def test_malformed_form_body_is_refused_without_server_error() -> None:
     async with open_planted() as api:
         admin, stranger = await administrator(api), Browser(api)
         for path in [path for path, _form in posts(api)] + ["login"]:
@@ -177,7 +184,7 @@ SINGLE_THING = ("owner", "issuer", "domain", "name")
 
 
 class Asked:
-    """Which parameters and fields are asked for, whatever handler does so."""
+    """Records the query parameters and form fields that any handler reads."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.names: set[str] = set()
@@ -198,43 +205,45 @@ class Asked:
         return names
 
 
-async def test_no_parameter_makes_a_page_fail_whatever_it_says(
+async def test_no_query_parameter_causes_a_server_error(
     monkeypatch: pytest.MonkeyPatch, pytestconfig: pytest.Config
 ) -> None:
-    """Most parameters are on many pages: in a usual run each page has two kinds of garbage for each, in turn."""
+    """Most parameters occur on many pages, so a default run tries two kinds of garbage per page and parameter."""
     async with open_planted() as api:
-        admin, asked, turn = await administrator(api), Asked(monkeypatch), itertools.count()
+        admin, recorder, turn = await administrator(api), Asked(monkeypatch), itertools.count()
         found: dict[str, list[str]] = {}
-        for path, one in gets(api):
+        for path, route in gets(api):
             if path == "events":
                 continue
-            asked.taken()
-            query = filled(one.query, ALICE.place)
+            recorder.taken()
+            query = filled(route.query, ALICE.place)
             await admin.get(f"{path}?{urlencode(query)}")
-            found[path] = asked.taken()
-            for name in sorted({*found[path], *(SINGLE_THING if one.about_one else ())}):
+            found[path] = recorder.taken()
+            for name in sorted({*found[path], *(SINGLE_THING if route.about_one else ())}):
                 for text in GARBAGE if pytestconfig.getoption("--long") else GARBAGE[next(turn) % 3 :: 3]:
                     page = await admin.get(f"{path}?{urlencode(query | {name: text})}")
                     assert page.status < 500, (path, name, text[:40], page.said)
                     check_headers(page)
             page = await admin.get(f"{path}?{'&'.join(f'{name}=%ff&%ff={name}' for name in found[path])}")
             assert page.status < 500, path
-        assert {"q", "sort", "limit", "offset", "columns"} <= set(found["certificates"])  # else it would test nothing
+        assert {"q", "sort", "limit", "offset", "columns"} <= set(
+            found["certificates"]
+        )  # otherwise the test would prove nothing
         assert {"from", "to", "cursor"} <= set(found["audit"])
         assert (await admin.get(f"?{urlencode({'said': MIXED})}")).status == 200
 
 
-async def test_no_field_makes_a_form_fail_whatever_it_says(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_form_field_causes_a_server_error(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_planted() as api:
-        admin, asked = await administrator(api), Asked(monkeypatch)
+        admin, recorder = await administrator(api), Asked(monkeypatch)
         token = (await admin.get()).form("logout").values["form_token"]
         for path, form in posts(api):
             if path == "logout":
                 continue
             fields = filled(form.fields, ALICE.place) | {"form_token": token}
-            asked.taken()
+            recorder.taken()
             await admin.post(path, fields | {"typed": "", "confirm": ""})
-            for name in asked.taken():
+            for name in recorder.taken():
                 for text in ("9" * 5000, MIXED):
                     page = await admin.post(path, fields | {name: text})
                     assert page.status < 500, (path, name, text[:40], page.said)

@@ -1,4 +1,4 @@
-"""Two owners may have a certificate for one name, if both know."""
+"""Two owners may have certificates for the same name, and both are informed."""
 
 from __future__ import annotations
 
@@ -18,24 +18,26 @@ CERTIFICATE = "/api/v1/certificate"
 
 async def request(api: Api, username: str, domain: str, **more: Any) -> None:
     body = {"domain": domain, "issuer": "test", **more}
-    answer = await api.client.post(CERTIFICATE, json=body, headers=api.token(username=username))
-    assert answer.status_code == 201, await answer.get_data()
+    response = await api.client.post(CERTIFICATE, json=body, headers=api.token(username=username))
+    assert response.status_code == 201, await response.get_data()
 
 
 async def needs(api: Api, *owners: str) -> list[Alert]:
-    known = api.services.alerts
-    found = known.compute_alerts(await known.take_snapshot(), (lambda one: one in owners) if owners else None)
-    return [one for one in found.values() if one.key.startswith("name ")]
+    alert_service = api.services.alerts
+    alerts = alert_service.compute_alerts(
+        await alert_service.take_snapshot(), (lambda one: one in owners) if owners else None
+    )
+    return [one for one in alerts.values() if one.key.startswith("name ")]
 
 
-async def test_whoever_requests_a_name_of_another_owner_is_told_before_and_after_and_so_is_that_owner() -> None:
+async def test_both_owners_are_informed_of_a_shared_name() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api, audited(api):
         await request(api, "shop", "shop.example.com", san="pay.example.com")
         assert await api.services.shared_names.run_once() == {"names": 0}
         body = {"domain": "pay.example.com", "issuer": "test"}
         checked = await api.client.post(f"{CERTIFICATE}/check", json=body, headers=api.token(username="blog"))
-        (told,) = [one for one in (await checked.get_json())["findings"] if "another owner" in one["detail"]]
+        (told,) = [item for item in (await checked.get_json())["findings"] if "another owner" in item["detail"]]
         assert told["detail"] == "another owner has a certificate for pay.example.com"
         limited = api.token(username="blog", domains=("blog.example.com",), limits_reading=True)
         checked = await api.client.post(f"{CERTIFICATE}/check", json=body, headers=limited)
@@ -55,9 +57,9 @@ async def test_whoever_requests_a_name_of_another_owner_is_told_before_and_after
             "shop/test/shop.example.com",
             "pay.example.com blog/test/pay.example.com",
         )
-        assert [len(await needs(api, *who)) for who in ((), ("shop",), ("blog",))] == [1, 1, 0]
+        assert [len(await needs(api, *owners)) for owners in ((), ("shop",), ("blog",))] == [1, 1, 0]
 
-        await request(api, "mail", "pay.example.com")  # and deletes it, but has its key
+        await request(api, "mail", "pay.example.com")  # and deletes the certificate, but still has its key
         deleted = await api.client.delete(f"{CERTIFICATE}/test/pay.example.com", headers=api.token(username="mail"))
         assert deleted.status_code == 204
         assert await api.services.shared_names.run_once() == {"names": 2}
@@ -70,16 +72,14 @@ async def test_whoever_requests_a_name_of_another_owner_is_told_before_and_after
 
 
 @pytest.mark.parametrize(("name", "shared"), [("*.example.com", 1), ("*.com", 0), ("www.pay.example.com", 0)])
-async def test_a_wildcard_above_a_name_of_another_owner_counts_and_new_names_do_so_later(
-    name: str, shared: int
-) -> None:
+async def test_wildcards_and_names_added_later_count_as_shared(name: str, shared: int) -> None:
     async with open_api() as api, audited(api):
         await request(api, "shop", "pay.example.com")
         await request(api, "blog", "blog.test")
         assert await api.services.shared_names.run_once() == {"names": 0}
         body = {"domain": "blog.test", "issuer": "test", "san": name, "dns_challenge": "rfc2136"}
-        answer = await api.client.put(CERTIFICATE, json=body, headers=api.token(username="blog"))
-        assert answer.status_code == 200, await answer.get_data()
+        response = await api.client.put(CERTIFICATE, json=body, headers=api.token(username="blog"))
+        assert response.status_code == 200, await response.get_data()
         assert await api.services.shared_names.run_once() == {"names": shared}
         await api.client.post(f"{CERTIFICATE}/renew", json=body, headers=api.token(username="blog"))
         assert await api.services.shared_names.run_once() == {"names": 0}

@@ -1,4 +1,4 @@
-"""Where things lie in the pictures of the home page."""
+"""The layout of the charts on the overview page."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ISSUED = datetime(2026, 11, 1, tzinfo=UTC)
 
 
 def life(length: timedelta, now: float, *, planned: bool = True) -> CertificateTimeline:
-    """Its window is from 0.6 to 0.8 of it, and the planned instant at 0.7."""
+    """Return a lifetime with the renewal window from 60 % to 80 %, and the renewal planned at 70 %."""
     return CertificateTimeline(
         issued=ISSUED,
         expiry=ISSUED + length,
@@ -29,13 +29,13 @@ def life(length: timedelta, now: float, *, planned: bool = True) -> CertificateT
 
 @pytest.mark.parametrize("days", [6, 398])
 @pytest.mark.parametrize(("now", "state"), [(0.5, "early"), (0.65, "open"), (0.9, "late"), (1.1, "over")])
-def test_the_state_follows_the_window_whatever_the_length_of_a_life(days: int, now: float, state: str) -> None:
+def test_state_follows_renewal_window_for_any_lifetime(days: int, now: float, state: str) -> None:
     drawn = CertificateLifetimeBar("www.example", life(timedelta(days=days), now))
     assert drawn.state == state
     assert (drawn.window, drawn.planned, drawn.now) == ((600, 800), 700, round(TIMELINE_LENGTH * min(now, 1)))
 
 
-def test_a_line_says_in_words_what_it_shows() -> None:
+def test_timeline_has_a_text_description() -> None:
     assert CertificateLifetimeBar("www.example", life(timedelta(days=10), 0.65)).words == (
         "www.example is valid from 1 Nov 2026 00:00 UTC to 11 Nov 2026 00:00 UTC. Its renewal window is from 7 Nov 2026"
         " 00:00 UTC to 9 Nov 2026 00:00 UTC. Renewal is planned for 8 Nov 2026 00:00 UTC. 65% of its"
@@ -53,25 +53,28 @@ def days(*renewals: int) -> list[RenewalCalendarDay]:
     ]
 
 
-def test_the_busiest_day_reaches_the_top_and_one_renewal_can_be_seen() -> None:
+def test_busiest_day_has_full_height_and_single_renewal_is_visible() -> None:
     drawn = RenewalHistogram(days(1, 0, 1000))
-    assert [one.parts for one in drawn.columns] == [{"planned": (116, 4)}, {}, {"planned": (20, 100)}]
+    assert [column.parts for column in drawn.columns] == [{"planned": (116, 4)}, {}, {"planned": (20, 100)}]
     assert drawn.busiest is not None
     assert drawn.words == "Planned renewals in the next 3 days: 1,001 in total, 1 today, at most 1,000 on 26 Nov."
 
 
-def test_an_operation_does_not_flatten_the_others() -> None:
+def test_bulk_operation_does_not_flatten_other_columns() -> None:
     first, second = days(88, 4)
     drawn = RenewalHistogram([replace(first, forced=86), second])
-    assert [one.parts for one in drawn.columns] == [{"planned": (70, 50), "forced": (0, 70)}, {"planned": (20, 100)}]
+    assert [column.parts for column in drawn.columns] == [
+        {"planned": (70, 50), "forced": (0, 70)},
+        {"planned": (20, 100)},
+    ]
     assert drawn.columns[0].words == "Tue 24 Nov: 2, and 86 in bulk operations"
     assert drawn.words.endswith("6 in total, 2 today, at most 4 on 25 Nov; 86 more in bulk operations.")
     assert RenewalHistogram([replace(first, renewals=86, forced=86)]).columns[0].parts == {"forced": (20, 100)}
 
 
-def test_days_without_renewals_are_a_picture_too() -> None:
+def test_chart_is_drawn_without_renewals() -> None:
     drawn = RenewalHistogram(days(0, 0))
-    assert (drawn.total, drawn.busiest, [one.parts for one in drawn.columns]) == (0, None, [{}, {}])
+    assert (drawn.total, drawn.busiest, [column.parts for column in drawn.columns]) == (0, None, [{}, {}])
     assert drawn.words == "Planned renewals in the next 2 days: 0 in total."
 
 
@@ -79,11 +82,11 @@ def test_days_without_renewals_are_a_picture_too() -> None:
 def test_columns_stay_inside_and_do_not_overlap(renewals: list[tuple[int, int]]) -> None:
     forced = [replace(day, forced=min(both)) for day, both in zip(days(*map(max, renewals)), renewals, strict=True)]
     drawn = RenewalHistogram(forced)
-    ends = [0, *(one.x + one.width for one in drawn.columns)]
-    for left, one in zip(ends, drawn.columns, strict=False):
-        assert left <= one.x
-        assert sum(height for _, height in one.parts.values()) == HISTOGRAM_HEIGHT - min(
-            [HISTOGRAM_HEIGHT, *(top for top, _ in one.parts.values())]
+    ends = [0, *(column.x + column.width for column in drawn.columns)]
+    for left, column in zip(ends, drawn.columns, strict=False):
+        assert left <= column.x
+        assert sum(height for _, height in column.parts.values()) == HISTOGRAM_HEIGHT - min(
+            [HISTOGRAM_HEIGHT, *(top for top, _ in column.parts.values())]
         )
-        assert all(top >= 0 for top, _ in one.parts.values())
+        assert all(top >= 0 for top, _ in column.parts.values())
     assert ends[-1] <= drawn.width

@@ -28,42 +28,42 @@ async def enroll(desk, host):
 
 
 async def test_an_enrolled_host_token_names_who_created_the_install_command():
-    async with member() as desk, audited(desk.api):
-        other, _ = await desk.api.services.tokens.create_token(token_wish(username="shop"), by="oidc bob")
-        token = await enroll(desk, "laptop")
+    async with member() as site, audited(site.api):
+        other, _ = await site.api.services.tokens.create_token(token_wish(username="shop"), by="oidc bob")
+        token = await enroll(site, "laptop")
         assert (token.purpose, token.created_by) == ("host laptop", "oidc alice")
-        logged = {(entry["action"], entry.get("actor"), entry.get("object")) for entry in await entries(desk.api)}
+        logged = {(entry["action"], entry.get("actor"), entry.get("object")) for entry in await entries(site.api)}
         assert ("token.create", "oidc alice", token.id) in logged
         for query in ("created_by=oidc+alice", "q=alice"):
-            rows = (await desk.browser.get(f"tokens?{query}")).id("token-list").text
+            rows = (await site.browser.get(f"tokens?{query}")).id("token-list").text
             assert ("oidc alice" in rows, token.id in rows, other.id in rows) == (True, True, False)
-        await submit(desk.browser, "token-rotate", token)
-        assert desk.api.services.tokens.get_token(token.id).purpose == "host laptop"
+        await submit(site.browser, "token-rotate", token)
+        assert site.api.services.tokens.get_token(token.id).purpose == "host laptop"
 
 
 async def test_a_member_rotates_only_tokens_that_expire_and_becomes_their_creator():
-    async with member() as desk:
-        tokens = desk.api.services.tokens
+    async with member() as site:
+        tokens = site.api.services.tokens
         eternal, bearer = await tokens.create_token(token_wish(username="shop"))
-        assert (await submit(desk.browser, "token-rotate", eternal)).status == 400
-        assert await status_of(desk.api, bearer) == 200
+        assert (await submit(site.browser, "token-rotate", eternal)).status == 400
+        assert await status_of(site.api, bearer) == 200
 
         before, old = await tokens.create_token(token_wish(username="shop", duration="9d", purpose="CI, made by bob"))
-        new = secret_of(await submit(desk.browser, "token-rotate", before))
-        assert [await status_of(desk.api, secret) for secret in (old, new)] == [401, 200]
+        new = secret_of(await submit(site.browser, "token-rotate", before))
+        assert [await status_of(site.api, secret) for secret in (old, new)] == [401, 200]
         after = tokens.get_token(before.id)
         assert (after.expires, after.purpose, after.created_by) == (before.expires, "CI, made by alice", "oidc alice")
 
 
 async def test_a_member_neither_sets_nor_removes_a_rate_limit():
-    async with member() as desk:
-        form = (await desk.browser.get("token-create")).form("token-create")
+    async with member() as site:
+        form = (await site.browser.get("token-create")).form("token-create")
         assert "rate_limit_max_requests" not in form.values
-        assert (await desk.browser.post("token-create", form.with_({"rate_limit_window": "1s"}))).status == 400
+        assert (await site.browser.post("token-create", form.with_({"rate_limit_window": "1s"}))).status == 400
         limited = token_wish(username="shop", duration="9d", renewable_for="30d", rate_limit_max_requests=1)
-        before, _ = await desk.api.services.tokens.create_token(limited)
-        assert (await submit(desk.browser, "token-replace", before)).status == 200
-        after = desk.api.services.tokens.get_token(before.id)
+        before, _ = await site.api.services.tokens.create_token(limited)
+        assert (await submit(site.browser, "token-replace", before)).status == 200
+        after = site.api.services.tokens.get_token(before.id)
         assert (after.rate_limit_max_requests, after.renewal.until) == (1, before.renewal.until)
 
 
@@ -85,8 +85,8 @@ async def test_a_report_token_submits_discovered_certificates_and_nothing_else()
 
 
 async def test_no_new_secret_outlasts_the_maximum_token_lifetime_of_its_team(monkeypatch):
-    async with member() as desk:
-        api, tokens = desk.api, desk.api.services.tokens
+    async with member() as site:
+        api, tokens = site.api, site.api.services.tokens
         older, _ = await tokens.create_token(token_wish(username="shop", duration="1y"))
         foreign, _ = await tokens.create_token(token_wish(username="blog"))
 
@@ -99,20 +99,20 @@ async def test_no_new_secret_outlasts_the_maximum_token_lifetime_of_its_team(mon
         assert await as_administrator("PUT", "team/shop", groups=[GROUP], max_token_days=30) == 204
         assert await as_administrator("PUT", "team/shop", groups=[GROUP]) == 204, "the limit stays"
 
-        assert "at most 30 days" in (await submit(desk.browser, "token-create", duration="100y")).wrong()["duration"]
-        renewable = await submit(desk.browser, "token-create", duration="1d", renewable_for="31d")
+        assert "at most 30 days" in (await submit(site.browser, "token-create", duration="100y")).wrong()["duration"]
+        renewable = await submit(site.browser, "token-create", duration="1d", renewable_for="31d")
         assert list(renewable.wrong()) == ["renewable_for"]
-        assert (await submit(desk.browser, "token-create")).status == 200, "the form suggests an allowed lifetime"
-        assert (await submit(desk.browser, "token-rotate", older)).status == 400
-        assert (await submit(desk.browser, "token-replace", older, duration="200d")).status == 400
+        assert (await submit(site.browser, "token-create")).status == 200, "the form suggests an allowed lifetime"
+        assert (await submit(site.browser, "token-rotate", older)).status == 400
+        assert (await submit(site.browser, "token-replace", older, duration="200d")).status == 400
         assert await as_administrator("POST", "token", username="shop", scope=["read"]) == 400
         assert await as_administrator("PUT", "token", id=foreign.id, username="shop") == 400
         assert await as_administrator("POST", f"token/{older.id}/rotate") == 200
 
-        host = await enroll(desk, "laptop")
+        host = await enroll(site, "laptop")
         assert (host.duration, host.renewal) == ("30d", None)
         assert await as_administrator("PUT", f"token/{host.id}/renewal", renewable_for="1y") == 400
-        page = await desk.browser.get(f"tokens?q={host.id}")
+        page = await site.browser.get(f"tokens?q={host.id}")
         assert "Allow renewal for 30 days" in page.text
-        await desk.browser.submit(page.form("token-renewal"))
+        await site.browser.submit(page.form("token-renewal"))
         assert tokens.get_token(host.id).renewal.until == host.expires

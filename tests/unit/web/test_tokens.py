@@ -1,4 +1,4 @@
-"""The pages about tokens: made, replaced and revoked by administrators; a secret is shown once, a hash never."""
+"""The token pages: administrators create, rotate and revoke tokens. A secret is shown once, and a hash never."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ WRONG: Mapping[str, Any] = {
 
 
 def secret_of(page: Page) -> str:
-    """The one thing to copy on a page."""
-    (button,) = [one for one in page.root.all("button") if "data-copy" in one.attributes]
+    """Return the only copyable text on a page."""
+    (button,) = [button for button in page.root.all("button") if "data-copy" in button.attributes]
     return button["data-copy"]
 
 
 async def status_of(api: Api, bearer: str) -> int:
-    answer = await api.client.get("/api/v1/certificate/metadata", headers={"Authorization": f"Bearer {bearer}"})
-    return int(answer.status_code)
+    response = await api.client.get("/api/v1/certificate/metadata", headers={"Authorization": f"Bearer {bearer}"})
+    return int(response.status_code)
 
 
 def put(api: Api, id: str, expires: str = NEVER_EXPIRES) -> Token:
-    """A token of an owner of the same name."""
+    """Store a token for an owner of the same name."""
     token = Token(id=id, token_hash=hash_secret(id), username=id, scope=(Scope.READ,), expires=expires)
     api.world.state.tokens.put(id, token)
     return token
@@ -61,7 +61,7 @@ async def test_a_new_token_works_and_is_shown_once(monkeypatch: pytest.MonkeyPat
         assert "be shown again" in page.said
         bearer = secret_of(page)
         assert await status_of(api, bearer) == 200
-        (token,) = [one for _, one in api.world.state.tokens.items()]
+        (token,) = [token for _, token in api.world.state.tokens.items()]
         assert (token.username, token.purpose, token.scope) == ("web", "Anna, laptop", (Scope.READ, Scope.CREATE))
         for word, seen in (("laptop", True), ("desktop", False)):
             assert ("Anna, laptop" in (await admin.get(f"tokens?q={word}")).text) is seen
@@ -71,30 +71,30 @@ async def test_a_new_token_works_and_is_shown_once(monkeypatch: pytest.MonkeyPat
         assert token.domains == ("*.a.example", "b.example")
         listed, record = await admin.get("tokens"), await admin.json("tokens")
         assert "b.example" in listed.id("token-list").text
-        for answer in (listed, record):
-            assert bearer not in answer.body
-            assert token.token_hash not in answer.body
+        for response in (listed, record):
+            assert bearer not in response.body
+            assert token.token_hash not in response.body
         assert record.json[token.id]["username"] == "web"
         assert "tokenHash" not in record.json[token.id]
 
 
 @pytest.mark.parametrize("page", ["token-create", "token-replace?id=web"])
-async def test_what_is_wrong_is_told_at_its_field_and_all_that_was_typed_stays(page: str) -> None:
+async def test_validation_errors_appear_at_fields_and_input_is_kept(page: str) -> None:
     async with open_api() as api:
         before = put(api, "web")
         admin = await administrator(api)
         form = (await admin.get(page)).form(page.partition("?")[0])
-        answer = await admin.submit(form, **WRONG)
-        assert answer.status == 400
-        assert set(answer.wrong()) >= {"duration", "rate_limit_window", "rate_limit_max_requests"}
-        again = answer.form(form.action).values
+        response = await admin.submit(form, **WRONG)
+        assert response.status == 400
+        assert set(response.wrong()) >= {"duration", "rate_limit_window", "rate_limit_max_requests"}
+        again = response.form(form.action).values
         assert {name: again[name] for name in WRONG} == WRONG
-        assert [one for _, one in api.world.state.tokens.items()] == [before]
+        assert [token for _, token in api.world.state.tokens.items()] == [before]
         nobody = await admin.submit(form, username="")
         assert (nobody.status, list(nobody.wrong())) == (400, ["username"])
 
 
-async def test_a_replaced_token_keeps_its_id_and_its_old_secret_opens_nothing() -> None:
+async def test_rotation_keeps_id_and_invalidates_old_secret() -> None:
     async with open_api() as api:
         admin = await administrator(api)
         form = (await admin.get("token-create")).form("token-create")
@@ -105,12 +105,12 @@ async def test_a_replaced_token_keeps_its_id_and_its_old_secret_opens_nothing() 
         assert (form.values["duration"], form.values["rate_limit_max_requests"]) == ("90d", "7")
         new = secret_of(await admin.submit(form, duration="1y"))
         assert [await status_of(api, one) for one in (old, new)] == [401, 200]
-        assert [one for one, _ in api.world.state.tokens.items()] == [id]
+        assert [token for token, _ in api.world.state.tokens.items()] == [id]
         for address in ("token-replace?id=gone", "token-revoke?id=gone"):
             assert (await admin.get(address)).status == 404
 
 
-async def test_a_token_gets_other_rights_and_its_holder_goes_on_with_it() -> None:
+async def test_editing_permissions_keeps_the_secret() -> None:
     async with open_api() as api:
         first, second = await administrator(api), await administrator(api)
         bearer = secret_of(await first.submit((await first.get("token-create")).form("token-create"), username="web"))
@@ -125,7 +125,7 @@ async def test_a_token_gets_other_rights_and_its_holder_goes_on_with_it() -> Non
         assert (await second.submit(forms[1], keep_secret="on", purpose="")).status == 409, "somebody has changed it"
 
 
-async def test_a_token_is_revoked_after_its_owner_was_typed() -> None:
+async def test_token_is_revoked_after_typed_confirmation() -> None:
     async with open_api() as api:
         admin = await administrator(api)
         bearer = secret_of(await admin.submit((await admin.get("token-create")).form("token-create"), username="web"))
@@ -142,7 +142,7 @@ async def test_a_token_is_revoked_after_its_owner_was_typed() -> None:
         assert (await admin.submit(form, typed="web")).status == 404
 
 
-async def test_owners_have_no_say_and_the_public_a_look_only() -> None:
+async def test_owners_cannot_manage_tokens_and_public_is_read_only() -> None:
     async with open_api() as api:
         put(api, "web")
         alice = await owner(api, username="alice")
@@ -163,7 +163,7 @@ async def test_owners_have_no_say_and_the_public_a_look_only() -> None:
         assert (await public.get("token-create")).goes_to.startswith("login")
 
 
-async def test_the_list_says_how_each_is_doing_and_is_searched_and_paged() -> None:
+async def test_token_list_shows_status_with_search_and_pagination() -> None:
     async with open_api() as api:
         put(api, "never")
         put(api, "over", format_go_time(NOW - timedelta(days=1)))
@@ -179,8 +179,8 @@ async def test_the_list_says_how_each_is_doing_and_is_searched_and_paged() -> No
             "fine": "Valid",
             "odd": "Unreadable",
         }
-        found = await admin.submit((await admin.get("tokens")).form("tokens"), q="FINE read")
-        assert [row.one("code").text for row in found.id("token-list").one("tbody").all("tr")] == ["fine"]
+        results_page = await admin.submit((await admin.get("tokens")).form("tokens"), q="FINE read")
+        assert [row.one("code").text for row in results_page.id("token-list").one("tbody").all("tr")] == ["fine"]
         assert list((await admin.json("tokens?q=fine")).json) == ["fine"]
         assert "No matching token" in (await admin.get("tokens?q=nothing")).text
         for number in range(60):
@@ -191,14 +191,14 @@ async def test_the_list_says_how_each_is_doing_and_is_searched_and_paged() -> No
             assert (await admin.get(f"tokens?offset={offset}")).status == 200
 
 
-async def test_without_any_the_page_says_what_to_do_first() -> None:
+async def test_empty_token_list_shows_first_steps() -> None:
     async with open_api() as api:
         page = await (await administrator(api)).get("tokens")
         assert "No tokens yet" in page.text
         assert page.root.one("a", class_="primary").text == "New token"
 
 
-async def test_a_restricted_token_says_what_it_reaches() -> None:
+async def test_restricted_token_shows_its_restrictions() -> None:
     async with open_api() as api:
         admin = await administrator(api)
         form = (await admin.get("token-create")).form("token-create")
@@ -209,7 +209,7 @@ async def test_a_restricted_token_says_what_it_reaches() -> None:
         assert "neither read nor change other certificates" in (await admin.get("token-create")).text
 
 
-async def test_a_token_of_the_first_release_is_restricted_in_reading_with_one_click() -> None:
+async def test_legacy_token_gets_read_restriction_with_one_click() -> None:
     async with open_api() as api:
         old = Token(id="old", token_hash=hash_secret("s"), username="web", scope=(Scope.READ,), domains=("a.*", "b/"))
         await api.world.storage.put("tokens/web/old", token_to_storage_record(old), expected=0)
@@ -226,7 +226,7 @@ async def test_a_token_of_the_first_release_is_restricted_in_reading_with_one_cl
         assert api.services.tokens.get_token("old") == attrs.evolve(old, limits_reading=True)
 
 
-async def test_a_token_is_made_renewable_for_its_host_with_one_click_or_from_the_start() -> None:
+async def test_token_is_made_renewable_at_creation_or_with_one_click() -> None:
     clock = MovableClock()
     async with open_api(storage=MemoryStorage(clock), clock=clock) as api:
         made, _ = await api.services.tokens.create_token(token_wish(duration="300d"))
@@ -240,8 +240,8 @@ async def test_a_token_is_made_renewable_for_its_host_with_one_click_or_from_the
         assert (await admin.get("tokens")).has_form("token-renewal"), "for another year"
         form = (await admin.get(f"token-replace?id={made.id}")).form("token-replace")
         assert form.values["renewable_for"] == "", "the 165 days that are left are fewer than a new secret lasts"
-        wrong = await admin.submit(form, duration="", renewable_for="2y")
-        assert "never expires" in wrong.text
+        error_page = await admin.submit(form, duration="", renewable_for="2y")
+        assert "never expires" in error_page.text
         await admin.submit(form, renewable_for="")
         assert api.services.tokens.get_token(made.id).renewal is None
         assert (await admin.get("tokens")).has_form("token-renewal")
@@ -249,28 +249,28 @@ async def test_a_token_is_made_renewable_for_its_host_with_one_click_or_from_the
         assert not (await (await administrator(api)).get("tokens")).has_form("token-renewal"), "it has ended"
 
 
-async def test_of_two_who_replace_a_token_the_second_is_told() -> None:
+async def test_second_concurrent_rotation_shows_conflict() -> None:
     async with open_api() as api:
         put(api, "web")
         first, second = await administrator(api), await administrator(api)
         forms = [(await one.get("token-replace?id=web")).form("token-replace") for one in (first, second)]
         secret = secret_of(await first.submit(forms[0], duration="1d"))
-        told = await second.submit(forms[1], duration="2d")
-        assert told.status == 409
-        assert "token 'web' was changed by another request" in told.text
+        reply = await second.submit(forms[1], duration="2d")
+        assert reply.status == 409
+        assert "token 'web' was changed by another request" in reply.text
         assert await status_of(api, secret) == 200
-        again = await second.submit(told.form("token-replace"))
+        again = await second.submit(reply.form("token-replace"))
         assert [await status_of(api, one) for one in (secret, secret_of(again))] == [401, 200]
 
 
-async def test_a_token_that_somebody_has_replaced_meanwhile_is_not_revoked() -> None:
+async def test_concurrently_rotated_token_is_not_revoked() -> None:
     async with open_api() as api:
         put(api, "web")
         first, second = await administrator(api), await administrator(api)
         form = (await second.get("token-revoke?id=web")).form("token-revoke")
         secret = secret_of(await first.submit((await first.get("token-replace?id=web")).form("token-replace")))
         owner = api.services.tokens.get_token("web").username
-        told = await second.submit(form, typed=owner)
-        assert (told.status, await status_of(api, secret)) == (409, 200)
-        await second.submit(told.form("token-revoke"), typed=owner)
+        reply = await second.submit(form, typed=owner)
+        assert (reply.status, await status_of(api, secret)) == (409, 200)
+        await second.submit(reply.form("token-revoke"), typed=owner)
         assert await status_of(api, secret) == 401

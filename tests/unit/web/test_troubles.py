@@ -1,7 +1,6 @@
-"""Troubles of docs/operations/alert-runbooks.md that take no real parts: each is told with what helps, until it was
-mended.
+"""Each alert of docs/operations/alert-runbooks.md is shown with its remedy until the cause is fixed.
 
-Those that do are in tests/integration/test_troubles.py.
+Alerts that need real servers are in tests/integration/test_troubles.py.
 """
 
 from __future__ import annotations
@@ -61,7 +60,7 @@ CAUSES = {
 }
 
 
-async def test_every_cause_of_a_failed_request_is_told_with_what_helps_until_the_request_succeeds() -> None:
+async def test_every_request_failure_shows_remedy_until_request_succeeds() -> None:
     broken: list[Exception] = []
 
     async def before(_step: str) -> None:
@@ -72,22 +71,22 @@ async def test_every_cause_of_a_failed_request_is_told_with_what_helps_until_the
         admin = await administrator(api)
         for cause, error in CAUSES.items():
             with case(cause):
-                known, wish = (
+                runbook_entry, request_body = (
                     get_runbook_entry(cause),
                     {"issuer": "test", "domain": f"{cause.replace('_', '-')}.example.com"},
                 )
                 broken.append(error)
-                answer = await api.client.post("/api/v1/certificate", json=wish, headers=api.token())
-                assert answer.status_code >= 400
-                explained = await api.client.get((await answer.get_json())["type"])
-                (told,) = (await admin.json()).json["wrong"]
-                assert told["condition"]["cause"] == cause
-                assert told["condition"]["advice"].startswith(known.user_advice or known.advice)
+                response = await api.client.post("/api/v1/certificate", json=request_body, headers=api.token())
+                assert response.status_code >= 400
+                explained = await api.client.get((await response.get_json())["type"])
+                (alerts,) = (await admin.json()).json["wrong"]
+                assert alerts["condition"]["cause"] == cause
+                assert alerts["condition"]["advice"].startswith(runbook_entry.user_advice or runbook_entry.advice)
                 if cause in {"hook", "response", "storage", "ca_unavailable", "private_ca"}:
-                    assert known.combined_advice in await explained.get_data(as_text=True)
-                broken.clear()  # somebody has done that
-                answer = await api.client.post("/api/v1/certificate", json=wish, headers=api.token())
-                assert answer.status_code == 201
+                    assert runbook_entry.combined_advice in await explained.get_data(as_text=True)
+                broken.clear()  # the user has applied the remedy
+                response = await api.client.post("/api/v1/certificate", json=request_body, headers=api.token())
+                assert response.status_code == 201
                 assert (await admin.json()).json["wrong"] == []
 
 
@@ -126,7 +125,7 @@ async def test_failures_with_the_same_api_cause_get_their_own_advice_and_link():
 
 async def test_advice_for_a_failed_issuer_check_depends_on_the_error_and_the_issuer_type():
     async with open_api() as api:
-        desk, settings, findings = Desk(api, await administrator(api)), api.services.settings, api.world.findings
+        view, settings, findings = Desk(api, await administrator(api)), api.services.settings, api.world.findings
         issuers = {
             **settings.issuers,
             "bare": attrs.evolve(settings.issuers["bare"], type="vault-pki", restricted=True),
@@ -141,29 +140,29 @@ async def test_advice_for_a_failed_issuer_check_depends_on_the_error_and_the_iss
             findings.record_check(issuer, error)
             (for_owner,) = compute_system_alerts(api.services.surroundings, {}, sees_all=False, is_admin=False)
             assert for_owner.detail == f"{str(error)[0].upper()}{str(error)[1:]}. {get_runbook_entry(key).user_advice}"
-            async with desk.told(key, issuer):
+            async with view.told(key, issuer):
                 findings.record_check(issuer, None)
         findings.record_check("test", None, own_end=NOW)
-        async with desk.told("CA expiry", "test"):
+        async with view.told("CA expiry", "test"):
             findings.record_check("test", None)
 
 
-async def test_a_key_that_others_know_and_a_late_client_are_told_until_there_is_another_certificate() -> None:
+async def test_exposed_key_and_late_acme_client_alert_until_certificate_is_replaced() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
         admin, certificates = await administrator(api), api.world.state.certificates
-        one = (await api.world.certificates.request(ALICE, wish(domain="a.example"))).certificate
-        disclosure = KeyDisclosure(certificate=one.id.key, key=derive_key_identifier(one), found_at=0)
-        api.world.state.disclosures.publish(one.id.key, disclosure)
-        (told,) = (await admin.json()).json["wrong"]
-        assert told["condition"]["advice"] == get_runbook_entry("disclosed").advice
-        await api.world.certificates.renew(one.id, "somebody wants it")
+        record = (await api.world.certificates.request(ALICE, wish(domain="a.example"))).certificate
+        disclosure = KeyDisclosure(certificate=record.id.key, key=derive_key_identifier(record), found_at=0)
+        api.world.state.disclosures.publish(record.id.key, disclosure)
+        (alerts,) = (await admin.json()).json["wrong"]
+        assert alerts["condition"]["advice"] == get_runbook_entry("disclosed").advice
+        await api.world.certificates.renew(record.id, "somebody wants it")
         assert (await admin.json()).json["wrong"] == []
         late = issued("b.example", age=89, acme_account="a")
         certificates.put(late.id.key, late)
-        (told,) = (await admin.json()).json["wrong"]
-        assert told["condition"]["advice"] == get_runbook_entry("client").advice
-        certificates.put(late.id.key, issued("b.example", age=0, acme_account="a"))  # the client has done it
+        (alerts,) = (await admin.json()).json["wrong"]
+        assert alerts["condition"]["advice"] == get_runbook_entry("client").advice
+        certificates.put(late.id.key, issued("b.example", age=0, acme_account="a"))  # the client has renewed
         assert (await admin.json()).json["wrong"] == []
 
 
@@ -171,23 +170,25 @@ PARTS = (
     *("issuers", "members", "clock", "deletions", "storage move", "tls", "storage disk", "dns route53", "plugin quota"),
     *("certificate acme.example.com", "expiry server certificate", "crl pki"),
 )
-"""What nodes look at; tests/unit/services/health/test_monitors.py and others bring it about."""
+"""The nodes' health checks. Their causes are tested in tests/unit/services/health/test_monitors.py and elsewhere."""
 
 
 @attrs.frozen
 class Desk:
-    """What an administrator sees at a node."""
+    """An administrator's view of a node."""
 
     api: Api
     admin: Browser
 
     @asynccontextmanager
     async def told(self, trouble: str, *names: str) -> AsyncIterator[None]:
-        """Have the home page tell of a trouble and what helps before the block, which mends it, and not after it."""
-        known = get_runbook_entry(trouble)
+        """Assert that the overview shows an alert and its remedy before the block, which fixes the cause, but not
+        after.
+        """
+        runbook_entry = get_runbook_entry(trouble)
         (home,) = (await self.admin.json()).json["troubles"]
-        assert home["title"] == known.format_title(*names)
-        assert home["detail"].endswith(known.alert_advice)
+        assert home["title"] == runbook_entry.format_title(*names)
+        assert home["detail"].endswith(runbook_entry.alert_advice)
         assert (await self.admin.get()).root.all("a", href=build_runbook_link(trouble))
         yield
         assert (await self.admin.json()).json["troubles"] == []
@@ -197,7 +198,7 @@ class Desk:
 
 
 class Node(SingleNode):
-    """A node whose figures and neighbours a test sets."""
+    """A node whose statistics and peers the test controls."""
 
     def __init__(self) -> None:
         super().__init__("node-1")
@@ -218,13 +219,13 @@ class Node(SingleNode):
         return self.why or super().explain_why_not_writable()
 
 
-async def test_every_fault_of_a_host_is_told_with_what_helps_until_its_agent_reports_that_it_is_mended() -> None:
+async def test_every_host_alert_shows_remedy_until_agent_reports_the_fix() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
-        desk = Desk(api, await administrator(api))
-        one = (await api.world.certificates.request(ALICE, wish(domain="a.example"))).certificate
-        has = partial(InstalledCertificate, issuer=one.issuer, domain=one.domain, name=one.name)
-        current = has(fingerprint=one.fingerprint, served=ServedCertificateProbe(ok=True, serial=one.serial))
+        view = Desk(api, await administrator(api))
+        record = (await api.world.certificates.request(ALICE, wish(domain="a.example"))).certificate
+        has = partial(InstalledCertificate, issuer=record.issuer, domain=record.domain, name=record.name)
+        current = has(fingerprint=record.fingerprint, served=ServedCertificateProbe(ok=True, serial=record.serial))
         clock.at += timedelta(hours=2)
         for use, installed in {
             "old_served": attrs.evolve(current, served=ServedCertificateProbe(serial="1")),
@@ -238,50 +239,50 @@ async def test_every_fault_of_a_host_is_told_with_what_helps_until_its_agent_rep
                 api.services.reports.accept_report(
                     "alice", AgentHostReport(host="web-1", certificates=(installed,), undone=undone)
                 )
-                (home,) = (await desk.admin.json()).json["troubles"]
+                (home,) = (await view.admin.json()).json["troubles"]
                 assert "web-1" in home["title"]
                 assert home["detail"].endswith(get_runbook_entry(use).alert_advice)
                 api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(current,)))
-                assert (await desk.admin.json()).json["troubles"] == []
+                assert (await view.admin.json()).json["troubles"] == []
 
 
-async def test_every_trouble_of_the_cluster_is_told_with_what_helps_until_it_is_mended() -> None:
+async def test_every_cluster_alert_shows_remedy_until_fixed() -> None:
     node = Node()
     async with open_api(cluster=node) as api:
-        desk = Desk(api, await administrator(api))
-        for known, why in (
+        view = Desk(api, await administrator(api))
+        for known, reason in (
             ("cluster", errors.NotLeader("nobody leads")),
             ("cluster without storage", errors.StorageUnavailable("Vault is sealed")),
             ("quorum", errors.NoQuorum("1 of 3 voters in reach")),
             ("joining", errors.ClusterNotReady("it has found nobody yet")),
         ):
-            node.why = why
-            async with desk.told(known):
+            node.why = reason
+            async with view.told(known):
                 node.why = None
         node.others = [{"name": "node-2", "state": "Unhealthy", "address": "10.0.0.2:7946"}]
-        async with desk.told("node", "node-2"):
+        async with view.told("node", "node-2"):
             node.others[0]["state"] = "ACTIVE"
         node.others[0]["trouble"] = "its storage is another one"
-        async with desk.told("wrong storage", "Node node-2"):
+        async with view.told("wrong storage", "Node node-2"):
             del node.others[0]["trouble"]
         for known, figures, look in (
             ("encryption", {"unencrypted_and_reachable": True}, partial(check_gossip_encryption, node)),
             ("strangers", {"strangers": ["10.0.0.9"]}, partial(check_foreign_cluster_nodes, node)),
         ):
             node.figures = figures
-            await desk.look(look)
-            async with desk.told(known):
+            await view.look(look)
+            async with view.told(known):
                 node.figures = {}
-                await desk.look(look)
+                await view.look(look)
         node.figures = {"leader_elsewhere": "node-2"}
-        async with desk.told("forwarding"):
+        async with view.told("forwarding"):
             node.figures = {}
 
 
-async def test_every_trouble_of_a_node_is_told_with_what_helps_until_it_is_mended() -> None:
+async def test_every_node_alert_shows_remedy_until_fixed() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
-        desk = Desk(api, await administrator(api))
+        view = Desk(api, await administrator(api))
         services, findings = api.services, api.world.findings
         with case("what a node needs"):
             for part in PARTS:
@@ -290,49 +291,49 @@ async def test_every_trouble_of_a_node_is_told_with_what_helps_until_it_is_mende
                 async def look(found: HealthResults = found) -> HealthResults:
                     return found
 
-                await desk.look(look)
+                await view.look(look)
                 assert get_runbook_entry(part).alert_advice in services.dependencies.errors_with_advice()[part]
-                async with desk.told(part, part.partition(" ")[2]):
+                async with view.told(part, part.partition(" ")[2]):
                     found.clear()
-                    await desk.look(look)
-            for trouble, latest in (("storage", "Vault is sealed"), ("restored", "older: a. Shown until tomorrow")):
-                services.health.latest = {trouble: latest}
-                async with desk.told(trouble):
+                    await view.look(look)
+            for alert, latest in (("storage", "Vault is sealed"), ("restored", "older: a. Shown until tomorrow")):
+                services.health.latest = {alert: latest}
+                async with view.told(alert):
                     services.health.latest = {}
             services.surroundings.backup.record = LastBackupRecord(NOW - timedelta(days=3), 3600)
-            async with desk.told("backup"):
+            async with view.told("backup"):
                 services.surroundings.backup.record = LastBackupRecord(NOW, 3600)
 
         with case("CAs"):
             findings.record_check("test", None, withdrawn={"classic": 2})
-            async with desk.told("profile", "test"):
+            async with view.told("profile", "test"):
                 findings.record_check("test", None)
             findings.record_check("test", None, from_before=2, new_ca_since=NOW)
-            async with desk.told("other CA", "2 certificates", "test"):
+            async with view.told("other CA", "2 certificates", "test"):
                 findings.record_check("test", None)
             windows = MovedRenewalWindows(number=10, latest=(NOW.timestamp(),), many_since=NOW.timestamp())
             moved_window_entries(api.world.cluster).put("test", windows)
-            async with desk.told("windows", "test"):
+            async with view.told("windows", "test"):
                 moved_window_entries(api.world.cluster).remove("test")
             api.world.budgets.record_failure("test", [], errors.IssuerRateLimited("too many", retry_after=60))
-            async with desk.told("rate_limit", "test"):
+            async with view.told("rate_limit", "test"):
                 clock.at += timedelta(minutes=2)
 
         with case("what a node does by itself"):
             noted = partial(services.worker_runs.record_run, "renewal", 60, leader_only=True)
             with pytest.raises(errors.IssuerUnavailable), noted():
                 raise errors.IssuerUnavailable("no")
-            async with desk.told("worker", "renewal", "alone"):
+            async with view.told("worker", "renewal", "alone"):
                 with noted():
                     pass
 
         with case("how it is reached"):
             services.plain.exposed = True
-            async with desk.told("plain http"):
+            async with view.told("plain http"):
                 services.plain.exposed = False
             services.plain.set_serves_plain_with_tls(True)
             services.plain.record_caller("10.0.0.5", "alice", "acme-manager-client/1.0")
-            async with desk.told("plain callers"):
+            async with view.told("plain callers"):
                 services.plain.set_serves_plain_with_tls(False)
 
 
