@@ -74,6 +74,6 @@ def test_what_is_told_elsewhere_does_not_count_and_what_is_over_is_forgotten(lev
     log.info("certificate loaded", resolved=True)
     assert {one.caller for one in recent_warnings.list_newest_first()} == {"x"}
     written = out.getvalue().decode()
-    assert "told" not in written
-    assert "over" not in written
+    assert "alerted_as" not in written
+    assert "resolved" not in written
     assert written.count("\n") == {"info": 4, "error": 1}[level]

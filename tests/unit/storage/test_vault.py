@@ -105,7 +105,7 @@ async def test_a_full_disk_is_named_even_when_storage_says_no_more_than_that_it_
     await storage.get("c/one")
     said: list[VaultNoResponseError | VaultResponseError] = []
 
-    async def refuse(_draft: RequestBuilder, *, abandon: bool) -> dict[str, Any]:
+    async def refuse(_draft: RequestBuilder, *, abandon_on_cancel: bool) -> dict[str, Any]:
         await trio.lowlevel.checkpoint()
         raise said[-1]
 
